@@ -17,7 +17,7 @@ fn main() {
     let principal = Principal {
         kind: PrincipalKind::User,
         arn: "arn:aws:iam::000000000000:user/alice".to_owned(),
-        role: None,
+        role_arn: None,
         issuer: None,
         id: "AIDAALICE".to_owned(),
         name: Some("alice".to_owned()),
@@ -45,11 +45,11 @@ fn main() {
     ] {
         let (bucket_policy, identity_policies) = policies.split_last().expect("policies");
         let applicable_policies = ApplicablePolicies {
-            identity: identity_policies,
-            resource: Some(bucket_policy),
+            identity_policies,
+            resource_policy: Some(bucket_policy),
             ..ApplicablePolicies::default()
         };
-        for (outcome, resource) in [
+        for (expected_outcome, resource) in [
             (
                 "allowed",
                 "arn:aws:s3:::data/home/alice/set/part-00017.parquet",
@@ -64,9 +64,9 @@ fn main() {
             };
             assert_eq!(
                 decide(&applicable_policies, &request).is_allowed,
-                outcome == "allowed"
+                expected_outcome == "allowed"
             );
-            print_best_time(&format!("{label}, {outcome}"), || {
+            print_best_time(&format!("{label}, {expected_outcome}"), || {
                 decide(&applicable_policies, &request).is_allowed
             });
         }
@@ -92,18 +92,18 @@ fn build_policies(filler_fields: &str, allowing_fields: &str) -> Vec<Arc<NamedPo
         } else {
             "Allow"
         };
-        let principal = if policy_number == 10 {
+        let principal_field = if policy_number == 10 {
             r#""Principal": "*","#
         } else {
             ""
         };
         format!(
-            r#"{{"Sid": "S{statement_number}", "Effect": "{effect}", {principal} "Action": ["s3:Get*", "s3:PutObject"], {resource_fields}}}"#
+            r#"{{"Sid": "S{statement_number}", "Effect": "{effect}", {principal_field} "Action": ["s3:Get*", "s3:PutObject"], {resource_fields}}}"#
         )
     };
     let build_policy = |policy_number: usize| {
         let statements: Vec<String> = (0..10)
-            .map(|number| build_statement(policy_number, number))
+            .map(|statement_number| build_statement(policy_number, statement_number))
             .collect();
         let text = format!(
             r#"{{"Version": "2012-10-17", "Statement": [{}]}}"#,
@@ -144,12 +144,12 @@ fn build_context() -> Context {
     context
 }
 
-fn print_best_time(label: &str, mut run: impl FnMut() -> bool) {
+fn print_best_time(label: &str, mut operation: impl FnMut() -> bool) {
     let mut best_ns = f64::MAX;
     for _ in 0..5 {
         let start_time = Instant::now();
         for _ in 0..ITERATIONS {
-            black_box(run());
+            black_box(operation());
         }
         best_ns = best_ns.min(start_time.elapsed().as_secs_f64() * 1e9 / f64::from(ITERATIONS));
     }

@@ -33,7 +33,7 @@ const PERMISSION_NAMES: [(Permission, &str); 5] = [
 
 /// Amazon's predefined grantee groups.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Group {
+pub enum GranteeGroup {
     /// All requesters, including anonymous ones.
     AllUsers,
     /// All authenticated requesters, that is, the cluster's users.
@@ -43,17 +43,17 @@ pub enum Group {
 }
 
 /// The S3 URIs of the groups.
-const GROUP_URIS: [(Group, &str); 3] = [
+const GROUP_URIS: [(GranteeGroup, &str); 3] = [
     (
-        Group::AllUsers,
+        GranteeGroup::AllUsers,
         "http://acs.amazonaws.com/groups/global/AllUsers",
     ),
     (
-        Group::AuthenticatedUsers,
+        GranteeGroup::AuthenticatedUsers,
         "http://acs.amazonaws.com/groups/global/AuthenticatedUsers",
     ),
     (
-        Group::LogDelivery,
+        GranteeGroup::LogDelivery,
         "http://acs.amazonaws.com/groups/s3/LogDelivery",
     ),
 ];
@@ -64,7 +64,7 @@ pub enum Grantee {
     /// A user, identified by canonical id. A user's canonical id is the id of the user's first
     /// access key. Buckets record their owner by the same id.
     User(String),
-    Group(Group),
+    Group(GranteeGroup),
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -107,13 +107,13 @@ impl Permission {
 
     /// Whether this permission covers `action`, according to Amazon's table "Mapping of ACL
     /// permissions and access policy permissions".
-    pub fn permits(self, resource: AclResource, action: &str) -> bool {
+    pub fn permits(self, resource_kind: AclResource, action: &str) -> bool {
         let is_one_of = |actions: &[&str]| {
             actions
                 .iter()
                 .any(|candidate| candidate.eq_ignore_ascii_case(action))
         };
-        match (self, resource) {
+        match (self, resource_kind) {
             (Self::Read, AclResource::Bucket) => is_one_of(&[
                 "s3:ListBucket",
                 "s3:ListBucketVersions",
@@ -136,12 +136,12 @@ impl Permission {
             }
             (Self::FullControl, _) => [Self::Read, Self::Write, Self::ReadAcp, Self::WriteAcp]
                 .iter()
-                .any(|permission| permission.permits(resource, action)),
+                .any(|permission| permission.permits(resource_kind, action)),
         }
     }
 }
 
-impl Group {
+impl GranteeGroup {
     pub fn from_uri(uri: &str) -> Option<Self> {
         GROUP_URIS
             .iter()
@@ -169,12 +169,14 @@ impl Grantee {
 
     /// Whether this grantee is the requester, or a group that contains the requester. `principal`
     /// and `canonical_id` both describe the requester.
-    fn includes(&self, principal: &Principal, canonical_id: Option<&str>) -> bool {
+    fn matches_requester(&self, principal: &Principal, canonical_id: Option<&str>) -> bool {
         match self {
-            Self::User(id) => canonical_id == Some(id),
-            Self::Group(Group::AllUsers) => true,
-            Self::Group(Group::AuthenticatedUsers) => principal.kind != PrincipalKind::Anonymous,
-            Self::Group(Group::LogDelivery) => principal.kind == PrincipalKind::Service,
+            Self::User(grantee_id) => canonical_id == Some(grantee_id),
+            Self::Group(GranteeGroup::AllUsers) => true,
+            Self::Group(GranteeGroup::AuthenticatedUsers) => {
+                principal.kind != PrincipalKind::Anonymous
+            }
+            Self::Group(GranteeGroup::LogDelivery) => principal.kind == PrincipalKind::Service,
         }
     }
 }
@@ -214,12 +216,12 @@ impl Acl {
     /// groups.
     pub fn allow_reason(
         &self,
-        resource: AclResource,
+        resource_kind: AclResource,
         (principal, canonical_id): (&Principal, Option<&str>),
         action: &str,
         ignores_public_grants: bool,
     ) -> Option<String> {
-        let resource_name = match resource {
+        let resource_name = match resource_kind {
             AclResource::Bucket => "bucket",
             AclResource::Object => "object",
         };
@@ -227,15 +229,15 @@ impl Acl {
         if canonical_id == Some(&*self.owner)
             && owner_permissions
                 .iter()
-                .any(|permission| permission.permits(resource, action))
+                .any(|permission| permission.permits(resource_kind, action))
         {
             return Some(format!(
                 "the {resource_name}'s owner may read and change its ACL"
             ));
         }
         let grant = self.grants.iter().find(|grant| {
-            grant.permission.permits(resource, action)
-                && grant.grantee.includes(principal, canonical_id)
+            grant.permission.permits(resource_kind, action)
+                && grant.grantee.matches_requester(principal, canonical_id)
                 && !(ignores_public_grants && grant.grantee.is_public())
         })?;
         Some(format!(
@@ -266,9 +268,9 @@ impl Acl {
     }
 }
 
-pub fn full_control_grant(user: &str) -> Grant {
+pub fn full_control_grant(user_id: &str) -> Grant {
     Grant {
-        grantee: Grantee::User(user.to_owned()),
+        grantee: Grantee::User(user_id.to_owned()),
         permission: Permission::FullControl,
     }
 }
@@ -321,9 +323,9 @@ mod tests {
             "s3:*",
             "*",
         ];
-        let permitted_action_indexes = |permission: Permission, resource| -> Vec<usize> {
+        let permitted_action_indexes = |permission: Permission, resource_kind| -> Vec<usize> {
             (0..actions.len())
-                .filter(|index| permission.permits(resource, actions[*index]))
+                .filter(|index| permission.permits(resource_kind, actions[*index]))
                 .collect()
         };
         for (permission, bucket_action_indexes, object_action_indexes) in [
@@ -355,14 +357,14 @@ mod tests {
     fn grants_apply_to_their_grantees() {
         let (anonymous, bob, carol) = (Principal::anonymous(), user("bob"), user("carol"));
         let requesters = [(&anonymous, None), (&bob, Some("bob")), (&carol, None)];
-        let can_each_requester_read = |grantee: Grantee, ignores_public| {
+        let can_each_requester_read = |grantee: Grantee, ignores_public_grants| {
             let acl = acl_with(&[(grantee, Permission::Read)]);
             requesters.map(|requester| {
                 acl.allow_reason(
                     AclResource::Object,
                     requester,
                     "s3:GetObject",
-                    ignores_public,
+                    ignores_public_grants,
                 )
                 .is_some()
             })
@@ -372,17 +374,17 @@ mod tests {
             [false, true, false]
         );
         assert_eq!(
-            can_each_requester_read(Grantee::Group(Group::AllUsers), false),
+            can_each_requester_read(Grantee::Group(GranteeGroup::AllUsers), false),
             [true; 3]
         );
         assert_eq!(
-            can_each_requester_read(Grantee::Group(Group::AuthenticatedUsers), false),
+            can_each_requester_read(Grantee::Group(GranteeGroup::AuthenticatedUsers), false),
             [false, true, true]
         );
         for group in [
-            Group::AllUsers,
-            Group::AuthenticatedUsers,
-            Group::LogDelivery,
+            GranteeGroup::AllUsers,
+            GranteeGroup::AuthenticatedUsers,
+            GranteeGroup::LogDelivery,
         ] {
             assert_eq!(
                 can_each_requester_read(Grantee::Group(group), true),
@@ -393,7 +395,7 @@ mod tests {
                 acl_with(&[(Grantee::Group(group), Permission::Write)]).is_public(),
                 group.is_public()
             );
-            assert_eq!(Group::from_uri(group.uri()), Some(group));
+            assert_eq!(GranteeGroup::from_uri(group.uri()), Some(group));
         }
     }
 
@@ -426,7 +428,7 @@ mod tests {
         assert_eq!(Acl::from_text("alice", None), private_acl);
         let shared_acl = acl_with(&[
             (Grantee::User("b\"o\nb".into()), Permission::FullControl),
-            (Grantee::Group(Group::AllUsers), Permission::ReadAcp),
+            (Grantee::Group(GranteeGroup::AllUsers), Permission::ReadAcp),
         ]);
         let text = shared_acl.to_text().unwrap();
         assert!(

@@ -1,7 +1,7 @@
 //! Parses the ACL that a request specifies, and validates that ACL against the bucket's settings.
 
 use crate::acl::{
-    Acl, AclResource, GRANTS_MAX, Grant, Grantee, Group, Permission, full_control_grant,
+    Acl, AclResource, GRANTS_MAX, Grant, Grantee, GranteeGroup, Permission, full_control_grant,
 };
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
@@ -113,7 +113,7 @@ impl RequestedAcl {
         }
         match canned_name {
             Some(_) if !grants.is_empty() => Err(AclError::CannedAclWithGrantHeaders),
-            Some(name) => Ok(Self::Canned(name)),
+            Some(canned_name) => Ok(Self::Canned(canned_name)),
             None if grants.is_empty() => Ok(Self::Unspecified),
             None => Self::from_grants(grants),
         }
@@ -144,12 +144,12 @@ impl RequestedAcl {
     /// Converts the requested ACL into explicit grants, for a resource owned by `owner`.
     fn to_acl(
         &self,
-        resource: AclResource,
+        resource_kind: AclResource,
         owner: &str,
         bucket_owner: &str,
     ) -> Result<Acl, AclError> {
         let mut acl = Acl::private(owner);
-        let name = match self {
+        let canned_name = match self {
             Self::Unspecified => return Ok(acl),
             Self::Grants(grants) => {
                 return Ok(Acl {
@@ -165,25 +165,31 @@ impl RequestedAcl {
                 permission,
             });
         };
-        match name {
+        match canned_name {
             // `aws-exec-read` grants access to EC2, which has no equivalent in tenfour.
             "private" | "aws-exec-read" => {}
-            "public-read" => add_grant(Grantee::Group(Group::AllUsers), Permission::Read),
+            "public-read" => add_grant(Grantee::Group(GranteeGroup::AllUsers), Permission::Read),
             "public-read-write" => {
-                add_grant(Grantee::Group(Group::AllUsers), Permission::Read);
-                add_grant(Grantee::Group(Group::AllUsers), Permission::Write);
+                add_grant(Grantee::Group(GranteeGroup::AllUsers), Permission::Read);
+                add_grant(Grantee::Group(GranteeGroup::AllUsers), Permission::Write);
             }
             "authenticated-read" => {
-                add_grant(Grantee::Group(Group::AuthenticatedUsers), Permission::Read);
+                add_grant(
+                    Grantee::Group(GranteeGroup::AuthenticatedUsers),
+                    Permission::Read,
+                );
             }
-            "log-delivery-write" if resource == AclResource::Bucket => {
-                add_grant(Grantee::Group(Group::LogDelivery), Permission::Write);
-                add_grant(Grantee::Group(Group::LogDelivery), Permission::ReadAcp);
+            "log-delivery-write" if resource_kind == AclResource::Bucket => {
+                add_grant(Grantee::Group(GranteeGroup::LogDelivery), Permission::Write);
+                add_grant(
+                    Grantee::Group(GranteeGroup::LogDelivery),
+                    Permission::ReadAcp,
+                );
             }
             // As in S3, these two canned ACLs add no grant when they are set on a bucket, or on an
             // object that already belongs to the bucket owner.
             BUCKET_OWNER_READ | BUCKET_OWNER_FULL_CONTROL
-                if resource == AclResource::Bucket || owner == bucket_owner => {}
+                if resource_kind == AclResource::Bucket || owner == bucket_owner => {}
             BUCKET_OWNER_READ => {
                 add_grant(Grantee::User(bucket_owner.to_owned()), Permission::Read);
             }
@@ -191,14 +197,14 @@ impl RequestedAcl {
                 Grantee::User(bucket_owner.to_owned()),
                 Permission::FullControl,
             ),
-            _ => return Err(AclError::UnknownCannedAcl(name.to_owned())),
+            _ => return Err(AclError::UnknownCannedAcl(canned_name.to_owned())),
         }
         Ok(acl)
     }
 
     /// Whether an object written with this ACL gets the default ACL, which grants only its owner
     /// full control. `is_bucket_owner` is true if the writer owns the bucket.
-    pub fn is_default(&self, is_bucket_owner: bool) -> bool {
+    pub fn yields_default_acl(&self, is_bucket_owner: bool) -> bool {
         match self {
             Self::Unspecified => true,
             Self::Canned(name) => {
@@ -210,14 +216,14 @@ impl RequestedAcl {
         }
     }
 
-    fn is_canned(&self, canned_name: &str) -> bool {
+    fn is_canned_acl_named(&self, canned_name: &str) -> bool {
         matches!(self, Self::Canned(name) if name == canned_name)
     }
 }
 
 /// Parses a grant header: `id="…", uri="…", emailAddress="…"`. The quotes are optional.
-fn parse_grantees(header: &str) -> Result<Vec<Grantee>, AclError> {
-    let (mut grantees, mut rest) = (Vec::new(), header.trim());
+fn parse_grantees(header_value: &str) -> Result<Vec<Grantee>, AclError> {
+    let (mut grantees, mut rest) = (Vec::new(), header_value.trim());
     while !rest.is_empty() {
         let (grantee_type, value) = rest.split_once('=').ok_or(AclError::InvalidHeader)?;
         let value = value.trim_start();
@@ -253,7 +259,7 @@ fn parse_grantees(header: &str) -> Result<Vec<Grantee>, AclError> {
 pub fn parse_grantee(grantee_type: &str, value: &str) -> Result<Grantee, AclError> {
     match grantee_type.to_ascii_lowercase().as_str() {
         "id" if !value.is_empty() => Ok(Grantee::User(value.to_owned())),
-        "uri" => Group::from_uri(value)
+        "uri" => GranteeGroup::from_uri(value)
             .map(Grantee::Group)
             .ok_or(AclError::NoSuchGroup),
         "emailaddress" => Err(AclError::UnresolvableEmail),
@@ -311,50 +317,56 @@ impl AclControls {
     }
 
     /// Validates the ACL requested for a bucket, and returns it as explicit grants.
-    pub fn bucket_acl(&self, requested_acl: &RequestedAcl, owner: &str) -> Result<Acl, AclError> {
-        self.check_against_settings(
+    pub fn resolve_bucket_acl(
+        &self,
+        requested_acl: &RequestedAcl,
+        bucket_owner: &str,
+    ) -> Result<Acl, AclError> {
+        self.apply_bucket_settings(
             requested_acl,
-            requested_acl.to_acl(AclResource::Bucket, owner, owner)?,
-            owner,
+            requested_acl.to_acl(AclResource::Bucket, bucket_owner, bucket_owner)?,
+            bucket_owner,
         )
     }
 
     /// Validates the ACL requested for an existing object, and returns it as explicit grants. The
     /// object's owner does not change.
-    pub fn object_acl(
+    pub fn resolve_object_acl(
         &self,
         requested_acl: &RequestedAcl,
-        owner: &str,
+        object_owner: &str,
         bucket_owner: &str,
     ) -> Result<Acl, AclError> {
-        self.check_against_settings(
+        self.apply_bucket_settings(
             requested_acl,
-            requested_acl.to_acl(AclResource::Object, owner, bucket_owner)?,
+            requested_acl.to_acl(AclResource::Object, object_owner, bucket_owner)?,
             bucket_owner,
         )
     }
 
     /// Validates the ACL requested for a new object, and returns it with the object's owner filled
-    /// in. `writer` is the writer's canonical id. If it is `None`, as for an anonymous write, the
+    /// in. `writer_id` is the writer's canonical id. If it is `None`, as for an anonymous write, the
     /// object belongs to the bucket owner.
-    pub fn new_object_acl(
+    pub fn resolve_new_object_acl(
         &self,
         requested_acl: &RequestedAcl,
-        writer: Option<&str>,
+        writer_id: Option<&str>,
         bucket_owner: &str,
     ) -> Result<Acl, AclError> {
         let is_owned_by_bucket_owner = match self.ownership {
             Ownership::BucketOwnerEnforced => true,
-            Ownership::BucketOwnerPreferred => requested_acl.is_canned(BUCKET_OWNER_FULL_CONTROL),
+            Ownership::BucketOwnerPreferred => {
+                requested_acl.is_canned_acl_named(BUCKET_OWNER_FULL_CONTROL)
+            }
             Ownership::ObjectWriter => false,
         };
-        let owner = writer
+        let object_owner = writer_id
             .filter(|_| !is_owned_by_bucket_owner)
             .unwrap_or(bucket_owner);
-        self.object_acl(requested_acl, owner, bucket_owner)
+        self.resolve_object_acl(requested_acl, object_owner, bucket_owner)
     }
 
-    fn check_against_settings(
+    fn apply_bucket_settings(
         &self,
         requested_acl: &RequestedAcl,
         acl: Acl,
@@ -432,7 +444,7 @@ mod tests {
             ("bucket-owner-full-control", ", alice FULL_CONTROL", ""),
         ] {
             let acl = PERMISSIVE_CONTROLS
-                .new_object_acl(&canned_acl(name), Some("bob"), "alice")
+                .resolve_new_object_acl(&canned_acl(name), Some("bob"), "alice")
                 .unwrap();
             assert_eq!(
                 (acl.owner.as_str(), format_grants(&acl)),
@@ -440,7 +452,7 @@ mod tests {
                 "{name}"
             );
             let acl = PERMISSIVE_CONTROLS
-                .bucket_acl(&canned_acl(name), "alice")
+                .resolve_bucket_acl(&canned_acl(name), "alice")
                 .unwrap();
             assert_eq!(
                 format_grants(&acl),
@@ -449,7 +461,7 @@ mod tests {
             );
         }
         let log_delivery_acl = PERMISSIVE_CONTROLS
-            .bucket_acl(&canned_acl("log-delivery-write"), "alice")
+            .resolve_bucket_acl(&canned_acl("log-delivery-write"), "alice")
             .unwrap();
         assert_eq!(
             format_grants(&log_delivery_acl),
@@ -457,7 +469,7 @@ mod tests {
         );
         for name in ["log-delivery-write", "Private", ""] {
             let error = PERMISSIVE_CONTROLS
-                .new_object_acl(&canned_acl(name), Some("bob"), "alice")
+                .resolve_new_object_acl(&canned_acl(name), Some("bob"), "alice")
                 .unwrap_err();
             assert_eq!(error, AclError::UnknownCannedAcl(name.to_owned()));
         }
@@ -475,7 +487,7 @@ mod tests {
             ("x-amz-meta-grant", "id=x"),
         ]);
         let acl = PERMISSIVE_CONTROLS
-            .new_object_acl(&requested_acl.clone().unwrap(), Some("dave"), "alice")
+            .resolve_new_object_acl(&requested_acl.clone().unwrap(), Some("dave"), "alice")
             .unwrap();
         assert_eq!(
             format_grants(&acl),
@@ -493,7 +505,7 @@ mod tests {
             parse_headers(&[("x-amz-date", "d")]),
             Ok(RequestedAcl::Unspecified)
         );
-        for (value, code) in [
+        for (value, expected_error_code) in [
             (
                 "emailAddress=a@example.com",
                 "UnresolvableGrantByEmailAddress",
@@ -511,7 +523,7 @@ mod tests {
                 parse_headers(&[("x-amz-grant-read", value)])
                     .unwrap_err()
                     .code(),
-                code,
+                expected_error_code,
                 "{value}"
             );
         }
@@ -524,9 +536,12 @@ mod tests {
             canned_with_grants_result.unwrap_err().code(),
             "InvalidRequest"
         );
-        let repeated_header =
+        let repeated_header_result =
             parse_headers(&[("x-amz-acl", "private"), ("x-amz-acl", "public-read")]);
-        assert_eq!(repeated_header.unwrap_err().code(), "InvalidArgument");
+        assert_eq!(
+            repeated_header_result.unwrap_err().code(),
+            "InvalidArgument"
+        );
     }
 
     #[test]
@@ -543,12 +558,16 @@ mod tests {
             owner_grant,
         ] {
             assert_eq!(
-                owner_enforced_controls.new_object_acl(&requested_acl, Some("bob"), "alice"),
+                owner_enforced_controls.resolve_new_object_acl(
+                    &requested_acl,
+                    Some("bob"),
+                    "alice"
+                ),
                 Ok(Acl::private("alice")),
                 "{requested_acl:?}"
             );
             assert_eq!(
-                owner_enforced_controls.bucket_acl(&requested_acl, "alice"),
+                owner_enforced_controls.resolve_bucket_acl(&requested_acl, "alice"),
                 Ok(Acl::private("alice")),
                 "{requested_acl:?}"
             );
@@ -560,7 +579,11 @@ mod tests {
             other_user_grant,
         ] {
             assert_eq!(
-                owner_enforced_controls.new_object_acl(&requested_acl, Some("bob"), "alice"),
+                owner_enforced_controls.resolve_new_object_acl(
+                    &requested_acl,
+                    Some("bob"),
+                    "alice"
+                ),
                 Err(AclError::NotSupported),
                 "{requested_acl:?}"
             );
@@ -570,14 +593,16 @@ mod tests {
     #[test]
     fn default_acls_are_recognized() {
         assert!(
-            RequestedAcl::Unspecified.is_default(false) && canned_acl("private").is_default(false)
+            RequestedAcl::Unspecified.yields_default_acl(false)
+                && canned_acl("private").yields_default_acl(false)
         );
         let owner_full_control = canned_acl("bucket-owner-full-control");
         assert_eq!(
-            [true, false].map(|is_bucket_owner| owner_full_control.is_default(is_bucket_owner)),
+            [true, false]
+                .map(|is_bucket_owner| owner_full_control.yields_default_acl(is_bucket_owner)),
             [true, false]
         );
-        assert!(!canned_acl("public-read").is_default(true));
+        assert!(!canned_acl("public-read").yields_default_acl(true));
         for requested_acl in [
             RequestedAcl::Unspecified,
             canned_acl("private"),
@@ -585,7 +610,7 @@ mod tests {
             canned_acl("bucket-owner-read"),
         ] {
             assert_eq!(
-                PERMISSIVE_CONTROLS.new_object_acl(&requested_acl, Some("alice"), "alice"),
+                PERMISSIVE_CONTROLS.resolve_new_object_acl(&requested_acl, Some("alice"), "alice"),
                 Ok(Acl::private("alice"))
             );
         }
@@ -599,7 +624,7 @@ mod tests {
         };
         let object_owner = |controls: AclControls, requested_acl: &RequestedAcl, writer| {
             controls
-                .new_object_acl(requested_acl, writer, "alice")
+                .resolve_new_object_acl(requested_acl, writer, "alice")
                 .unwrap()
                 .owner
         };
@@ -648,14 +673,14 @@ mod tests {
         ] {
             assert_eq!(
                 blocking_controls
-                    .new_object_acl(&canned_acl(name), Some("bob"), "alice")
+                    .resolve_new_object_acl(&canned_acl(name), Some("bob"), "alice")
                     .is_err(),
                 is_public,
                 "{name}"
             );
             assert_eq!(
                 blocking_controls
-                    .bucket_acl(&canned_acl(name), "alice")
+                    .resolve_bucket_acl(&canned_acl(name), "alice")
                     .is_err(),
                 is_public,
                 "{name}"

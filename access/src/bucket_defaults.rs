@@ -28,8 +28,8 @@ impl Default for BucketDefaults {
 impl BucketDefaults {
     /// Parses the stored document. If it is missing or unparsable, returns S3's own defaults: ACLs
     /// disabled and public access blocked.
-    pub fn from_document(document: Option<&String>) -> Self {
-        document
+    pub fn from_document(document_text: Option<&String>) -> Self {
+        document_text
             .and_then(|text| serde_json::from_str(text).ok())
             .unwrap_or_default()
     }

@@ -121,9 +121,11 @@ pub fn all() -> &'static [BuiltinPolicy] {
 }
 
 /// Looks up a built-in policy by name or ARN.
-pub fn find(name: &str) -> Option<&'static BuiltinPolicy> {
-    let name = name.strip_prefix(ARN_PREFIX).unwrap_or(name);
-    BUILTIN_POLICIES.iter().find(|policy| policy.name == name)
+pub fn find(name_or_arn: &str) -> Option<&'static BuiltinPolicy> {
+    let name_or_arn = name_or_arn.strip_prefix(ARN_PREFIX).unwrap_or(name_or_arn);
+    BUILTIN_POLICIES
+        .iter()
+        .find(|policy| policy.name == name_or_arn)
 }
 
 impl BuiltinPolicy {

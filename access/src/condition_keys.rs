@@ -275,7 +275,7 @@ fn key_matches(known_key: &str, key: &str) -> bool {
 fn actions_for_key(key: &str) -> Option<&'static [&'static str]> {
     ACTION_SPECIFIC_KEYS
         .iter()
-        .find(|(name, _)| key_matches(name, key))
+        .find(|(known_key, _)| key_matches(known_key, key))
         .map(|(_, actions)| *actions)
 }
 
@@ -284,18 +284,22 @@ pub(crate) fn is_identity_provider_key(key: &str) -> bool {
     key.split_once(':').is_some_and(|(prefix, _)| {
         !SERVICE_PREFIXES
             .iter()
-            .any(|name| name.eq_ignore_ascii_case(prefix))
+            .any(|service_prefix| service_prefix.eq_ignore_ascii_case(prefix))
     })
 }
 
 /// Returns which requests supply the key, or `None` if it is not an S3 condition key.
 pub fn availability(key: &str) -> Option<KeyAvailability> {
-    let is_listed_in = |names: &[&str]| names.iter().any(|name| key_matches(name, key));
+    let is_listed_in = |known_keys: &[&str]| {
+        known_keys
+            .iter()
+            .any(|known_key| key_matches(known_key, key))
+    };
     let is_session_claim = key.rsplit_once(':').is_some_and(|(_, claim)| {
         is_identity_provider_key(key)
             && SESSION_CLAIMS
                 .iter()
-                .any(|name| name.eq_ignore_ascii_case(claim))
+                .any(|session_claim| session_claim.eq_ignore_ascii_case(claim))
     });
     if is_session_claim || is_listed_in(GENERAL_KEYS) {
         Some(KeyAvailability::AnyAction)
@@ -310,9 +314,12 @@ pub fn availability(key: &str) -> Option<KeyAvailability> {
 
 /// Whether `key` may be set in a request whose main action is `action`. Only a key in
 /// `ACTION_SPECIFIC_KEYS` can give false.
-pub fn applies_to(key: &str, action: &str) -> bool {
-    actions_for_key(key)
-        .is_none_or(|actions| actions.iter().any(|name| name.eq_ignore_ascii_case(action)))
+pub fn applies_to_action(key: &str, action: &str) -> bool {
+    actions_for_key(key).is_none_or(|actions| {
+        actions
+            .iter()
+            .any(|supported_action| supported_action.eq_ignore_ascii_case(action))
+    })
 }
 
 /// Returns the given actions, followed by the additional actions that `DEPENDENT_ACTIONS` lists for
@@ -325,13 +332,13 @@ pub fn with_dependent_actions(
         .filter(move |(main_action, _)| actions.contains(main_action));
     actions
         .iter()
-        .chain(dependencies.flat_map(|(_, actions)| *actions))
+        .chain(dependencies.flat_map(|(_, dependent_actions)| *dependent_actions))
         .copied()
 }
 
 /// Converts a key to the form used in parsed policies: lower case, and without the trailing slash
 /// of an identity provider's name (`id.example/:sub` becomes `id.example:sub`).
-pub(crate) fn normalize(key: &str) -> Box<str> {
+pub(crate) fn normalize_key(key: &str) -> Box<str> {
     let key = key.to_lowercase();
     if is_identity_provider_key(&key) {
         key.replacen("/:", ":", 1)

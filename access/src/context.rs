@@ -9,7 +9,7 @@ impl Context {
     /// Adds a value to a key, such as `aws:SourceIp`.
     pub fn add(&mut self, key: &str, value: impl Into<String>) {
         let key = key.to_ascii_lowercase();
-        match self.0.iter_mut().find(|(name, _)| *name == key) {
+        match self.0.iter_mut().find(|(stored_key, _)| *stored_key == key) {
             Some((_, values)) => values.push(value.into()),
             None => self.0.push((key, vec![value.into()])),
         }
@@ -17,7 +17,8 @@ impl Context {
 
     /// Removes all values of a key.
     pub fn remove(&mut self, key: &str) {
-        self.0.retain(|(name, _)| !name.eq_ignore_ascii_case(key));
+        self.0
+            .retain(|(stored_key, _)| !stored_key.eq_ignore_ascii_case(key));
     }
 
     /// Keeps only the keys for which `predicate` returns true. The predicate receives the keys in
@@ -30,7 +31,7 @@ impl Context {
     pub fn get(&self, key: &str) -> Option<&[String]> {
         self.0
             .iter()
-            .find(|(name, _)| name.eq_ignore_ascii_case(key))
+            .find(|(stored_key, _)| stored_key.eq_ignore_ascii_case(key))
             .map(|(_, values)| values.as_slice())
     }
 
@@ -38,7 +39,7 @@ impl Context {
     pub(crate) fn get_lowercase(&self, key: &str) -> Option<&[String]> {
         self.0
             .iter()
-            .find(|(name, _)| name == key)
+            .find(|(stored_key, _)| stored_key == key)
             .map(|(_, values)| values.as_slice())
     }
 }

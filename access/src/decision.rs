@@ -15,13 +15,13 @@ const TRUST_ACTION_PREFIXES: [&str; 3] =
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ApplicablePolicies<'a> {
     /// The policies of the user and its groups, or of the role.
-    pub identity: &'a [Arc<NamedPolicy>],
+    pub identity_policies: &'a [Arc<NamedPolicy>],
     /// Limits what the identity policies can allow.
-    pub boundary: Option<&'a NamedPolicy>,
+    pub permissions_boundary: Option<&'a NamedPolicy>,
     /// If there are any session policies, at least one of them must allow the request.
     pub session: &'a [Arc<NamedPolicy>],
     /// The bucket policy, or the role's trust policy.
-    pub resource: Option<&'a NamedPolicy>,
+    pub resource_policy: Option<&'a NamedPolicy>,
     /// Whether the requester owns the bucket, and so needs no policy to allow the request.
     pub is_bucket_owner: bool,
     /// Description of the ACL grant that allows the request, if any.
@@ -87,7 +87,7 @@ pub fn decide(policies: &ApplicablePolicies<'_>, request: &Request<'_>) -> Decis
         return Decision::allowed("root has full access");
     }
     let decision = with_prepared_request(request, |prepared_request| {
-        evaluate(policies, is_root, prepared_request)
+        evaluate_policies(policies, is_root, prepared_request)
     });
     let issuer = request
         .principal
@@ -107,7 +107,7 @@ pub fn decide(policies: &ApplicablePolicies<'_>, request: &Request<'_>) -> Decis
                 Some((PrincipalMatch::Direct, _))
             )
         });
-    let policies = ApplicablePolicies {
+    let issuer_policies = ApplicablePolicies {
         session: &[],
         ..*policies
     };
@@ -118,9 +118,9 @@ pub fn decide(policies: &ApplicablePolicies<'_>, request: &Request<'_>) -> Decis
         },
         |prepared_request| {
             if resource_policy_names_federated_user {
-                policies.find_explicit_deny(prepared_request)
+                issuer_policies.find_explicit_deny(prepared_request)
             } else {
-                Some(evaluate(&policies, false, prepared_request))
+                Some(evaluate_policies(&issuer_policies, false, prepared_request))
             }
         },
     );
@@ -136,10 +136,10 @@ pub fn decide(policies: &ApplicablePolicies<'_>, request: &Request<'_>) -> Decis
 /// A policy statement that matches a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct MatchedStatement<'a> {
-    pub policy: &'a str,
+    pub policy_name: &'a str,
     /// The statement's label: `statement "ReadOnly"` if it has that `Sid`, otherwise its position,
     /// as in `statement 2`.
-    pub statement: &'a str,
+    pub statement_label: &'a str,
     /// Whether the statement's effect is `Allow`.
     pub is_allow: bool,
 }
@@ -152,9 +152,9 @@ pub fn matching_statements<'a>(
     let find_matches_in_policy =
         |named_policy: &'a NamedPolicy, prepared_request: &PreparedRequest<'_>| {
             let statements = named_policy.policy.matching_statements(prepared_request);
-            let matches = statements.map(|(statement, is_allow)| MatchedStatement {
-                policy: &named_policy.name,
-                statement,
+            let matches = statements.map(|(statement_label, is_allow)| MatchedStatement {
+                policy_name: &named_policy.name,
+                statement_label,
                 is_allow,
             });
             matches.collect::<Vec<_>>()
@@ -172,8 +172,8 @@ fn with_prepared_request<T>(
     request: &Request<'_>,
     callback: impl FnOnce(&PreparedRequest<'_>) -> T,
 ) -> T {
-    let mut buffer = [0; 64];
-    let action = to_lowercase(request.action, &mut buffer);
+    let mut lowercase_buffer = [0; 64];
+    let action = lowercase_action(request.action, &mut lowercase_buffer);
     // An S3 action without a specific resource applies to all buckets.
     let resource = match request.resource {
         "*" if action.starts_with("s3:") => "arn:aws:s3:::*",
@@ -186,7 +186,7 @@ fn with_prepared_request<T>(
     }))
 }
 
-fn evaluate(
+fn evaluate_policies(
     policies: &ApplicablePolicies<'_>,
     is_root: bool,
     prepared_request: &PreparedRequest<'_>,
@@ -220,7 +220,7 @@ fn evaluate(
 
 /// Returns `action` in lower case. Does not allocate if the action fits in `buffer`, as all known
 /// actions do.
-fn to_lowercase<'a>(action: &str, buffer: &'a mut [u8; 64]) -> Cow<'a, str> {
+fn lowercase_action<'a>(action: &str, buffer: &'a mut [u8; 64]) -> Cow<'a, str> {
     let Some(lowercase) = buffer.get_mut(..action.len()) else {
         return action.to_ascii_lowercase().into();
     };
@@ -235,29 +235,29 @@ struct StatementDescription<'a>(&'a str, &'a str);
 
 impl fmt::Display for StatementDescription<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self(statement, policy) = self;
-        write!(f, "{statement} of {policy}")
+        let Self(statement_label, policy_name) = self;
+        write!(f, "{statement_label} of {policy_name}")
     }
 }
 
 fn find_explicit_deny_in(
-    policy: &NamedPolicy,
+    named_policy: &NamedPolicy,
     prepared_request: &PreparedRequest<'_>,
 ) -> Option<Decision> {
-    let statement = policy.policy.find_deny(prepared_request)?;
+    let statement_label = named_policy.policy.find_deny(prepared_request)?;
     Some(Decision::denied(
-        StatementDescription(statement, &policy.name).to_string(),
+        StatementDescription(statement_label, &named_policy.name).to_string(),
     ))
 }
 
 fn find_allowing_statement<'a>(
-    policy: &'a NamedPolicy,
+    named_policy: &'a NamedPolicy,
     prepared_request: &PreparedRequest<'_>,
 ) -> Option<(PrincipalMatch, StatementDescription<'a>)> {
-    let (principal_match, statement) = policy.policy.find_allow(prepared_request)?;
+    let (principal_match, statement_label) = named_policy.policy.find_allow(prepared_request)?;
     Some((
         principal_match,
-        StatementDescription(statement, &policy.name),
+        StatementDescription(statement_label, &named_policy.name),
     ))
 }
 
@@ -265,13 +265,13 @@ impl ApplicablePolicies<'_> {
     /// Returns the first explicit deny in any of the policies.
     fn find_explicit_deny(&self, prepared_request: &PreparedRequest<'_>) -> Option<Decision> {
         let identity_and_session_policies = self
-            .identity
+            .identity_policies
             .iter()
             .chain(self.session)
             .map(|policy| &**policy);
-        self.resource
+        self.resource_policy
             .into_iter()
-            .chain(self.boundary)
+            .chain(self.permissions_boundary)
             .chain(identity_and_session_policies)
             .find_map(|policy| find_explicit_deny_in(policy, prepared_request))
     }
@@ -290,7 +290,7 @@ impl ApplicablePolicies<'_> {
         // resource), which has no trust policy.
         let needs_trust_policy = TRUST_ACTION_PREFIXES
             .iter()
-            .any(|action| prepared_request.request.action.starts_with(action))
+            .any(|action_prefix| prepared_request.request.action.starts_with(action_prefix))
             && !prepared_request
                 .request
                 .resource
@@ -328,14 +328,14 @@ impl ApplicablePolicies<'_> {
             return Ok("the bucket owner has full access".to_owned());
         }
         if let Some((_, statement)) = self
-            .identity
+            .identity_policies
             .iter()
             .find_map(|policy| find_allowing_statement(policy, prepared_request))
         {
             return Ok(statement.to_string());
         }
         match (self.acl_allow_reason, resource_match) {
-            (Some(grant), _) if !needs_trust_policy => Ok(grant.to_owned()),
+            (Some(acl_reason), _) if !needs_trust_policy => Ok(acl_reason.to_owned()),
             (_, Some((_, statement))) => Err(Decision::denied(format!(
                 "no policy allows the request: {statement} only delegates to the requester's \
                  identity policies, and none of them allows it"
@@ -350,7 +350,7 @@ impl ApplicablePolicies<'_> {
         &self,
         prepared_request: &PreparedRequest<'_>,
     ) -> Option<(PrincipalMatch, StatementDescription<'_>)> {
-        let policy = self.resource?;
+        let policy = self.resource_policy?;
         let is_restricted =
             self.restrict_public_buckets && !prepared_request.request.principal.is_in_account();
         if is_restricted && policy.policy.is_public() {
@@ -380,7 +380,10 @@ impl ApplicablePolicies<'_> {
     ) -> Option<Decision> {
         let is_allowed_by =
             |policy: &NamedPolicy| policy.policy.find_allow(prepared_request).is_some();
-        if let Some(boundary) = self.boundary.filter(|boundary| !is_allowed_by(boundary)) {
+        if let Some(boundary) = self
+            .permissions_boundary
+            .filter(|boundary| !is_allowed_by(boundary))
+        {
             return Some(Decision::denied(format!(
                 "the permissions boundary ({}) does not allow the request",
                 boundary.name
@@ -400,13 +403,13 @@ impl ApplicablePolicies<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{ACCOUNT, Context, Policy, Principal};
+    use crate::{ACCOUNT_ID, Context, Policy, Principal};
 
     fn user(name: &str) -> Principal {
         Principal {
             kind: PrincipalKind::User,
-            arn: format!("arn:aws:iam::{ACCOUNT}:user/{name}"),
-            role: None,
+            arn: format!("arn:aws:iam::{ACCOUNT_ID}:user/{name}"),
+            role_arn: None,
             issuer: None,
             id: format!("AIDA{name}"),
             name: Some(name.to_owned()),
@@ -421,13 +424,13 @@ mod tests {
         })
     }
 
-    fn identity_policy(statement: &str) -> Arc<NamedPolicy> {
-        let text = format!(r#"{{"Version": "2012-10-17", "Statement": [{statement}]}}"#);
+    fn identity_policy(statement_json: &str) -> Arc<NamedPolicy> {
+        let text = format!(r#"{{"Version": "2012-10-17", "Statement": [{statement_json}]}}"#);
         named_policy("policy P of the user alice", Policy::parse_identity(&text))
     }
 
-    fn bucket_policy(statement: &str) -> Arc<NamedPolicy> {
-        let text = format!(r#"{{"Version": "2012-10-17", "Statement": [{statement}]}}"#);
+    fn bucket_policy(statement_json: &str) -> Arc<NamedPolicy> {
+        let text = format!(r#"{{"Version": "2012-10-17", "Statement": [{statement_json}]}}"#);
         named_policy("the bucket policy", Policy::parse_bucket(&text, "data"))
     }
 
@@ -451,7 +454,7 @@ mod tests {
         let policies = [identity_policy(read_statement)];
         let decision = decide_get_object(
             &ApplicablePolicies {
-                identity: &policies,
+                identity_policies: &policies,
                 ..ApplicablePolicies::default()
             },
             &user("alice"),
@@ -463,8 +466,8 @@ mod tests {
         let deny_statement = r#"{"Effect": "Deny", "Principal": "*", "Action": "s3:*", "Resource": "arn:aws:s3:::data/*"}"#;
         let policy = bucket_policy(deny_statement);
         let policies = ApplicablePolicies {
-            identity: &policies,
-            resource: Some(&policy),
+            identity_policies: &policies,
+            resource_policy: Some(&policy),
             is_bucket_owner: true,
             ..ApplicablePolicies::default()
         };

@@ -28,7 +28,7 @@ pub fn policy(bytes: &[u8]) -> bool {
         "the extra checks on bucket policies must not change the parsed policy"
     );
     let is_valid_policy = identity_policy.is_ok() || resource_policy.is_ok();
-    for principal in [anonymous(), user()] {
+    for principal in [anonymous_principal(), user_principal()] {
         for action in ["s3:GetObject", "sts:AssumeRole"] {
             check_invariants(
                 identity_policy.as_ref().ok(),
@@ -41,16 +41,16 @@ pub fn policy(bytes: &[u8]) -> bool {
     is_valid_policy
 }
 
-fn anonymous() -> Principal {
+fn anonymous_principal() -> Principal {
     Principal::anonymous()
 }
 
-fn user() -> Principal {
+fn user_principal() -> Principal {
     let to_owned = |text: &str| text.to_owned();
     Principal {
         kind: PrincipalKind::User,
         arn: to_owned("arn:aws:iam::000000000000:user/alice"),
-        role: None,
+        role_arn: None,
         issuer: None,
         id: to_owned("AIDAALICE"),
         name: Some(to_owned("alice")),
@@ -84,10 +84,10 @@ fn check_invariants(
         identity_policy.map(to_named_policy),
         resource_policy.map(to_named_policy),
     );
-    let policies: Vec<Arc<NamedPolicy>> = identity_policy.into_iter().collect();
+    let identity_policies: Vec<Arc<NamedPolicy>> = identity_policy.into_iter().collect();
     let applicable_policies = ApplicablePolicies {
-        identity: &policies,
-        resource: resource_policy.as_deref(),
+        identity_policies: &identity_policies,
+        resource_policy: resource_policy.as_deref(),
         ..ApplicablePolicies::default()
     };
     let request = Request {
@@ -128,7 +128,7 @@ fn check_invariants(
         "bucket ownership and an ACL grant must not turn an allow into a denial"
     );
     let policies_with_boundary = ApplicablePolicies {
-        boundary: policies.first().map(|policy| &**policy),
+        permissions_boundary: identity_policies.first().map(|policy| &**policy),
         ..applicable_policies
     };
     assert_eq!(

@@ -28,6 +28,6 @@ pub use context::Context;
 pub use decision::{ApplicablePolicies, Decision, MatchedStatement, decide, matching_statements};
 pub use directory::{Credential, Directory, Identity};
 pub use policy::{NamedPolicy, Network, Policy, PolicyError};
-pub use principal::{ACCOUNT, Principal, PrincipalKind};
+pub use principal::{ACCOUNT_ID, Principal, PrincipalKind};
 pub use request::Request;
 pub use session::Session;

@@ -16,7 +16,7 @@ mod statement;
 mod values;
 
 pub(crate) use bigrams::PreparedRequest;
-pub use check::Finding;
+pub use check::LintFinding;
 pub use condition::COPY_SOURCE_KEY;
 pub use error::PolicyError;
 pub(crate) use principals::PolicyPrincipal;
@@ -74,7 +74,7 @@ impl Policy {
         let policy = Self::parse(text, PolicyKind::Resource)?;
         for statement in &policy.statements {
             bucket::check_statement(statement, bucket_name)
-                .map_err(|error| error.with_location(&statement.label))?;
+                .map_err(|error| error.prepend_location(&statement.label))?;
         }
         Ok(policy)
     }
@@ -91,11 +91,11 @@ impl Policy {
             };
             return Err(PolicyError(message.to_owned()));
         };
-        let (mut has_variables, mut statements) = (false, None);
+        let (mut supports_variables, mut statement_element) = (false, None);
         for (name, value) in elements {
             match (name.as_str(), value) {
                 ("Version", Json::String(version)) if version == "2012-10-17" => {
-                    has_variables = true;
+                    supports_variables = true;
                 }
                 ("Version", Json::String(version)) if version == "2008-10-17" => {}
                 ("Version", _) => {
@@ -103,32 +103,36 @@ impl Policy {
                     return Err(PolicyError(message.to_owned()));
                 }
                 ("Id", Json::String(_)) if kind != PolicyKind::Identity => {}
-                ("Statement", value) => statements = Some(value),
+                ("Statement", value) => statement_element = Some(value),
                 (name, _) => return Err(PolicyError(format!("Unknown field {name}"))),
             }
         }
-        let statements = match statements {
+        let statement_element = match statement_element {
             Some(Json::List(list)) => &list[..],
             Some(statement) => std::slice::from_ref(statement),
             None => return Err(PolicyError("Missing required field Statement".to_owned())),
         };
-        Ok(Self::from_statements(statements, kind, has_variables)?)
+        Ok(Self::from_statements(
+            statement_element,
+            kind,
+            supports_variables,
+        )?)
     }
 
     fn from_statements(
-        statements: &[Json],
+        statements_json: &[Json],
         kind: PolicyKind,
-        has_variables: bool,
+        supports_variables: bool,
     ) -> Result<Self, ParseError> {
-        if statements.is_empty() {
+        if statements_json.is_empty() {
             return Err(ParseError::new("Statement is empty!"));
         }
-        let mut parsed_statements: Vec<Statement> = Vec::with_capacity(statements.len());
-        for (position, json) in (1..).zip(statements) {
+        let mut parsed_statements: Vec<Statement> = Vec::with_capacity(statements_json.len());
+        for (position, statement_json) in (1..).zip(statements_json) {
             let add_location =
-                |error: ParseError| error.with_location(format_args!("Statement[{position}]"));
-            let statement =
-                Statement::parse(json, position, kind, has_variables).map_err(add_location)?;
+                |error: ParseError| error.prepend_location(format_args!("Statement[{position}]"));
+            let statement = Statement::parse(statement_json, position, kind, supports_variables)
+                .map_err(add_location)?;
             if statement.sid.is_some()
                 && parsed_statements
                     .iter()
@@ -153,16 +157,16 @@ impl Policy {
         })
     }
 
-    /// Makes the policy match principals by unique id instead of by ARN, for each ARN in `ids`.
+    /// Makes the policy match principals by unique id instead of by ARN, for each ARN in `ids_by_arn`.
     #[must_use]
-    pub fn with_principal_ids(mut self, ids: &PrincipalIds) -> Self {
+    pub fn with_principal_ids(mut self, ids_by_arn: &PrincipalIds) -> Self {
         let principal_elements = self
             .statements
             .iter_mut()
             .filter_map(|statement| statement.principals.as_mut());
         for principal in principal_elements.flat_map(|element| element.list.iter_mut()) {
             if let PolicyPrincipal::Arn(arn) = principal
-                && let Some(id) = ids.get(&**arn)
+                && let Some(id) = ids_by_arn.get(&**arn)
             {
                 *principal = PolicyPrincipal::BoundToId {
                     arn: arn.clone(),

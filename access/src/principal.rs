@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 /// The service principal that writes server access logs.
-pub const LOG_DELIVERY: &str = "logging.s3.amazonaws.com";
+pub const LOG_DELIVERY_SERVICE: &str = "logging.s3.amazonaws.com";
 
 /// The id of a cluster's only account. All clusters use the same id, so that policies are portable
 /// between clusters.
-pub const ACCOUNT: &str = "000000000000";
+pub const ACCOUNT_ID: &str = "000000000000";
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum PrincipalKind {
@@ -31,12 +31,12 @@ pub enum PrincipalKind {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Principal {
     pub kind: PrincipalKind,
-    /// For example `arn:aws:iam::ACCOUNT:user/alice` or
-    /// `arn:aws:sts::ACCOUNT:assumed-role/ROLE/SESSION`. For a web identity, this is the identity
+    /// For example `arn:aws:iam::ACCOUNT_ID:user/alice` or
+    /// `arn:aws:sts::ACCOUNT_ID:assumed-role/ROLE/SESSION`. For a web identity, this is the identity
     /// provider's ARN. Empty for anonymous requesters and for services.
     pub arn: String,
-    /// For a role session, the role's ARN: `arn:aws:iam::ACCOUNT:role/ROLE`.
-    pub role: Option<String>,
+    /// For a role session, the role's ARN: `arn:aws:iam::ACCOUNT_ID:role/ROLE`.
+    pub role_arn: Option<String>,
     /// For a federated user, the user who created the session with `GetFederationToken`.
     pub issuer: Option<Arc<Principal>>,
     /// `aws:userid`: a user's unique id, or `ROLE-ID:SESSION` for a role session.
@@ -54,7 +54,7 @@ impl Principal {
         Self {
             kind: PrincipalKind::Anonymous,
             arn: String::new(),
-            role: None,
+            role_arn: None,
             issuer: None,
             id: "anonymous".to_owned(),
             name: None,
@@ -63,7 +63,7 @@ impl Principal {
     }
 
     /// Returns the principal of a web identity token. `provider_arn` has the form
-    /// `arn:aws:iam::ACCOUNT:oidc-provider/HOST/PATH`.
+    /// `arn:aws:iam::ACCOUNT_ID:oidc-provider/HOST/PATH`.
     pub fn web_identity(provider_arn: &str, subject: &str) -> Self {
         Self {
             kind: PrincipalKind::WebIdentity,
@@ -77,7 +77,7 @@ impl Principal {
     pub fn log_delivery() -> Self {
         Self {
             kind: PrincipalKind::Service,
-            id: LOG_DELIVERY.to_owned(),
+            id: LOG_DELIVERY_SERVICE.to_owned(),
             ..Self::anonymous()
         }
     }

@@ -1,6 +1,6 @@
 //! The request that policies are evaluated against.
 
-use crate::{ACCOUNT, Context, Principal, PrincipalKind};
+use crate::{ACCOUNT_ID, Context, Principal, PrincipalKind};
 
 /// A request to authorize.
 #[derive(Clone, Copy, Debug)]
@@ -48,22 +48,22 @@ impl<'a> Request<'a> {
     /// describe the principal are derived from `principal` and never read from `context`, so they
     /// cannot be spoofed.
     pub fn condition_values(&self, key: &str) -> Option<ConditionValues<'a>> {
-        let Some(name) = key.strip_prefix("aws:") else {
+        let Some(global_key_name) = key.strip_prefix("aws:") else {
             return self.context.get_lowercase(key).map(ConditionValues::Many);
         };
         let principal = self.principal;
         let is_service = principal.kind == PrincipalKind::Service;
         let is_anonymous = principal.kind == PrincipalKind::Anonymous;
-        let value = match name {
+        let value = match global_key_name {
             "username" => principal.name.as_deref(),
             "userid" => Some(principal.id.as_str()),
             "principalarn" => principal
-                .role
+                .role_arn
                 .as_deref()
                 .or(Some(principal.arn.as_str()))
                 .filter(|arn| !arn.is_empty()),
             "principalaccount" if is_anonymous => Some("anonymous"),
-            "principalaccount" => principal.is_in_account().then_some(ACCOUNT),
+            "principalaccount" => principal.is_in_account().then_some(ACCOUNT_ID),
             "principalisawsservice" => {
                 (!is_anonymous).then_some(if is_service { "true" } else { "false" })
             }
@@ -77,7 +77,7 @@ impl<'a> Request<'a> {
                 "false"
             }),
             "viaawsmcpservice" => Some("false"),
-            "resourceaccount" => Some(ACCOUNT),
+            "resourceaccount" => Some(ACCOUNT_ID),
             "principaltype" => Some(match principal.kind {
                 PrincipalKind::Anonymous => "Anonymous",
                 PrincipalKind::Root => "Account",

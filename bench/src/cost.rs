@@ -1,7 +1,7 @@
 //! Measures an operation's wall-clock time, and the CPU time that this process and the local
 //! servers spend on it.
 
-use super::processes::{CpuSecondsByRole, Processes, cpu_seconds};
+use super::processes::{CpuSecondsByRole, MeasuredProcesses, cpu_seconds};
 use anyhow::Result;
 use std::time::Instant;
 
@@ -16,7 +16,7 @@ pub(super) struct Cost {
 impl Cost {
     /// Runs `work`, and returns its result and cost.
     pub(super) async fn measure<T>(
-        processes: &Processes,
+        processes: &MeasuredProcesses,
         work: impl Future<Output = Result<T>>,
     ) -> Result<(T, Self)> {
         let initial_cpu_seconds = (
@@ -26,12 +26,12 @@ impl Cost {
         let start_time = Instant::now();
         let result = work.await?;
         let elapsed_seconds = start_time.elapsed().as_secs_f64();
-        let client_seconds = cpu_seconds(std::process::id())? - initial_cpu_seconds.1;
+        let client_cpu_seconds = cpu_seconds(std::process::id())? - initial_cpu_seconds.1;
         let cpu_delta = |(role, final_seconds): (String, f64)| {
             let initial_seconds = initial_cpu_seconds.0.get(&role).copied().unwrap_or(0.0);
             (role, final_seconds - initial_seconds)
         };
-        let server_seconds = processes
+        let server_cpu_seconds = processes
             .cpu_seconds_by_role()?
             .into_iter()
             .map(cpu_delta)
@@ -40,8 +40,8 @@ impl Cost {
             result,
             Self {
                 elapsed_seconds,
-                server_cpu_seconds_by_role: server_seconds,
-                client_cpu_seconds: client_seconds,
+                server_cpu_seconds_by_role: server_cpu_seconds,
+                client_cpu_seconds,
             },
         ))
     }

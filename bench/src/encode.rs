@@ -56,7 +56,7 @@ pub fn run(arguments: &EncodeArguments) -> Result<()> {
     };
     let report = measure(&options, |progress_text| eprintln!("{progress_text}"))?;
     println!("{report}");
-    let (mut machine_description, mut rows) = (
+    let (mut machine_description, mut json_rows) = (
         report.machine.clone(),
         report.rows.iter().map(cpu_row_json).collect::<Vec<_>>(),
     );
@@ -68,14 +68,14 @@ pub fn run(arguments: &EncodeArguments) -> Result<()> {
             Ok(gpu_rows) => {
                 print_gpu_results(gpu.device_name(), &gpu_rows);
                 machine_description += &format!(", {}", gpu.device_name());
-                rows.extend(gpu_rows.iter().map(gpu_row_json));
+                json_rows.extend(gpu_rows.iter().map(gpu_row_json));
             }
         },
     }
     if let Some(path) = &arguments.json {
         let text = format!(
             "{:#}\n",
-            json!({ "machine": machine_description, "rows": rows })
+            json!({ "machine": machine_description, "rows": json_rows })
         );
         fs::write(path, text).with_context(|| format!("failed to write {}", path.display()))?;
     }
@@ -165,7 +165,7 @@ mod tests {
                 let matching_rows = rows
                     .iter()
                     .filter(|row| row["kernel"] == name && row["op"] == operation);
-                let residencies: Vec<_> = matching_rows
+                let cache_states: Vec<_> = matching_rows
                     .map(|row| {
                         assert_eq!(row["shard_bytes"], 4096);
                         assert!(row["gb_per_s"].as_f64().unwrap() > 0.0);
@@ -174,18 +174,18 @@ mod tests {
                         row["residency"].as_str().unwrap()
                     })
                     .collect();
-                assert_eq!(residencies, ["warm", "cold"], "{name} {operation}");
+                assert_eq!(cache_states, ["warm", "cold"], "{name} {operation}");
             }
         }
     }
 
     #[test]
     fn invalid_library_and_shard_size_are_reported() {
-        let build_arguments = |shard_size: &str, isal: Option<&str>| EncodeArguments {
+        let build_arguments = |shard_size: &str, isal_path: Option<&str>| EncodeArguments {
             shards: vec![shard_size.parse().unwrap()],
             rounds: 1,
             milliseconds: 0,
-            isal: isal.map(PathBuf::from),
+            isal: isal_path.map(PathBuf::from),
             json: None,
         };
         let error = run(&build_arguments("4KiB", Some("/nonexistent/libisal.so")))

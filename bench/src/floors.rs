@@ -47,26 +47,26 @@ struct OperationCost {
 }
 
 pub fn run(arguments: &FloorsArguments) -> Result<()> {
-    let mut floors = measure_round_trips()?;
+    let mut costs = measure_round_trips()?;
     let dir = &arguments.dir;
-    floors.extend(
+    costs.extend(
         measure_disk(dir)
             .with_context(|| format!("failed to measure direct I/O in {}", dir.display()))?,
     );
-    floors.extend(measure_memory()?);
-    let format_row = |floor: &OperationCost| {
+    costs.extend(measure_memory()?);
+    let format_row = |cost: &OperationCost| {
         vec![
-            floor.name.to_owned(),
-            format!("{:.1}", floor.elapsed_us),
-            format!("{:.1}", floor.cpu_us),
+            cost.name.to_owned(),
+            format!("{:.1}", cost.elapsed_us),
+            format!("{:.1}", cost.cpu_us),
         ]
     };
     table::print(
         &["operation", "elapsed µs", "CPU µs"],
-        &floors.iter().map(format_row).collect::<Vec<_>>(),
+        &costs.iter().map(format_row).collect::<Vec<_>>(),
     );
     if let Some(path) = &arguments.json {
-        let document = serde_json::json!({ "rows": floors });
+        let document = serde_json::json!({ "rows": costs });
         std::fs::write(path, serde_json::to_vec_pretty(&document)?)
             .with_context(|| format!("failed to write {}", path.display()))?;
     }
@@ -75,20 +75,20 @@ pub fn run(arguments: &FloorsArguments) -> Result<()> {
 
 /// Times `work`, which returns the number of operations that it ran. Returns the mean cost of one
 /// operation.
-fn measure(
+fn measure_mean_cost(
     name: &'static str,
     work: impl FnOnce() -> io::Result<usize>,
 ) -> io::Result<OperationCost> {
-    let cpu_us = || {
+    let read_process_cpu_us = || {
         let time = clock_gettime(ClockId::ProcessCPUTime);
         time.tv_sec as f64 * 1e6 + time.tv_nsec as f64 / 1e3
     };
-    let (start_time, initial_cpu_us) = (Instant::now(), cpu_us());
-    let count = work()? as f64;
+    let (start_time, initial_cpu_us) = (Instant::now(), read_process_cpu_us());
+    let operation_count = work()? as f64;
     Ok(OperationCost {
         name,
-        elapsed_us: start_time.elapsed().as_secs_f64() * 1e6 / count,
-        cpu_us: (cpu_us() - initial_cpu_us) / count,
+        elapsed_us: start_time.elapsed().as_secs_f64() * 1e6 / operation_count,
+        cpu_us: (read_process_cpu_us() - initial_cpu_us) / operation_count,
     })
 }
 
@@ -98,13 +98,13 @@ fn measure_repeatedly(
     name: &'static str,
     mut operation: impl FnMut(usize) -> io::Result<()>,
 ) -> io::Result<OperationCost> {
-    measure(name, || {
-        let (start_time, mut count) = (Instant::now(), 0);
-        while count == 0 || start_time.elapsed() < MEASUREMENT_DURATION {
-            operation(count)?;
-            count += 1;
+    measure_mean_cost(name, || {
+        let (start_time, mut iteration_count) = (Instant::now(), 0);
+        while iteration_count == 0 || start_time.elapsed() < MEASUREMENT_DURATION {
+            operation(iteration_count)?;
+            iteration_count += 1;
         }
-        Ok(count)
+        Ok(iteration_count)
     })
 }
 
@@ -152,20 +152,20 @@ fn measure_ping_pong<S: Read + Write + Send>(
             {}
         });
         let request = vec![PING; request_bytes];
-        let floor = measure_repeatedly(name, |_| {
+        let cost = measure_repeatedly(name, |_| {
             client_output.write_all(&request)?;
             client_input.read_exact(&mut [0; 8])
         });
         client_output.write_all(&vec![STOP; request_bytes])?;
-        floor
+        cost
     })
 }
 
 /// Runs `transfer` with a block-aligned buffer of 1 MiB.
 fn with_aligned_buffer<T>(transfer: impl FnOnce(&mut [u8]) -> T) -> T {
     let mut memory = vec![0x5a; MIB + BLOCK_BYTES];
-    let start = memory.as_ptr().align_offset(BLOCK_BYTES);
-    transfer(&mut memory[start..start + MIB])
+    let aligned_offset = memory.as_ptr().align_offset(BLOCK_BYTES);
+    transfer(&mut memory[aligned_offset..aligned_offset + MIB])
 }
 
 /// Calls `transfer` on every 1 MiB chunk of the file, from `DISK_THREADS` threads. Returns the
@@ -176,7 +176,7 @@ fn transfer_file_in_parallel(
     let run_thread = |first_chunk_index: usize| {
         let mut offsets = (first_chunk_index..DATA_SET_MIB)
             .step_by(DISK_THREADS)
-            .map(|index| (index * MIB) as u64);
+            .map(|chunk_index| (chunk_index * MIB) as u64);
         with_aligned_buffer(|buffer| offsets.try_for_each(|offset| transfer(buffer, offset)))
     };
     std::thread::scope(|scope| {
@@ -210,10 +210,10 @@ fn measure_disk(dir: &Path) -> io::Result<Vec<OperationCost>> {
     with_aligned_buffer(|buffer| {
         let block = &mut buffer[..BLOCK_BYTES];
         Ok(vec![
-            measure("1 MiB written and flushed, 16 at once", || {
+            measure_mean_cost("1 MiB written and flushed, 16 at once", || {
                 transfer_file_in_parallel(write_and_flush)
             })?,
-            measure("1 MiB read directly, 16 at once", || {
+            measure_mean_cost("1 MiB read directly, 16 at once", || {
                 transfer_file_in_parallel(|buffer, offset| file.read_exact_at(buffer, offset))
             })?,
             measure_repeatedly("4 KiB read directly", |count| {
@@ -229,8 +229,8 @@ fn measure_disk(dir: &Path) -> io::Result<Vec<OperationCost>> {
 fn measure_memory() -> io::Result<Vec<OperationCost>> {
     let (data, mut copy_destination) = (vec![0x5a_u8; DATA_SET_MIB * MIB], vec![1; MIB]);
     let measure_on_chunks = |name, operation: &mut dyn FnMut(&[u8])| {
-        measure_repeatedly(name, |count| {
-            operation(black_box(&data[count % DATA_SET_MIB * MIB..][..MIB]));
+        measure_repeatedly(name, |iteration| {
+            operation(black_box(&data[iteration % DATA_SET_MIB * MIB..][..MIB]));
             Ok(())
         })
     };

@@ -1,7 +1,7 @@
 //! Selects the gateway (or other S3 server) that `tenfour bench rdma`, `train` and `encryption` run
 //! against: either the gateway of a local cluster, or the endpoint given on the command line.
 
-use super::processes::Processes;
+use super::processes::MeasuredProcesses;
 use anyhow::{Context, Result, bail};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -78,10 +78,10 @@ pub(super) struct BenchGateway {
     pub(super) rdma_endpoints: Vec<Endpoint>,
     pub(super) region: String,
     pub(super) credentials: Credentials,
-    pub(super) processes: Processes,
-    dir: Option<PathBuf>,
+    pub(super) processes: MeasuredProcesses,
+    local_cluster_dir: Option<PathBuf>,
     ca_bundle: Option<PathBuf>,
-    bucket: String,
+    bucket_name: String,
 }
 
 impl BenchGateway {
@@ -102,7 +102,7 @@ impl BenchGateway {
                 {
                     bail!(
                         "--fabric {provider}: the gateway does not serve S3 over this transport{}",
-                        gateway.rdma_hint()
+                        gateway.enable_rdma_hint()
                     );
                 }
             }
@@ -129,7 +129,7 @@ impl BenchGateway {
         } else {
             "http"
         };
-        let certificate = gateway_config.tls.map(|tls| tls.certificate);
+        let certificate_path = gateway_config.tls.map(|tls| tls.certificate);
         Ok(Self {
             http_endpoint: format!(
                 "{scheme}://{}",
@@ -141,10 +141,10 @@ impl BenchGateway {
                 .collect(),
             region: gateway_config.region,
             credentials,
-            processes: Processes::from_cluster(dir)?,
-            dir: Some(dir.to_owned()),
-            ca_bundle: certificate.or_else(|| arguments.ca_bundle.clone()),
-            bucket: arguments.bucket.clone(),
+            processes: MeasuredProcesses::from_cluster(dir)?,
+            local_cluster_dir: Some(dir.to_owned()),
+            ca_bundle: certificate_path.or_else(|| arguments.ca_bundle.clone()),
+            bucket_name: arguments.bucket.clone(),
         })
     }
 
@@ -167,25 +167,25 @@ impl BenchGateway {
                 access_key,
                 secret_key,
             },
-            processes: Processes::from_pids(&arguments.pids)?,
-            dir: None,
+            processes: MeasuredProcesses::from_pids(&arguments.pids)?,
+            local_cluster_dir: None,
             ca_bundle: arguments.ca_bundle.clone(),
-            bucket: arguments.bucket.clone(),
+            bucket_name: arguments.bucket.clone(),
         })
     }
 
     /// Fails unless the gateway serves S3 over RDMA.
     pub(super) fn require_rdma(&self) -> Result<()> {
         match self.rdma_endpoints.is_empty() {
-            true => bail!("no endpoint for S3 over RDMA{}", self.rdma_hint()),
+            true => bail!("no endpoint for S3 over RDMA{}", self.enable_rdma_hint()),
             false => Ok(()),
         }
     }
 
     /// Returns an error message suffix that explains how to enable S3 over RDMA, or an empty string
     /// if the gateway already has RDMA endpoints.
-    fn rdma_hint(&self) -> String {
-        match &self.dir {
+    fn enable_rdma_hint(&self) -> String {
+        match &self.local_cluster_dir {
             _ if !self.rdma_endpoints.is_empty() => String::new(),
             Some(dir) => {
                 format!(
@@ -205,7 +205,7 @@ impl BenchGateway {
         let client = S3::with_ca_bundle(
             http_endpoint,
             region,
-            &self.bucket,
+            &self.bucket_name,
             &credentials.access_key,
             &credentials.secret_key,
             ca_bundle,
@@ -213,27 +213,27 @@ impl BenchGateway {
         client.create_bucket().await.with_context(|| {
             format!(
                 "failed to create bucket {} at {}",
-                self.bucket, self.http_endpoint
+                self.bucket_name, self.http_endpoint
             )
         })?;
         Ok(client)
     }
 
-    pub(super) fn with_bucket(&self, bucket: String) -> Self {
+    pub(super) fn with_bucket(&self, bucket_name: String) -> Self {
         Self {
-            bucket,
+            bucket_name,
             ..self.clone()
         }
     }
 
     pub(super) fn bucket_name(&self) -> &str {
-        &self.bucket
+        &self.bucket_name
     }
 
     /// Returns the counters of a local cluster, summed over its gateways. Returns no counters if
     /// the gateway is not part of a local cluster.
     pub(super) async fn read_counter_totals(&self) -> Result<Counters> {
-        match &self.dir {
+        match &self.local_cluster_dir {
             Some(dir) => Ok(counters::read_totals(&counter_sockets(dir)?)
                 .await
                 .unwrap_or_default()),

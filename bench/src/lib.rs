@@ -74,7 +74,7 @@ pub enum BenchCommand {
 impl BenchCommand {
     /// Returns the number of runtime threads for this command. Each end of the fabric benchmark
     /// uses one core.
-    pub fn worker_threads(&self, core_count: usize) -> usize {
+    pub fn worker_thread_count(&self, core_count: usize) -> usize {
         match self {
             Self::Fabric(_) | Self::Floors(_) | Self::FabricPeer(_) | Self::ScaleReader(_) => 1,
             Self::S3(_)

@@ -9,7 +9,7 @@ use tenfour_client::S3;
 use tenfour_daemon::table;
 
 /// The median time of these listings is reported.
-const LISTING_REPEATS: usize = 21;
+const LISTINGS_PER_KEY_COUNT: usize = 21;
 
 /// Options of `tenfour bench list`.
 #[derive(clap::Args, Clone, Debug)]
@@ -60,27 +60,32 @@ pub async fn run(arguments: ListArguments) -> Result<()> {
 
 pub(super) const LIST_KEY_PREFIX: &str = "list/";
 
-fn object_key(number: u64, prefix_count: u64) -> String {
-    format!("{LIST_KEY_PREFIX}{:03}/{number:09}", number % prefix_count)
+fn object_key(key_number: u64, prefix_count: u64) -> String {
+    format!(
+        "{LIST_KEY_PREFIX}{:03}/{key_number:09}",
+        key_number % prefix_count
+    )
 }
 
 /// Stores an empty object for each key number in `start..end`.
 pub(super) async fn store_empty_objects(
     client: &S3,
-    start: u64,
-    end: u64,
+    first_key_number: u64,
+    end_key_number: u64,
     prefix_count: u64,
     concurrency: u64,
 ) -> Result<()> {
-    let progress_bar = ProgressBar::new(end.saturating_sub(start));
+    let progress_bar = ProgressBar::new(end_key_number.saturating_sub(first_key_number));
     let mut workers = tokio::task::JoinSet::new();
     for worker_index in 0..concurrency {
         let (client, progress_bar) = (client.clone(), progress_bar.clone());
         workers.spawn(async move {
-            for number in (start + worker_index..end).step_by(concurrency as usize) {
+            for key_number in
+                (first_key_number + worker_index..end_key_number).step_by(concurrency as usize)
+            {
                 client
                     .put(
-                        &object_key(number, prefix_count),
+                        &object_key(key_number, prefix_count),
                         tenfour_client::Body::empty(),
                     )
                     .await?;
@@ -103,7 +108,7 @@ async fn measure_listings(
 ) -> Result<Vec<String>> {
     let mut delimiter_listing_times = Vec::new();
     let mut page_times = Vec::new();
-    for _ in 0..LISTING_REPEATS {
+    for _ in 0..LISTINGS_PER_KEY_COUNT {
         let start_time = Instant::now();
         let listing = client.list(LIST_KEY_PREFIX, Some("/"), None).await?;
         delimiter_listing_times.push(start_time.elapsed());
@@ -133,13 +138,13 @@ async fn measure_listings(
     ])
 }
 
-/// Formats the median of `times` in milliseconds.
-pub(super) fn format_median_ms(times: &mut [Duration]) -> String {
-    times.sort_unstable();
+/// Formats the median of `durations` in milliseconds.
+pub(super) fn format_median_ms(durations: &mut [Duration]) -> String {
+    durations.sort_unstable();
     format!(
         "{:.2}",
-        times
-            .get(times.len() / 2)
+        durations
+            .get(durations.len() / 2)
             .map_or(0.0, Duration::as_secs_f64)
             * 1e3
     )

@@ -5,7 +5,7 @@
 //! shares the machine with the servers, so the measured rates are lower bounds.
 
 use super::cost::Cost;
-use super::processes::{CpuSecondsByRole, Processes};
+use super::processes::{CpuSecondsByRole, MeasuredProcesses};
 use anyhow::Result;
 use hdrhistogram::Histogram;
 use std::future::Future;
@@ -67,7 +67,7 @@ pub(super) trait LoadClient: Send + 'static {
     /// Reads an object and verifies every byte.
     fn get(&mut self, key: &str, content: Pattern) -> impl Future<Output = Result<()>> + Send;
     /// Stores, or reads and verifies, several objects with one call.
-    fn batch(
+    fn send_batch(
         &mut self,
         _: Operation,
         _: &[(String, Pattern)],
@@ -96,8 +96,8 @@ impl LoadClient for S3 {
 /// The objects that one load stores and then reads. Clones share their counters.
 #[derive(Clone)]
 pub(super) struct ObjectSet {
-    prefix: String,
-    size: u64,
+    key_prefix: String,
+    object_bytes: u64,
     key_count: u64,
     /// Number of objects per operation, if the operations are batches.
     batch_size: Option<usize>,
@@ -110,11 +110,11 @@ pub(super) struct ObjectSet {
 }
 
 impl ObjectSet {
-    pub(super) fn new(prefix: String, size: ByteSize) -> Self {
+    pub(super) fn new(key_prefix: String, size: ByteSize) -> Self {
         let key_count = (STORED_BYTES_MAX / size.0.max(1)).clamp(1, KEY_COUNT_MAX);
         Self {
-            prefix,
-            size: size.0,
+            key_prefix,
+            object_bytes: size.0,
             key_count,
             batch_size: None,
             put_count: Arc::default(),
@@ -126,7 +126,7 @@ impl ObjectSet {
     /// Limits the objects' total size to `max_total_size`, keeping at least one object.
     pub(super) fn limited_to(self, max_total_size: ByteSize) -> Self {
         Self {
-            key_count: (max_total_size.0 / self.size.max(1)).clamp(1, self.key_count),
+            key_count: (max_total_size.0 / self.object_bytes.max(1)).clamp(1, self.key_count),
             ..self
         }
     }
@@ -145,16 +145,21 @@ impl ObjectSet {
         client: &mut W,
         operation: Operation,
     ) -> Result<Duration> {
-        let object = |number| (self.key(number), Pattern::new(number, self.size));
+        let key_and_content = |object_number| {
+            (
+                self.key(object_number),
+                Pattern::new(object_number, self.object_bytes),
+            )
+        };
         if let Some(batch_size) = self.batch_size {
-            let numbers = (0..batch_size).map(|_| self.next_object_number(operation));
-            let objects: Vec<_> = numbers.map(object).collect();
+            let object_numbers = (0..batch_size).map(|_| self.next_object_number(operation));
+            let objects: Vec<_> = object_numbers.map(key_and_content).collect();
             let start_time = Instant::now();
-            client.batch(operation, &objects).await?;
+            client.send_batch(operation, &objects).await?;
             return Ok(start_time.elapsed());
         }
-        let key_number = self.next_object_number(operation);
-        let (key, content) = object(key_number);
+        let object_number = self.next_object_number(operation);
+        let (key, content) = key_and_content(object_number);
         if operation == Operation::Put {
             client.prepare(content).await?;
         }
@@ -163,7 +168,7 @@ impl ObjectSet {
             Operation::Put => {
                 client.put(&key, content).await?;
                 self.stored_count
-                    .fetch_max(key_number + 1, Ordering::Relaxed);
+                    .fetch_max(object_number + 1, Ordering::Relaxed);
             }
             Operation::Get => client.get(&key, content).await?,
         }
@@ -181,8 +186,8 @@ impl ObjectSet {
         }
     }
 
-    fn key(&self, number: u64) -> String {
-        format!("{}/{number:08}", self.prefix)
+    fn key(&self, object_number: u64) -> String {
+        format!("{}/{object_number:08}", self.key_prefix)
     }
 }
 
@@ -237,7 +242,7 @@ impl Measurement {
         self.latency_ns.value_at_quantile(quantile) as f64 / 1e3
     }
 
-    pub(super) fn cpu_seconds(&self) -> f64 {
+    pub(super) fn total_server_cpu_seconds(&self) -> f64 {
         self.server_cpu_by_role.values().sum()
     }
 }
@@ -247,10 +252,10 @@ pub(super) async fn run<W: LoadClient>(
     operation: Operation,
     objects: &ObjectSet,
     clients: Vec<W>,
-    length: impl Into<Length>,
-    processes: &Processes,
+    run_length: impl Into<Length>,
+    processes: &MeasuredProcesses,
 ) -> Result<(Measurement, Vec<W>)> {
-    let length = length.into();
+    let run_length = run_length.into();
     let run_workers = async {
         let mut measurement = Measurement::empty()?;
         let mut idle_clients = Vec::with_capacity(clients.len());
@@ -258,7 +263,7 @@ pub(super) async fn run<W: LoadClient>(
         let mut workers = tokio::task::JoinSet::new();
         for client in clients {
             let (request_count, key_count) = (request_count.clone(), objects.key_count);
-            let should_continue = move || match length {
+            let should_continue = move || match run_length {
                 Length::Time(duration) => start_time.elapsed() < duration,
                 Length::OnePass => request_count.fetch_add(1, Ordering::Relaxed) < key_count,
             };

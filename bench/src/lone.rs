@@ -7,7 +7,7 @@
 //! total of its server processes during its own rounds.
 
 use super::cost::Cost;
-use super::processes::Processes;
+use super::processes::MeasuredProcesses;
 use super::temporary;
 use anyhow::{Context, Result, ensure};
 use std::collections::BTreeSet;
@@ -17,9 +17,9 @@ use tenfour_client::{Pattern, S3};
 use tenfour_daemon::local::cluster::LocalCluster;
 use tenfour_daemon::local::fabric::FabricArguments;
 use tenfour_daemon::table;
-use tenfour_report::cluster_status;
+use tenfour_report::fetch_cluster_status;
 use tenfour_report::space::SpaceUsage;
-use tenfour_report::stripes::all_stripes;
+use tenfour_report::stripes::fetch_all_stripes;
 use tenfour_report::units::ByteSize;
 use tenfour_types::level::SHORTENED_STRIPES_LEVEL;
 use tenfour_types::{Level, Scaled};
@@ -57,12 +57,12 @@ pub struct LoneArguments {
 struct BenchCluster<'a> {
     cluster: &'a LocalCluster,
     client: S3,
-    processes: Processes,
+    processes: MeasuredProcesses,
 }
 
 /// Times summed over all rounds, for one object size on one cluster.
 #[derive(Default)]
-struct Totals {
+struct TotalTimes {
     put_seconds: f64,
     put_cpu_seconds: f64,
     get_cpu_seconds: f64,
@@ -74,7 +74,7 @@ pub async fn run(arguments: LoneArguments) -> Result<()> {
         arguments.sizes.iter().all(|size| size.0 > 0),
         "--sizes must not include 0"
     );
-    let dir = temporary::directory(arguments.dir.as_deref())?;
+    let dir = temporary::create_temp_dir(arguments.dir.as_deref())?;
     let start_cluster = async |name: &str, level: Level| {
         // Cap the feature level for this process. `LocalCluster::start` writes the cap into the new
         // cluster's configuration files.
@@ -86,7 +86,7 @@ pub async fn run(arguments: LoneArguments) -> Result<()> {
     let full_stripe_cluster = start_cluster("full", Level(SHORTENED_STRIPES_LEVEL.0 - 1)).await?;
     let result = match start_cluster("short", Level::NEWEST).await {
         Ok(shortened_stripe_cluster) => {
-            let result = compare(
+            let result = compare_and_print(
                 &arguments,
                 [&full_stripe_cluster, &shortened_stripe_cluster],
             )
@@ -100,24 +100,24 @@ pub async fn run(arguments: LoneArguments) -> Result<()> {
     result
 }
 
-async fn compare(
+async fn compare_and_print(
     arguments: &LoneArguments,
-    [full_cluster, short_cluster]: [&LocalCluster; 2],
+    [full_stripe_cluster, shortened_stripe_cluster]: [&LocalCluster; 2],
 ) -> Result<()> {
     let bench_clusters = [
-        BenchCluster::new(full_cluster).await?,
-        BenchCluster::new(short_cluster).await?,
+        BenchCluster::new(full_stripe_cluster).await?,
+        BenchCluster::new(shortened_stripe_cluster).await?,
     ];
     let (mut rows, object_count) = (Vec::new(), (arguments.rounds * arguments.objects) as f64);
     for (size_index, size) in arguments.sizes.iter().enumerate() {
-        let mut totals = [Totals::default(), Totals::default()];
+        let mut totals = [TotalTimes::default(), TotalTimes::default()];
         let used_bytes_before = used_bytes_per_cluster(&bench_clusters).await?;
-        for round in 0..arguments.rounds {
+        for round_index in 0..arguments.rounds {
             for (bench_cluster, totals) in bench_clusters.iter().zip(&mut totals) {
-                let objects = (0..arguments.objects).map(|number| {
+                let objects = (0..arguments.objects).map(|object_number| {
                     (
-                        format!("{size_index}/{round}/{number}"),
-                        Pattern::new(number, size.0),
+                        format!("{size_index}/{round_index}/{object_number}"),
+                        Pattern::new(object_number, size.0),
                     )
                 });
                 bench_cluster
@@ -165,7 +165,7 @@ async fn used_bytes_per_cluster(bench_clusters: &[BenchCluster<'_>]) -> Result<V
     sleep(USAGE_REPORT_DELAY.scaled()).await;
     let mut used_bytes = Vec::new();
     for bench_cluster in bench_clusters {
-        let status = cluster_status(bench_cluster.cluster.metadata()).await?;
+        let status = fetch_cluster_status(bench_cluster.cluster.metadata()).await?;
         used_bytes.push(SpaceUsage::for_cluster(&status).used_bytes);
     }
     Ok(used_bytes)
@@ -186,7 +186,7 @@ impl<'a> BenchCluster<'a> {
             &credentials.secret_key,
         )?;
         client.create_bucket().await?;
-        let processes = Processes::from_cluster(&cluster.layout.root)?;
+        let processes = MeasuredProcesses::from_cluster(&cluster.layout.root)?;
         Ok(Self {
             cluster,
             client,
@@ -195,7 +195,11 @@ impl<'a> BenchCluster<'a> {
     }
 
     /// Stores the objects one by one, then reads them back and verifies their contents.
-    async fn run_round(&self, objects: &[(String, Pattern)], totals: &mut Totals) -> Result<()> {
+    async fn run_round(
+        &self,
+        objects: &[(String, Pattern)],
+        totals: &mut TotalTimes,
+    ) -> Result<()> {
         let puts = async {
             for (key, body) in objects {
                 self.client.put(key, *body).await?;
@@ -216,10 +220,12 @@ impl<'a> BenchCluster<'a> {
         Ok(())
     }
 
-    /// Returns the distinct shapes, such as `10+4`, of the stored stripes that hold `size` bytes.
-    async fn stripe_shapes(&self, size: u64) -> Result<String> {
-        let rows = all_stripes(self.cluster.metadata()).await?;
-        let rows = rows.iter().filter(|row| u64::from(row.data_bytes) == size);
+    /// Returns the distinct shapes, such as `10+4`, of the stored stripes that hold `object_bytes` bytes.
+    async fn stripe_shapes(&self, object_bytes: u64) -> Result<String> {
+        let rows = fetch_all_stripes(self.cluster.metadata()).await?;
+        let rows = rows
+            .iter()
+            .filter(|row| u64::from(row.data_bytes) == object_bytes);
         let stripe_shapes: BTreeSet<String> = rows.map(|row| row.shape().to_string()).collect();
         Ok(Vec::from_iter(stripe_shapes).join(", "))
     }

@@ -7,7 +7,7 @@ use std::path::Path;
 
 /// The processes under measurement, as `(role, pid)` pairs.
 #[derive(Clone, Debug, Default)]
-pub struct Processes(Vec<(String, u32)>);
+pub struct MeasuredProcesses(Vec<(String, u32)>);
 
 /// Role of a cluster's gateway processes.
 pub const GATEWAY_ROLE: &str = "gateway";
@@ -17,7 +17,7 @@ pub const SERVER_ROLE: &str = "server";
 /// CPU seconds by role.
 pub type CpuSecondsByRole = BTreeMap<String, f64>;
 
-impl Processes {
+impl MeasuredProcesses {
     /// Selects the given processes for measurement, all under one role. Their threads are included,
     /// but their child processes are not.
     pub fn from_pids(pids: &[u32]) -> Result<Self> {
@@ -95,7 +95,7 @@ impl Processes {
     pub fn context_switches_by_role(&self) -> BTreeMap<String, u64> {
         let mut totals = BTreeMap::new();
         for (role, pid) in &self.0 {
-            *totals.entry(role.clone()).or_default() += context_switches(*pid);
+            *totals.entry(role.clone()).or_default() += context_switch_count(*pid);
         }
         totals
     }
@@ -120,18 +120,18 @@ pub(super) fn cpu_seconds(pid: u32) -> Result<f64> {
         .rsplit_once(')')
         .map(|(_, fields)| fields)
         .unwrap_or_default();
-    let ticks = fields
+    let cpu_tick_count = fields
         .split_whitespace()
         .skip(11)
         .take(2)
         .map(|field| field.parse::<u64>().unwrap_or(0))
         .sum::<u64>();
-    Ok(ticks as f64 / rustix::param::clock_ticks_per_second() as f64)
+    Ok(cpu_tick_count as f64 / rustix::param::clock_ticks_per_second() as f64)
 }
 
 /// Returns the number of context switches, voluntary and involuntary, summed over a process's live
 /// threads.
-pub(super) fn context_switches(pid: u32) -> u64 {
+pub(super) fn context_switch_count(pid: u32) -> u64 {
     let threads = std::fs::read_dir(format!("/proc/{pid}/task"))
         .into_iter()
         .flatten()
@@ -139,10 +139,10 @@ pub(super) fn context_switches(pid: u32) -> u64 {
     let statuses =
         threads.filter_map(|thread| std::fs::read_to_string(thread.path().join("status")).ok());
     let parse_switch_count = |status: String| -> u64 {
-        let counts = status
+        let counter_lines = status
             .lines()
             .filter_map(|line| line.split_once("ctxt_switches:"));
-        counts
+        counter_lines
             .filter_map(|(_, count)| count.trim().parse::<u64>().ok())
             .sum()
     };
@@ -166,7 +166,7 @@ mod tests {
             .arg("60")
             .spawn()
             .unwrap();
-        let processes = Processes::from_pids(&[child.id()]).unwrap();
+        let processes = MeasuredProcesses::from_pids(&[child.id()]).unwrap();
         assert!(
             processes
                 .cpu_seconds_by_role()

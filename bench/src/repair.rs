@@ -26,8 +26,8 @@ use tenfour_daemon::local::fabric::FabricArguments;
 use tenfour_daemon::table;
 use tenfour_daemon::verify::verify_stripes;
 use tenfour_metadata_client::api::cluster::RepairProgress;
-use tenfour_report::cluster_status;
-use tenfour_report::stripes::{all_stripes, count_misplaced_shards};
+use tenfour_report::fetch_cluster_status;
+use tenfour_report::stripes::{count_misplaced_shards, fetch_all_stripes};
 use tenfour_report::units::ByteSize;
 use tenfour_types::{NodeId, Scaled};
 use tokio::time::{Instant, sleep};
@@ -78,7 +78,7 @@ struct Measurement {
 
 pub async fn run(arguments: RepairArguments) -> Result<()> {
     if arguments.size.model {
-        arguments.size.print();
+        arguments.size.print_estimates();
         return Ok(());
     }
     arguments.fabric.validate_and_apply()?;
@@ -90,16 +90,19 @@ pub async fn run(arguments: RepairArguments) -> Result<()> {
             arguments.object
         );
     }
-    let dir = temporary::directory(arguments.dir.as_deref())?;
+    let dir = temporary::create_temp_dir(arguments.dir.as_deref())?;
     eprintln!("starting a cluster in {} …", dir.path().display());
     let options = temporary::cluster_options(&arguments.fabric, "fast")?;
     let cluster = LocalCluster::start(dir.path(), options, true).await?;
-    let measurement = measure(&arguments, &cluster).await;
+    let measurement = measure_repair(&arguments, &cluster).await;
     cluster.stop().await;
     print_and_save_results(&arguments, &measurement?)
 }
 
-async fn measure(arguments: &RepairArguments, cluster: &LocalCluster) -> Result<Measurement> {
+async fn measure_repair(
+    arguments: &RepairArguments,
+    cluster: &LocalCluster,
+) -> Result<Measurement> {
     store_objects(arguments, cluster).await?;
     // Start the measurement from a fully redundant cluster.
     wait_for_repair(cluster, 0).await?;
@@ -114,9 +117,9 @@ async fn measure(arguments: &RepairArguments, cluster: &LocalCluster) -> Result<
         .dir
         .clone();
 
-    let (initial_cpu_seconds, initial_helper_bytes) = (
+    let (initial_cpu_seconds, initial_helper_bytes_read) = (
         cpu_seconds_by_pid(cluster)?,
-        helper_bytes_read(cluster).await?,
+        bytes_read_by_helpers(cluster).await?,
     );
     let initial_epoch = cluster.metadata().refresh_map().await?.epoch.0;
     eprintln!("simulating the loss of a disk: {}", disk_dir.display());
@@ -137,7 +140,7 @@ async fn measure(arguments: &RepairArguments, cluster: &LocalCluster) -> Result<
     });
     let cpu_seconds = cpu_deltas.sum();
     sleep(FINAL_REPORT_DELAY.scaled()).await;
-    let status = cluster_status(cluster.metadata()).await?;
+    let status = fetch_cluster_status(cluster.metadata()).await?;
     let mut repair_progress = status
         .repair
         .get(&FAILED_NODE.0)
@@ -145,9 +148,9 @@ async fn measure(arguments: &RepairArguments, cluster: &LocalCluster) -> Result<
         .context("the node that lost its disk has not reported any repair progress")?;
     // Include the reads of the other nodes (helpers), which reconstruct shards for the node that
     // lost its disk.
-    repair_progress.bytes_read += helper_bytes_read(cluster)
+    repair_progress.bytes_read += bytes_read_by_helpers(cluster)
         .await?
-        .saturating_sub(initial_helper_bytes);
+        .saturating_sub(initial_helper_bytes_read);
     verify_shards(arguments, cluster).await?;
     Ok(Measurement {
         time_to_full_redundancy,
@@ -223,8 +226,8 @@ async fn wait_for_repair(cluster: &LocalCluster, old_epoch: u64) -> Result<Durat
 }
 
 /// Returns the bytes read for repair by all nodes except the one that lost its disk.
-async fn helper_bytes_read(cluster: &LocalCluster) -> Result<u64> {
-    let status = cluster_status(cluster.metadata()).await?;
+async fn bytes_read_by_helpers(cluster: &LocalCluster) -> Result<u64> {
+    let status = fetch_cluster_status(cluster.metadata()).await?;
     let failed_node_bytes = status
         .repair
         .get(&FAILED_NODE.0)
@@ -246,13 +249,13 @@ fn cpu_seconds_by_pid(cluster: &LocalCluster) -> Result<Vec<(u32, f64)>> {
 async fn verify_shards(arguments: &RepairArguments, cluster: &LocalCluster) -> Result<()> {
     let gateway =
         start_internal_gateway(&cluster.layout.cluster_section(), arguments.fabric.fabric).await?;
-    let rows = all_stripes(cluster.metadata()).await?;
+    let rows = fetch_all_stripes(cluster.metadata()).await?;
     let shard_summary = verify_stripes(&gateway, &rows).await?;
     gateway.shutdown().await;
-    if shard_summary.full_width_stripes < shard_summary.stripes || shard_summary.stripes == 0 {
+    if shard_summary.full_width_stripe_count < shard_summary.stripes || shard_summary.stripes == 0 {
         bail!(
             "only {} of {} stripes have all shards intact after the repair",
-            shard_summary.full_width_stripes,
+            shard_summary.full_width_stripe_count,
             shard_summary.stripes
         );
     }
@@ -263,12 +266,12 @@ fn print_and_save_results(arguments: &RepairArguments, measurement: &Measurement
     let Measurement {
         time_to_full_redundancy,
         repair_time,
-        repair_totals: repair,
+        repair_totals,
         cpu_seconds,
     } = measurement;
-    let bytes_rebuilt = repair.bytes_rebuilt.max(1) as f64;
+    let bytes_rebuilt = repair_totals.bytes_rebuilt.max(1) as f64;
     let rebuilt_mb_per_s = bytes_rebuilt / 1e6 / repair_time.as_secs_f64().max(0.001);
-    let read_amplification = repair.bytes_read as f64 / bytes_rebuilt;
+    let read_amplification = repair_totals.bytes_read as f64 / bytes_rebuilt;
     let cpu_seconds_per_gib = cpu_seconds / (bytes_rebuilt / f64::from(1 << 30));
     table::print(
         &[
@@ -282,8 +285,8 @@ fn print_and_save_results(arguments: &RepairArguments, measurement: &Measurement
         ],
         &[vec![
             arguments.data.to_string(),
-            ByteSize(repair.bytes_rebuilt).to_string(),
-            repair.shards_rebuilt.to_string(),
+            ByteSize(repair_totals.bytes_rebuilt).to_string(),
+            repair_totals.shards_rebuilt.to_string(),
             format!("{rebuilt_mb_per_s:.1}"),
             format!("{read_amplification:.2}"),
             format!("{cpu_seconds_per_gib:.2}"),
@@ -293,11 +296,11 @@ fn print_and_save_results(arguments: &RepairArguments, measurement: &Measurement
     println!();
     let mut model = arguments.size.clone();
     model.cpu = cpu_seconds_per_gib;
-    model.print();
+    model.print_estimates();
     if let Some(path) = &arguments.json {
         let document = json!({
             "stored_bytes": arguments.data.0, "object_bytes": arguments.object.0, "repair_bandwidth": arguments.repair_bandwidth.0,
-            "shards_rebuilt": repair.shards_rebuilt, "bytes_rebuilt": repair.bytes_rebuilt, "bytes_read": repair.bytes_read,
+            "shards_rebuilt": repair_totals.shards_rebuilt, "bytes_rebuilt": repair_totals.bytes_rebuilt, "bytes_read": repair_totals.bytes_read,
             "mb_per_s": rebuilt_mb_per_s, "bytes_read_per_byte": read_amplification, "cpu_seconds_per_gib": cpu_seconds_per_gib, "cpu_seconds": cpu_seconds,
             "repair_seconds": repair_time.as_secs_f64(), "full_width_seconds": time_to_full_redundancy.as_secs_f64(),
         });

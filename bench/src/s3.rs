@@ -4,7 +4,7 @@
 
 use super::Endpoint;
 use super::load::{Length, Measurement, ObjectSet, Operation, run as run_load};
-use super::processes::{Processes, context_switches};
+use super::processes::{MeasuredProcesses, context_switch_count};
 use anyhow::{Context, Result, bail};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -78,7 +78,7 @@ struct PhaseResult {
     /// Whether this phase is the first read of each object (only with `--set`).
     is_cold: bool,
     /// Increase of the gateways' counters.
-    counters: Counters,
+    counter_increases: Counters,
     /// Context switches of the client and of each role.
     context_switches: BTreeMap<String, u64>,
 }
@@ -90,8 +90,8 @@ pub async fn run(arguments: S3Arguments) -> Result<()> {
             .set_for_process();
     }
     let processes = match &arguments.data {
-        Some(dir) => Processes::from_cluster(dir)?,
-        None => Processes::from_pids(&arguments.pids)?,
+        Some(dir) => MeasuredProcesses::from_cluster(dir)?,
+        None => MeasuredProcesses::from_pids(&arguments.pids)?,
     };
     let client = arguments.endpoint.create_bucket_and_client().await?;
     let duration = Duration::from_secs(arguments.seconds.max(1));
@@ -117,8 +117,8 @@ pub async fn run(arguments: S3Arguments) -> Result<()> {
                     ],
                 ),
             };
-            for (operation, length) in phases {
-                let is_cold = operation == Operation::Get && matches!(length, Length::OnePass);
+            for (operation, run_length) in phases {
+                let is_cold = operation == Operation::Get && matches!(run_length, Length::OnePass);
                 if let Some(dir) = arguments.evict.as_deref().filter(|_| is_cold) {
                     evict_from_page_cache(dir).with_context(|| {
                         format!(
@@ -131,7 +131,7 @@ pub async fn run(arguments: S3Arguments) -> Result<()> {
                 let mut context_switches = read_context_switches(&processes);
                 let clients = vec![client.clone(); concurrency];
                 let (mut measurement, clients) =
-                    run_load(operation, &objects, clients, length, &processes).await?;
+                    run_load(operation, &objects, clients, run_length, &processes).await?;
                 for (role, switches_after) in read_context_switches(&processes) {
                     let switches = context_switches.entry(role).or_default();
                     *switches = switches_after.saturating_sub(*switches);
@@ -139,10 +139,10 @@ pub async fn run(arguments: S3Arguments) -> Result<()> {
                 let counters_after = read_counters(&arguments).await?;
                 let stages = counters::stage_usage(&counters_before, &counters_after);
                 let mut counters = Counters::new();
-                counters::add_delta(&mut counters, &counters_before, &counters_after);
+                counters::add_counter_increases(&mut counters, &counters_before, &counters_after);
                 if is_cold {
                     let (warm_up_measurement, _) =
-                        run_load(operation, &objects, clients, length, &processes).await?;
+                        run_load(operation, &objects, clients, run_length, &processes).await?;
                     measurement.failure_count += warm_up_measurement.failure_count;
                     measurement.first_failure = measurement
                         .first_failure
@@ -161,7 +161,7 @@ pub async fn run(arguments: S3Arguments) -> Result<()> {
                     measurement,
                     stages,
                     is_cold,
-                    counters,
+                    counter_increases: counters,
                     context_switches,
                 });
             }
@@ -176,33 +176,36 @@ pub async fn run(arguments: S3Arguments) -> Result<()> {
     }
     let failure_count: u64 = phase_results
         .iter()
-        .map(|round| round.measurement.failure_count)
+        .map(|phase| phase.measurement.failure_count)
         .sum();
     match phase_results
         .iter()
-        .find_map(|round| round.measurement.first_failure.as_deref())
+        .find_map(|phase| phase.measurement.first_failure.as_deref())
     {
         Some(failure) => bail!("{failure_count} requests failed; first error: {failure}"),
         None => Ok(()),
     }
 }
 
-fn read_context_switches(processes: &Processes) -> BTreeMap<String, u64> {
+fn read_context_switches(processes: &MeasuredProcesses) -> BTreeMap<String, u64> {
     let mut switches = processes.context_switches_by_role();
-    switches.insert("client".to_owned(), context_switches(std::process::id()));
+    switches.insert(
+        "client".to_owned(),
+        context_switch_count(std::process::id()),
+    );
     switches
 }
 
-/// Evicts all files under `dir` from the page cache. Unlike `drop_caches`, this needs no
+/// Evicts all files under `dir` from the page cache. Unlike `try_drop_page_cache`, this needs no
 /// privileges.
 fn evict_from_page_cache(dir: &Path) -> std::io::Result<()> {
     rustix::fs::syncfs(std::fs::File::open(dir)?)?;
-    let mut dirs = vec![dir.to_owned()];
-    while let Some(dir) = dirs.pop() {
+    let mut pending_dirs = vec![dir.to_owned()];
+    while let Some(dir) = pending_dirs.pop() {
         // The server may remove files meanwhile.
         for entry in dir.read_dir().into_iter().flatten().flatten() {
             match entry.file_type() {
-                Ok(file_type) if file_type.is_dir() => dirs.push(entry.path()),
+                Ok(file_type) if file_type.is_dir() => pending_dirs.push(entry.path()),
                 Ok(file_type) if file_type.is_file() => {
                     if let Ok(file) = std::fs::File::open(entry.path()) {
                         rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::DontNeed)?;
@@ -238,7 +241,7 @@ impl PhaseResult {
     /// Sums the gateway counters whose names end in one of `suffixes`.
     fn sum_counters(&self, suffixes: &[&str]) -> u64 {
         let matching_counters = self
-            .counters
+            .counter_increases
             .iter()
             .filter(|(name, _)| suffixes.iter().any(|suffix| name.ends_with(suffix)));
         matching_counters.map(|(_, count)| count).sum()
@@ -250,8 +253,8 @@ impl PhaseResult {
         self.per_operation(self.sum_counters(&["_fetched_shards", "_stored_shards"]))
     }
     fn metadata_requests_per_operation(&self) -> f64 {
-        let requests = self.sum_counters(&["lookup_times", "commit_times"]);
-        self.per_operation(requests.saturating_sub(self.sum_counters(&["shared_lookups"])))
+        let request_count = self.sum_counters(&["lookup_times", "commit_times"]);
+        self.per_operation(request_count.saturating_sub(self.sum_counters(&["shared_lookups"])))
     }
     fn cached_percent(&self) -> f64 {
         self.sum_counters(&["cache_hit_bytes"]) as f64 * 100.0 / self.transferred_bytes().max(1.0)
@@ -264,7 +267,7 @@ impl PhaseResult {
     }
 }
 
-fn print_results(rounds: &[PhaseResult], processes: &Processes) {
+fn print_results(phases: &[PhaseResult], processes: &MeasuredProcesses) {
     let has_processes = !processes.is_empty();
     let mut header = vec![
         "operation",
@@ -285,23 +288,23 @@ fn print_results(rounds: &[PhaseResult], processes: &Processes) {
             "context switches/op",
         ]);
     }
-    let format_row = |round: &PhaseResult| {
+    let format_row = |phase: &PhaseResult| {
         let Measurement {
             elapsed_seconds: seconds,
             failure_count: failures,
             server_cpu_by_role: cpu_seconds_by_role,
             ..
-        } = &round.measurement;
-        let operation_count = round.measurement.successful_operation_count().max(1) as f64;
+        } = &phase.measurement;
+        let operation_count = phase.measurement.successful_operation_count().max(1) as f64;
         let mut row = vec![
-            round.label(),
-            round.size.to_string(),
-            round.concurrency.to_string(),
-            format!("{:.0}", round.measurement.operations_per_second()),
-            format!("{:.1}", round.transferred_bytes() / 1e6 / seconds),
-            format!("{:.2}", round.quantile_ms(0.5)),
-            format!("{:.2}", round.quantile_ms(0.99)),
-            format!("{:.2}", round.quantile_ms(0.999)),
+            phase.label(),
+            phase.size.to_string(),
+            phase.concurrency.to_string(),
+            format!("{:.0}", phase.measurement.operations_per_second()),
+            format!("{:.1}", phase.transferred_bytes() / 1e6 / seconds),
+            format!("{:.2}", phase.quantile_ms(0.5)),
+            format!("{:.2}", phase.quantile_ms(0.99)),
+            format!("{:.2}", phase.quantile_ms(0.999)),
             failures.to_string(),
         ];
         if has_processes {
@@ -310,24 +313,24 @@ fn print_results(rounds: &[PhaseResult], processes: &Processes) {
                 .map(|(role, seconds)| format!("{role} {:.2}", seconds * 1e3 / operation_count));
             row.push(format!(
                 "{:.2}",
-                round.measurement.cpu_seconds()
-                    / (round.transferred_bytes().max(1.0) / f64::from(1 << 30))
+                phase.measurement.total_server_cpu_seconds()
+                    / (phase.transferred_bytes().max(1.0) / f64::from(1 << 30))
             ));
             row.push(format!(
                 "{:.3}",
-                round.measurement.cpu_seconds() * 1e3 / operation_count
+                phase.measurement.total_server_cpu_seconds() * 1e3 / operation_count
             ));
             row.push(role_cells.collect::<Vec<_>>().join(", "));
-            let switch_cells = round
+            let switch_cells = phase
                 .context_switches
                 .iter()
-                .map(|(role, switches)| format!("{role} {:.1}", round.per_operation(*switches)));
+                .map(|(role, switches)| format!("{role} {:.1}", phase.per_operation(*switches)));
             row.push(switch_cells.collect::<Vec<_>>().join(", "));
         }
         row
     };
-    table::print(&header, &rounds.iter().map(format_row).collect::<Vec<_>>());
-    print_stages(rounds);
+    table::print(&header, &phases.iter().map(format_row).collect::<Vec<_>>());
+    print_stages(phases);
     if has_processes {
         let peak_mib_by_role = processes.peak_rss_mib();
         println!(
@@ -343,89 +346,92 @@ fn print_results(rounds: &[PhaseResult], processes: &Processes) {
 
 /// Prints the CPU and wall-clock time of each stage of the gateways' data path, with one row per
 /// phase.
-fn print_stages(rounds: &[PhaseResult]) {
-    let stage_names: Vec<&str> = rounds
+fn print_stages(phases: &[PhaseResult]) {
+    let stage_names: Vec<&str> = phases
         .iter()
-        .flat_map(|round| round.stages.iter().map(|stage| stage.name))
+        .flat_map(|phase| phase.stages.iter().map(|stage| stage.name))
         .collect();
-    let mut columns: Vec<&str> = Vec::new();
+    let mut distinct_stage_names: Vec<&str> = Vec::new();
     stage_names.into_iter().for_each(|name| {
-        if !columns.contains(&name) {
-            columns.push(name);
+        if !distinct_stage_names.contains(&name) {
+            distinct_stage_names.push(name);
         }
     });
-    if columns.is_empty() {
+    if distinct_stage_names.is_empty() {
         return;
     }
     println!(
         "\n  gateway CPU seconds per GiB by stage (in parentheses: mean wall-clock ms each time the stage ran):"
     );
-    let format_row = |round: &PhaseResult| {
-        let gib = round.transferred_bytes().max(1.0) / f64::from(1 << 30);
+    let format_row = |phase: &PhaseResult| {
+        let transferred_gib = phase.transferred_bytes().max(1.0) / f64::from(1 << 30);
         let format_cell = |name: &&str| {
-            let stage = round.stages.iter().find(|stage| stage.name == *name);
+            let stage = phase.stages.iter().find(|stage| stage.name == *name);
             stage.map_or("-".to_owned(), |stage| {
-                let mean_wall_ms = stage.wall_seconds * 1e3 / stage.count as f64;
-                format!("{:.3} ({mean_wall_ms:.2})", stage.busy_seconds / gib)
+                let mean_wall_ms = stage.wall_seconds * 1e3 / stage.run_count as f64;
+                format!(
+                    "{:.3} ({mean_wall_ms:.2})",
+                    stage.busy_seconds / transferred_gib
+                )
             })
         };
         let mut row = vec![
-            round.label(),
-            round.size.to_string(),
-            round.concurrency.to_string(),
+            phase.label(),
+            phase.size.to_string(),
+            phase.concurrency.to_string(),
         ];
-        row.extend(columns.iter().map(format_cell));
+        row.extend(distinct_stage_names.iter().map(format_cell));
         row.extend([
-            format!("{:.1}", round.node_requests_per_operation()),
-            format!("{:.2}", round.metadata_requests_per_operation()),
-            format!("{:.0}", round.cached_percent()),
+            format!("{:.1}", phase.node_requests_per_operation()),
+            format!("{:.2}", phase.metadata_requests_per_operation()),
+            format!("{:.0}", phase.cached_percent()),
         ]);
         row
     };
     let header: Vec<&str> = ["operation", "size", "in flight"]
         .into_iter()
-        .chain(columns.iter().copied())
+        .chain(distinct_stage_names.iter().copied())
         .chain(["to nodes", "to metadata", "cached %"])
         .collect();
-    table::print(&header, &rounds.iter().map(format_row).collect::<Vec<_>>());
+    table::print(&header, &phases.iter().map(format_row).collect::<Vec<_>>());
     println!(
         "\n  'to nodes', 'to metadata': gateway requests per operation. cached: bytes served from the gateway's cache, without reading from a node; use \
          `tenfour up --cache 0` to measure the nodes."
     );
 }
 
-fn to_json(round: &PhaseResult) -> Value {
+fn to_json(phase: &PhaseResult) -> Value {
     let Measurement {
         elapsed_seconds: seconds,
         failure_count: failures,
         server_cpu_by_role: cpu_seconds_by_role,
         ..
-    } = &round.measurement;
-    let operation_count = round.measurement.successful_operation_count();
+    } = &phase.measurement;
+    let operation_count = phase.measurement.successful_operation_count();
     json!({
-        "operation": round.operation.name(),
-        "object_bytes": round.size.0,
-        "concurrency": round.concurrency,
+        "operation": phase.operation.name(),
+        "object_bytes": phase.size.0,
+        "concurrency": phase.concurrency,
         "seconds": seconds,
         "operations": operation_count,
         "failures": failures,
-        "operations_per_second": round.measurement.operations_per_second(),
-        "mb_per_s": round.transferred_bytes() / 1e6 / seconds,
-        "p50_ms": round.quantile_ms(0.5),
-        "p99_ms": round.quantile_ms(0.99),
-        "p999_ms": round.quantile_ms(0.999),
-        "cpu_seconds_per_gib": round.measurement.cpu_seconds() / (round.transferred_bytes().max(1.0) / f64::from(1 << 30)),
-        "cpu_ms_per_operation": round.measurement.cpu_seconds() * 1e3 / operation_count.max(1) as f64,
+        "operations_per_second": phase.measurement.operations_per_second(),
+        "mb_per_s": phase.transferred_bytes() / 1e6 / seconds,
+        "p50_ms": phase.quantile_ms(0.5),
+        "p99_ms": phase.quantile_ms(0.99),
+        "p999_ms": phase.quantile_ms(0.999),
+        "cpu_seconds_per_gib": phase.measurement.total_server_cpu_seconds() / (phase.transferred_bytes().max(1.0) / f64::from(1 << 30)),
+        "cpu_ms_per_operation": phase.measurement.total_server_cpu_seconds() * 1e3 / operation_count.max(1) as f64,
         "cpu_seconds_by_role": cpu_seconds_by_role,
-        "client_cpu_seconds": round.measurement.client_cpu_seconds,
-        "context_switches_by_role": round.context_switches,
-        "cold": round.is_cold,
-        "node_requests_per_operation": round.node_requests_per_operation(),
-        "metadata_requests_per_operation": round.metadata_requests_per_operation(),
-        "cached_percent": round.cached_percent(),
-        "cache_hits": round.sum_counters(&["cache_hits"]),
-        "stages": round.stages.iter().map(|stage| json!({
-            "name": stage.name, "times": stage.count, "cpu_seconds": stage.busy_seconds, "seconds": stage.wall_seconds,
+        "client_cpu_seconds": phase.measurement.client_cpu_seconds,
+        "context_switches_by_role": phase.context_switches,
+        "cold": phase.is_cold,
+        "node_requests_per_operation": phase.node_requests_per_operation(),
+        "metadata_requests_per_operation": phase.metadata_requests_per_operation(),
+        "cached_percent": phase.cached_percent(),
+        "cache_hits": phase.sum_counters(&["cache_hits"]),
+        "stages": phase.stages.iter().map(|stage| json!({
+            "name": stage.name, "times": stage.run_count, "cpu_seconds": stage.busy_seconds, "seconds": stage.wall_seconds,
         })).collect::<Vec<_>>(),
     })
 }

@@ -10,16 +10,16 @@ use tenfour_daemon::local::fabric::FabricArguments;
 use tenfour_daemon::local::layout::LocalClusterOptions;
 use tenfour_report::units::{ByteSize, Period};
 
-/// Creates a directory in `parent`, or in the system's temporary directory.
-pub(super) fn directory(parent: Option<&Path>) -> Result<TempDir> {
-    let parent = parent.map_or_else(std::env::temp_dir, Path::to_owned);
-    let dir = tempfile::Builder::new()
+/// Creates a directory in `parent_dir`, or in the system's temporary directory.
+pub(super) fn create_temp_dir(parent_dir: Option<&Path>) -> Result<TempDir> {
+    let parent_dir = parent_dir.map_or_else(std::env::temp_dir, Path::to_owned);
+    let create_result = tempfile::Builder::new()
         .prefix("tenfour-bench-")
-        .tempdir_in(&parent);
-    dir.with_context(|| {
+        .tempdir_in(&parent_dir);
+    create_result.with_context(|| {
         format!(
             "failed to create a temporary directory in {}",
-            parent.display()
+            parent_dir.display()
         )
     })
 }

@@ -36,10 +36,10 @@ enum TransportClient {
 }
 
 impl Transport {
-    pub(super) fn http(bucket: S3) -> Self {
+    pub(super) fn http(bucket_client: S3) -> Self {
         Self {
             name: HTTP_TRANSPORT_NAME.to_owned(),
-            client: TransportClient::Http(Box::new(bucket)),
+            client: TransportClient::Http(Box::new(bucket_client)),
         }
     }
 
@@ -73,7 +73,7 @@ impl Transport {
         })
     }
 
-    pub(super) fn workers(&self, count: usize) -> Vec<Worker> {
+    pub(super) fn create_workers(&self, count: usize) -> Vec<Worker> {
         let new_worker = || match self.client.clone() {
             TransportClient::Http(bucket) => Worker::Http(HttpWorker {
                 bucket_client: bucket,
@@ -96,14 +96,14 @@ pub(super) enum Worker {
     Native(NativeWorker),
 }
 
-pub(super) struct Upload {
+pub(super) struct MultipartUpload {
     key: String,
     id: String,
     /// ETags of the uploaded parts, in order.
     etags: Vec<String>,
 }
 
-impl Upload {
+impl MultipartUpload {
     fn next_part_number(&self) -> u32 {
         u32::try_from(self.etags.len())
             .unwrap_or(u32::MAX)
@@ -125,7 +125,7 @@ impl Worker {
         Ok(data)
     }
 
-    pub(super) async fn create_upload(&mut self, key: &str) -> Result<Upload> {
+    pub(super) async fn create_upload(&mut self, key: &str) -> Result<MultipartUpload> {
         let id = match self {
             Self::Http(http) => http.bucket_client.create_upload(key).await?,
             Self::Native(native) => {
@@ -135,7 +135,7 @@ impl Worker {
                     .await?
             }
         };
-        Ok(Upload {
+        Ok(MultipartUpload {
             key: key.to_owned(),
             id,
             etags: Vec::new(),
@@ -143,7 +143,7 @@ impl Worker {
     }
 
     /// Uploads the worker's buffer, which `prepare` has filled, as the next part.
-    pub(super) async fn put_part(&mut self, upload: &mut Upload) -> Result<()> {
+    pub(super) async fn put_part(&mut self, upload: &mut MultipartUpload) -> Result<()> {
         let part = Some((upload.id.as_str(), upload.next_part_number()));
         let etag = match self {
             Self::Http(http) => http.put(&upload.key, part).await?,
@@ -153,8 +153,8 @@ impl Worker {
         Ok(())
     }
 
-    pub(super) async fn complete_upload(&mut self, upload: &Upload) -> Result<()> {
-        let Upload { key, id, etags } = upload;
+    pub(super) async fn complete_upload(&mut self, upload: &MultipartUpload) -> Result<()> {
+        let MultipartUpload { key, id, etags } = upload;
         match self {
             Self::Http(http) => http.bucket_client.complete_upload(key, id, etags).await?,
             Self::Native(native) => {
@@ -203,7 +203,11 @@ impl LoadClient for Worker {
         Ok(())
     }
 
-    async fn batch(&mut self, operation: Operation, objects: &[(String, Pattern)]) -> Result<()> {
+    async fn send_batch(
+        &mut self,
+        operation: Operation,
+        objects: &[(String, Pattern)],
+    ) -> Result<()> {
         let Self::Native(native) = self else {
             bail!(
                 "batch requests require tenfour's native protocol, and are not available over HTTP"
@@ -227,8 +231,8 @@ pub(super) struct HttpWorker {
 
 impl HttpWorker {
     /// Resizes the buffer to exactly `len` bytes, and returns it.
-    fn resize_buffer(&mut self, bytes: u64) -> Result<&mut [u8]> {
-        self.buffer.resize(usize::try_from(bytes)?, 0);
+    fn resize_buffer(&mut self, len: u64) -> Result<&mut [u8]> {
+        self.buffer.resize(usize::try_from(len)?, 0);
         Ok(&mut self.buffer)
     }
 
@@ -300,8 +304,8 @@ impl NativeWorker {
         let (buffer, result) = self.client.get_many(&self.bucket, &items, buffer).await;
         self.buffer = buffer;
         let data = self.buffer.as_deref().unwrap_or_default();
-        for ((key, content), result) in objects.iter().zip(result?.items) {
-            let item = result.with_context(|| key.clone())?;
+        for ((key, content), item_result) in objects.iter().zip(result?.items) {
+            let item = item_result.with_context(|| key.clone())?;
             if item.bytes as u64 != content.len() || !content.matches(0, &data[item.span()]) {
                 bail!("{key}: the data received does not match the data stored");
             }

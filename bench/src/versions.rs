@@ -9,7 +9,7 @@ use tenfour_daemon::table;
 
 /// Number of timed requests of each kind; the median is reported.
 const SAMPLE_COUNT: usize = 101;
-const PAGE_KEYS: usize = 1000;
+const KEYS_PER_PAGE: usize = 1000;
 
 /// Options of `tenfour bench versions`.
 #[derive(clap::Args, Clone, Debug)]
@@ -37,8 +37,8 @@ pub async fn run(arguments: VersionsArguments) -> Result<()> {
         format!("versions/one/{}", rand::random::<u32>()),
         "versions/many",
     );
-    let mut rows = vec![measure_key(&client, &single_version_key, 1).await?];
-    rows.push(measure_key(&client, multi_version_key, arguments.versions).await?);
+    let mut rows = vec![measure_key_latency(&client, &single_version_key, 1).await?];
+    rows.push(measure_key_latency(&client, multi_version_key, arguments.versions).await?);
     table::print(&["versions of the key", "GET: ms", "PUT: ms"], &rows);
 
     for _ in 0..arguments.versions_per_key {
@@ -55,14 +55,14 @@ pub async fn run(arguments: VersionsArguments) -> Result<()> {
             .len();
         key_page_latencies.push(started_at.elapsed());
         ensure!(
-            key_count == PAGE_KEYS.min(arguments.keys as usize),
+            key_count == KEYS_PER_PAGE.min(arguments.keys as usize),
             "the listing page has an unexpected size: {key_count} keys"
         );
         let started_at = Instant::now();
         let version_count = client.list_versions(list::LIST_KEY_PREFIX).await?;
         version_page_latencies.push(started_at.elapsed());
         ensure!(
-            version_count >= PAGE_KEYS.min(arguments.keys as usize),
+            version_count >= KEYS_PER_PAGE.min(arguments.keys as usize),
             "the version listing page has an unexpected size: {version_count} versions"
         );
     }
@@ -84,7 +84,7 @@ pub async fn run(arguments: VersionsArguments) -> Result<()> {
 }
 
 /// Stores `version_count` versions of `key`, then times GETs and PUTs of it. Returns the table row.
-async fn measure_key(client: &S3, key: &str, version_count: u64) -> Result<Vec<String>> {
+async fn measure_key_latency(client: &S3, key: &str, version_count: u64) -> Result<Vec<String>> {
     for _ in 0..version_count {
         client.put(key, Body::empty()).await?;
     }

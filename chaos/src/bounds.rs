@@ -62,7 +62,7 @@ struct Measurement {
 }
 
 /// Runs all measurements, and returns how many exceeded their limit.
-pub async fn run(arguments: BoundsArguments) -> Result<usize> {
+pub async fn check_recovery_limits(arguments: BoundsArguments) -> Result<usize> {
     let dir = tempfile::tempdir()?;
     let options = ClusterOptions {
         tenfour_binary: resolve_binary(arguments.tenfour.as_deref())?,
@@ -72,9 +72,9 @@ pub async fn run(arguments: BoundsArguments) -> Result<usize> {
         // Cached reads would hide the effect of a dead node.
         is_cache_enabled: false,
         lifecycle_day: None,
-        encrypt: false,
+        should_encrypt_objects: false,
         backup_interval: BACKUP_INTERVAL,
-        is_plaintext: false,
+        is_wire_encryption_disabled: false,
     };
     let mut cluster = Cluster::start(dir.path(), &options).await?;
     let result = run_measurements(&cluster, arguments.objects).await;
@@ -165,8 +165,8 @@ async fn run_measurements(cluster: &Cluster, object_count: u64) -> Result<Vec<Me
     ])
 }
 
-fn object_key(number: u64) -> String {
-    format!("bound/{number}")
+fn object_key(object_number: u64) -> String {
+    format!("bound/{object_number}")
 }
 
 /// Stores objects with evenly spread sizes, and returns their total size in bytes.
@@ -176,16 +176,18 @@ async fn store_objects(clients: &[S3], object_count: u64) -> Result<u64> {
         let clients = clients.to_vec();
         writers.spawn(async move {
             let mut stored_bytes = 0;
-            for (number, client) in (first_object_number..object_count)
+            for (object_number, client) in (first_object_number..object_count)
                 .step_by(WRITER_COUNT as usize)
                 .zip(clients.iter().cycle())
             {
-                let pattern =
-                    Pattern::new(number, 1 + OBJECT_BYTES_MAX * number / object_count.max(1));
+                let pattern = Pattern::new(
+                    object_number,
+                    1 + OBJECT_BYTES_MAX * object_number / object_count.max(1),
+                );
                 client
-                    .put(&object_key(number), pattern)
+                    .put(&object_key(object_number), pattern)
                     .await
-                    .with_context(|| format!("failed to store object {number}"))?;
+                    .with_context(|| format!("failed to store object {object_number}"))?;
                 stored_bytes += pattern.len();
             }
             anyhow::Ok(stored_bytes)
@@ -203,12 +205,12 @@ async fn measure_get_p99_ms(clients: &[S3], object_count: u64) -> Result<f64> {
             let mut random = StdRng::seed_from_u64(seed);
             let mut latencies = Vec::new();
             while Instant::now() < deadline {
-                let number = random.random_range(0..object_count.div_ceil(8));
+                let object_number = random.random_range(0..object_count.div_ceil(8));
                 let started_at = Instant::now();
                 client
-                    .get_bytes(&object_key(number), None)
+                    .get_bytes(&object_key(object_number), None)
                     .await
-                    .with_context(|| format!("failed to read object {number}"))?;
+                    .with_context(|| format!("failed to read object {object_number}"))?;
                 latencies.push(started_at.elapsed());
             }
             anyhow::Ok(latencies)
@@ -232,10 +234,10 @@ async fn measure_get_p99_with_dead_node(
     cluster.block_restart("node-03")?;
     kill_matching_processes(cluster, |name| name == "node-03")?;
     sleep(DETECTION_TIME).await;
-    let p99 = measure_get_p99_ms(clients, object_count).await;
+    let p99_result = measure_get_p99_ms(clients, object_count).await;
     cluster.allow_restart("node-03")?;
     faults::wait_for_processes(cluster, cluster.process_names.len(), WAIT_TIMEOUT).await?;
-    p99
+    p99_result
 }
 
 /// Kills the leader of the first metadata group that stores objects, and returns the seconds until
@@ -243,14 +245,14 @@ async fn measure_get_p99_with_dead_node(
 async fn measure_leader_failover(cluster: &Cluster, clients: &[S3]) -> Result<f64> {
     let metadata = connect(&read_local_cluster_section(&cluster.dir)?).await?;
     let status = metadata.status().await?;
-    let group = metadata
+    let group_id = metadata
         .index_groups()
         .first()
         .copied()
         .unwrap_or(MetaGroupId(0));
     let leader_id = status
-        .group(group)
-        .and_then(|group_status| group_status.leader)
+        .group_status(group_id)
+        .and_then(|group_status| group_status.leader_id)
         .context("the metadata group has no leader")?;
     kill_matching_processes(cluster, |name| name == format!("meta-{leader_id}"))?;
     let recovery_seconds = measure_seconds_until_serving(clients).await;
@@ -272,7 +274,7 @@ async fn measure_wiped_node_repair(cluster: &Cluster) -> Result<f64> {
             .repair_result?,
         Instant::now(),
     );
-    faults::wipe(&cluster.dir.join("node-07").join("target"))?;
+    faults::wipe_dir(&cluster.dir.join("node-07").join("target"))?;
     // Wait until the loss is detected; before that, the cluster looks healthy.
     let metadata = connect(&read_local_cluster_section(&cluster.dir)?).await?;
     while metadata.refresh_map().await?.healthy_group_count() == metadata.map().groups.len() {
@@ -307,9 +309,9 @@ async fn measure_seconds_until_serving(clients: &[S3]) -> Result<f64> {
     let started_at = Instant::now();
     let probes = clients
         .iter()
-        .flat_map(|client| (0..PROBE_KEY_COUNT).map(move |number| (client, number)));
-    for (client, number) in probes {
-        let key = format!("probe/{number}");
+        .flat_map(|client| (0..PROBE_KEY_COUNT).map(move |probe_number| (client, probe_number)));
+    for (client, probe_number) in probes {
+        let key = format!("probe/{probe_number}");
         loop {
             let probe = async {
                 client.put(&key, Pattern::new(7, 100_000)).await?;

@@ -29,7 +29,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(120);
 /// Access key and secret key of the root user.
 pub const ROOT_CREDENTIALS: (&str, &str) = ("chaos-harness", "chaos-harness-secret");
 /// Process roles, as named on the command line.
-const ROLES: [&str; 3] = ["meta", "node", "gateway"];
+const PROCESS_ROLES: [&str; 3] = ["meta", "node", "gateway"];
 /// Capacity of the small disks that some nodes get, so that a fault can fill them. The disks are
 /// tmpfs mounts, so only the used part takes memory.
 pub const SMALL_DISK_BYTES: u64 = 4 << 30;
@@ -52,11 +52,11 @@ pub struct ClusterOptions {
     /// Shortened length of a day for lifecycle rules; `None` keeps 24 hours.
     pub lifecycle_day: Option<Duration>,
     /// Whether gateways encrypt all objects.
-    pub encrypt: bool,
+    pub should_encrypt_objects: bool,
     /// Interval between metadata backups.
     pub backup_interval: &'static str,
     /// Whether TCP connections between network namespaces are left unencrypted.
-    pub is_plaintext: bool,
+    pub is_wire_encryption_disabled: bool,
 }
 
 impl ClusterOptions {
@@ -90,8 +90,8 @@ pub struct Cluster {
     pub network: Option<TestNetwork>,
     /// Holds one shell script per process, which the launcher sources at that process's next start.
     next_start_scripts_dir: PathBuf,
-    log_path: PathBuf,
-    child: Child,
+    supervisor_log_path: PathBuf,
+    supervisor: Child,
     /// Kept open because `tenfour up` keeps writing to its standard output.
     _stdout: BufReader<ChildStdout>,
 }
@@ -103,16 +103,16 @@ impl Cluster {
         std::fs::create_dir_all(dir)
             .with_context(|| format!("failed to create {}", dir.display()))?;
         let dir = dir.canonicalize()?;
-        let (data_dir, log_path, next_start_dir) =
+        let (data_dir, supervisor_log_path, next_start_scripts_dir) =
             (dir.join("cluster"), dir.join("up.log"), dir.join("next"));
-        std::fs::create_dir_all(&next_start_dir)?;
-        let all_process_names = options.process_names();
+        std::fs::create_dir_all(&next_start_scripts_dir)?;
+        let process_names = options.process_names();
         let network = options
             .is_isolated
-            .then(|| TestNetwork::create(&all_process_names))
+            .then(|| TestNetwork::create(&process_names))
             .transpose()?;
-        let s3_port = first_free_port(2 * options.gateway_count)?;
-        let rdma_port = s3_port + options.gateway_count;
+        let first_s3_port = first_free_port(2 * options.gateway_count)?;
+        let first_rdma_port = first_s3_port + options.gateway_count;
         let mut command = Command::new(&options.tenfour_binary);
         command.args([
             "up",
@@ -133,10 +133,10 @@ impl Cluster {
         if let Some(day) = options.lifecycle_day {
             command.args(["--lifecycle-day", &format!("{}s", day.as_secs())]);
         }
-        if options.encrypt {
+        if options.should_encrypt_objects {
             command.arg("--encrypt");
         }
-        if options.is_plaintext {
+        if options.is_wire_encryption_disabled {
             command.args(["--wire-encryption", "never"]);
         }
         // Set the cache size explicitly: its default depends on the machine, but the `resources`
@@ -156,9 +156,9 @@ impl Cluster {
         };
         command.args([
             "--s3",
-            &format!("{bind_address}:{s3_port}"),
+            &format!("{bind_address}:{first_s3_port}"),
             "--rdma",
-            &format!("{bind_address}:{rdma_port}"),
+            &format!("{bind_address}:{first_rdma_port}"),
         ]);
         if let Some(network) = &network {
             // Use TCP, because shared-memory traffic would bypass network partitions.
@@ -173,21 +173,21 @@ impl Cluster {
                 &network.address_list_for_role("meta"),
             ]);
         }
-        let mut child = command
+        let mut supervisor = command
             .env(
                 "TENFOUR_LAUNCHER",
-                write_launcher(&dir, &next_start_dir, options)?,
+                write_launcher(&dir, &next_start_scripts_dir, options)?,
             )
             .env("TENFOUR_ACCESS_KEY", ROOT_CREDENTIALS.0)
             .env("TENFOUR_SECRET_KEY", ROOT_CREDENTIALS.1)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
-            .stderr(std::fs::File::create(&log_path)?)
+            .stderr(std::fs::File::create(&supervisor_log_path)?)
             .kill_on_drop(true)
             .spawn()
             .with_context(|| format!("failed to start {}", options.tenfour_binary.display()))?;
         let mut stdout = BufReader::new(
-            child
+            supervisor
                 .stdout
                 .take()
                 .context("failed to capture the standard output of tenfour up")?,
@@ -196,7 +196,7 @@ impl Cluster {
             .await
             .context("timed out waiting for the cluster to start")?;
         let Some(endpoints) = endpoints else {
-            let log_text = std::fs::read_to_string(&log_path).unwrap_or_default();
+            let log_text = std::fs::read_to_string(&supervisor_log_path).unwrap_or_default();
             bail!("the cluster did not start: {}", log_text.trim());
         };
         let endpoints_with_scheme = |scheme: &str| {
@@ -242,11 +242,11 @@ impl Cluster {
             rdma_endpoints,
             tcp_endpoints,
             shm_endpoints,
-            process_names: all_process_names,
+            process_names,
             network,
-            next_start_scripts_dir: next_start_dir,
-            log_path,
-            child,
+            next_start_scripts_dir,
+            supervisor_log_path,
+            supervisor,
             _stdout: stdout,
         })
     }
@@ -262,39 +262,46 @@ impl Cluster {
                 let args: Vec<&str> = cmdline.split('\0').collect();
                 let (role, config_path) = (args.get(1)?, Path::new(args.get(3)?));
                 let name = config_path.parent()?.strip_prefix(&self.dir).ok()?;
-                ROLES
+                PROCESS_ROLES
                     .contains(role)
                     .then(|| (name.display().to_string(), pid))
             })
             .collect()
     }
 
-    /// Sets an environment variable that applies only to the next start of `process`.
-    pub fn set_env_for_next_start(&self, process: &str, variable: &str, value: &str) -> Result<()> {
+    /// Sets an environment variable that applies only to the next start of `process_name`.
+    pub fn set_env_for_next_start(
+        &self,
+        process_name: &str,
+        variable: &str,
+        value: &str,
+    ) -> Result<()> {
         Ok(std::fs::write(
-            self.next_start_scripts_dir.join(process),
+            self.next_start_scripts_dir.join(process_name),
             format!("export {variable}='{value}'\n"),
         )?)
     }
 
     /// Prevents a process from restarting after it exits, until `allow_restart` is called.
-    pub fn block_restart(&self, process: &str) -> Result<()> {
+    pub fn block_restart(&self, process_name: &str) -> Result<()> {
         Ok(std::fs::write(
-            self.next_start_scripts_dir.join(format!("{process}.hold")),
+            self.next_start_scripts_dir
+                .join(format!("{process_name}.hold")),
             "",
         )?)
     }
 
     /// Allows a process that `block_restart` blocked to restart.
-    pub fn allow_restart(&self, process: &str) -> Result<()> {
+    pub fn allow_restart(&self, process_name: &str) -> Result<()> {
         Ok(std::fs::remove_file(
-            self.next_start_scripts_dir.join(format!("{process}.hold")),
+            self.next_start_scripts_dir
+                .join(format!("{process_name}.hold")),
         )?)
     }
 
     /// Returns the supervisor's log lines about processes that exited or had to be killed.
     pub fn exit_log_lines(&self) -> Vec<String> {
-        let log = std::fs::read_to_string(&self.log_path).unwrap_or_default();
+        let log = std::fs::read_to_string(&self.supervisor_log_path).unwrap_or_default();
         let is_exit_line = |line: &&str| {
             line.contains("a process exited unexpectedly")
                 || line.contains("a process did not stop")
@@ -326,9 +333,9 @@ impl Cluster {
 
     /// Stops the cluster gracefully, and kills it on timeout.
     pub async fn stop(&mut self) -> Result<()> {
-        drop(self.child.stdin.take());
-        if timeout(STOP_TIMEOUT, self.child.wait()).await.is_err() {
-            self.child.kill().await?;
+        drop(self.supervisor.stdin.take());
+        if timeout(STOP_TIMEOUT, self.supervisor.wait()).await.is_err() {
+            self.supervisor.kill().await?;
             bail!(
                 "the cluster did not stop within {} s",
                 STOP_TIMEOUT.as_secs()
@@ -339,9 +346,13 @@ impl Cluster {
 }
 
 /// Writes the launcher script, which is invoked with a process's name and command line.
-fn write_launcher(dir: &Path, next_start_dir: &Path, options: &ClusterOptions) -> Result<PathBuf> {
+fn write_launcher(
+    dir: &Path,
+    next_start_scripts_dir: &Path,
+    options: &ClusterOptions,
+) -> Result<PathBuf> {
     let path = dir.join("launcher");
-    let next_start_dir = next_start_dir.display();
+    let next_start_scripts_dir = next_start_scripts_dir.display();
     let enter_netns_prefix = if options.is_isolated {
         "nsenter --net=/run/netns/$name -- "
     } else {
@@ -363,9 +374,9 @@ fn write_launcher(dir: &Path, next_start_dir: &Path, options: &ClusterOptions) -
         String::new()
     };
     let script = format!(
-        "#!/bin/sh\nname=$1\nshift\nwhile [ -f '{next_start_dir}'/$name.hold ]; do sleep 0.2; \
-         done\nif [ -f '{next_start_dir}'/$name ]; then\n    . '{next_start_dir}'/$name\n    rm \
-         '{next_start_dir}'/$name\nfi\n{mount_script}exec {enter_netns_prefix}\"$@\"\n"
+        "#!/bin/sh\nname=$1\nshift\nwhile [ -f '{next_start_scripts_dir}'/$name.hold ]; do sleep 0.2; \
+         done\nif [ -f '{next_start_scripts_dir}'/$name ]; then\n    . '{next_start_scripts_dir}'/$name\n    rm \
+         '{next_start_scripts_dir}'/$name\nfi\n{mount_script}exec {enter_netns_prefix}\"$@\"\n"
     );
     std::fs::write(&path, script)?;
     std::fs::set_permissions(&path, PermissionsExt::from_mode(0o755))?;

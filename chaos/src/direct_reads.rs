@@ -7,7 +7,7 @@
 
 use crate::cluster::{Cluster, ClusterOptions, ROOT_CREDENTIALS};
 use crate::load::direct::{object_content, put_objects};
-use crate::run::{remove_data, resolve_binary};
+use crate::run::{remove_cluster_data, resolve_binary};
 use anyhow::{Context, Result, ensure};
 use futures::future::try_join_all;
 use rustix::process::{Pid, Signal, kill_process};
@@ -27,7 +27,7 @@ const GETS_IN_FLIGHT: u64 = 2;
 /// Number of warm-up reads by each of a client's concurrent readers. They fault in the memory that
 /// the client shares with the servers.
 const WARM_UP_READS: u64 = 4;
-/// Number of hosts in the hypothetical cluster to which `print_model` extrapolates the results.
+/// Number of hosts in the hypothetical cluster to which `print_extrapolation` extrapolates the results.
 const MODEL_HOSTS: f64 = 14.0;
 const MODEL_PORT_BYTES_PER_SECOND: f64 = 400e9 / 8.0;
 const GIB: f64 = (1u64 << 30) as f64;
@@ -66,8 +66,8 @@ pub struct ClientArguments {
 /// The results of one benchmark case, summed over all rounds.
 #[derive(Clone, Copy, Default)]
 struct CaseTotals {
-    bytes: f64,
-    seconds: f64,
+    bytes_read: f64,
+    elapsed_seconds: f64,
     usage: ResourceUsage,
 }
 
@@ -85,29 +85,29 @@ struct ResourceUsage {
 impl ResourceUsage {
     /// Adds the cumulative usage of the processes, multiplied by `sign`. To measure a run, call
     /// this with -1 before it and with 1 after it.
-    fn add(
+    fn add_process_counters(
         &mut self,
         sign: f64,
         cluster: &Cluster,
-        gateway: &str,
+        gateway_name: &str,
         client_pids: &[u32],
     ) -> Result<()> {
         for (name, pid) in cluster.pids() {
-            let cpu = sign * cpu_seconds(pid as u32)?;
-            self.total_cpu_seconds += cpu;
-            if name == gateway {
-                self.gateway_cpu_seconds += cpu;
+            let signed_cpu_seconds = sign * cpu_seconds(pid as u32)?;
+            self.total_cpu_seconds += signed_cpu_seconds;
+            if name == gateway_name {
+                self.gateway_cpu_seconds += signed_cpu_seconds;
                 if cluster.network.is_some() {
                     self.gateway_network_bytes += sign * network_interface_bytes(pid as u32)?;
                 }
             } else if name.starts_with("node") {
-                self.node_cpu_seconds += cpu;
+                self.node_cpu_seconds += signed_cpu_seconds;
             }
         }
         for pid in client_pids {
-            let cpu = sign * cpu_seconds(*pid)?;
-            self.total_cpu_seconds += cpu;
-            self.client_cpu_seconds += cpu;
+            let signed_cpu_seconds = sign * cpu_seconds(*pid)?;
+            self.total_cpu_seconds += signed_cpu_seconds;
+            self.client_cpu_seconds += signed_cpu_seconds;
         }
         Ok(())
     }
@@ -131,22 +131,22 @@ pub async fn run(
             is_isolated: transport == "tcp",
             is_cache_enabled: false,
             lifecycle_day: None,
-            encrypt: false,
+            should_encrypt_objects: false,
             backup_interval: "0s",
-            is_plaintext: true,
+            is_wire_encryption_disabled: true,
         };
         let mut cluster = Cluster::start(dir.path(), &options).await?;
-        let result = measure(&cluster, transport, &arguments).await;
+        let result = run_benchmark_cases(&cluster, transport, &arguments).await;
         cluster.stop().await?;
-        remove_data(&cluster.dir)?;
+        remove_cluster_data(&cluster.dir)?;
         let totals = result?;
-        print_table(transport, &totals);
-        print_model(transport, &totals);
+        print_measurements(transport, &totals);
+        print_extrapolation(transport, &totals);
     }
     Ok(0)
 }
 
-async fn measure(
+async fn run_benchmark_cases(
     cluster: &Cluster,
     transport: &str,
     arguments: &DirectReadsArguments,
@@ -165,9 +165,16 @@ async fn measure(
         for ((_, gateway_index, client_count), totals) in
             BENCHMARK_CASES.into_iter().zip(&mut totals)
         {
-            let gateway = format!("gateway-{}", gateway_index + 1);
-            let clients = (&*endpoints[gateway_index], client_count);
-            run_clients(cluster, &gateway, clients, arguments.seconds, totals).await?;
+            let gateway_name = format!("gateway-{}", gateway_index + 1);
+            let endpoint_and_client_count = (&*endpoints[gateway_index], client_count);
+            run_clients(
+                cluster,
+                &gateway_name,
+                endpoint_and_client_count,
+                arguments.seconds,
+                totals,
+            )
+            .await?;
         }
     }
     Ok(totals)
@@ -175,17 +182,20 @@ async fn measure(
 
 /// Turns off direct reads in a gateway's configuration, and kills the gateway so that `tenfour up`
 /// restarts it.
-async fn disable_direct_reads(cluster: &Cluster, gateway: &str) -> Result<()> {
-    let path = cluster.dir.join(gateway).join("config.toml");
+async fn disable_direct_reads(cluster: &Cluster, gateway_name: &str) -> Result<()> {
+    let path = cluster.dir.join(gateway_name).join("config.toml");
     let config = std::fs::read_to_string(&path)?;
     std::fs::write(&path, format!("direct_read_window = \"0B\"\n{config}"))?;
-    let find_pid = || cluster.pids().get(gateway).copied();
+    let find_pid = || cluster.pids().get(gateway_name).copied();
     let old_pid = find_pid().and_then(Pid::from_raw);
-    let old_pid = old_pid.with_context(|| format!("{gateway} is not running"))?;
+    let old_pid = old_pid.with_context(|| format!("{gateway_name} is not running"))?;
     kill_process(old_pid, Signal::KILL)?;
     let deadline = Instant::now() + RESTART_TIMEOUT;
     while find_pid().is_none_or(|pid| Pid::from_raw(pid) == Some(old_pid)) {
-        ensure!(Instant::now() < deadline, "{gateway} was not restarted after it was killed to disable direct reads");
+        ensure!(
+            Instant::now() < deadline,
+            "{gateway_name} was not restarted after it was killed to disable direct reads"
+        );
         sleep(Duration::from_millis(50)).await;
     }
     Ok(())
@@ -195,7 +205,7 @@ async fn disable_direct_reads(cluster: &Cluster, gateway: &str) -> Result<()> {
 /// adds the result to `totals`.
 async fn run_clients(
     cluster: &Cluster,
-    gateway: &str,
+    gateway_name: &str,
     (endpoint, client_count): (&str, usize),
     seconds: u64,
     totals: &mut CaseTotals,
@@ -220,7 +230,9 @@ async fn run_clients(
             .await?
             .context("a client process exited before it finished warming up")?;
     }
-    totals.usage.add(-1.0, cluster, gateway, &pids)?;
+    totals
+        .usage
+        .add_process_counters(-1.0, cluster, gateway_name, &pids)?;
     let started_at = Instant::now();
     for (stdin, _) in &mut pipes {
         stdin.write_all(b"\n").await?;
@@ -230,45 +242,49 @@ async fn run_clients(
             .next_line()
             .await?
             .context("a client process exited without reporting its result")?;
-        totals.bytes += line.parse::<f64>()?;
+        totals.bytes_read += line.parse::<f64>()?;
     }
-    totals.seconds += started_at.elapsed().as_secs_f64();
-    totals.usage.add(1.0, cluster, gateway, &pids)?;
+    totals.elapsed_seconds += started_at.elapsed().as_secs_f64();
+    totals
+        .usage
+        .add_process_counters(1.0, cluster, gateway_name, &pids)?;
     for child in &mut children {
         child.kill().await?;
     }
     Ok(())
 }
 
-fn print_table(transport: &str, totals: &[CaseTotals; 3]) {
-    let per_gib = |run: &CaseTotals, cpu_seconds: f64| cpu_seconds * GIB / run.bytes;
-    let rate = |run: &CaseTotals| run.bytes / run.seconds / 1e6;
-    let network_bytes_per_byte_read = |run: &CaseTotals| match transport {
-        "tcp" => format!("{:.4}", run.usage.gateway_network_bytes / run.bytes),
+fn print_measurements(transport: &str, totals: &[CaseTotals; 3]) {
+    let cpu_seconds_per_gib =
+        |case: &CaseTotals, cpu_seconds: f64| cpu_seconds * GIB / case.bytes_read;
+    let megabytes_per_second = |case: &CaseTotals| case.bytes_read / case.elapsed_seconds / 1e6;
+    let network_bytes_per_byte_read = |case: &CaseTotals| match transport {
+        "tcp" => format!("{:.4}", case.usage.gateway_network_bytes / case.bytes_read),
         _ => "–".to_owned(),
     };
     println!(
         "| GET 64 MiB over `{transport}` | MB/s | gateway, CPU s/GiB | nodes | clients | all \
          processes | bytes on the gateway's link per byte read |\n|---|---:|---:|---:|---:|---:|---:|"
     );
-    for ((name, ..), run) in BENCHMARK_CASES.iter().zip(totals) {
-        let usage = run.usage;
+    for ((name, ..), case) in BENCHMARK_CASES.iter().zip(totals) {
+        let usage = case.usage;
         let [gateway, nodes, clients, all] = [
             usage.gateway_cpu_seconds,
             usage.node_cpu_seconds,
             usage.client_cpu_seconds,
             usage.total_cpu_seconds,
         ]
-        .map(|cpu_seconds| per_gib(run, cpu_seconds));
+        .map(|cpu_seconds| cpu_seconds_per_gib(case, cpu_seconds));
         println!(
             "| {name} | {:.0} | {gateway:.3} | {nodes:.3} | {clients:.3} | {all:.3} | {} |",
-            rate(run),
-            network_bytes_per_byte_read(run)
+            megabytes_per_second(case),
+            network_bytes_per_byte_read(case)
         );
     }
     let [proxied, direct, eight_clients] = totals;
-    let cpu_ratio = |select: fn(&ResourceUsage) -> f64| {
-        per_gib(direct, select(&direct.usage)) / per_gib(proxied, select(&proxied.usage))
+    let cpu_ratio = |select_cpu_seconds: fn(&ResourceUsage) -> f64| {
+        cpu_seconds_per_gib(direct, select_cpu_seconds(&direct.usage))
+            / cpu_seconds_per_gib(proxied, select_cpu_seconds(&proxied.usage))
     };
     println!(
         "\ndirect, relative to reads through the gateway: gateway CPU {:.2} (aim: at most 0.2), CPU \
@@ -276,7 +292,7 @@ fn print_table(transport: &str, totals: &[CaseTotals; 3]) {
          at least 1)\n",
         cpu_ratio(|usage| usage.gateway_cpu_seconds),
         cpu_ratio(|usage| usage.total_cpu_seconds),
-        rate(eight_clients) / rate(direct)
+        megabytes_per_second(eight_clients) / megabytes_per_second(direct)
     );
 }
 
@@ -284,7 +300,7 @@ fn print_table(transport: &str, totals: &[CaseTotals; 3]) {
 /// port. Prints the read throughput to external clients, assuming that only the ports limit it.
 /// Also prints the number of CPU cores that this throughput needs at the measured CPU time per
 /// byte.
-fn print_model(transport: &str, [proxied, direct, _]: &[CaseTotals; 3]) {
+fn print_extrapolation(transport: &str, [proxied, direct, _]: &[CaseTotals; 3]) {
     println!(
         "| model: {MODEL_HOSTS} hosts with 400G ports, CPU as over `{transport}` | GB/s | gateway, \
          cores per host | node | cores of all hosts |\n|---|---:|---:|---:|---:|"
@@ -292,17 +308,18 @@ fn print_model(transport: &str, [proxied, direct, _]: &[CaseTotals; 3]) {
     // A byte that is read through a gateway leaves two ports, the node's and the gateway's, unless
     // both are on the same host.
     let proxied_port_crossings = 2.0 - 1.0 / MODEL_HOSTS;
-    for (name, run, port_crossings) in [
+    for (name, case, port_crossings) in [
         (BENCHMARK_CASES[0].0, proxied, proxied_port_crossings),
         (BENCHMARK_CASES[1].0, direct, 1.0),
     ] {
-        let host_rate = MODEL_PORT_BYTES_PER_SECOND / port_crossings;
-        let [gateway, node] = [run.usage.gateway_cpu_seconds, run.usage.node_cpu_seconds]
-            .map(|cpu_seconds| cpu_seconds / run.bytes * host_rate);
+        let host_bytes_per_second = MODEL_PORT_BYTES_PER_SECOND / port_crossings;
+        let [gateway_cores, node_cores] =
+            [case.usage.gateway_cpu_seconds, case.usage.node_cpu_seconds]
+                .map(|cpu_seconds| cpu_seconds / case.bytes_read * host_bytes_per_second);
         println!(
-            "| {name} | {:.0} | {gateway:.1} | {node:.1} | {:.0} |",
-            MODEL_HOSTS * host_rate / 1e9,
-            MODEL_HOSTS * (gateway + node)
+            "| {name} | {:.0} | {gateway_cores:.1} | {node_cores:.1} | {:.0} |",
+            MODEL_HOSTS * host_bytes_per_second / 1e9,
+            MODEL_HOSTS * (gateway_cores + node_cores)
         );
     }
     println!();
@@ -311,17 +328,17 @@ fn print_model(transport: &str, [proxied, direct, _]: &[CaseTotals; 3]) {
 /// Returns the CPU time of a process's threads, from the scheduler's nanosecond counters.
 fn cpu_seconds(pid: u32) -> Result<f64> {
     let threads = std::fs::read_dir(format!("/proc/{pid}/task"))?.flatten();
-    let nanos = threads.filter_map(|thread| {
+    let thread_cpu_nanos = threads.filter_map(|thread| {
         let statistics = std::fs::read_to_string(thread.path().join("schedstat")).ok()?;
         statistics.split(' ').next()?.parse::<f64>().ok()
     });
-    Ok(nanos.sum::<f64>() / 1e9)
+    Ok(thread_cpu_nanos.sum::<f64>() / 1e9)
 }
 
 /// Returns the total bytes received and sent on `eth0` in a process's network namespace.
 fn network_interface_bytes(pid: u32) -> Result<f64> {
-    let devices = std::fs::read_to_string(format!("/proc/{pid}/net/dev"))?;
-    let (_, counters) = devices
+    let interface_stats = std::fs::read_to_string(format!("/proc/{pid}/net/dev"))?;
+    let (_, counters) = interface_stats
         .split_once("eth0:")
         .context("the process's network namespace has no interface eth0")?;
     let byte_counters = counters.split_whitespace().step_by(8).take(2);
@@ -350,14 +367,14 @@ pub async fn run_client(arguments: ClientArguments) -> Result<usize> {
         buffer.context("the SDK did not return the caller's buffer after a read")
     };
     let (client, read) = (&client, &read);
-    let warm_ups = (0..GETS_IN_FLIGHT).map(|stream| async move {
-        let mut buffer = read(stream, client.buffer(OBJECT_BYTES).await?).await?;
+    let warm_ups = (0..GETS_IN_FLIGHT).map(|reader_index| async move {
+        let mut buffer = read(reader_index, client.buffer(OBJECT_BYTES).await?).await?;
         ensure!(
-            object_content(stream, OBJECT_BYTES).matches(0, &buffer),
+            object_content(reader_index, OBJECT_BYTES).matches(0, &buffer),
             "a read returned data that differs from what was stored"
         );
         for read_count in 1..WARM_UP_READS {
-            buffer = read(stream + read_count * GETS_IN_FLIGHT, buffer).await?;
+            buffer = read(reader_index + read_count * GETS_IN_FLIGHT, buffer).await?;
         }
         Ok(buffer)
     });
@@ -366,19 +383,19 @@ pub async fn run_client(arguments: ClientArguments) -> Result<usize> {
     println!("ready");
     wait_for_line().await?;
     let deadline = Instant::now() + Duration::from_secs(arguments.seconds);
-    let streams = (0..)
+    let readers = (0..)
         .zip(buffers)
-        .map(|(stream, mut buffer): (u64, Buffer)| async move {
+        .map(|(reader_index, mut buffer): (u64, Buffer)| async move {
             let mut read_count = 0;
             while Instant::now() < deadline {
                 // A process's concurrent readers never read the same object, so the gateway
                 // coalesces none of their reads.
-                buffer = read(stream + read_count * GETS_IN_FLIGHT, buffer).await?;
+                buffer = read(reader_index + read_count * GETS_IN_FLIGHT, buffer).await?;
                 read_count += 1;
             }
             anyhow::Ok(read_count)
         });
-    let read_count: u64 = try_join_all(streams).await?.into_iter().sum();
+    let read_count: u64 = try_join_all(readers).await?.into_iter().sum();
     println!("{}", read_count * OBJECT_BYTES as u64);
     // Stay alive until the benchmark has read this process's CPU time and kills it.
     wait_for_line().await?;

@@ -9,14 +9,14 @@ const PAGE_WIDTH: f64 = 1160.0;
 const LEFT_MARGIN: f64 = 110.0;
 const PLOT_TOP: f64 = 20.0;
 const PLOT_HEIGHT: f64 = 260.0;
-const LANE_HEIGHT: f64 = 14.0;
+const FAULT_LANE_HEIGHT: f64 = 14.0;
 /// Range of the latency axis; values outside it are drawn at the edge.
 const LATENCY_RANGE_MS: (f64, f64) = (1.0, 30_000.0);
 const STYLE: &str = "body{font:14px system-ui,sans-serif;margin:2em;color:#222;background:#fff}svg text{font:11px system-ui,sans-serif;fill:#444}\
 pre{background:#f5f5f5;padding:1em;overflow-x:auto}.key span{margin-right:1.5em}.good{color:#17692f}.bad{color:#b00020}";
 
 pub fn render_page(run: &RunReport) -> String {
-    let verdict = match run.violations.len() {
+    let verdict_html = match run.violations.len() {
         0 => "<p class=\"good\">No invariant was violated.</p>".to_owned(),
         violation_count => {
             format!(
@@ -27,7 +27,7 @@ pub fn render_page(run: &RunReport) -> String {
     format!(
         "<!doctype html><html lang=\"en\"><meta charset=\"utf-8\"><title>tenfour chaos, seed \
          {seed}</title><style>{STYLE}</style><h1>tenfour under faults, seed \
-         {seed}</h1>{verdict}<p class=\"key\">Each mark is one operation, with latency on the \
+         {seed}</h1>{verdict_html}<p class=\"key\">Each mark is one operation, with latency on the \
          vertical axis: <span style=\"color:{}\">● read</span><span style=\"color:{}\">● \
          write</span><span style=\"color:{}\">✕ failed</span><span style=\"color:{}\">✕ \
          unknown</span><span style=\"color:{}\">✕ wrong</span>The lanes below show faults by \
@@ -64,24 +64,24 @@ fn render_timeline(run: &RunReport) -> String {
         .max();
     let pixels_per_us = (PAGE_WIDTH - LEFT_MARGIN - 10.0) / run_end_us.unwrap_or(1).max(1) as f64;
     let time_to_x = |time_us: u64| LEFT_MARGIN + time_us as f64 * pixels_per_us;
-    let mut victims: Vec<&str> = run
+    let mut victim_names: Vec<&str> = run
         .faults
         .iter()
         .map(|fault| fault.victim.as_str())
         .collect();
-    victims.sort_unstable();
-    victims.dedup();
+    victim_names.sort_unstable();
+    victim_names.dedup();
     let lanes_top = PLOT_TOP + PLOT_HEIGHT + 30.0;
-    let height = lanes_top + victims.len() as f64 * LANE_HEIGHT + 20.0;
+    let height = lanes_top + victim_names.len() as f64 * FAULT_LANE_HEIGHT + 20.0;
     let mut svg = format!(
         "<svg width=\"{PAGE_WIDTH}\" height=\"{height}\" role=\"img\" aria-label=\"timeline\">"
     );
     draw_axes(&mut svg, run_end_us.unwrap_or(0), &time_to_x);
     for record in &run.history {
-        draw_marker(&mut svg, record, time_to_x(record.start_us));
+        draw_operation(&mut svg, record, time_to_x(record.start_us));
     }
-    for (lane_index, victim) in victims.iter().enumerate() {
-        let y = lanes_top + lane_index as f64 * LANE_HEIGHT;
+    for (lane_index, victim) in victim_names.iter().enumerate() {
+        let y = lanes_top + lane_index as f64 * FAULT_LANE_HEIGHT;
         let _ = write!(
             svg,
             "<text x=\"4\" y=\"{:.1}\">{}</text>",
@@ -91,7 +91,7 @@ fn render_timeline(run: &RunReport) -> String {
         let _ = write!(
             svg,
             "<path d=\"M{LEFT_MARGIN} {0:.1}H{PAGE_WIDTH}\" stroke=\"#eee\"/>",
-            y + LANE_HEIGHT / 2.0
+            y + FAULT_LANE_HEIGHT / 2.0
         );
         for fault in run
             .faults
@@ -102,17 +102,17 @@ fn render_timeline(run: &RunReport) -> String {
                 time_to_x(fault.at),
                 (time_to_x(fault.until) - time_to_x(fault.at)).max(3.0),
             );
-            let title = format!(
+            let tooltip = format!(
                 "{} at {:.1} s: {}",
                 fault.kind.name(),
                 fault.at as f64 / 1e6,
                 fault.note
             );
-            let shape = match fault.kind.name() {
+            let opening_tag = match fault.kind.name() {
                 "flip-bits" | "wipe-node" | "wipe-meta" => format!(
                     "<circle cx=\"{left:.1}\" cy=\"{:.1}\" r=\"4\" fill=\"none\" \
                      stroke=\"#b00020\">",
-                    y + LANE_HEIGHT / 2.0
+                    y + FAULT_LANE_HEIGHT / 2.0
                 ),
                 name => format!(
                     "<rect x=\"{left:.1}\" y=\"{:.1}\" width=\"{width:.1}\" height=\"10\" \
@@ -125,15 +125,15 @@ fn render_timeline(run: &RunReport) -> String {
                     }
                 ),
             };
-            let closing_tag = if shape.starts_with("<circle") {
+            let closing_tag = if opening_tag.starts_with("<circle") {
                 "</circle>"
             } else {
                 "</rect>"
             };
             let _ = write!(
                 svg,
-                "{shape}<title>{}</title>{closing_tag}",
-                escape_html(&title)
+                "{opening_tag}<title>{}</title>{closing_tag}",
+                escape_html(&tooltip)
             );
         }
     }
@@ -179,7 +179,7 @@ fn draw_axes(svg: &mut String, end_us: u64, time_to_x: &impl Fn(u64) -> f64) {
     }
 }
 
-fn draw_marker(svg: &mut String, record: &Record, x: f64) {
+fn draw_operation(svg: &mut String, record: &Record, x: f64) {
     let y_pos = latency_to_y(record.end_us.saturating_sub(record.start_us));
     let kind = match record.outcome.kind() {
         "ok" | "refused" if record.action.is_write() => "write",
@@ -194,7 +194,7 @@ fn draw_marker(svg: &mut String, record: &Record, x: f64) {
         );
         return;
     }
-    let title = format!(
+    let tooltip = format!(
         "{} {} via {}: {:?}",
         record.action.kind(),
         record.key,
@@ -207,7 +207,7 @@ fn draw_marker(svg: &mut String, record: &Record, x: f64) {
          stroke-width=\"1.5\"><title>{}</title></path>",
         x - 3.0,
         y_pos - 3.0,
-        escape_html(&title)
+        escape_html(&tooltip)
     );
 }
 

@@ -66,7 +66,7 @@ fn main() -> ExitCode {
     };
     let result = tokio::runtime::Runtime::new()
         .map_err(anyhow::Error::from)
-        .and_then(|runtime| runtime.block_on(execute(command, namespace_error)));
+        .and_then(|runtime| runtime.block_on(run_subcommand(command, namespace_error)));
     match result {
         Ok(0) => ExitCode::SUCCESS,
         Ok(_) => ExitCode::FAILURE,
@@ -79,10 +79,10 @@ fn main() -> ExitCode {
 
 /// Runs the subcommand, and returns the number of failed checks. `namespace_error` is set if the
 /// subcommand needs private namespaces and they could not be created.
-async fn execute(command: Command, namespace_error: Option<anyhow::Error>) -> Result<usize> {
+async fn run_subcommand(command: Command, namespace_error: Option<anyhow::Error>) -> Result<usize> {
     match command {
         Command::Run(arguments) => run::run(arguments, namespace_error).await,
-        Command::Bounds(arguments) => bounds::run(arguments).await,
+        Command::Bounds(arguments) => bounds::check_recovery_limits(arguments).await,
         Command::Hosts(arguments) => hosts::run(arguments, namespace_error).await,
         Command::Split(arguments) => split::run(arguments).await,
         Command::DirectReads(arguments) => direct_reads::run(arguments, namespace_error).await,

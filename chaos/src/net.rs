@@ -64,8 +64,8 @@ pub struct TestNetwork {
 /// A network partition, which lasts until this value is passed to `end_partition`.
 #[derive(Clone, Copy, Debug)]
 pub struct Partition {
-    rule_priority: u32,
-    rule_count: usize,
+    routing_rule_priority: u32,
+    routing_rule_count: usize,
 }
 
 impl TestNetwork {
@@ -75,19 +75,20 @@ impl TestNetwork {
         if std::env::var_os(IN_NAMESPACE_ENV).is_none() {
             bail!("the harness is not running in its own network namespace");
         }
-        let address_for =
-            |number: usize| Ipv4Addr::from_bits(ROUTER_ADDRESS.to_bits() + 9 + number as u32);
-        let process_addresses: Vec<(String, Ipv4Addr)> = process_names
+        let address_for = |process_index: usize| {
+            Ipv4Addr::from_bits(ROUTER_ADDRESS.to_bits() + 9 + process_index as u32)
+        };
+        let addresses_by_process: Vec<(String, Ipv4Addr)> = process_names
             .iter()
             .enumerate()
-            .map(|(number, name)| (name.clone(), address_for(number)))
+            .map(|(process_index, name)| (name.clone(), address_for(process_index)))
             .collect();
         let mut script = format!(
             "set -e\nip link set lo up\nip addr replace {ROUTER_ADDRESS}/32 dev lo\nmkdir -p /run/netns\n\
              mountpoint -q /run/netns || mount -t tmpfs tenfour-chaos /run/netns\n\
              echo 1 > /proc/sys/net/ipv4/ip_forward\necho 1 > /proc/sys/net/ipv4/ip_nonlocal_bind\n"
         );
-        for (name, address) in &process_addresses {
+        for (name, address) in &addresses_by_process {
             let _ = write!(
                 script,
                 "ip netns del {name} 2>/dev/null || true\nip link del {name} 2>/dev/null || \
@@ -101,7 +102,7 @@ impl TestNetwork {
         run_command("sh", &[], &script)
             .context("failed to set up the network namespaces of the cluster's processes")?;
         Ok(Self {
-            addresses_by_process: process_addresses,
+            addresses_by_process,
         })
     }
 
@@ -109,7 +110,7 @@ impl TestNetwork {
     pub fn address(&self, name: &str) -> Option<Ipv4Addr> {
         self.addresses_by_process
             .iter()
-            .find(|(process_name, _)| process_name == name)
+            .find(|(candidate_name, _)| candidate_name == name)
             .map(|(_, address)| *address)
     }
 
@@ -133,10 +134,10 @@ impl TestNetwork {
         blocked_pairs: &[(&str, &str)],
     ) -> Result<Partition> {
         let partition = Partition {
-            rule_priority: 1000 + u32::from(partition_id),
-            rule_count: blocked_pairs.len(),
+            routing_rule_priority: 1000 + u32::from(partition_id),
+            routing_rule_count: blocked_pairs.len(),
         };
-        let mut rules = String::new();
+        let mut ip_commands = String::new();
         for (source, destination) in blocked_pairs {
             let destination_address = self.address(destination).with_context(|| {
                 format!(
@@ -144,12 +145,12 @@ impl TestNetwork {
                 )
             })?;
             let _ = writeln!(
-                rules,
+                ip_commands,
                 "rule add pref {} iif {source} to {destination_address} blackhole",
-                partition.rule_priority
+                partition.routing_rule_priority
             );
         }
-        run_command("ip", &["-batch", "-"], &rules)?;
+        run_command("ip", &["-batch", "-"], &ip_commands)?;
         Ok(partition)
     }
 
@@ -158,7 +159,8 @@ impl TestNetwork {
         run_command(
             "ip",
             &["-batch", "-"],
-            &format!("rule del pref {}\n", partition.rule_priority).repeat(partition.rule_count),
+            &format!("rule del pref {}\n", partition.routing_rule_priority)
+                .repeat(partition.routing_rule_count),
         )
     }
 }

@@ -5,7 +5,7 @@ use crate::checks::disks::DiskReport;
 use crate::checks::health::HealthSample;
 use crate::faults::InjectedFault;
 use crate::load::history::Record;
-use crate::resources::Usage;
+use crate::resources::ProcessUsage;
 use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::time::Duration;
@@ -29,13 +29,13 @@ pub struct RunReport {
     /// many failures as its health report claims.
     pub processes_stopped_in_tolerance_check: Vec<String>,
     /// Resource usage of each process at the end.
-    pub final_usage_by_process: BTreeMap<String, Usage>,
+    pub final_usage_by_process: BTreeMap<String, ProcessUsage>,
     /// Number of unauthorized requests that were correctly rejected.
-    pub rejected_requests: usize,
+    pub rejected_request_count: usize,
     /// Number of uploads that clients aborted partway through the body.
-    pub aborted_uploads: usize,
+    pub aborted_upload_count: usize,
     /// Number of Raft terms in which a leader was elected, summed over all metadata groups.
-    pub term_count: usize,
+    pub elected_term_count: usize,
     /// Result of the disk check after shutdown.
     pub disk_report: DiskReport,
     pub violations: Vec<Violation>,
@@ -53,7 +53,7 @@ pub struct OperationStats {
 
 impl OperationStats {
     /// Returns the latency at the given quantile.
-    pub fn quantile_ms(&self, quantile: f64) -> f64 {
+    pub fn latency_quantile_ms(&self, quantile: f64) -> f64 {
         let last_index = self.latencies_us.len().saturating_sub(1);
         let index = (last_index as f64 * quantile).round() as usize;
         self.latencies_us
@@ -102,14 +102,14 @@ impl RunReport {
     /// Returns the longest gap between two operations that succeeded or were rejected (outcomes
     /// "ok" and "refused").
     pub fn longest_outage_ms(&self) -> f64 {
-        let mut success_times: Vec<u64> = self
+        let mut completion_times_us: Vec<u64> = self
             .history
             .iter()
             .filter(|record| matches!(record.outcome.kind(), "ok" | "refused"))
             .map(|record| record.end_us)
             .collect();
-        success_times.sort_unstable();
-        let longest_gap_us = success_times
+        completion_times_us.sort_unstable();
+        let longest_gap_us = completion_times_us
             .windows(2)
             .filter_map(|pair| Some(pair.last()? - pair.first()?))
             .max();
@@ -135,7 +135,7 @@ impl RunReport {
         for (kind, stats) in self.operation_stats() {
             let count_of = |outcome| stats.count_by_outcome.get(outcome).copied().unwrap_or(0);
             let [p50_ms, p99_ms, max_ms] =
-                [0.5, 0.99, 1.0].map(|quantile| stats.quantile_ms(quantile));
+                [0.5, 0.99, 1.0].map(|quantile| stats.latency_quantile_ms(quantile));
             let _ = writeln!(
                 out,
                 "{kind:<18}{:>8}{:>9}{:>8}{:>9}{:>7}{p50_ms:>10.1}{p99_ms:>10.1}{max_ms:>10.1}",
@@ -178,7 +178,7 @@ impl RunReport {
             .map(|usage| usage.memory_kib >> 10)
             .max()
             .unwrap_or(0);
-        let max_descriptors = self
+        let max_descriptor_count = self
             .final_usage_by_process
             .values()
             .map(|usage| usage.descriptors)
@@ -194,15 +194,15 @@ impl RunReport {
             "\nlongest gap between successful operations: {:.0} ms; recovery time after the last fault: {}; final \
              reads: {}\ntime from the last fault until all stripes were repaired: {}\n{}\nunauthorized requests \
              rejected: {}; uploads aborted: {}; leaders elected: {}\nlargest process memory at the end: \
-             {max_memory_mib} MiB; most file descriptors at the end: {max_descriptors}\n\nviolations: {}",
+             {max_memory_mib} MiB; most file descriptors at the end: {max_descriptor_count}\n\nviolations: {}",
             self.longest_outage_ms(),
             format_duration(self.recovery_time),
             self.final_read_count,
             format_duration(self.repair_time),
             self.disk_report,
-            self.rejected_requests,
-            self.aborted_uploads,
-            self.term_count,
+            self.rejected_request_count,
+            self.aborted_upload_count,
+            self.elected_term_count,
             self.violations.len()
         );
         for Violation {

@@ -21,7 +21,7 @@ const WIPE_EXIT_TIMEOUT_US: u64 = 60_000_000;
 
 /// Resource usage of one process.
 #[derive(Clone, Copy, Debug, Serialize)]
-pub struct Usage {
+pub struct ProcessUsage {
     pub pid: i32,
     /// Resident memory.
     pub memory_kib: u64,
@@ -31,7 +31,7 @@ pub struct Usage {
 }
 
 /// Returns the current usage of each process, by name.
-pub fn usage_by_process(cluster: &Cluster) -> BTreeMap<String, Usage> {
+pub fn usage_by_process(cluster: &Cluster) -> BTreeMap<String, ProcessUsage> {
     cluster
         .pids()
         .into_iter()
@@ -39,7 +39,7 @@ pub fn usage_by_process(cluster: &Cluster) -> BTreeMap<String, Usage> {
         .collect()
 }
 
-fn process_usage(pid: i32) -> Option<Usage> {
+fn process_usage(pid: i32) -> Option<ProcessUsage> {
     let memory_kib = read_status_kib(pid, "VmRSS:")?;
     let is_metadata_table_file = |entry: &DirEntry| {
         std::fs::read_link(entry.path())
@@ -49,7 +49,7 @@ fn process_usage(pid: i32) -> Option<Usage> {
     let descriptor_count = open_fds
         .filter(|entry| !is_metadata_table_file(entry))
         .count() as u64;
-    Some(Usage {
+    Some(ProcessUsage {
         pid,
         memory_kib,
         descriptors: descriptor_count,
@@ -61,16 +61,18 @@ pub fn peak_memory_kib(pid: i32) -> Option<u64> {
     read_status_kib(pid, "VmHWM:")
 }
 
-fn read_status_kib(pid: i32, field: &str) -> Option<u64> {
+fn read_status_kib(pid: i32, field_prefix: &str) -> Option<u64> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-    let line = status.lines().find_map(|line| line.strip_prefix(field))?;
+    let line = status
+        .lines()
+        .find_map(|line| line.strip_prefix(field_prefix))?;
     line.split_whitespace().next()?.parse().ok()
 }
 
 /// Reports processes that use too much memory or leak file descriptors.
 pub fn check_usage(
-    initial_usage: &BTreeMap<String, Usage>,
-    final_usage: &BTreeMap<String, Usage>,
+    initial_usage: &BTreeMap<String, ProcessUsage>,
+    final_usage: &BTreeMap<String, ProcessUsage>,
 ) -> Vec<Violation> {
     let mut violations = Vec::new();
     for (name, usage_at_end) in final_usage {
@@ -101,11 +103,15 @@ pub fn check_usage(
 }
 
 /// Reports panics, and process exits that no injected fault caused, including exits during
-/// shutdown. `start_us` is the start of the run, in µs since the Unix epoch. The times in `faults`
+/// shutdown. `run_start_unix_us` is the start of the run, in µs since the Unix epoch. The times in `faults`
 /// are relative to it.
-pub fn check_exits(cluster: &Cluster, faults: &[InjectedFault], start_us: u64) -> Vec<Violation> {
+pub fn check_exits(
+    cluster: &Cluster,
+    faults: &[InjectedFault],
+    run_start_unix_us: u64,
+) -> Vec<Violation> {
     let mut violations: Vec<Violation> =
-        unexplained_exits(&cluster.exit_log_lines(), faults, start_us)
+        unexplained_exits(&cluster.exit_log_lines(), faults, run_start_unix_us)
             .into_iter()
             .map(|text| Violation::new("I9", text))
             .collect();
@@ -120,7 +126,7 @@ pub fn check_exits(cluster: &Cluster, faults: &[InjectedFault], start_us: u64) -
 fn unexplained_exits(
     exit_log_lines: &[String],
     faults: &[InjectedFault],
-    start_us: u64,
+    run_start_unix_us: u64,
 ) -> Vec<String> {
     let faults_of_kind = |kinds: &'static [FaultKind]| {
         faults
@@ -145,7 +151,7 @@ fn unexplained_exits(
         // restarts with empty state.
         let exited_soon_after = |fault: &InjectedFault| {
             let elapsed_us = parse_log_timestamp(line)
-                .and_then(|logged_us| logged_us.checked_sub(start_us + fault.at));
+                .and_then(|logged_us| logged_us.checked_sub(run_start_unix_us + fault.at));
             elapsed_us.is_some_and(|elapsed_us| elapsed_us < WIPE_EXIT_TIMEOUT_US)
         };
         let mut wipe_faults = faults_of_kind(&[FaultKind::WipeNode, FaultKind::WipeMeta]);
@@ -174,11 +180,11 @@ fn unexplained_exits(
 fn parse_log_timestamp(line: &str) -> Option<u64> {
     let (date, time) = line.split_once('Z')?.0.split_once('T')?;
     let (time, micros) = time.split_once('.')?;
-    let days = u64::try_from(parse_date_to_epoch_days(&date.replace('-', ""))?).ok()?;
-    let seconds = time
+    let epoch_days = u64::try_from(parse_date_to_epoch_days(&date.replace('-', ""))?).ok()?;
+    let seconds_since_midnight = time
         .split(':')
         .try_fold(0, |sum, part| Some(sum * 60 + part.parse::<u64>().ok()?))?;
-    Some((days * 86_400 + seconds) * 1_000_000 + micros.parse::<u64>().ok()?)
+    Some((epoch_days * 86_400 + seconds_since_midnight) * 1_000_000 + micros.parse::<u64>().ok()?)
 }
 
 #[cfg(test)]
@@ -199,16 +205,16 @@ mod tests {
             kind: FaultKind::PauseNode,
             ..kill_fault.clone()
         };
-        let start_us = parse_log_timestamp("2026-12-20T23:59:00.000000Z").unwrap();
-        let exit_line_at = |time: &str, status: &str| {
+        let run_start_unix_us = parse_log_timestamp("2026-12-20T23:59:00.000000Z").unwrap();
+        let exit_line_at = |day_and_time: &str, status: &str| {
             format!(
-                "2026-12-{time}.500000Z  WARN a process exited unexpectedly process=\"node-01\" \
+                "2026-12-{day_and_time}.500000Z  WARN a process exited unexpectedly process=\"node-01\" \
                  reason=\"{status}\""
             )
         };
         let exit_line_with_status = |status: &str| exit_line_at("20T23:59:30", status);
         let count_unexplained = |line: String, faults: &[InjectedFault]| {
-            unexplained_exits(&[line], faults, start_us).len()
+            unexplained_exits(&[line], faults, run_start_unix_us).len()
         };
         assert_eq!(
             count_unexplained(

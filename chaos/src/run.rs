@@ -13,16 +13,16 @@ use crate::checks::health;
 use crate::checks::intruders::{Intruder, IntruderReport};
 use crate::checks::replicas::ElectionMonitor;
 use crate::cluster::{BACKUP_INTERVAL, Cluster, ClusterOptions, META_REPLICA_COUNT, create_bucket};
-use crate::faults::proxy::Proxy;
-use crate::faults::{inject_faults, is_mounted, wait_for_processes};
+use crate::faults::proxy::FaultInjectingProxy;
+use crate::faults::{inject_faults, is_mount_point, wait_for_processes};
 use crate::load::direct::DirectReader;
 use crate::load::endpoint::{BUCKET, Endpoint};
 use crate::load::history::{Record, save};
 use crate::load::permissions;
 use crate::load::sent::VersionRegistry;
 use crate::load::sharing;
-use crate::load::versioned::VersionedBucket;
-use crate::load::workload::{Journal, Worker};
+use crate::load::versioned::VersionedBucketClient;
+use crate::load::workload::{HistoryRecorder, WorkloadClient};
 use crate::report::RunReport;
 use crate::schedule::{FaultKind, ProcessCounts, is_small_cluster, plan_faults};
 use crate::{html, resources};
@@ -152,7 +152,7 @@ pub fn resolve_binary(explicit_path: Option<&Path>) -> Result<PathBuf> {
 }
 
 /// Builds `binary_path` with the same cargo profile as the running harness.
-fn build_binary(cargo: &OsStr, binary_path: &Path) -> Result<()> {
+fn build_binary(cargo_path: &OsStr, binary_path: &Path) -> Result<()> {
     let profile = match binary_path
         .parent()
         .and_then(Path::file_name)
@@ -162,7 +162,7 @@ fn build_binary(cargo: &OsStr, binary_path: &Path) -> Result<()> {
         Some(profile_dir_name) => profile_dir_name,
     };
     let manifest_path = concat!(env!("CARGO_MANIFEST_DIR"), "/../cli/Cargo.toml");
-    let status = Command::new(cargo)
+    let status = Command::new(cargo_path)
         .args([
             "build",
             "--manifest-path",
@@ -186,9 +186,9 @@ pub async fn run(arguments: RunArguments, namespace_error: Option<anyhow::Error>
         .seed
         .unwrap_or_else(|| rand::random_range(0..1_000_000));
     println!("seed {seed}");
-    let mut kinds = arguments.fault_kinds()?;
+    let mut fault_kinds = arguments.fault_kinds()?;
     if let Some(error) =
-        namespace_error.filter(|_| kinds.iter().any(|kind| kind.needs_namespaces()))
+        namespace_error.filter(|_| fault_kinds.iter().any(|kind| kind.needs_namespaces()))
     {
         if arguments.faults.is_some() {
             bail!(
@@ -198,7 +198,7 @@ pub async fn run(arguments: RunArguments, namespace_error: Option<anyhow::Error>
         println!(
             "skipping the fault kinds cut-node, cut-meta, cut-gateway and fill-disk: {error:#}"
         );
-        kinds.retain(|kind| !kind.needs_namespaces());
+        fault_kinds.retain(|kind| !kind.needs_namespaces());
     }
     let minutes = arguments.minutes;
     if !(0.2..=24.0 * 60.0).contains(&minutes) {
@@ -214,7 +214,7 @@ pub async fn run(arguments: RunArguments, namespace_error: Option<anyhow::Error>
         .or(temp_dir.as_ref().map(TempDir::path))
         .context("the run has no working directory")?
         .to_path_buf();
-    let report = match run_cluster(&arguments, seed, &kinds, &dir).await {
+    let report = match run_cluster(&arguments, seed, &fault_kinds, &dir).await {
         Ok(report) => report,
         Err(error) => {
             keep_temp_dir(temp_dir);
@@ -225,7 +225,7 @@ pub async fn run(arguments: RunArguments, namespace_error: Option<anyhow::Error>
     std::fs::write(dir.join("report.html"), html::render_page(&report))?;
     println!("{}", report.render_text());
     if report.violations.is_empty() {
-        remove_data(&dir.join("cluster"))?;
+        remove_cluster_data(&dir.join("cluster"))?;
     }
     if !report.violations.is_empty() {
         keep_temp_dir(temp_dir);
@@ -248,32 +248,38 @@ pub fn keep_temp_dir(temp_dir: Option<TempDir>) {
 async fn run_cluster(
     arguments: &RunArguments,
     seed: u64,
-    kinds: &[FaultKind],
+    fault_kinds: &[FaultKind],
     dir: &Path,
 ) -> Result<RunReport> {
     let options = ClusterOptions {
         tenfour_binary: resolve_binary(arguments.tenfour.as_deref())?,
         node_count: arguments.nodes,
         gateway_count: arguments.gateways,
-        is_isolated: kinds.iter().any(|kind| kind.needs_namespaces()),
+        is_isolated: fault_kinds.iter().any(|kind| kind.needs_namespaces()),
         is_cache_enabled: true,
         // Shorten the lifecycle day, so that the gateways' daily repacking of small objects happens
         // during the run.
         lifecycle_day: Some(Duration::from_secs(20)),
-        encrypt: encrypts_objects(seed),
+        should_encrypt_objects: encrypts_objects(seed),
         backup_interval: BACKUP_INTERVAL,
-        is_plaintext: false,
+        is_wire_encryption_disabled: false,
     };
     let mut cluster = Cluster::start(dir, &options).await?;
-    let (journal, start_unix_time) = (
-        Journal::default(),
+    let (recorder, start_unix_time) = (
+        HistoryRecorder::default(),
         SystemTime::now().duration_since(SystemTime::UNIX_EPOCH)?,
     );
     let result = LocalSet::new()
-        .run_until(run_workload(&cluster, arguments, seed, kinds, &journal))
+        .run_until(run_workload(
+            &cluster,
+            arguments,
+            seed,
+            fault_kinds,
+            &recorder,
+        ))
         .await;
     // Save the history even if the run failed, so that it can still be checked.
-    save(&dir.join("history.jsonl"), &journal.records())?;
+    save(&dir.join("history.jsonl"), &recorder.records())?;
     let stop_result = cluster.stop().await;
     let (mut report, stripe_table) = result?;
     if let Err(error) = stop_result {
@@ -281,14 +287,16 @@ async fn run_cluster(
             .violations
             .push(Violation::new("I9", format!("{error:#}")));
     }
-    let start_us = u64::try_from(start_unix_time.as_micros()).unwrap_or(0);
-    report
-        .violations
-        .extend(resources::check_exits(&cluster, &report.faults, start_us));
-    if let Some(table) = stripe_table {
+    let run_start_unix_us = u64::try_from(start_unix_time.as_micros()).unwrap_or(0);
+    report.violations.extend(resources::check_exits(
+        &cluster,
+        &report.faults,
+        run_start_unix_us,
+    ));
+    if let Some(stripe_table) = stripe_table {
         let (data_dir, no_orphans) = (dir.join("cluster"), arguments.no_orphans);
         let disk_check_task =
-            tokio::task::spawn_blocking(move || disks::check(&data_dir, &table, no_orphans));
+            tokio::task::spawn_blocking(move || disks::check(&data_dir, &stripe_table, no_orphans));
         let (disk_report, disk_violations) = disk_check_task.await?;
         report.violations.extend(disk_violations);
         report.disk_report = disk_report;
@@ -307,13 +315,13 @@ fn save_faults(path: &Path, report: &RunReport) -> Result<()> {
 }
 
 /// Removes the processes' data, but keeps their logs.
-pub fn remove_data(cluster_dir: &Path) -> Result<()> {
+pub fn remove_cluster_data(cluster_dir: &Path) -> Result<()> {
     for entry in std::fs::read_dir(cluster_dir)?
         .flatten()
         .filter(|entry| entry.file_name() != "logs")
     {
         let disk_dir = entry.path().join("target");
-        if is_mounted(&disk_dir) {
+        if is_mount_point(&disk_dir) {
             std::process::Command::new("umount")
                 .arg(&disk_dir)
                 .status()?;
@@ -333,8 +341,8 @@ async fn run_workload(
     cluster: &Cluster,
     arguments: &RunArguments,
     seed: u64,
-    kinds: &[FaultKind],
-    journal: &Journal,
+    fault_kinds: &[FaultKind],
+    recorder: &HistoryRecorder,
 ) -> Result<(RunReport, Option<StripeTable>)> {
     let load_duration = Duration::from_secs_f64(arguments.minutes * 60.0);
     let http_endpoint = cluster
@@ -342,7 +350,7 @@ async fn run_workload(
         .first()
         .context("no gateway serves HTTP")?;
     create_bucket(http_endpoint, BUCKET).await?;
-    VersionedBucket::create(http_endpoint).await?;
+    VersionedBucketClient::create(http_endpoint).await?;
     let version_registry = VersionRegistry::default();
     let endpoints = open_endpoints(cluster, &version_registry).await?;
     let mut direct_readers = Vec::new();
@@ -356,13 +364,13 @@ async fn run_workload(
     let (process_count, initial_usage) =
         (cluster.pids().len(), resources::usage_by_process(cluster));
     let deadline = Instant::now() + load_duration;
-    let mut workers = JoinSet::new();
+    let mut client_tasks = JoinSet::new();
     let client_endpoints = endpoints
         .iter()
         .flat_map(|endpoint| std::iter::repeat_n(endpoint, arguments.clients.into()));
     for (client_id, endpoint) in (0..).zip(client_endpoints) {
-        workers.spawn_local(
-            Worker::new(client_id, endpoint.clone(), journal.clone(), seed).run(deadline),
+        client_tasks.spawn_local(
+            WorkloadClient::new(client_id, endpoint.clone(), recorder.clone(), seed).run(deadline),
         );
     }
     let mut direct_read_tasks = JoinSet::new();
@@ -371,7 +379,7 @@ async fn run_workload(
     }
     let mut proxies = Vec::new();
     for (gateway_number, address) in (1..).zip(&cluster.http_endpoints) {
-        let proxy = Proxy::start(address, seed).await?;
+        let proxy = FaultInjectingProxy::start(address, seed).await?;
         let endpoint = Endpoint::open(
             format!("gateway-{gateway_number} proxy"),
             &proxy.address,
@@ -379,11 +387,11 @@ async fn run_workload(
         )
         .await?;
         let endpoint = endpoint.with_versioned_bucket(&proxy.address);
-        workers.spawn_local(
-            Worker::new(
+        client_tasks.spawn_local(
+            WorkloadClient::new(
                 PROXY_CLIENT_ID_BASE + gateway_number,
                 endpoint,
-                journal.clone(),
+                recorder.clone(),
                 seed,
             )
             .run(deadline),
@@ -395,7 +403,7 @@ async fn run_workload(
         let intruder = Intruder::new(
             intruder_index,
             address,
-            journal.clone(),
+            recorder.clone(),
             version_registry.clone(),
             seed,
         )?;
@@ -403,65 +411,65 @@ async fn run_workload(
     }
     let metadata =
         tenfour_daemon::connect::connect(&read_local_cluster_section(&cluster.dir)?).await?;
-    let election_task = tokio::spawn(ElectionMonitor::watch(
+    let election_task = tokio::spawn(ElectionMonitor::poll_replicas(
         metadata.clone(),
         META_REPLICA_COUNT as usize,
-        journal.clone(),
+        recorder.clone(),
         deadline,
     ));
     let mut permission_tasks = JoinSet::new();
     permission_tasks.spawn(permissions::run(
         metadata.clone(),
         cluster.http_endpoints.clone(),
-        journal.clone(),
+        recorder.clone(),
         seed,
         deadline,
     ));
     permission_tasks.spawn(sharing::run(
         metadata.clone(),
         cluster.http_endpoints.clone(),
-        journal.clone(),
+        recorder.clone(),
         seed,
         deadline,
     ));
-    let addresses = cluster
+    let http_and_rdma_addresses = cluster
         .http_endpoints
         .iter()
         .cloned()
         .zip(cluster.rdma_endpoints.clone());
-    let handle_workload = handles::run(
+    let object_handle_workload = handles::run_handle_workload(
         metadata.clone(),
-        addresses.collect(),
-        journal.clone(),
+        http_and_rdma_addresses.collect(),
+        recorder.clone(),
         seed,
         deadline,
     );
-    let handle_task = tokio::task::spawn_local(handle_workload);
+    let object_handle_task = tokio::task::spawn_local(object_handle_workload);
     let process_counts = ProcessCounts {
-        nodes: arguments.nodes,
-        meta_replicas: META_REPLICA_COUNT,
-        gateways: arguments.gateways.into(),
+        node_count: arguments.nodes,
+        meta_replica_count: META_REPLICA_COUNT,
+        gateway_count: arguments.gateways.into(),
     };
     let planned_faults = plan_faults(
         seed,
         load_duration.saturating_sub(2 * FAULT_FREE_TIME),
-        kinds,
+        fault_kinds,
         process_counts,
     );
     let inject_faults_and_await_restarts = async {
         sleep(FAULT_FREE_TIME.min(load_duration / 4)).await;
-        let faults = inject_faults(cluster, &metadata, planned_faults, journal, seed).await;
+        let faults = inject_faults(cluster, &metadata, planned_faults, recorder, seed).await;
         (
             faults,
             Instant::now(),
             wait_for_processes(cluster, process_count, RECOVERY_TIMEOUT).await,
         )
     };
-    let ((faults, faults_ended_at, restart_result), samples) = tokio::join!(
+    let ((faults, faults_ended_at, restart_result), health_samples) = tokio::join!(
         inject_faults_and_await_restarts,
-        health::watch(cluster, &metadata, journal, deadline)
+        health::sample_health_reports(cluster, &metadata, recorder, deadline)
     );
-    workers.join_all().await;
+    client_tasks.join_all().await;
     let mut intruder_report = IntruderReport::default();
     intruder_tasks
         .join_all()
@@ -471,18 +479,18 @@ async fn run_workload(
     let election_monitor = election_task.await?;
     let mut violations = election_monitor.violations.clone();
     violations.append(&mut intruder_report.violations);
-    let handle_report = handle_task.await?;
+    let object_handle_report = object_handle_task.await?;
     println!(
         "handles: {} reads and {} revocations verified; {} operations failed",
-        handle_report.verified_reads,
-        handle_report.verified_revocations,
-        handle_report.failures.len()
+        object_handle_report.verified_read_count,
+        object_handle_report.verified_revocation_count,
+        object_handle_report.operation_errors.len()
     );
-    violations.extend(handle_report.into_violations(!faults.is_empty()));
+    violations.extend(object_handle_report.into_violations(!faults.is_empty()));
     for report in direct_read_tasks.join_all().await {
         println!(
             "direct reads: {} verified, {} cancelled",
-            report.direct_reads, report.cancelled_reads
+            report.direct_read_count, report.cancelled_read_count
         );
         violations.extend(report.violations);
     }
@@ -491,25 +499,25 @@ async fn run_workload(
     }
     // Overwrite the keys before the final reads, so that the old objects are garbage-collected
     // while those reads run.
-    violations.extend(write_all(&endpoints, journal, seed).await);
-    let (verified_count, read_violations) = read_all(&endpoints, journal, seed).await;
+    violations.extend(write_all(&endpoints, recorder, seed).await);
+    let (final_read_count, read_violations) = read_all(&endpoints, recorder, seed).await;
     violations.extend(read_violations);
     // The final reads start only when the load ends, so they cannot measure the recovery time.
     // Instead, measure from the end of the faults until all processes were running again, or until
     // the last failed operation if that was later.
-    let time_to_recover = restart_result
+    let recovery_time = restart_result
         .ok()
         .filter(|_| {
             violations
                 .iter()
                 .all(|violation| violation.invariant != "I7")
         })
-        .map(|restart_time| restart_time.max(time_to_last_failure(journal, faults_ended_at)));
+        .map(|restart_time| restart_time.max(time_to_last_failure(recorder, faults_ended_at)));
     let time_since_faults = faults_ended_at.elapsed();
-    let timeout = REPAIR_TIMEOUT
+    let repair_timeout = REPAIR_TIMEOUT
         .saturating_sub(time_since_faults)
         .max(MIN_REPAIR_WAIT);
-    let repair_result = convergence::wait_until_intact(cluster, timeout).await;
+    let repair_result = convergence::wait_until_intact(cluster, repair_timeout).await;
     let repair_time = repair_result
         .as_ref()
         .ok()
@@ -523,7 +531,7 @@ async fn run_workload(
     }
     // The tolerance check stops processes, so the cluster needs a full repair timeout again. If
     // that check was skipped, the first repair has already timed out, so do not wait again.
-    let timeout = if repair_result.is_ok() {
+    let repair_timeout = if repair_result.is_ok() {
         REPAIR_TIMEOUT
     } else {
         Duration::ZERO
@@ -533,7 +541,7 @@ async fn run_workload(
     // the nodes garbage-collect its shards. If `final_stripe_table` still listed the stripe, the
     // disk check would report those shards as missing.
     let mut final_stripe_table = None;
-    match convergence::wait_for_convergence(cluster, timeout, true).await {
+    match convergence::wait_for_convergence(cluster, repair_timeout, true).await {
         Ok(mut convergence) => {
             convergence.repair_result = repair_result.and(convergence.repair_result);
             violations.extend(convergence.violations());
@@ -548,34 +556,38 @@ async fn run_workload(
         .all(|violation| violation.invariant != "I7")
     {
         violations.extend(
-            read_all(endpoints.get(..1).unwrap_or_default(), journal, seed)
+            read_all(endpoints.get(..1).unwrap_or_default(), recorder, seed)
                 .await
                 .1,
         );
     }
     let final_usage = resources::usage_by_process(cluster);
     violations.extend(resources::check_usage(&initial_usage, &final_usage));
-    let history = journal.records();
+    let history = recorder.records();
     let history_check_task =
         tokio::task::spawn_blocking(move || (checks::check(&history), history));
     let (history_violations, history) = history_check_task.await?;
     violations.extend(history_violations);
-    violations.extend(availability::check(&history, &faults));
-    violations.extend(health::check(&samples, &history, &faults));
+    violations.extend(availability::check_availability(&history, &faults));
+    violations.extend(health::check_health_samples(
+        &health_samples,
+        &history,
+        &faults,
+    ));
     let report = RunReport {
         seed,
         load_duration,
         history,
         faults,
-        recovery_time: time_to_recover,
+        recovery_time,
         repair_time,
-        final_read_count: verified_count,
-        health_samples: samples,
+        final_read_count,
+        health_samples,
         processes_stopped_in_tolerance_check: stopped_in_tolerance_check,
         final_usage_by_process: final_usage,
-        rejected_requests: intruder_report.rejected_requests,
-        aborted_uploads: intruder_report.aborted_uploads,
-        term_count: election_monitor.term_count(),
+        rejected_request_count: intruder_report.rejected_request_count,
+        aborted_upload_count: intruder_report.aborted_upload_count,
+        elected_term_count: election_monitor.term_count(),
         disk_report: DiskReport::default(),
         violations,
     };
@@ -605,12 +617,12 @@ pub async fn open_endpoints(
 }
 
 /// Returns the time from the end of the faults to the last failed operation.
-fn time_to_last_failure(journal: &Journal, faults_ended_at: Instant) -> Duration {
-    let faults_ended_us = journal
+fn time_to_last_failure(recorder: &HistoryRecorder, faults_ended_at: Instant) -> Duration {
+    let faults_ended_us = recorder
         .now_us()
         .saturating_sub(u64::try_from(faults_ended_at.elapsed().as_micros()).unwrap_or(0));
     let is_failure = |record: &Record| matches!(record.outcome.kind(), "failed" | "unknown");
-    let last_failure_us = journal
+    let last_failure_us = recorder
         .records()
         .iter()
         .filter(|record| is_failure(record))

@@ -41,7 +41,7 @@ const SLOW_RECOVERY_TIME: Duration = Duration::from_secs(40);
 const REBUILD_TIME: Duration = Duration::from_secs(60);
 /// How long a process still counts as faulty after a lasting fault, such as a pause or a partition,
 /// has ended.
-const PAUSE_RECOVERY_TIME: Duration = Duration::from_secs(3);
+const LASTING_FAULT_RECOVERY_TIME: Duration = Duration::from_secs(3);
 /// Maximum duration of a lasting fault, such as a pause or a partition.
 const FAULT_DURATION_MS_MAX: u64 = 6000;
 /// Number of nodes killed by `KillMany`.
@@ -185,9 +185,9 @@ pub struct PlannedFault {
 /// Number of processes in each role.
 #[derive(Clone, Copy, Debug)]
 pub struct ProcessCounts {
-    pub nodes: u32,
-    pub meta_replicas: u32,
-    pub gateways: u32,
+    pub node_count: u32,
+    pub meta_replica_count: u32,
+    pub gateway_count: u32,
 }
 
 /// Plans the faults for a run of the given length.
@@ -197,38 +197,41 @@ pub fn plan_faults(
     kinds: &[FaultKind],
     process_counts: ProcessCounts,
 ) -> Vec<PlannedFault> {
-    let mut random = StdRng::seed_from_u64(seed ^ 0xfa17);
+    let mut rng = StdRng::seed_from_u64(seed ^ 0xfa17);
     let (outage_kinds, tolerable_kinds): (Vec<FaultKind>, Vec<FaultKind>) =
         kinds.iter().partition(|kind| kind.causes_outage());
     let outage_starts = if outage_kinds.is_empty() {
         Vec::new()
     } else {
-        outage_times(run_duration)
+        outage_start_offsets(run_duration)
     };
     let mut faults = plan_tolerable_faults(
-        &mut random,
+        &mut rng,
         run_duration,
         &tolerable_kinds,
         process_counts,
         &outage_starts,
     );
-    let first_outage_kind_index = random.random_range(0..2);
+    let first_outage_kind_index = rng.random_range(0..2);
     for (outage_index, start_offset) in outage_starts.into_iter().enumerate() {
         let Some(&kind) =
             outage_kinds.get((outage_index + first_outage_kind_index) % outage_kinds.len().max(1))
         else {
             break;
         };
-        let mut victims: Vec<String> = (1..=process_counts.nodes)
+        let mut victims: Vec<String> = (1..=process_counts.node_count)
             .map(|number| format!("node-{number:02}"))
             .collect();
         if kind == FaultKind::KillMany {
-            victims.shuffle(&mut random);
-            victims.truncate(random.random_range(KILL_MANY_NODE_COUNT_RANGE));
+            victims.shuffle(&mut rng);
+            victims.truncate(rng.random_range(KILL_MANY_NODE_COUNT_RANGE));
         } else {
-            victims
-                .extend((1..=process_counts.meta_replicas).map(|number| format!("meta-{number}")));
-            victims.extend((1..=process_counts.gateways).map(|number| format!("gateway-{number}")));
+            victims.extend(
+                (1..=process_counts.meta_replica_count).map(|number| format!("meta-{number}")),
+            );
+            victims.extend(
+                (1..=process_counts.gateway_count).map(|number| format!("gateway-{number}")),
+            );
         }
         faults.extend(victims.into_iter().map(|victim| PlannedFault {
             start_offset,
@@ -243,7 +246,7 @@ pub fn plan_faults(
 
 /// Returns the start offsets of the outages, latest first: one shortly before the end of the run,
 /// and one every `OUTAGE_INTERVAL` before that.
-fn outage_times(run_duration: Duration) -> Vec<Duration> {
+fn outage_start_offsets(run_duration: Duration) -> Vec<Duration> {
     let last_outage_start = run_duration
         .checked_sub(QUIET_TIME_BEFORE_AND_AFTER_OUTAGE.1 / 2)
         .filter(|start_offset| *start_offset > QUIET_TIME_BEFORE_AND_AFTER_OUTAGE.0);
@@ -256,45 +259,45 @@ fn outage_times(run_duration: Duration) -> Vec<Duration> {
 }
 
 fn plan_tolerable_faults(
-    random: &mut StdRng,
+    rng: &mut StdRng,
     run_duration: Duration,
     kinds: &[FaultKind],
     process_counts: ProcessCounts,
-    outage_times: &[Duration],
+    outage_starts: &[Duration],
 ) -> Vec<PlannedFault> {
     let mut faults: Vec<PlannedFault> = Vec::new();
     let mut start_offset = Duration::from_secs(1);
     loop {
-        start_offset += Duration::from_millis(random.random_range(FAULT_INTERVAL_RANGE_MS));
-        let Some(&kind) = kinds.choose(random).filter(|_| start_offset < run_duration) else {
+        start_offset += Duration::from_millis(rng.random_range(FAULT_INTERVAL_RANGE_MS));
+        let Some(&kind) = kinds.choose(rng).filter(|_| start_offset < run_duration) else {
             return faults;
         };
         let victim_count = if kind == FaultKind::KillNode {
-            random.random_range(1..=KILLED_AT_ONCE_MAX)
+            rng.random_range(1..=KILLED_AT_ONCE_MAX)
         } else {
             1
         };
         for _ in 0..victim_count {
-            let first_node = if kind == FaultKind::FillDisk {
-                process_counts.nodes + 1 - SMALL_DISK_NODE_COUNT
+            let first_node_number = if kind == FaultKind::FillDisk {
+                process_counts.node_count + 1 - SMALL_DISK_NODE_COUNT
             } else {
                 1
             };
             let victim = match kind.victim_role() {
                 "node" => format!(
                     "node-{:02}",
-                    random.random_range(first_node..=process_counts.nodes)
+                    rng.random_range(first_node_number..=process_counts.node_count)
                 ),
                 "meta" => format!(
                     "meta-{}",
-                    random.random_range(1..=process_counts.meta_replicas)
+                    rng.random_range(1..=process_counts.meta_replica_count)
                 ),
                 role => format!(
                     "{role}-{}",
-                    random.random_range(1..=process_counts.gateways)
+                    rng.random_range(1..=process_counts.gateway_count)
                 ),
             };
-            let duration = Duration::from_millis(random.random_range(500..FAULT_DURATION_MS_MAX));
+            let duration = Duration::from_millis(rng.random_range(500..FAULT_DURATION_MS_MAX));
             let duration = if kind.has_duration() {
                 duration
             } else {
@@ -306,9 +309,9 @@ fn plan_tolerable_faults(
                 victim,
                 duration,
             };
-            let is_near_outage = outage_times.iter().any(|outage_time| {
-                start_offset + QUIET_TIME_BEFORE_AND_AFTER_OUTAGE.0 > *outage_time
-                    && start_offset < *outage_time + QUIET_TIME_BEFORE_AND_AFTER_OUTAGE.1
+            let is_near_outage = outage_starts.iter().any(|outage_start| {
+                start_offset + QUIET_TIME_BEFORE_AND_AFTER_OUTAGE.0 > *outage_start
+                    && start_offset < *outage_start + QUIET_TIME_BEFORE_AND_AFTER_OUTAGE.1
             });
             if !is_near_outage && is_tolerable(&faults, &fault, process_counts) {
                 faults.push(fault);
@@ -323,7 +326,9 @@ fn expected_recovery_offset(fault: &PlannedFault) -> Duration {
         FaultKind::FlipBits => Duration::MAX,
         FaultKind::StopGateway | FaultKind::WipeMeta => fault.start_offset + SLOW_RECOVERY_TIME,
         FaultKind::WipeNode => fault.start_offset + REBUILD_TIME,
-        kind if kind.has_duration() => fault.start_offset + fault.duration + PAUSE_RECOVERY_TIME,
+        kind if kind.has_duration() => {
+            fault.start_offset + fault.duration + LASTING_FAULT_RECOVERY_TIME
+        }
         _ => fault.start_offset + RESTART_TIME,
     }
 }
@@ -342,22 +347,23 @@ fn is_tolerable(
         .filter(|earlier_fault| expected_recovery_offset(earlier_fault) > fault.start_offset)
         .collect();
     let count_victims_including_new = |is_counted: &dyn Fn(&PlannedFault) -> bool| {
-        let mut names: Vec<&str> = active_faults
+        let mut victim_names: Vec<&str> = active_faults
             .iter()
             .filter(|active_fault| is_counted(active_fault))
             .map(|other| other.victim.as_str())
             .collect();
-        names.push(&fault.victim);
-        names.sort_unstable();
-        names.dedup();
-        names.len()
+        victim_names.push(&fault.victim);
+        victim_names.sort_unstable();
+        victim_names.dedup();
+        victim_names.len()
     };
-    let max_faulty =
-        if fault.victim.starts_with("node") && !is_small_cluster(process_counts.nodes as usize) {
-            FAULTY_NODES_MAX
-        } else {
-            1
-        };
+    let max_faulty_processes = if fault.victim.starts_with("node")
+        && !is_small_cluster(process_counts.node_count as usize)
+    {
+        FAULTY_NODES_MAX
+    } else {
+        1
+    };
     let is_bit_flip = |other: &PlannedFault| other.kind == FaultKind::FlipBits;
     let damages_data = |other: &PlannedFault| other.kind.damages_data();
     // A process that already has an active fault gets no further fault, unless the active fault is
@@ -366,7 +372,7 @@ fn is_tolerable(
         .iter()
         .any(|active_fault| !is_bit_flip(active_fault) && active_fault.victim == fault.victim);
     !is_victim_already_faulty
-        && count_victims_including_new(&|_| true) <= max_faulty
+        && count_victims_including_new(&|_| true) <= max_faulty_processes
         && (!damages_data(fault)
             || count_victims_including_new(&damages_data) <= NODES_WITH_DATA_LOSS_MAX)
         && (fault.kind != FaultKind::FlipBits
@@ -379,9 +385,9 @@ mod tests {
     use std::collections::{BTreeMap, BTreeSet};
 
     const PROCESS_COUNTS: ProcessCounts = ProcessCounts {
-        nodes: 14,
-        meta_replicas: 3,
-        gateways: 2,
+        node_count: 14,
+        meta_replica_count: 3,
+        gateway_count: 2,
     };
 
     #[test]

@@ -14,10 +14,10 @@ pub struct Violation {
 
 impl Violation {
     /// Creates a violation without a timestamp.
-    pub fn new(invariant: &'static str, text: String) -> Self {
+    pub fn new(invariant_id: &'static str, message: String) -> Self {
         Self {
-            invariant,
-            text,
+            invariant: invariant_id,
+            text: message,
             at: 0,
         }
     }

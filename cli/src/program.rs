@@ -3,7 +3,7 @@
 //! This module is in the library so that the commands are compiled only once for both the binary
 //! and the tests.
 
-use crate::commands::operation::{self, Operation, error_text, hosted_commands};
+use crate::commands::operation::{self, Operation, format_error_chain, hosted_commands};
 use crate::commands::{config, generate, join, support, up};
 use crate::demo;
 use anyhow::Result;
@@ -115,15 +115,15 @@ pub fn main() -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) if error.is::<CheckFailed>() => ExitCode::FAILURE,
         Err(error) if error.is::<RoleNotOnHostError>() || error.is::<NodeRemovedError>() => {
-            log::report_error(&format!("tenfour: {}", error_text(&error)));
+            log::report_error(&format!("tenfour: {}", format_error_chain(&error)));
             ExitCode::from(EXIT_NOT_CONFIGURED)
         }
         Err(error) if error.is::<NoConfigFileError>() => {
-            log::report_error(&format!("tenfour: {}", error_text(&error)));
+            log::report_error(&format!("tenfour: {}", format_error_chain(&error)));
             ExitCode::from(EXIT_USAGE)
         }
         Err(error) => {
-            log::report_error(&format!("tenfour: {}", error_text(&error)));
+            log::report_error(&format!("tenfour: {}", format_error_chain(&error)));
             ExitCode::FAILURE
         }
     }
@@ -156,30 +156,41 @@ fn exit_on_broken_pipe() {
 }
 
 fn run_command(command: Command, matches: &ArgMatches) -> Result<()> {
-    let cores = std::thread::available_parallelism().map_or(2, usize::from);
+    let core_count = std::thread::available_parallelism().map_or(2, usize::from);
     match command {
-        Command::Up(arguments) => process::run(1, up::run(*arguments)),
-        Command::Operation(command) => process::run(1, operation::run(command, matches)),
-        Command::Doctor(arguments) => process::run(1, tenfour_doctor::run(arguments)),
-        Command::Exporter(arguments) => process::run(1, exporter::run(arguments)),
-
-        Command::Support(arguments) => process::run(1, support::run(arguments)),
-        Command::Demo(arguments) => process::run(cores, demo::run(arguments)),
-        Command::Bench(command) => {
-            process::run(command.worker_threads(cores), tenfour_bench::run(command))
+        Command::Up(arguments) => process::run_on_new_runtime(1, up::run(*arguments)),
+        Command::Operation(command) => {
+            process::run_on_new_runtime(1, operation::run(command, matches))
         }
+        Command::Doctor(arguments) => {
+            process::run_on_new_runtime(1, tenfour_doctor::run(arguments))
+        }
+        Command::Exporter(arguments) => process::run_on_new_runtime(1, exporter::run(arguments)),
+
+        Command::Support(arguments) => process::run_on_new_runtime(1, support::run(arguments)),
+        Command::Demo(arguments) => process::run_on_new_runtime(core_count, demo::run(arguments)),
+        Command::Bench(command) => process::run_on_new_runtime(
+            command.worker_thread_count(core_count),
+            tenfour_bench::run(command),
+        ),
         Command::Generate(command) => generate::run(command, Arguments::command()),
         Command::Config(command) => config::run(command),
-        Command::Join(arguments) => process::run(1, join::run(arguments)),
-        Command::Meta(arguments) => process::run(cores, process::meta::run(arguments)),
+        Command::Join(arguments) => process::run_on_new_runtime(1, join::run(arguments)),
+        Command::Meta(arguments) => {
+            process::run_on_new_runtime(core_count, process::meta::run(arguments))
+        }
         // Run the async runtime on half of the cores, and leave the rest to the storage threads.
         // Each disk has at least three storage threads.
-        Command::Node(arguments) => process::run(cores / 2, process::node::run(arguments)),
-        Command::Gateway(arguments) => process::run(
-            cores,
+        Command::Node(arguments) => {
+            process::run_on_new_runtime(core_count / 2, process::node::run(arguments))
+        }
+        Command::Gateway(arguments) => process::run_on_new_runtime(
+            core_count,
             process::gateway::run(arguments, Some(hosted_commands)),
         ),
-        Command::DemoCompare(arguments) => process::run(1, demo::compare::run(arguments)),
+        Command::DemoCompare(arguments) => {
+            process::run_on_new_runtime(1, demo::compare::run(arguments))
+        }
     }
 }
 
@@ -199,14 +210,14 @@ mod tests {
             .context("the disk")
             .context("the node cannot start");
         assert_eq!(
-            error_text(&distinct_causes),
+            format_error_chain(&distinct_causes),
             "the node cannot start: the disk: no space"
         );
         let repeated_causes = anyhow!("no space")
             .context("the disk: no space")
             .context("the node cannot start");
         assert_eq!(
-            error_text(&repeated_causes),
+            format_error_chain(&repeated_causes),
             "the node cannot start: the disk: no space"
         );
     }

@@ -43,7 +43,7 @@ impl AdminClient {
             headers: headers
                 .map(|(name, value)| (name.to_owned(), value.to_owned()))
                 .into(),
-            sha256: digest(&SHA256, json.as_bytes()).as_ref().try_into().ok(),
+            body_sha256: digest(&SHA256, json.as_bytes()).as_ref().try_into().ok(),
             body: Body::from(json),
             ..UnsignedRequest::new(Method::POST, path.to_owned())
         };
@@ -67,8 +67,11 @@ impl Lines {
         let mut searched_bytes = 0;
         loop {
             let mut new_bytes = self.buffer.iter().skip(searched_bytes);
-            if let Some(position) = new_bytes.position(|byte| *byte == b'\n') {
-                let mut line: Vec<u8> = self.buffer.drain(..=searched_bytes + position).collect();
+            if let Some(newline_offset) = new_bytes.position(|byte| *byte == b'\n') {
+                let mut line: Vec<u8> = self
+                    .buffer
+                    .drain(..=searched_bytes + newline_offset)
+                    .collect();
                 line.pop();
                 return Ok(Some(line));
             }

@@ -85,10 +85,10 @@ impl Pattern {
         let chunk_len = usize::try_from(self.len.saturating_sub(position))
             .unwrap_or(usize::MAX)
             .min(max_len);
-        let seed = self.seed.to_le_bytes();
+        let seed_bytes = self.seed.to_le_bytes();
         if let Some(seed_suffix) = usize::try_from(position)
             .ok()
-            .and_then(|position| seed.get(position..))
+            .and_then(|position| seed_bytes.get(position..))
             .filter(|seed_suffix| !seed_suffix.is_empty())
         {
             return Bytes::copy_from_slice(seed_suffix.get(..chunk_len).unwrap_or(seed_suffix));

@@ -182,11 +182,11 @@ impl S3 {
             secret_key,
             session_token: None,
         };
-        let http_client =
+        let signed_client =
             SignedHttpClient::with_tls(ca_bundle, &config, CONNECT_TIMEOUT, RESPONSE_TIMEOUT)?;
         Ok(Self {
             bucket: bucket.to_owned(),
-            signed_client: http_client,
+            signed_client,
         })
     }
 
@@ -235,8 +235,8 @@ impl S3 {
         ]
         .map(to_query_parameter)
         .into();
-        let page = read_body(self.signed_client.send(request).await?.into_body()).await?;
-        Ok(xml::elements(&String::from_utf8_lossy(&page), "VersionId").count())
+        let page_xml = read_body(self.signed_client.send(request).await?.into_body()).await?;
+        Ok(xml::elements(&String::from_utf8_lossy(&page_xml), "VersionId").count())
     }
 
     /// Stores an object; returns its ETag without quotes.
@@ -259,9 +259,9 @@ impl S3 {
         key: &str,
         range: Option<(u64, u64)>,
     ) -> Result<Response<Incoming>, ClientError> {
-        let range =
+        let range_header =
             range.map(|(first, last)| ("range".to_owned(), format!("bytes={first}-{last}")));
-        let headers = range.into_iter().collect();
+        let headers = range_header.into_iter().collect();
         self.signed_client
             .send(UnsignedRequest {
                 headers,
@@ -365,16 +365,19 @@ impl S3 {
             .map(drop)
     }
 
-    /// Returns one page of a ListObjectsV2 listing. `token` is the previous page's continuation
+    /// Returns one page of a ListObjectsV2 listing. `continuation_token` is the previous page's continuation
     /// token.
     pub async fn list(
         &self,
         prefix: &str,
         delimiter: Option<&str>,
-        token: Option<&str>,
+        continuation_token: Option<&str>,
     ) -> Result<Listing, ClientError> {
         let mut request = UnsignedRequest::new(Method::GET, bucket_path(&self.bucket)?);
-        let optional_parameters = [("delimiter", delimiter), ("continuation-token", token)];
+        let optional_parameters = [
+            ("delimiter", delimiter),
+            ("continuation-token", continuation_token),
+        ];
         request.query = [
             ("list-type", "2"),
             ("encoding-type", "url"),

@@ -14,17 +14,17 @@ impl S3 {
         xml::parse_upload_id(&String::from_utf8_lossy(&response_body))
     }
 
-    /// Uploads part `number` (1 to 10,000), and returns its ETag without quotes.
+    /// Uploads part `part_number` (1 to 10,000), and returns its ETag without quotes.
     pub async fn upload_part(
         &self,
         key: &str,
         upload_id: &str,
-        number: u32,
+        part_number: u32,
         body: impl Into<Body>,
     ) -> Result<String, ClientError> {
         let mut request = self.object_request(Method::PUT, key)?;
         request.query = vec![
-            ("partNumber", number.to_string()),
+            ("partNumber", part_number.to_string()),
             ("uploadId", upload_id.to_owned()),
         ];
         request.body = body.into();
@@ -42,11 +42,11 @@ impl S3 {
         etags: &[String],
     ) -> Result<(), ClientError> {
         let mut parts_xml = String::new();
-        for (number, etag) in (1..).zip(etags) {
+        for (part_number, etag) in (1..).zip(etags) {
             // Writing to a `String` cannot fail.
             let _ = write!(
                 parts_xml,
-                "<Part><PartNumber>{number}</PartNumber><ETag>\"{etag}\"</ETag></Part>"
+                "<Part><PartNumber>{part_number}</PartNumber><ETag>\"{etag}\"</ETag></Part>"
             );
         }
         let mut request = self.object_request(Method::POST, key)?;

@@ -53,9 +53,9 @@ pub(crate) struct SignedHttpClient {
     secret_key: String,
     session_token: Option<String>,
     /// The service name in the SigV4 credential scope, such as `s3`.
-    service: &'static str,
-    response_base_timeout: Duration,
-    pool: HttpPool,
+    service_name: &'static str,
+    base_response_timeout: Duration,
+    connection_pool: HttpPool,
 }
 
 /// An unsigned request.
@@ -69,7 +69,7 @@ pub(crate) struct UnsignedRequest<'a> {
     pub(crate) headers: Vec<(String, String)>,
     pub(crate) body: Body,
     /// SHA-256 of the body. If `None`, the signature does not cover the body.
-    pub(crate) sha256: Option<[u8; 32]>,
+    pub(crate) body_sha256: Option<[u8; 32]>,
 }
 
 impl UnsignedRequest<'_> {
@@ -80,7 +80,7 @@ impl UnsignedRequest<'_> {
             query: Vec::new(),
             headers: Vec::new(),
             body: Body::empty(),
-            sha256: None,
+            body_sha256: None,
         }
     }
 }
@@ -89,14 +89,14 @@ impl SignedHttpClient {
     pub(crate) fn new(
         endpoint_config: &SignedHttpConfig<'_>,
         connect_timeout: Duration,
-        response_base_timeout: Duration,
+        base_response_timeout: Duration,
     ) -> Result<Self, ClientError> {
         Self::build(
             &["http"],
             None,
             endpoint_config,
             connect_timeout,
-            response_base_timeout,
+            base_response_timeout,
         )
     }
 
@@ -106,14 +106,14 @@ impl SignedHttpClient {
         ca_bundle: Option<&Path>,
         endpoint_config: &SignedHttpConfig<'_>,
         connect_timeout: Duration,
-        response_base_timeout: Duration,
+        base_response_timeout: Duration,
     ) -> Result<Self, ClientError> {
         Self::build(
             &["http", "https"],
             ca_bundle,
             endpoint_config,
             connect_timeout,
-            response_base_timeout,
+            base_response_timeout,
         )
     }
 
@@ -122,7 +122,7 @@ impl SignedHttpClient {
         ca_bundle: Option<&Path>,
         endpoint_config: &SignedHttpConfig<'_>,
         connect_timeout: Duration,
-        response_base_timeout: Duration,
+        base_response_timeout: Duration,
     ) -> Result<Self, ClientError> {
         let invalid_endpoint_error = || ClientError::Endpoint(endpoint_config.endpoint.to_owned());
         let uri: http::Uri = endpoint_config
@@ -151,18 +151,21 @@ impl SignedHttpClient {
             access_key: endpoint_config.access_key.to_owned(),
             secret_key: endpoint_config.secret_key.to_owned(),
             session_token: endpoint_config.session_token.map(str::to_owned),
-            service: "s3",
-            response_base_timeout,
-            pool: match scheme {
-                "https" => HttpPool::tls(connector, tls::build_tls_config(ca_bundle)?),
-                _ => HttpPool::plain(connector),
+            service_name: "s3",
+            base_response_timeout,
+            connection_pool: match scheme {
+                "https" => HttpPool::new_tls(connector, tls::build_tls_config(ca_bundle)?),
+                _ => HttpPool::new_plain(connector),
             },
         })
     }
 
     /// Sets the service name used in signatures, for services other than S3.
-    pub(crate) fn with_service_name(self, service: &'static str) -> Self {
-        Self { service, ..self }
+    pub(crate) fn with_service_name(self, service_name: &'static str) -> Self {
+        Self {
+            service_name,
+            ..self
+        }
     }
 
     /// Signs and sends a request. Any status other than 2xx is an error.
@@ -172,8 +175,8 @@ impl SignedHttpClient {
     ) -> Result<Response<Incoming>, ClientError> {
         let body_len = unsigned_request.body.size_hint().exact().unwrap_or(0);
         let request = self.sign(unsigned_request, SystemTime::now())?;
-        let request_timeout = response_timeout(self.response_base_timeout, body_len).scaled();
-        let result = timeout(request_timeout, self.pool.request(request))
+        let request_timeout = response_timeout(self.base_response_timeout, body_len).scaled();
+        let result = timeout(request_timeout, self.connection_pool.request(request))
             .await
             .map_err(|_| ClientError::TimedOut)?;
         let response = result.map_err(|error| match error.is_connect() {
@@ -205,7 +208,7 @@ impl SignedHttpClient {
             query,
             headers: extra_headers,
             body,
-            sha256,
+            body_sha256: sha256,
         } = unsigned_request;
         let amz_date = format_amz_date(now);
         let path = format!("{}{path}", self.path_prefix);
@@ -230,11 +233,11 @@ impl SignedHttpClient {
                 .and_modify(|existing_value| *existing_value += &format!(",{value}"))
                 .or_insert(value);
         }
-        let canonical_headers: Vec<(&str, String)> = headers
+        let normalized_headers: Vec<(&str, String)> = headers
             .iter()
             .map(|(name, value)| (&**name, collapse_spaces(value)))
             .collect();
-        let canonical_headers: Vec<(&str, &str)> = canonical_headers
+        let normalized_headers: Vec<(&str, &str)> = normalized_headers
             .iter()
             .map(|(name, value)| (*name, &**value))
             .collect();
@@ -248,30 +251,33 @@ impl SignedHttpClient {
             method: method.as_str(),
             path: &path,
             query: &query,
-            headers: &canonical_headers,
+            headers: &normalized_headers,
             payload_hash: &collapse_spaces(&headers["x-amz-content-sha256"]),
         };
         let signer = Signer {
             access_key,
             secret_key,
             region,
-            service: self.service,
+            service: self.service_name,
         };
-        let authorization = signer.authorization(&canonical_request, &amz_date);
-        let separator = if query.is_empty() { "" } else { "?" };
-        let mut request = Request::builder()
-            .uri(format!("{}{path}{separator}{query}", self.origin))
+        let authorization = signer.authorization_header(&canonical_request, &amz_date);
+        let query_separator = if query.is_empty() { "" } else { "?" };
+        let mut request_builder = Request::builder()
+            .uri(format!("{}{path}{query_separator}{query}", self.origin))
             .header(header::AUTHORIZATION, authorization);
         if let (&Method::PUT, Some(body_len)) = (&method, body.size_hint().exact()) {
-            request = request.header(header::CONTENT_LENGTH, body_len);
+            request_builder = request_builder.header(header::CONTENT_LENGTH, body_len);
         }
         for (name, value) in &headers {
-            request = request.header(
+            request_builder = request_builder.header(
                 name,
                 HeaderValue::from_bytes(value.as_bytes()).map_err(malformed_error)?,
             );
         }
-        request.method(method).body(body).map_err(malformed_error)
+        request_builder
+            .method(method)
+            .body(body)
+            .map_err(malformed_error)
     }
 }
 
@@ -319,11 +325,11 @@ fn to_hex(bytes: [u8; 32]) -> String {
 
 /// Formats a time as `YYYYMMDDTHHMMSSZ`.
 fn format_amz_date(time: SystemTime) -> String {
-    let seconds = time
+    let unix_seconds = time
         .duration_since(UNIX_EPOCH)
         .unwrap_or_default()
         .as_secs();
-    let (days_since_epoch, second_of_day) = (seconds / 86_400, seconds % 86_400);
+    let (days_since_epoch, second_of_day) = (unix_seconds / 86_400, unix_seconds % 86_400);
     let date = format_date(i64::try_from(days_since_epoch).unwrap_or_default());
     format!(
         "{date}T{:02}{:02}{:02}Z",
@@ -413,7 +419,7 @@ mod tests {
         unsigned_request.headers = headers
             .map(|(name, value)| (name.to_owned(), value.to_owned()))
             .into();
-        unsigned_request.sha256 = Some([0xab; 32]);
+        unsigned_request.body_sha256 = Some([0xab; 32]);
         let request = signed_request("http://host:9000", unsigned_request);
         assert_eq!(
             request.uri().query(),
@@ -446,8 +452,8 @@ mod tests {
         let (_connection, client_address) = listener.accept().await.unwrap();
         let address_in_proc_format = format!("0100007F:{:04X}", client_address.port());
         let has_keepalive_timer = || {
-            let table = std::fs::read_to_string("/proc/self/net/tcp").unwrap();
-            let mut rows = table
+            let socket_table = std::fs::read_to_string("/proc/self/net/tcp").unwrap();
+            let mut rows = socket_table
                 .lines()
                 .map(|line| line.split_whitespace().collect::<Vec<_>>());
             rows.any(|fields| fields[1] == address_in_proc_format && fields[5].starts_with("02:"))

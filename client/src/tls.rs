@@ -34,11 +34,11 @@ pub(crate) enum HttpPool {
 }
 
 impl HttpPool {
-    pub(crate) fn plain(connector: HttpConnector) -> Self {
+    pub(crate) fn new_plain(connector: HttpConnector) -> Self {
         Self::Plain(build_client(connector))
     }
 
-    pub(crate) fn tls(mut connector: HttpConnector, config: ClientConfig) -> Self {
+    pub(crate) fn new_tls(mut connector: HttpConnector, config: ClientConfig) -> Self {
         connector.enforce_http(false);
         let builder = HttpsConnectorBuilder::new()
             .with_tls_config(config)
@@ -73,21 +73,22 @@ pub(crate) fn build_tls_config(ca_bundle: Option<&Path>) -> Result<ClientConfig,
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(trusted_certs.iter().cloned());
     let provider = Arc::new(aws_lc_rs::default_provider());
-    let root_verifier =
+    let webpki_verifier =
         WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider.clone()).build();
-    let root_verifier = root_verifier.map_err(|error| {
+    let webpki_verifier = webpki_verifier.map_err(|error| {
         let message =
             format!("cannot verify the endpoint's TLS certificate: {error}. Specify a file of trusted certificates.");
         ClientError::Unreachable(message)
     })?;
-    let config =
+    let config_builder =
         ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
-    let config = config.map_err(|error| ClientError::Unreachable(error.to_string()))?;
+    let config_builder =
+        config_builder.map_err(|error| ClientError::Unreachable(error.to_string()))?;
     let verifier = Arc::new(CertVerifier {
-        webpki_verifier: root_verifier,
+        webpki_verifier,
         trusted_certs,
     });
-    Ok(config
+    Ok(config_builder
         .dangerous()
         .with_custom_certificate_verifier(verifier)
         .with_no_client_auth())

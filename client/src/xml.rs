@@ -23,8 +23,8 @@ pub(crate) fn url_decode(text: &str) -> Option<String> {
     while let Some(byte) = input.next() {
         bytes.push(match byte {
             b'%' => {
-                let digits = [input.next()?, input.next()?];
-                u8::from_str_radix(std::str::from_utf8(&digits).ok()?, 16).ok()?
+                let hex_digits = [input.next()?, input.next()?];
+                u8::from_str_radix(std::str::from_utf8(&hex_digits).ok()?, 16).ok()?
             }
             b'+' => b' ',
             byte => byte,
@@ -49,22 +49,23 @@ pub(crate) struct ListedObject {
 
 pub(crate) fn parse_object_page(xml: &str) -> Result<ObjectPage, ClientError> {
     check_root(xml, "ListBucketResult")?;
-    let is_encoded = element_text(xml, "EncodingType").as_deref() == Some("url");
-    let decode_key = |entry: &str, name: &str| -> Result<String, ClientError> {
-        let text = element_text(entry, name).ok_or_else(|| missing_element_error(name))?;
-        Ok(if is_encoded {
+    let is_url_encoded = element_text(xml, "EncodingType").as_deref() == Some("url");
+    let decode_key = |entry_xml: &str, element_name: &str| -> Result<String, ClientError> {
+        let text = element_text(entry_xml, element_name)
+            .ok_or_else(|| missing_element_error(element_name))?;
+        Ok(if is_url_encoded {
             url_decode(&text).unwrap_or(text)
         } else {
             text
         })
     };
-    let parse_object = |entry: &str| -> Result<ListedObject, ClientError> {
-        let size = element_text(entry, "Size").map_or(Ok(0), |size| size.trim().parse());
+    let parse_object = |entry_xml: &str| -> Result<ListedObject, ClientError> {
+        let size = element_text(entry_xml, "Size").map_or(Ok(0), |size| size.trim().parse());
         Ok(ListedObject {
-            key: decode_key(entry, "Key")?,
+            key: decode_key(entry_xml, "Key")?,
             size: size.map_err(|_| missing_element_error("Size"))?,
-            etag: element_text(entry, "ETag"),
-            last_modified: element_text(entry, "LastModified"),
+            etag: element_text(entry_xml, "ETag"),
+            last_modified: element_text(entry_xml, "LastModified"),
         })
     };
     let continuation_token =

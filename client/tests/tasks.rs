@@ -17,7 +17,7 @@ fn assert_spawnable(_: impl Future<Output = ()> + Send + 'static) {}
 #[expect(dead_code, reason = "only checked at compile time")]
 fn assert_every_call_is_spawnable(client: &Client, device_region: &DeviceRegion) {
     let clone_client = || client.clone();
-    let region_for_handle_read = device_region.clone();
+    let handle_read_destination = device_region.clone();
     assert_spawnable(async {
         let client = Client::connect(ClientConfig::new("", "")).await.unwrap();
         client.buffer(1).await.unwrap();
@@ -87,7 +87,7 @@ fn assert_every_call_is_spawnable(client: &Client, device_region: &DeviceRegion)
         let buffer = client.buffer(1).await.unwrap();
         handle.read_into(0, buffer).await.1.unwrap();
         handle
-            .read_to_device(0, &region_for_handle_read)
+            .read_to_device(0, &handle_read_destination)
             .await
             .unwrap();
         handle.view(0..1).await.unwrap();

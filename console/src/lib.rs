@@ -1,6 +1,6 @@
 //! The web console's static files, which the gateway serves under `/-/console/`.
 //!
-//! The entry point is [`asset`], which looks up an embedded file by its path. The directory `web`
+//! The entry point is [`find_asset`], which looks up an embedded file by its path. The directory `web`
 //! holds the sources, and `dist` holds the bundle that the script `tools/console` builds. `dist` is
 //! committed, so that building tenfour does not require Node.js.
 
@@ -41,7 +41,7 @@ static ICON: Asset = new_asset(include_bytes!("../dist/icon.svg"), "image/svg+xm
 
 /// Returns the file at `path`, relative to `/-/console/`. The empty path is the index page.
 #[must_use]
-pub fn asset(path: &str) -> Option<&'static Asset> {
+pub fn find_asset(path: &str) -> Option<&'static Asset> {
     match path {
         "" | "index.html" => Some(&INDEX_PAGE),
         "console.js" => Some(&SCRIPT),
@@ -56,10 +56,10 @@ mod tests {
     use super::*;
 
     /// Returns the values of the page's `src` and `href` attributes.
-    fn referenced_paths(page: &str) -> Vec<&str> {
+    fn referenced_paths(html: &str) -> Vec<&str> {
         let texts_after_attributes = ["src=\"", "href=\""]
             .into_iter()
-            .flat_map(|attribute_prefix| page.split(attribute_prefix).skip(1));
+            .flat_map(|attribute_prefix| html.split(attribute_prefix).skip(1));
         texts_after_attributes
             .filter_map(|tail| tail.split('"').next())
             .collect()
@@ -67,7 +67,7 @@ mod tests {
 
     #[test]
     fn all_referenced_assets_exist() {
-        let page = asset("").expect("the index page should exist");
+        let page = find_asset("").expect("the index page should exist");
         let text = std::str::from_utf8(page.bytes).expect("the index page should be UTF-8");
         let references = referenced_paths(text);
         assert_eq!(
@@ -77,16 +77,16 @@ mod tests {
         );
         for path in references {
             assert!(
-                asset(path).is_some_and(|asset_file| !asset_file.bytes.is_empty()),
+                find_asset(path).is_some_and(|asset_file| !asset_file.bytes.is_empty()),
                 "{path}"
             );
         }
-        assert!(asset("gone.js").is_none() && asset("../src/lib.rs").is_none());
+        assert!(find_asset("gone.js").is_none() && find_asset("../src/lib.rs").is_none());
     }
 
     #[test]
     fn page_has_no_inline_scripts_or_styles() {
-        let text = std::str::from_utf8(asset("").expect("the index page should exist").bytes)
+        let text = std::str::from_utf8(find_asset("").expect("the index page should exist").bytes)
             .expect("the index page should be UTF-8");
         assert!(!text.contains("<style") && !text.contains("style=") && !text.contains("onload="));
         assert_eq!(

@@ -159,7 +159,7 @@ async fn connect_with_scope(section: &ClusterSection, scope: ConfigScope) -> Res
     let config = MetadataConfig {
         cluster: section.cluster_id()?,
         cluster_key: section.cluster_key()?,
-        peers: section.metadata.clone(),
+        replica_addresses: section.metadata.clone(),
         timeout: Duration::from_secs(10),
     };
     let peers: Vec<String> = section.metadata.iter().map(ToString::to_string).collect();
@@ -222,7 +222,7 @@ pub async fn connect_with_scope_and_retry(
         let message = format!("{error:#}");
         let is_expected = error.is::<NotBootstrappedError>() && now < quiet_until;
         if !is_expected
-            && let Some(suppressed_count) = log_limiter.should_log(&message, now.into_std())
+            && let Some(suppressed_count) = log_limiter.record_occurrence(&message, now.into_std())
         {
             tracing::warn!(suppressed = suppressed_count, "{message}");
         }

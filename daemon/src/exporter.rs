@@ -18,7 +18,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 use tenfour_metadata_client::Metadata;
 use tenfour_report::lifecycle::LifecycleProgress;
-use tenfour_report::model::{Health, TimeBudget};
+use tenfour_report::model::{Health, HealthTimeLimits};
 use tenfour_report::{backups, usage};
 use tokio::net::TcpListener;
 use tokio::sync::OnceCell;
@@ -79,7 +79,7 @@ pub async fn run(arguments: ExporterArguments) -> Result<()> {
     );
     tokio::select! {
         result = wait_for_shutdown_signal(false) => result,
-        () = metrics::serve(&listener, async || exporter.scrape().await) => Ok(()),
+        () = metrics::serve_metrics(&listener, async || exporter.scrape().await) => Ok(()),
     }
 }
 
@@ -114,17 +114,17 @@ impl Exporter {
             .await?;
         // Run the queries concurrently. An unreachable replica delays each one by a timeout, and
         // those delays must not add up.
-        let budget = TimeBudget {
+        let budget = HealthTimeLimits {
             response_timeout: SCRAPE_STEP_TIMEOUT,
             misplaced_scan_timeout: SCRAPE_STEP_TIMEOUT,
             full_scan_timeout: Duration::ZERO,
-            ..TimeBudget::polling()
+            ..HealthTimeLimits::polling()
         };
         let (health, flush_waits, replica_metrics, backups, lifecycle_progress) = tokio::join!(
             Health::collect(metadata, budget),
             metadata.flush_waits(),
             metadata.metrics(),
-            backups::fetch(metadata),
+            backups::fetch_or_default(metadata),
             LifecycleProgress::fetch(metadata),
         );
         let health = health?;

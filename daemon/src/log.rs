@@ -63,7 +63,7 @@ const JOURNAL_ENV_VAR: &str = "JOURNAL_STREAM";
 /// Handle for replacing the log filter at run time.
 static FILTER_HANDLE: OnceLock<reload::Handle<Targets, Registry>> = OnceLock::new();
 /// Whether log lines are currently written as JSON.
-static IS_JSON: AtomicBool = AtomicBool::new(false);
+static IS_JSON_FORMAT: AtomicBool = AtomicBool::new(false);
 
 /// The format of log lines.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -78,7 +78,7 @@ pub enum LogFormat {
 impl LogFormat {
     /// Makes this the log format of the whole process.
     pub fn set_for_process(self) {
-        IS_JSON.store(self == Self::Json, Ordering::Relaxed);
+        IS_JSON_FORMAT.store(self == Self::Json, Ordering::Relaxed);
     }
 
     fn from_environment() -> Result<Option<Self>> {
@@ -115,10 +115,10 @@ pub fn validate_level(level: &str) -> Result<()> {
     parse_filter("log_level", level).map(drop)
 }
 
-/// Initializes logging at `level`, unless `TENFOUR_LOG` overrides it. With JSON or journal output,
+/// Initializes logging at `default_level`, unless `TENFOUR_LOG` overrides it. With JSON or journal output,
 /// also installs a panic hook that formats panics the same way.
-pub fn init(level: &str) -> Result<()> {
-    let directives = std::env::var(FILTER_ENV_VAR).unwrap_or_else(|_| level.to_owned());
+pub fn init(default_level: &str) -> Result<()> {
+    let directives = std::env::var(FILTER_ENV_VAR).unwrap_or_else(|_| default_level.to_owned());
     let has_priority_prefix = stderr_is_journal();
     if let Some(format) = LogFormat::from_environment()? {
         format.set_for_process();
@@ -131,13 +131,13 @@ pub fn init(level: &str) -> Result<()> {
         .map_event_format(|inner| LineFormatter {
             text_formatter: inner,
             has_priority_prefix,
-            is_json: &IS_JSON,
+            is_json: &IS_JSON_FORMAT,
         });
     tracing_subscriber::registry()
         .with(filter)
         .with(format_layer)
         .init();
-    if has_priority_prefix || IS_JSON.load(Ordering::Relaxed) {
+    if has_priority_prefix || IS_JSON_FORMAT.load(Ordering::Relaxed) {
         std::panic::set_hook(Box::new(|panic| {
             let backtrace = Backtrace::capture();
             let backtrace_text = if backtrace.status() == BacktraceStatus::Captured {
@@ -152,17 +152,17 @@ pub fn init(level: &str) -> Result<()> {
 }
 
 /// Writes a message for the user to standard error, bypassing the filter. Write errors are ignored.
-pub fn notice(text: &str) {
+pub fn report_info(text: &str) {
     write_to_stderr(Level::INFO, text);
 }
 
-/// Like `notice`, at error priority.
+/// Like `report_info`, at error priority.
 pub fn report_error(text: &str) {
     write_to_stderr(Level::ERROR, text);
 }
 
 fn write_to_stderr(level: Level, text: &str) {
-    let text = if IS_JSON.load(Ordering::Relaxed) {
+    let text = if IS_JSON_FORMAT.load(Ordering::Relaxed) {
         format_json_event(
             level,
             "tenfour",
@@ -311,25 +311,24 @@ fn format_json_event(
     mut fields: Map<String, Value>,
     spans: Vec<Value>,
 ) -> String {
-    let mut time = String::new();
+    let mut timestamp = String::new();
     // Writing to a `String` cannot fail.
-    let _ = SystemTime.format_time(&mut Writer::new(&mut time));
+    let _ = SystemTime.format_time(&mut Writer::new(&mut timestamp));
     let message = fields.remove(MESSAGE_FIELD).unwrap_or_default();
-    let mut line =
-        json!({"time": time, "level": level.as_str(), "target": target, MESSAGE_FIELD: message});
+    let mut event_json = json!({"time": timestamp, "level": level.as_str(), "target": target, MESSAGE_FIELD: message});
     if !fields.is_empty() {
-        line["fields"] = fields.into();
+        event_json["fields"] = fields.into();
     }
     if !spans.is_empty() {
-        line["spans"] = spans.into();
+        event_json["spans"] = spans.into();
     }
-    line.to_string()
+    event_json.to_string()
 }
 
 /// Parses a comma-separated list of `level` and `target=level` directives, which override the
 /// defaults in `LIBRARY_LEVELS`. `option_name` is only used in error messages.
 fn parse_filter(option_name: &str, directives: &str) -> Result<Targets> {
-    let (mut filter, mut inherited_filter) = (Targets::new(), Targets::new());
+    let (mut explicit_filter, mut inherited_filter) = (Targets::new(), Targets::new());
     for directive in LIBRARY_LEVELS
         .split(',')
         .chain(directives.split(','))
@@ -346,21 +345,22 @@ fn parse_filter(option_name: &str, directives: &str) -> Result<Targets> {
                  info,tenfour_gateway::access=debug"
             );
         };
-        filter = match target {
-            Some(target) if target.split("::").next() == Some(SUPPRESSED_TARGET) => filter,
+        explicit_filter = match target {
+            Some(target) if target.split("::").next() == Some(SUPPRESSED_TARGET) => explicit_filter,
             Some(target) => {
                 inherited_filter
                     .extend(targets_in_split_crates(target).map(|target| (target, level)));
-                filter.with_target(target, level)
+                explicit_filter.with_target(target, level)
             }
-            None => filter.with_default(level),
+            None => explicit_filter.with_default(level),
         };
     }
     // Add the explicit directives last, so that a directive for a split-off crate overrides the
     // level that it inherits from the original crate.
-    inherited_filter.extend(filter.iter());
-    let filter = inherited_filter.with_default(filter.default_level().unwrap_or(LevelFilter::OFF));
-    Ok(filter.with_target(SUPPRESSED_TARGET, LevelFilter::OFF))
+    inherited_filter.extend(explicit_filter.iter());
+    let explicit_filter =
+        inherited_filter.with_default(explicit_filter.default_level().unwrap_or(LevelFilter::OFF));
+    Ok(explicit_filter.with_target(SUPPRESSED_TARGET, LevelFilter::OFF))
 }
 
 /// Returns the equivalents of `target` in the crates that were split from its crate. For example,
@@ -379,8 +379,8 @@ mod tests {
     use super::*;
     use std::sync::{Arc, Mutex};
 
-    static TEXT_FORMAT: AtomicBool = AtomicBool::new(false);
-    static JSON_FORMAT: AtomicBool = AtomicBool::new(true);
+    static JSON_DISABLED: AtomicBool = AtomicBool::new(false);
+    static JSON_ENABLED: AtomicBool = AtomicBool::new(true);
 
     #[test]
     fn levels_apply_globally_or_per_target() {
@@ -424,7 +424,7 @@ mod tests {
                 .map_event_format(|inner| LineFormatter {
                     text_formatter: inner,
                     has_priority_prefix,
-                    is_json: &TEXT_FORMAT,
+                    is_json: &JSON_DISABLED,
                 });
             tracing::subscriber::with_default(tracing_subscriber::registry().with(layer), || {
                 tracing::error!("no disk\nand no node");
@@ -456,7 +456,7 @@ mod tests {
             .map_event_format(|inner| LineFormatter {
                 text_formatter: inner,
                 has_priority_prefix: true,
-                is_json: &JSON_FORMAT,
+                is_json: &JSON_ENABLED,
             });
         tracing::subscriber::with_default(tracing_subscriber::registry().with(layer), || {
             let _disk_span = tracing::error_span!("disk", directory = %"/mnt/1").entered();

@@ -13,7 +13,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// Directories that conventionally contain only mount points.
-const MOUNT_PARENTS: [&str; 2] = ["/mnt", "/media"];
+const MOUNT_POINT_PARENTS: [&str; 2] = ["/mnt", "/media"];
 const SYSTEMD_UNIT_DIR: &str = "etc/systemd/system";
 
 /// A mounted file system.
@@ -30,14 +30,14 @@ pub struct Mount {
 
 /// Parses `/proc/self/mountinfo` (see proc_pid_mountinfo(5)).
 pub fn read_mounts(root: &Path) -> Vec<Mount> {
-    let text = read_lossy(&root.join("proc/self/mountinfo"));
+    let text = read_text_or_empty(&root.join("proc/self/mountinfo"));
     let parse_mount = |line: &str| {
         let (mount_fields, fs_fields) = line.split_once(" - ")?;
         let mount_fields: Vec<&str> = mount_fields.split(' ').collect();
         let mut fs_fields = fs_fields.split(' ');
         let fs_type = fs_fields.next()?.to_owned();
         let options = [*mount_fields.get(5)?, fs_fields.nth(1).unwrap_or_default()].join(",");
-        let mount_point = unescape(mount_fields.get(4)?);
+        let mount_point = unescape_path(mount_fields.get(4)?);
         Some(Mount {
             device: (*mount_fields.get(2)?).to_owned(),
             mount_point: mount_point.into(),
@@ -49,7 +49,7 @@ pub fn read_mounts(root: &Path) -> Vec<Mount> {
 }
 
 /// Decodes octal escapes such as `\040` in paths.
-fn unescape(text: &str) -> String {
+fn unescape_path(text: &str) -> String {
     [
         ("\\040", " "),
         ("\\011", "\t"),
@@ -79,13 +79,13 @@ pub fn find_missing_mount(
     dir: &Path,
     current_mount: &Mount,
 ) -> Option<(PathBuf, String)> {
-    let fstab = read_lossy(&root.join("etc/fstab"));
+    let fstab = read_text_or_empty(&root.join("etc/fstab"));
     let entries = fstab
         .lines()
         .filter(|line| !line.trim_start().starts_with('#'));
     let fstab_mounts = entries.filter_map(|line| {
         Some((
-            unescape(line.split_whitespace().nth(1)?),
+            unescape_path(line.split_whitespace().nth(1)?),
             "/etc/fstab".to_owned(),
         ))
     });
@@ -99,7 +99,7 @@ pub fn find_missing_mount(
                 .into_string()
                 .ok()
                 .filter(|name| name.ends_with(".mount"))?;
-            let text = read_lossy(&unit.path());
+            let text = read_text_or_empty(&unit.path());
             let mount_point = text.lines().find_map(|line| {
                 line.trim()
                     .strip_prefix("Where")?
@@ -137,8 +137,8 @@ pub fn require_declared_mounts_present(dir: &Path) -> Result<()> {
 /// Fails if `dir` is at or below a mount point where nothing is mounted. Checks the declared mount
 /// points, and also directories below `/mnt` or `/media` that look like mount points. Call this
 /// before creating a disk or metadata store in `dir`.
-pub fn require_mounted(dir: &Path) -> Result<()> {
-    DirLocation::new(Path::new("/"), dir).map_or(Ok(()), |location| location.check_mounted())
+pub fn require_disk_mounted(dir: &Path) -> Result<()> {
+    DirLocation::new(Path::new("/"), dir).map_or(Ok(()), |location| location.check_disk_mounted())
 }
 
 /// Whether a file system other than the root file system is mounted exactly at `dir`.
@@ -184,7 +184,7 @@ impl<'a> DirLocation<'a> {
         )
     }
 
-    fn check_mounted(&self) -> Result<()> {
+    fn check_disk_mounted(&self) -> Result<()> {
         self.check_declared_mounts()?;
         if self.is_on_root_fs() && self.looks_like_mount_point() {
             bail!(
@@ -204,7 +204,7 @@ impl<'a> DirLocation<'a> {
     /// Exception: if `dir` itself exists and is two or more levels below `/mnt` or `/media`, the
     /// operator is assumed to have created it on purpose, even if it is empty.
     fn looks_like_mount_point(&self) -> bool {
-        let Some(relative_path) = MOUNT_PARENTS
+        let Some(relative_path) = MOUNT_POINT_PARENTS
             .iter()
             .find_map(|parent| self.dir.strip_prefix(parent).ok())
         else {
@@ -242,7 +242,7 @@ fn resolve_symlinks(root: &Path, path: &Path) -> PathBuf {
     resolved_path.unwrap_or_else(|| path.to_owned())
 }
 
-fn read_lossy(path: &Path) -> String {
+fn read_text_or_empty(path: &Path) -> String {
     String::from_utf8_lossy(&fs::read(path).unwrap_or_default()).into_owned()
 }
 
@@ -268,11 +268,11 @@ mod tests {
         ] {
             fs::create_dir_all(root.path().join(dir)).unwrap();
         }
-        let unit = "[Mount]\nWhat=/dev/sdc1\nWhere=/data/ssd\n";
+        let unit_file_text = "[Mount]\nWhat=/dev/sdc1\nWhere=/data/ssd\n";
         for (file, text) in [
             ("proc/self/mountinfo", MOUNTINFO),
             ("etc/fstab", FSTAB),
-            ("etc/systemd/system/data-ssd.mount", unit),
+            ("etc/systemd/system/data-ssd.mount", unit_file_text),
         ] {
             fs::write(root.path().join(file), text).unwrap();
         }
@@ -301,7 +301,7 @@ mod tests {
         let is_accepted = |dir: &str| {
             DirLocation::new(&root, Path::new(dir))
                 .unwrap()
-                .check_mounted()
+                .check_disk_mounted()
                 .is_ok()
         };
         let dirs_on_missing_declared_mounts = [

@@ -16,42 +16,41 @@ pub fn render(header: &[&str], rows: &[Vec<String>]) -> String {
             .collect()
     };
     let rows: Vec<Vec<String>> = rows.iter().map(escape_row).collect();
-    let column_width = |column: usize| {
-        let cells = rows
+    let column_width = |column_index: usize| {
+        let cell_widths = rows
             .iter()
-            .filter_map(|row| row.get(column))
+            .filter_map(|row| row.get(column_index))
             .map(|cell| cell.chars().count());
-        cells
-            .chain(header.get(column).map(|title| title.chars().count()))
+        cell_widths
+            .chain(header.get(column_index).map(|title| title.chars().count()))
             .max()
             .unwrap_or(0)
     };
     let widths: Vec<usize> = (0..header.len()).map(column_width).collect();
-    let is_numeric_column = |column: usize| {
-        column > 0
+    let is_numeric_column = |column_index: usize| {
+        column_index > 0
             && rows
                 .iter()
-                .filter_map(|row| row.get(column))
+                .filter_map(|row| row.get(column_index))
                 .all(|cell| cell.starts_with(|c: char| c.is_ascii_digit() || c == '-'))
     };
-    let is_right_aligned: Vec<bool> = (0..header.len()).map(is_numeric_column).collect();
-    let format_row =
-        |cells: &[String]| {
-            let padded_cells = cells.iter().zip(&widths).zip(&is_right_aligned).map(
-                |((cell, width), align_right)| {
-                    let padding = " ".repeat(width.saturating_sub(cell.chars().count()));
-                    if *align_right {
-                        format!("{padding}{cell}")
-                    } else {
-                        format!("{cell}{padding}")
-                    }
-                },
-            );
-            format!(
-                "  {}",
-                padded_cells.collect::<Vec<_>>().join("   ").trim_end()
-            )
-        };
+    let right_align_flags: Vec<bool> = (0..header.len()).map(is_numeric_column).collect();
+    let format_row = |cells: &[String]| {
+        let padded_cells = cells.iter().zip(&widths).zip(&right_align_flags).map(
+            |((cell, width), align_right)| {
+                let padding = " ".repeat(width.saturating_sub(cell.chars().count()));
+                if *align_right {
+                    format!("{padding}{cell}")
+                } else {
+                    format!("{cell}{padding}")
+                }
+            },
+        );
+        format!(
+            "  {}",
+            padded_cells.collect::<Vec<_>>().join("   ").trim_end()
+        )
+    };
     let titles: Vec<String> = header.iter().map(|title| (*title).to_owned()).collect();
     let lines = [&titles]
         .into_iter()

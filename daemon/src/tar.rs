@@ -6,12 +6,12 @@ use std::io::{self, ErrorKind};
 /// blocks end an archive.
 pub const BLOCK_BYTES: usize = 512;
 /// Maximum length of a file name in a header.
-const NAME_MAX: usize = 100;
+const NAME_BYTES_MAX: usize = 100;
 
 /// Builds the header of a regular file with mode 0600, owned by root. `mtime` is in seconds since
 /// the Unix epoch.
 pub fn header(name: &str, size: usize, mtime: u64) -> io::Result<[u8; BLOCK_BYTES]> {
-    if name.len() > NAME_MAX {
+    if name.len() > NAME_BYTES_MAX {
         return Err(io::Error::new(
             ErrorKind::InvalidInput,
             format!("the file name {name} is too long for a tar archive"),

@@ -11,39 +11,41 @@ use tenfour_report::stripes::fetch_page;
 use tenfour_types::{ShardIndex, StripeRow};
 
 /// Number of stripe table rows fetched and verified per batch.
-const BATCH_STRIPES: u32 = 1024;
+const STRIPES_PER_BATCH: u32 = 1024;
 
 /// Summary of the stripes' widths. A stripe's width is its number of intact shards.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct WidthSummary {
     pub stripes: usize,
     /// Number of stripes whose shards are all durable and intact.
-    pub full_width_stripes: usize,
+    pub full_width_stripe_count: usize,
     /// Highest number of missing or damaged shards in any stripe. A stripe that has lost more than
     /// four shards is unreadable.
-    pub max_missing: usize,
+    pub max_missing_shards: usize,
 }
 
 impl WidthSummary {
     fn add_stripe(&mut self, row: &StripeRow, intact_count: usize) {
         let missing_count = row.shape().total_shards().saturating_sub(intact_count);
         self.stripes += 1;
-        self.full_width_stripes += usize::from(missing_count == 0);
-        self.max_missing = self.max_missing.max(missing_count);
+        self.full_width_stripe_count += usize::from(missing_count == 0);
+        self.max_missing_shards = self.max_missing_shards.max(missing_count);
     }
 }
 
 /// Verifies all stripes.
 pub async fn verify_all(gateway: &Gateway) -> Result<WidthSummary> {
     let mut summary = WidthSummary::default();
-    for group in gateway.metadata().index_groups() {
-        let mut cursor = None;
+    for group_id in gateway.metadata().index_groups() {
+        let mut last_stripe_id = None;
         let page_query = |after| IndexQuery::Stripes {
             after,
-            limit: BATCH_STRIPES,
+            limit: STRIPES_PER_BATCH,
         };
-        while let Some(rows) = fetch_page(gateway.metadata(), group, page_query(cursor)).await? {
-            cursor = rows.last().map(|row| row.id);
+        while let Some(rows) =
+            fetch_page(gateway.metadata(), group_id, page_query(last_stripe_id)).await?
+        {
+            last_stripe_id = rows.last().map(|row| row.id);
             verify_rows(gateway, &rows, &mut summary).await?;
         }
     }
@@ -91,14 +93,14 @@ async fn verify_rows(
 /// Returns how many of the stripe's shards are on nodes that are up. A recheck cannot find more
 /// intact shards than that.
 fn count_reachable_shards(map: &ClusterMap, row: &StripeRow) -> usize {
-    let is_up = |node| {
+    let is_node_up = |node| {
         map.nodes
             .get(&node)
             .is_some_and(|node| node.state == NodeState::Up)
     };
-    let is_reachable = |index: &ShardIndex| {
-        map.shard_locations(row, *index)
-            .any(|disk| map.node_of(disk).is_some_and(is_up))
+    let is_reachable = |shard_index: &ShardIndex| {
+        map.shard_locations(row, *shard_index)
+            .any(|disk| map.node_of(disk).is_some_and(is_node_up))
     };
     row.shards().filter(is_reachable).count()
 }
@@ -115,26 +117,32 @@ async fn refresh_rows(
     {
         for batch in group_rows.chunks(STRIPE_STATES_MAX) {
             let stripe_ids: Vec<_> = batch.iter().map(|(row, _)| row.id).collect();
-            let Some(group) = stripe_ids.first().map(|stripe_id| stripe_id.meta_group) else {
+            let Some(meta_group_id) = stripe_ids.first().map(|stripe_id| stripe_id.meta_group)
+            else {
                 continue;
             };
             let response = metadata
                 .query(
-                    group,
+                    meta_group_id,
                     IndexQuery::StripeStates {
                         stripes: stripe_ids,
                     },
                 )
                 .await?;
             let IndexResponse::StripeStates(states) = response.response else {
-                bail!("unexpected response type from metadata group {group} to a query for stripe states")
+                bail!(
+                    "unexpected response type from metadata group {meta_group_id} to a query for stripe states"
+                )
             };
             for ((row, intact_count), state) in batch.iter().zip(states) {
                 match state {
-                    StripeState::Referenced { group, overrides } => {
+                    StripeState::Referenced {
+                        placement_group: meta_group_id,
+                        overrides,
+                    } => {
                         refreshed_rows.push((
                             StripeRow {
-                                group,
+                                group: meta_group_id,
                                 overrides,
                                 ..row.clone()
                             },

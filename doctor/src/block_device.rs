@@ -5,21 +5,21 @@ use tenfour_daemon::mounts::Mount;
 
 /// Returns the disk and partition on which `mount` is stored, or `None` if the mount is not on a
 /// single block device.
-pub fn backing_disk(root: &HostRoot, mount: &Mount) -> Option<BlockDevice> {
+pub fn find_backing_disk(root: &HostRoot, mount: &Mount) -> Option<BlockDevice> {
     let partition_dir = root
         .path(format!("sys/dev/block/{}", mount.device))
         .canonicalize()
         .ok()?;
-    let device_dir = if partition_dir.join("partition").exists() {
+    let disk_dir = if partition_dir.join("partition").exists() {
         partition_dir.parent()?.to_owned()
     } else {
         partition_dir.clone()
     };
-    let name = device_dir.file_name()?.to_string_lossy().into_owned();
+    let name = disk_dir.file_name()?.to_string_lossy().into_owned();
     Some(BlockDevice {
         name,
         partition_sysfs_dir: HostRoot::new(partition_dir),
-        device: HostRoot::new(device_dir),
+        device: HostRoot::new(disk_dir),
     })
 }
 

@@ -35,13 +35,13 @@ pub struct TrafficClasses {
     /// does not report it.
     pub pfc_priorities: Option<u8>,
     /// Pause frames sent and received, per priority.
-    pub pause_frames: [(u64, u64); 8],
+    pub pause_frame_counts: [(u64, u64); 8],
     /// Maps DSCP values to priorities. If empty, the NIC uses only the VLAN priority.
     pub dscp_to_priority: BTreeMap<u8, u8>,
 }
 
-/// Queries the kernel for the traffic classes of `interface`.
-pub fn query_traffic_classes(interface: &str) -> io::Result<TrafficClasses> {
+/// Queries the kernel for the traffic classes of `interface_name`.
+pub fn query_traffic_classes(interface_name: &str) -> io::Result<TrafficClasses> {
     let socket = socket_with(
         AddressFamily::NETLINK,
         SocketType::RAW,
@@ -49,14 +49,14 @@ pub fn query_traffic_classes(interface: &str) -> io::Result<TrafficClasses> {
         None,
     )?;
     set_socket_timeout(&socket, Timeout::Recv, Some(RESPONSE_TIMEOUT))?;
-    send(&socket, &encode_request(interface), SendFlags::empty())?;
+    send(&socket, &encode_request(interface_name), SendFlags::empty())?;
     let mut response = vec![0; 32 << 10];
     let (received_len, _) = recv(&socket, &mut response[..], RecvFlags::empty())?;
     parse_response(response.get(..received_len).unwrap_or_default())
 }
 
-fn encode_request(interface: &str) -> Vec<u8> {
-    let nul_terminated_name = [interface.as_bytes(), &[0]].concat();
+fn encode_request(interface_name: &str) -> Vec<u8> {
+    let nul_terminated_name = [interface_name.as_bytes(), &[0]].concat();
     let mut message = vec![0; NETLINK_HEADER_BYTES];
     message.extend([0, DCB_CMD_IEEE_GET, 0, 0]);
     message.extend(encode_attribute(DCB_ATTR_IFNAME, &nul_terminated_name));
@@ -92,11 +92,11 @@ fn parse_response(response: &[u8]) -> io::Result<TrafficClasses> {
         .get(NETLINK_HEADER_BYTES..)
         .ok_or_else(malformed_error)?;
     if message_type == NLMSG_ERROR {
-        let code = message_body
+        let negated_errno = message_body
             .first_chunk()
             .map(|code| i32::from_ne_bytes(*code))
             .ok_or_else(malformed_error)?;
-        return Err(io::Error::from_raw_os_error(-code));
+        return Err(io::Error::from_raw_os_error(-negated_errno));
     }
     let payload = message_body
         .get(DCB_HEADER_BYTES..)
@@ -122,7 +122,7 @@ fn parse_response(response: &[u8]) -> io::Result<TrafficClasses> {
 fn parse_pfc(value: &[u8], classes: &mut TrafficClasses) -> Option<()> {
     classes.pfc_priorities = Some(*value.get(1)?);
     let counter_at = |offset: usize| Some(u64::from_ne_bytes(*value.get(offset..)?.first_chunk()?));
-    for (priority, pause_counts) in classes.pause_frames.iter_mut().enumerate() {
+    for (priority, pause_counts) in classes.pause_frame_counts.iter_mut().enumerate() {
         *pause_counts = (
             counter_at(8 + 8 * priority)?,
             counter_at(72 + 8 * priority)?,
@@ -176,12 +176,12 @@ mod tests {
         pfc_bytes[1] = 0b1000;
         pfc_bytes[8 + 24] = 7;
         pfc_bytes[72 + 24] = 9;
-        let entries = [[5, 3, 26, 0], [1, 6, 0, 0]]
+        let app_entries = [[5, 3, 26, 0], [1, 6, 0, 0]]
             .map(|entry| encode_attribute(DCB_ATTR_IEEE_APP, &entry))
             .concat();
         let ieee_attributes = [
             encode_attribute(DCB_ATTR_IEEE_PFC, &pfc_bytes),
-            encode_attribute(DCB_ATTR_IEEE_APP_TABLE, &entries),
+            encode_attribute(DCB_ATTR_IEEE_APP_TABLE, &app_entries),
         ]
         .concat();
         let payload = [
@@ -192,7 +192,7 @@ mod tests {
         .concat();
         let classes = parse_response(&build_response(RTM_GETDCB, &payload)).unwrap();
         assert_eq!(
-            (classes.pfc_priorities, classes.pause_frames[3]),
+            (classes.pfc_priorities, classes.pause_frame_counts[3]),
             (Some(8), (7, 9))
         );
         assert_eq!(classes.dscp_to_priority, BTreeMap::from([(26, 3)]));

@@ -2,7 +2,7 @@
 //! mounted, have free space, and make flushed writes durable. No two directories of a node should
 //! share a disk.
 
-use super::block_device::backing_disk;
+use super::block_device::find_backing_disk;
 use super::finding::Finding;
 use super::roles::{Disk, HostConfig, Role};
 use super::root::HostRoot;
@@ -91,8 +91,8 @@ fn check_disk_is_mounted(root: &HostRoot, disk: &Disk, mount: &Mount) -> Option<
         .dir
         .ancestors()
         .find_map(|ancestor| filesystem_size_bytes(&root.path(ancestor)).ok())?;
-    let oversized_capacity = disk
-        .capacity
+    let oversized_capacity_bytes = disk
+        .capacity_bytes
         .filter(|capacity| filesystem_bytes > 0 && capacity / 8 * 7 > filesystem_bytes)?;
     if !root.is_absent(disk.dir.join(SUPERBLOCK_FILE_NAME)) {
         return None;
@@ -100,7 +100,7 @@ fn check_disk_is_mounted(root: &HostRoot, disk: &Disk, mount: &Mount) -> Option<
     let text = format!(
         "{dir_path} has a configured capacity of {}, but its file system has only {}: the disk is \
          not mounted, or `capacity` is too large",
-        ByteSize(oversized_capacity),
+        ByteSize(oversized_capacity_bytes),
         ByteSize(filesystem_bytes)
     );
     Some(Finding::fatal(TOPIC, text).with_fix(format!(
@@ -166,9 +166,9 @@ fn check_dir_ownership_and_space(
     else {
         return findings;
     };
-    let is_unformatted = root.is_absent(disk.dir.join(SUPERBLOCK_FILE_NAME));
-    findings.push(match disk.capacity {
-        Some(capacity) if is_unformatted && capacity / 8 * 7 > available_bytes => {
+    let has_no_superblock = root.is_absent(disk.dir.join(SUPERBLOCK_FILE_NAME));
+    findings.push(match disk.capacity_bytes {
+        Some(capacity) if has_no_superblock && capacity / 8 * 7 > available_bytes => {
             let text = format!(
                 "{dir_path} has a configured capacity of {}, but only {} are free: lower its \
                  `capacity`",
@@ -247,7 +247,7 @@ fn check_file_system(root: &HostRoot, mount: &Mount) -> Vec<Finding> {
             Finding::fatal(TOPIC, text).with_fix(format!("mount -o remount,barrier {mount_point}")),
         );
     }
-    let Some(disk) = backing_disk(root, mount) else {
+    let Some(disk) = find_backing_disk(root, mount) else {
         findings.push(Finding::unchecked(
             TOPIC,
             format!(
@@ -285,14 +285,14 @@ fn check_file_system(root: &HostRoot, mount: &Mount) -> Vec<Finding> {
             format!("cannot read the write cache mode of {device_name}"),
         ));
     } else {
-        let detail = if kernel_cache_mode == "write back" {
+        let durability_reason = if kernel_cache_mode == "write back" {
             "the kernel sends flushes to its write cache"
         } else {
             "it has no volatile write cache"
         };
         findings.push(Finding::ok(
             TOPIC,
-            format!("acknowledged writes to {device_name} are durable: {detail}"),
+            format!("acknowledged writes to {device_name} are durable: {durability_reason}"),
         ));
     }
     let sector_bytes = disk
@@ -323,7 +323,7 @@ fn check_file_system(root: &HostRoot, mount: &Mount) -> Vec<Finding> {
 }
 
 fn warn_if_rotational(root: &HostRoot, mount: &Mount) -> Option<Finding> {
-    let disk = backing_disk(root, mount)?;
+    let disk = find_backing_disk(root, mount)?;
     let text = format!(
         "{} is a rotational disk according to the kernel (which can be wrong for virtual disks), \
          and every PUT waits for a metadata flush on it: move the metadata to an SSD for lower \
@@ -345,9 +345,13 @@ mod tests {
         31 28 8:1 / /mnt/disk-2 rw,noatime - ext4 /dev/sda1 rw,nobarrier\n";
 
     /// Runs the checks for a host that has a metadata replica, and a node with the directories
-    /// `dirs`. All directories are on `sda1`, except those under `/srv`, which are on the root file
-    /// system. `files` adds to or overrides the host's files.
-    fn run_checks(files: &[(&str, &str)], dirs: &[&str], capacity: u64) -> Vec<Finding> {
+    /// `node_dirs`. All directories are on `sda1`, except those under `/srv`, which are on the root file
+    /// system. `extra_files` adds to or overrides the host's files.
+    fn run_checks(
+        extra_files: &[(&str, &str)],
+        node_dirs: &[&str],
+        capacity_bytes: u64,
+    ) -> Vec<Finding> {
         let disk_files = [
             ("proc/self/mountinfo", MOUNTS),
             ("sys/devices/sda/queue/write_cache", "write back"),
@@ -355,21 +359,22 @@ mod tests {
             ("sys/devices/sda/sda1/partition", "1"),
             ("sys/devices/vda/queue/write_cache", "write back"),
         ];
-        let (_dir, root) = fake_host(&[&disk_files[..], files].concat());
+        let (_dir, root) = fake_host(&[&disk_files[..], extra_files].concat());
         std::fs::create_dir_all(root.path("sys/dev/block")).unwrap();
         symlink("../../devices/sda/sda1", root.path("sys/dev/block/8:1")).unwrap();
         symlink("../../devices/vda", root.path("sys/dev/block/254:0")).unwrap();
-        let make_disks = |dirs: &[&str], capacity| {
-            dirs.iter()
+        let make_disks = |node_dirs: &[&str], capacity_bytes| {
+            node_dirs
+                .iter()
                 .map(|dir| Disk {
                     dir: dir.into(),
-                    capacity,
+                    capacity_bytes,
                 })
                 .collect()
         };
         let node_role = Role {
             name: "node",
-            disks: make_disks(dirs, Some(capacity)),
+            disks: make_disks(node_dirs, Some(capacity_bytes)),
             ..Role::default()
         };
         let meta_role = Role {
@@ -468,10 +473,10 @@ mod tests {
 
     #[test]
     fn directories_with_wrong_owner_are_reported() {
-        let (dir, _) = fake_host(&[]);
+        let (temp_dir, _) = fake_host(&[]);
         let passwd_line = format!(
             "tenfour:x:{}:998::/:/bin/false",
-            dir.path().metadata().unwrap().uid() + 1
+            temp_dir.path().metadata().unwrap().uid() + 1
         );
         let files = [("etc/passwd", &*passwd_line), ("mnt/disk-1/tenfour/x", "")];
         let findings = run_checks(&files, &["/mnt/disk-1/tenfour", "/mnt/disk-1/new"], 1 << 20);

@@ -53,7 +53,7 @@ pub struct DoctorArguments {
     peer: Option<String>,
     /// Serve `tenfour doctor --peer` requests from other hosts until Ctrl-C. Without an address,
     /// listen on port 9301.
-    #[arg(long, value_name = "ADDRESS:PORT", num_args = 0..=1, default_missing_value = pair::DEFAULT_LISTEN, conflicts_with = "peer",
+    #[arg(long, value_name = "ADDRESS:PORT", num_args = 0..=1, default_missing_value = pair::DEFAULT_LISTEN_ADDRESS, conflicts_with = "peer",
           value_parser = parse_listen_address)]
     serve: Option<SocketAddr>,
     /// Print only the commands that fix the problems found, without running them.
@@ -90,7 +90,7 @@ pub async fn run(arguments: DoctorArguments) -> Result<()> {
         return pair::serve(&root, &host_config, address).await;
     }
     findings.extend(match &arguments.peer {
-        Some(peer) => pair::check(&root, &host_config, peer).await?,
+        Some(peer) => pair::check_network_path(&root, &host_config, peer).await?,
         None => run_checks(&root, &host_config, dcb::query_traffic_classes),
     });
     findings.sort_by_key(|finding| finding.severity);
@@ -100,14 +100,14 @@ pub async fn run(arguments: DoctorArguments) -> Result<()> {
         () => format_text(&findings),
     };
     println!("{text}");
-    let failing_severity = if arguments.strict {
+    let failure_threshold = if arguments.strict {
         Severity::Warning
     } else {
         Severity::Fatal
     };
     if findings
         .iter()
-        .any(|finding| finding.severity <= failing_severity)
+        .any(|finding| finding.severity <= failure_threshold)
     {
         Err(CheckFailed.into())
     } else {
@@ -119,11 +119,11 @@ pub async fn run(arguments: DoctorArguments) -> Result<()> {
 /// error gets the severity `Unchecked`, because it is expected when `doctor` does not run as the
 /// servers' user. Any other error is fatal, since it would also keep the servers from starting.
 fn config_error_finding(error: &anyhow::Error) -> Finding {
-    let mut causes = error
+    let mut io_errors = error
         .chain()
         .filter_map(|cause| cause.downcast_ref::<io::Error>());
     let text = format!("{error:#}");
-    match causes.any(|cause| cause.kind() == io::ErrorKind::PermissionDenied) {
+    match io_errors.any(|cause| cause.kind() == io::ErrorKind::PermissionDenied) {
         true => Finding::unchecked("configuration", text),
         false => Finding::fatal("configuration", text),
     }
@@ -136,7 +136,7 @@ fn run_checks(
     host_config: &HostConfig,
     query_dcb_settings: impl Fn(&str) -> io::Result<TrafficClasses>,
 ) -> Vec<Finding> {
-    let (ports, processes) = (
+    let (rdma_ports, processes) = (
         devices::list_rdma_ports(root),
         processes::list_processes(root),
     );
@@ -149,31 +149,31 @@ fn run_checks(
     for error in &host_config.option_errors {
         all_findings.push(Finding::fatal("configuration", error.as_str()));
     }
-    all_findings.extend(link::check(root, &ports, host_config));
-    all_findings.extend(lossless::check(
+    all_findings.extend(link::check_links(root, &rdma_ports, host_config));
+    all_findings.extend(lossless::check_lossless_roce(
         root,
-        &ports,
+        &rdma_ports,
         host_config.traffic_class(),
         query_dcb_settings,
     ));
-    all_findings.extend(pci::check(root, &ports));
-    all_findings.extend(limits::check(
+    all_findings.extend(pci::check_pci(root, &rdma_ports));
+    all_findings.extend(limits::check_limits(
         root,
         host_config,
         &processes,
-        !ports.is_empty(),
+        !rdma_ports.is_empty(),
     ));
-    all_findings.extend(ports::check(root, host_config, &processes));
+    all_findings.extend(ports::check_listen_ports(root, host_config, &processes));
     all_findings.extend(disks::check(root, host_config));
-    all_findings.extend(system::check(root, &processes));
+    all_findings.extend(system::check_kernel_and_clock(root, &processes));
     // Remove duplicate findings, which arise when two partitions are on the same disk.
-    let mut findings: Vec<Finding> = Vec::new();
+    let mut unique_findings: Vec<Finding> = Vec::new();
     for finding in all_findings {
-        if !findings.contains(&finding) {
-            findings.push(finding);
+        if !unique_findings.contains(&finding) {
+            unique_findings.push(finding);
         }
     }
-    findings
+    unique_findings
 }
 
 fn count_with_severity(findings: &[Finding], severity: Severity) -> usize {
@@ -228,8 +228,8 @@ fn format_fix_script(findings: &[Finding]) -> String {
         // Comment out every line of the description. It may quote several lines of a configuration
         // file, and the shell must not run them.
         let description = format!("{}: {}{no_fix_note}", finding.topic, finding.text);
-        let comments = description.lines().map(|line| format!("# {line}"));
-        let lines: Vec<String> = comments.chain(finding.commands.clone()).collect();
+        let comment_lines = description.lines().map(|line| format!("# {line}"));
+        let lines: Vec<String> = comment_lines.chain(finding.commands.clone()).collect();
         lines.join("\n")
     });
     let script_sections: Vec<String> = script_sections.collect();
@@ -270,7 +270,7 @@ mod tests {
     /// Simulates a host that has an RDMA card and every kind of misconfiguration.
     #[test]
     fn misconfigured_host_is_detected() {
-        let misconfigurations = [
+        let misconfigured_files = [
             ("node.toml", NODE_CONFIG_TEXT),
             ("sys/class/net/eth1/mtu", "1500"),
             ("sys/class/infiniband/mlx5_0/device/iommu_group/type", "DMA"),
@@ -291,7 +291,7 @@ mod tests {
                  0  0 777 1 0 100\n",
             ),
         ];
-        let (_dir, root) = fake_host(&[devices::HEALTHY_CARD_FILES, &misconfigurations].concat());
+        let (_dir, root) = fake_host(&[devices::HEALTHY_CARD_FILES, &misconfigured_files].concat());
         let host_config = HostConfig::read(Some(&root.path("node.toml")), None).unwrap();
         let mut findings = run_checks(&root, &host_config, |_| {
             Ok(TrafficClasses {

@@ -10,7 +10,7 @@ const TOPIC: &str = "limits";
 /// Bit number of `CAP_IPC_LOCK`, which exempts a process from the memlock limit.
 const CAP_IPC_LOCK: u32 = 14;
 /// systemd's default limits for a service (systemd.exec(5), systemd-system.conf(5)).
-const SYSTEMD_DEFAULT_MEMLOCK: u64 = 8 << 20;
+const SYSTEMD_DEFAULT_MEMLOCK_BYTES: u64 = 8 << 20;
 const SYSTEMD_DEFAULT_NOFILE: u64 = 524_288;
 /// Directories that are searched for tenfour's systemd unit file.
 const UNIT_DIRS: [&str; 3] = [
@@ -20,9 +20,9 @@ const UNIT_DIRS: [&str; 3] = [
 ];
 
 #[derive(Clone, Copy, Debug)]
-struct Limits {
-    memlock: u64,
-    nofile: u64,
+struct ResourceLimits {
+    memlock_bytes: u64,
+    max_open_files: u64,
     source: LimitSource,
 }
 
@@ -38,7 +38,7 @@ enum LimitSource {
 }
 
 /// Runs all limit checks. The memlock limit is checked only if the host has an RDMA device.
-pub fn check(
+pub fn check_limits(
     root: &HostRoot,
     host_config: &HostConfig,
     processes: &[Process],
@@ -51,7 +51,7 @@ pub fn check(
                 findings.extend(
                     check_memlock(role, limits, host_config.needs_rdma).filter(|_| has_rdma_device),
                 );
-                findings.push(check_nofile(role, limits));
+                findings.push(check_open_file_limit(role, limits));
             }
             None => findings.push(Finding::unchecked(
                 TOPIC,
@@ -64,7 +64,7 @@ pub fn check(
     findings
 }
 
-fn read_role_limits(root: &HostRoot, role: &Role, processes: &[Process]) -> Option<Limits> {
+fn read_role_limits(root: &HostRoot, role: &Role, processes: &[Process]) -> Option<ResourceLimits> {
     let running_process = processes
         .iter()
         .find(|process| process.role.as_deref() == Some(role.name));
@@ -82,29 +82,32 @@ fn read_role_limits(root: &HostRoot, role: &Role, processes: &[Process]) -> Opti
                 LimitSource::Shell
             },
         )?;
-        let memlock = if has_cap_ipc_lock(root, &pid) {
+        let memlock_bytes = if has_cap_ipc_lock(root, &pid) {
             u64::MAX
         } else {
-            limits.memlock
+            limits.memlock_bytes
         };
-        return Some(Limits { memlock, ..limits });
+        return Some(ResourceLimits {
+            memlock_bytes,
+            ..limits
+        });
     }
     read_unit_file_limits(root, role.name)
         .or_else(|| read_process_limits(root, "self", LimitSource::Shell))
 }
 
-fn read_process_limits(root: &HostRoot, pid: &str, source: LimitSource) -> Option<Limits> {
+fn read_process_limits(root: &HostRoot, pid: &str, source: LimitSource) -> Option<ResourceLimits> {
     let text = root.read_text(format!("proc/{pid}/limits"))?;
     // The columns after the name are soft limit, hard limit and unit.
-    let read_limit = |name: &str, column: usize| {
+    let read_limit = |name: &str, column_index: usize| {
         let line = text.lines().find_map(|line| line.strip_prefix(name))?;
-        parse_limit(line.split_whitespace().nth(column)?)
+        parse_limit(line.split_whitespace().nth(column_index)?)
     };
     // Use the hard limit for open files, because each tenfour process raises its soft limit to the
     // hard limit.
-    Some(Limits {
-        memlock: read_limit("Max locked memory", 0)?,
-        nofile: read_limit("Max open files", 1)?,
+    Some(ResourceLimits {
+        memlock_bytes: read_limit("Max locked memory", 0)?,
+        max_open_files: read_limit("Max open files", 1)?,
         source,
     })
 }
@@ -113,14 +116,14 @@ fn has_cap_ipc_lock(root: &HostRoot, pid: &str) -> bool {
     let status = root
         .read_text(format!("proc/{pid}/status"))
         .unwrap_or_default();
-    let capabilities = status.lines().find_map(|line| line.strip_prefix("CapEff:"));
-    let capabilities =
-        capabilities.and_then(|hex_mask| u64::from_str_radix(hex_mask.trim(), 16).ok());
-    capabilities.is_some_and(|capabilities| capabilities >> CAP_IPC_LOCK & 1 == 1)
+    let capability_hex = status.lines().find_map(|line| line.strip_prefix("CapEff:"));
+    let capability_hex =
+        capability_hex.and_then(|hex_mask| u64::from_str_radix(hex_mask.trim(), 16).ok());
+    capability_hex.is_some_and(|capability_hex| capability_hex >> CAP_IPC_LOCK & 1 == 1)
 }
 
 /// Reads the limits from the systemd unit and its drop-in files.
-fn read_unit_file_limits(root: &HostRoot, role_name: &str) -> Option<Limits> {
+fn read_unit_file_limits(root: &HostRoot, role_name: &str) -> Option<ResourceLimits> {
     let unit_names = [
         "tenfour@.service".to_owned(),
         format!("tenfour@{role_name}.service"),
@@ -128,27 +131,27 @@ fn read_unit_file_limits(root: &HostRoot, role_name: &str) -> Option<Limits> {
     let unit_text = UNIT_DIRS
         .iter()
         .find_map(|dir| root.read_text(format!("{dir}/{}", unit_names[0])))?;
-    let mut text = unit_text;
-    for name in &unit_names {
-        let dir = format!("etc/systemd/system/{name}.d");
-        for file_name in root.list_dir(&dir) {
-            text = format!(
-                "{text}\n{}",
-                root.read_text(format!("{dir}/{file_name}"))
+    let mut unit_and_drop_ins = unit_text;
+    for unit_name in &unit_names {
+        let drop_in_dir = format!("etc/systemd/system/{unit_name}.d");
+        for file_name in root.list_dir(&drop_in_dir) {
+            unit_and_drop_ins = format!(
+                "{unit_and_drop_ins}\n{}",
+                root.read_text(format!("{drop_in_dir}/{file_name}"))
                     .unwrap_or_default()
             );
         }
     }
-    let read_limit = |name: &str| {
-        let setting = text
+    let read_limit = |option_name: &str| {
+        let last_value = unit_and_drop_ins
             .lines()
-            .filter_map(|line| line.trim().strip_prefix(name)?.strip_prefix('='))
+            .filter_map(|line| line.trim().strip_prefix(option_name)?.strip_prefix('='))
             .next_back()?;
-        parse_limit(setting.rsplit(':').next()?)
+        parse_limit(last_value.rsplit(':').next()?)
     };
-    Some(Limits {
-        memlock: read_limit("LimitMEMLOCK").unwrap_or(SYSTEMD_DEFAULT_MEMLOCK),
-        nofile: read_limit("LimitNOFILE").unwrap_or(SYSTEMD_DEFAULT_NOFILE),
+    Some(ResourceLimits {
+        memlock_bytes: read_limit("LimitMEMLOCK").unwrap_or(SYSTEMD_DEFAULT_MEMLOCK_BYTES),
+        max_open_files: read_limit("LimitNOFILE").unwrap_or(SYSTEMD_DEFAULT_NOFILE),
         source: LimitSource::UnitFile,
     })
 }
@@ -159,7 +162,7 @@ fn parse_limit(text: &str) -> Option<u64> {
         return Some(u64::MAX);
     }
     let digits = text.trim_end_matches(|character: char| character.is_ascii_alphabetic());
-    let shift = match text.get(digits.len()..)? {
+    let unit_shift = match text.get(digits.len()..)? {
         "" => 0,
         "K" => 10,
         "M" => 20,
@@ -167,13 +170,13 @@ fn parse_limit(text: &str) -> Option<u64> {
         "T" => 40,
         _ => return None,
     };
-    digits.parse::<u64>().ok()?.checked_mul(1 << shift)
+    digits.parse::<u64>().ok()?.checked_mul(1 << unit_shift)
 }
 
 /// Checks the locked memory limit. A limit that is too low is fatal if RDMA is required. Otherwise
 /// it is only a warning, because the process falls back to another transport. Returns `None` if the
 /// process registers no memory for RDMA.
-fn check_memlock(role: &Role, limits: Limits, needs_rdma: bool) -> Option<Finding> {
+fn check_memlock(role: &Role, limits: ResourceLimits, needs_rdma: bool) -> Option<Finding> {
     let Role {
         name: role_name,
         rdma_registered_bytes: registered_bytes,
@@ -184,12 +187,12 @@ fn check_memlock(role: &Role, limits: Limits, needs_rdma: bool) -> Option<Findin
          allows",
         ByteSize(registered_bytes)
     );
-    let finding = if limits.memlock >= registered_bytes {
+    let finding = if limits.memlock_bytes >= registered_bytes {
         Finding::ok(TOPIC, format!("{message_prefix} this amount"))
     } else {
         let finding = Finding::fatal(
             TOPIC,
-            format!("{message_prefix} {}", ByteSize(limits.memlock)),
+            format!("{message_prefix} {}", ByteSize(limits.memlock_bytes)),
         );
         let finding = if needs_rdma {
             finding
@@ -201,13 +204,13 @@ fn check_memlock(role: &Role, limits: Limits, needs_rdma: bool) -> Option<Findin
     (registered_bytes > 0).then_some(finding)
 }
 
-fn check_nofile(role: &Role, limits: Limits) -> Finding {
+fn check_open_file_limit(role: &Role, limits: ResourceLimits) -> Finding {
     let Role {
         name: role_name,
         file_descriptor_count: descriptor_count,
         ..
     } = *role;
-    if limits.nofile >= descriptor_count {
+    if limits.max_open_files >= descriptor_count {
         return Finding::ok(
             TOPIC,
             format!(
@@ -218,7 +221,7 @@ fn check_nofile(role: &Role, limits: Limits) -> Finding {
     }
     let text = format!(
         "the {role_name} is limited to {} open files, but may need {descriptor_count}",
-        limits.nofile
+        limits.max_open_files
     );
     with_limit_fix(
         Finding::warning(TOPIC, text),
@@ -286,7 +289,7 @@ fn check_huge_pages(
     // RDMA buffers request transparent huge pages with `madvise`, so setting `shmem_enabled` to
     // `advise` is enough (kernel: Documentation/admin-guide/mm/transhuge.rst).
     let thp_file = "sys/kernel/mm/transparent_hugepage/shmem_enabled";
-    let Some(mode) = root.read_text(thp_file) else {
+    let Some(thp_modes) = root.read_text(thp_file) else {
         return Some(Finding::unchecked(
             TOPIC,
             "this kernel does not report whether shared memory uses huge pages",
@@ -294,7 +297,7 @@ fn check_huge_pages(
     };
     if !["[never]", "[deny]"]
         .iter()
-        .any(|disabled_mode| mode.contains(disabled_mode))
+        .any(|disabled_mode| thp_modes.contains(disabled_mode))
     {
         return Some(Finding::ok(
             TOPIC,
@@ -360,10 +363,10 @@ mod tests {
     const MEMINFO: &str = "MemTotal: 4194304 kB\nHugePages_Free: 0\nHugepagesize: 2048 kB\n";
     const SHMEM_THP_FILE: &str = "sys/kernel/mm/transparent_hugepage/shmem_enabled";
 
-    fn run_checks(files: &[(&str, &str)], memory_bytes: u64) -> Vec<Finding> {
+    fn run_checks(extra_files: &[(&str, &str)], memory_bytes: u64) -> Vec<Finding> {
         let all_files = [
             &[("proc/self/limits", PROC_LIMITS), ("proc/meminfo", MEMINFO)][..],
-            files,
+            extra_files,
         ]
         .concat();
         let (_dir, root) = fake_host(&all_files);
@@ -379,7 +382,7 @@ mod tests {
             needs_rdma: true,
             ..HostConfig::default()
         };
-        check(&root, &host_config, &list_processes(&root), true)
+        check_limits(&root, &host_config, &list_processes(&root), true)
     }
 
     #[test]
@@ -428,11 +431,11 @@ mod tests {
                 .all(|finding| finding.severity == Severity::Ok),
             "{findings:#?}"
         );
-        let lower_limit_file = (
+        let low_memlock_drop_in = (
             "etc/systemd/system/tenfour@node.service.d/less.conf",
             "[Service]\nLimitMEMLOCK=64M\n",
         );
-        let findings = run_checks(&[unit_file, lower_limit_file], 1 << 30);
+        let findings = run_checks(&[unit_file, low_memlock_drop_in], 1 << 30);
         assert!(
             find_by_prefix(&findings, "an RDMA device locks")
                 .text

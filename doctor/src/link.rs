@@ -16,7 +16,7 @@ const MTU_RECOMMENDED: u64 = 4200;
 
 /// Runs all link checks. Unless the configuration requires RDMA, fatal findings become warnings,
 /// because the cluster can fall back to TCP.
-pub fn check(root: &HostRoot, ports: &[RdmaPort], host_config: &HostConfig) -> Vec<Finding> {
+pub fn check_links(root: &HostRoot, ports: &[RdmaPort], host_config: &HostConfig) -> Vec<Finding> {
     if ports.is_empty() {
         return vec![no_device_finding(root, host_config.needs_rdma)];
     }
@@ -27,11 +27,11 @@ pub fn check(root: &HostRoot, ports: &[RdmaPort], host_config: &HostConfig) -> V
             .push(Finding::warning(TOPIC, text).with_fix("cargo build --release --features verbs"));
     }
     // The RDMA libraries find devices through these sysfs files, which the kernel modules create.
-    for (file, module) in [
+    for (sysfs_file, module) in [
         ("sys/class/infiniband_verbs/abi_version", "ib_uverbs"),
         ("sys/class/misc/rdma_cm", "rdma_ucm"),
     ] {
-        if !root.exists(file) {
+        if !root.exists(sysfs_file) {
             let text = format!(
                 "the kernel module {module} is not loaded, so programs cannot find the RDMA devices"
             );
@@ -66,9 +66,9 @@ pub fn check(root: &HostRoot, ports: &[RdmaPort], host_config: &HostConfig) -> V
 /// Returns the finding for a host without RDMA devices. If an NVIDIA (Mellanox) card is installed,
 /// suggests loading its driver, which some systems do not load automatically.
 fn no_device_finding(root: &HostRoot, needs_rdma: bool) -> Finding {
-    let is_nvidia_nic = |address: &String| {
+    let is_nvidia_nic = |pci_address: &String| {
         let read_attribute = |name: &str| {
-            root.read_text(format!("sys/bus/pci/devices/{address}/{name}"))
+            root.read_text(format!("sys/bus/pci/devices/{pci_address}/{name}"))
                 .unwrap_or_default()
         };
         read_attribute("vendor") == "0x15b3" && read_attribute("class").starts_with("0x02")
@@ -141,11 +141,11 @@ fn check_inactive_port(root: &HostRoot, port: &RdmaPort, host_has_active_port: b
 }
 
 /// Whether the interface is administratively down: `IFF_UP`, the lowest flag bit, is clear.
-fn is_admin_down(root: &HostRoot, interface: &str) -> bool {
-    let flags = root.read_text(format!("sys/class/net/{interface}/flags"));
-    let flags =
-        flags.and_then(|flags| u32::from_str_radix(flags.trim_start_matches("0x"), 16).ok());
-    flags.is_some_and(|flags| flags & 1 == 0)
+fn is_admin_down(root: &HostRoot, interface_name: &str) -> bool {
+    let flags_hex = root.read_text(format!("sys/class/net/{interface_name}/flags"));
+    let flags_hex = flags_hex
+        .and_then(|flags_hex| u32::from_str_radix(flags_hex.trim_start_matches("0x"), 16).ok());
+    flags_hex.is_some_and(|flags_hex| flags_hex & 1 == 0)
 }
 
 fn check_active_port(root: &HostRoot, port: &RdmaPort) -> Vec<Finding> {
@@ -194,14 +194,14 @@ fn check_active_port(root: &HostRoot, port: &RdmaPort) -> Vec<Finding> {
 fn check_gids(root: &HostRoot, port: &RdmaPort) -> Vec<Finding> {
     let (port_name, interface) = (port.name(), port.interface.as_deref().unwrap_or("DEVICE"));
     let mut findings = Vec::new();
-    let addresses: Vec<String> = port
+    let address_texts: Vec<String> = port
         .addresses()
         .map(|address| address.to_string())
         .collect();
-    if !addresses.is_empty() {
+    if !address_texts.is_empty() {
         findings.push(Finding::ok(
             TOPIC,
-            format!("{port_name} uses RoCE v2 on {}", addresses.join(", ")),
+            format!("{port_name} uses RoCE v2 on {}", address_texts.join(", ")),
         ));
     } else if port.gids.iter().any(|(_, gid_type)| gid_type == "RoCE v2") {
         let text = format!("{port_name} has no IP address, so it cannot accept RDMA connections");
@@ -237,21 +237,22 @@ fn check_gids(root: &HostRoot, port: &RdmaPort) -> Vec<Finding> {
 }
 
 fn check_pcie_slot(root: &HostRoot, port: &RdmaPort) -> Option<Finding> {
-    let read_lane_count = |attribute_prefix: &str| {
-        root.read_number(port.device_sysfs_path(&format!("{attribute_prefix}_link_width")))
+    let read_lane_count = |current_or_max: &str| {
+        root.read_number(port.device_sysfs_path(&format!("{current_or_max}_link_width")))
     };
-    let read_link_speed = |attribute_prefix: &str| {
+    let read_link_speed = |current_or_max: &str| {
         let text =
-            root.read_text(port.device_sysfs_path(&format!("{attribute_prefix}_link_speed")))?;
+            root.read_text(port.device_sysfs_path(&format!("{current_or_max}_link_speed")))?;
         text.split(' ').next()?.parse::<f64>().ok()
     };
-    let (current_lanes, max_lanes) = (read_lane_count("current")?, read_lane_count("max")?);
+    let (current_lane_count, max_lane_count) =
+        (read_lane_count("current")?, read_lane_count("max")?);
     let degraded_speed = read_link_speed("current")
         .zip(read_link_speed("max"))
         .filter(|(current_speed, max_speed)| current_speed < max_speed);
     let degraded_pcie_text = match degraded_speed {
-        _ if current_lanes < max_lanes => {
-            format!("{current_lanes} of its {max_lanes} PCI Express lanes")
+        _ if current_lane_count < max_lane_count => {
+            format!("{current_lane_count} of its {max_lane_count} PCI Express lanes")
         }
         Some((current_speed, max_speed)) => {
             format!("{current_speed} GT/s on a PCI Express link that supports {max_speed} GT/s")
@@ -275,13 +276,13 @@ fn check_listen_addresses(ports: &[RdmaPort], host_config: &HostConfig) -> Vec<F
     }
     let mut findings = Vec::new();
     // A node has one listener for gateways and one for clients. Each needs an RDMA address.
-    let endpoint_groups = host_config.roles.iter().flat_map(|role| {
+    let endpoints_by_listener = host_config.roles.iter().flat_map(|role| {
         [
             (role.name, "", &role.endpoints),
             (role.name, " for clients", &role.client_endpoints),
         ]
     });
-    for (role_name, purpose_suffix, endpoints) in endpoint_groups {
+    for (role_name, purpose_suffix, endpoints) in endpoints_by_listener {
         let mut listen_addresses = endpoints
             .iter()
             .filter(|endpoint| endpoint.is_rdma)
@@ -329,7 +330,7 @@ mod tests {
 
     fn run_checks(file_overrides: &[(&str, &str)], host_config: &HostConfig) -> Vec<Finding> {
         let (_dir, root) = fake_host(&[HEALTHY_CARD_FILES, file_overrides].concat());
-        check(&root, &list_rdma_ports(&root), host_config)
+        check_links(&root, &list_rdma_ports(&root), host_config)
     }
 
     #[test]
@@ -396,7 +397,7 @@ mod tests {
             &[("sys/class/net/eth1/flags", "0x1002")],
         ]
         .concat();
-        for (host_config, severity) in [
+        for (host_config, expected_severity) in [
             (rdma_required_config, Severity::Fatal),
             (HostConfig::default(), Severity::Warning),
         ] {
@@ -404,7 +405,7 @@ mod tests {
             let finding = find_by_prefix(&findings, "mlx5_0 (eth1) is not active");
             assert_eq!(
                 (finding.severity, &*finding.commands[0]),
-                (severity, "ip link set dev eth1 up")
+                (expected_severity, "ip link set dev eth1 up")
             );
         }
     }
@@ -413,7 +414,7 @@ mod tests {
     fn missing_device_is_fatal_only_if_rdma_is_required() {
         let (_dir, root) = fake_host(&[]);
         assert_eq!(
-            check(&root, &[], &HostConfig::default())[0].severity,
+            check_links(&root, &[], &HostConfig::default())[0].severity,
             Severity::Unchecked
         );
         let rdma_required_config = HostConfig {
@@ -421,7 +422,7 @@ mod tests {
             ..HostConfig::default()
         };
         assert_eq!(
-            check(&root, &[], &rdma_required_config)[0].severity,
+            check_links(&root, &[], &rdma_required_config)[0].severity,
             Severity::Fatal
         );
         let card_dir = "sys/bus/pci/devices/0000:3b:00.0";
@@ -429,7 +430,7 @@ mod tests {
             (&format!("{card_dir}/vendor"), "0x15b3"),
             (&format!("{card_dir}/class"), "0x020000"),
         ]);
-        let finding = &check(&root, &[], &rdma_required_config)[0];
+        let finding = &check_links(&root, &[], &rdma_required_config)[0];
         assert_eq!(
             (finding.severity, &*finding.commands[0]),
             (Severity::Fatal, "modprobe mlx5_ib")
@@ -454,7 +455,7 @@ mod tests {
                 ..HostConfig::default()
             }
         };
-        for (address, client_address, prefix) in [
+        for (address, client_address, expected_prefix) in [
             (
                 "192.168.0.4:9201",
                 "10.0.0.4:9203",
@@ -467,7 +468,7 @@ mod tests {
             ),
         ] {
             let findings = run_checks(&[], &config_listening_on(address, client_address));
-            let text = &find_by_prefix(&findings, prefix).text;
+            let text = &find_by_prefix(&findings, expected_prefix).text;
             assert!(
                 text.contains("configure it to listen on 10.0.0.4"),
                 "{text}"

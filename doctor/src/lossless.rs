@@ -13,7 +13,7 @@ const TOPIC: &str = "lossless";
 const PRIORITY_RECOMMENDED: u8 = 3;
 /// Packet loss counters of mlx5 (kernel: drivers/infiniband/hw/mlx5/counters.c) and Soft-RoCE
 /// (sw/rxe/rxe_hw_counters.c).
-const LOSS_COUNTERS: [&str; 5] = [
+const LOSS_COUNTER_NAMES: [&str; 5] = [
     "out_of_sequence",
     "packet_seq_err",
     "local_ack_timeout_err",
@@ -24,7 +24,7 @@ const LOSS_COUNTERS: [&str; 5] = [
 /// Runs all checks. `traffic_class` is the IP traffic class (ToS) byte of RDMA packets; its upper
 /// six bits are the DSCP. `query_dcb_settings` returns an interface's Data Center Bridging (DCB)
 /// settings.
-pub fn check(
+pub fn check_lossless_roce(
     root: &HostRoot,
     ports: &[RdmaPort],
     traffic_class: u8,
@@ -62,7 +62,7 @@ fn check_packet_loss(root: &HostRoot, port: &RdmaPort) -> Option<Finding> {
             root.read_number(port.sysfs_path(&format!("hw_counters/{name}")))?,
         ))
     };
-    let loss_counters: Vec<_> = LOSS_COUNTERS.iter().filter_map(read_counter).collect();
+    let loss_counters: Vec<_> = LOSS_COUNTER_NAMES.iter().filter_map(read_counter).collect();
     let nonzero_counters: Vec<String> = loss_counters
         .iter()
         .filter(|(_, count)| *count > 0)
@@ -101,7 +101,7 @@ fn check_card_qos(
     let has_mlnx_qos = root.exists("usr/bin/mlnx_qos");
     let trust_mode = root.read_text(format!("sys/class/net/{interface}/qos/trust"));
     let dcb_settings = match dcb_settings_result {
-        Ok(classes) => classes,
+        Ok(dcb_settings) => dcb_settings,
         Err(error) => {
             let text = format!(
                 "cannot read the PFC and trust mode of {interface}: its driver does not report \
@@ -125,12 +125,13 @@ fn check_card_qos(
                 format!("gives RDMA packets (DSCP {dscp}) the same priority as all other traffic")
             }
         };
-        let command = match has_mlnx_qos {
+        let fix_command = match has_mlnx_qos {
             true if !trusts_dscp => format!("mlnx_qos -i {interface} --trust dscp"),
             true => format!("mlnx_qos -i {interface} --dscp2prio set,{dscp},{priority}"),
             false => format!("dcb app replace dev {interface} dscp-prio {dscp}:{priority}"),
         };
-        findings.push(Finding::warning(TOPIC, format!("{interface} {problem}")).with_fix(command));
+        findings
+            .push(Finding::warning(TOPIC, format!("{interface} {problem}")).with_fix(fix_command));
     } else {
         findings.push(Finding::ok(
             TOPIC,
@@ -138,7 +139,7 @@ fn check_card_qos(
         ));
     }
     let (pauses_sent, pauses_received) = dcb_settings
-        .pause_frames
+        .pause_frame_counts
         .get(usize::from(priority))
         .copied()
         .unwrap_or_default();
@@ -212,14 +213,14 @@ fn check_ecn(root: &HostRoot, interface: &str, priority: u8) -> Option<Finding> 
 fn congestion_counters_finding(root: &HostRoot, port: &RdmaPort) -> Option<Finding> {
     let read_counter =
         |name: &str| root.read_number(port.sysfs_path(&format!("hw_counters/{name}")));
-    let (marked_packets, notifications_sent) = (
+    let (marked_packet_count, notifications_sent) = (
         read_counter("np_ecn_marked_roce_packets")?,
         read_counter("np_cnp_sent")?,
     );
     let notifications_handled = read_counter("rp_cnp_handled")?;
     let port_name = port.name();
     let text = format!(
-        "{port_name}: {marked_packets} ECN-marked packets received, {notifications_sent} congestion notifications sent, \
+        "{port_name}: {marked_packet_count} ECN-marked packets received, {notifications_sent} congestion notifications sent, \
          {notifications_handled} congestion notifications handled"
     );
     Some(Finding::ok(TOPIC, text))
@@ -233,11 +234,11 @@ mod tests {
     use crate::root::fake_host;
     use std::collections::BTreeMap;
 
-    fn run_checks(files: &[(&str, &str)], classes: &TrafficClasses) -> Vec<Finding> {
-        let (_dir, root) = fake_host(&[HEALTHY_CARD_FILES, files].concat());
-        check(&root, &list_rdma_ports(&root), 106, |interface| {
+    fn run_checks(extra_files: &[(&str, &str)], dcb_settings: &TrafficClasses) -> Vec<Finding> {
+        let (_dir, root) = fake_host(&[HEALTHY_CARD_FILES, extra_files].concat());
+        check_lossless_roce(&root, &list_rdma_ports(&root), 106, |interface| {
             assert_eq!(interface, "eth1");
-            Ok(classes.clone())
+            Ok(dcb_settings.clone())
         })
     }
 
@@ -279,11 +280,11 @@ mod tests {
                 "12",
             ),
         ];
-        let unconfigured_classes = TrafficClasses {
+        let unconfigured_dcb_settings = TrafficClasses {
             pfc_priorities: Some(0),
             ..TrafficClasses::default()
         };
-        let findings = run_checks(&files, &unconfigured_classes);
+        let findings = run_checks(&files, &unconfigured_dcb_settings);
         let fix_commands =
             |findings: &[Finding], prefix| find_by_prefix(findings, prefix).commands.join("; ");
         assert_eq!(
@@ -309,7 +310,7 @@ mod tests {
                 ("usr/bin/mlnx_qos", ""),
                 ("sys/class/net/eth1/qos/trust", "pcp"),
             ],
-            &unconfigured_classes,
+            &unconfigured_dcb_settings,
         );
         assert_eq!(
             fix_commands(&mlnx_qos_findings, "eth1 ignores the DSCP"),
@@ -323,33 +324,33 @@ mod tests {
 
     #[test]
     fn mapped_priority_is_checked_and_unreadable_dcb_settings_are_reported() {
-        let custom_priority_classes = TrafficClasses {
+        let custom_priority_settings = TrafficClasses {
             pfc_priorities: Some(8),
             dscp_to_priority: BTreeMap::from([(26, 5)]),
             ..TrafficClasses::default()
         };
         assert_eq!(
             find_by_prefix(
-                &run_checks(&[], &custom_priority_classes),
+                &run_checks(&[], &custom_priority_settings),
                 "eth1 has PFC disabled for priority 5"
             )
             .severity,
             Severity::Warning
         );
-        let priority_zero_classes = TrafficClasses {
+        let priority_zero_settings = TrafficClasses {
             dscp_to_priority: BTreeMap::from([(26, 0)]),
             ..healthy_dcb_settings()
         };
         assert_eq!(
             find_by_prefix(
-                &run_checks(&[], &priority_zero_classes),
+                &run_checks(&[], &priority_zero_settings),
                 "eth1 gives RDMA packets (DSCP 26)"
             )
             .commands,
             ["dcb app replace dev eth1 dscp-prio 26:3"]
         );
         let (_dir, root) = fake_host(HEALTHY_CARD_FILES);
-        let unsupported_findings = check(&root, &list_rdma_ports(&root), 106, |_| {
+        let unsupported_findings = check_lossless_roce(&root, &list_rdma_ports(&root), 106, |_| {
             Err(io::ErrorKind::Unsupported.into())
         });
         assert_eq!(

@@ -18,13 +18,13 @@ const ACS_REDIRECT_BITS: u16 = 0x04 | 0x08 | 0x20;
 const CAPABILITIES_MAX: usize = 960;
 
 /// Runs all PCI checks.
-pub fn check(root: &HostRoot, ports: &[RdmaPort]) -> Vec<Finding> {
+pub fn check_pci(root: &HostRoot, ports: &[RdmaPort]) -> Vec<Finding> {
     let mut one_port_per_card: Vec<&RdmaPort> =
         ports.iter().filter(|port| !port.is_software).collect();
     one_port_per_card.dedup_by_key(|port| &port.device);
     let mut findings: Vec<Finding> = one_port_per_card
         .iter()
-        .filter_map(|card| check_iommu(root, card))
+        .filter_map(|port| check_iommu(root, port))
         .collect();
     if has_gpu(root) && !one_port_per_card.is_empty() {
         findings.push(check_gpudirect_support(root));
@@ -35,9 +35,9 @@ pub fn check(root: &HostRoot, ports: &[RdmaPort]) -> Vec<Finding> {
 
 /// Checks whether the IOMMU translates the DMA addresses of the port's card. An IOMMU group of type
 /// `identity` is in passthrough mode (Documentation/ABI/testing/sysfs-kernel-iommu_groups).
-fn check_iommu(root: &HostRoot, card: &RdmaPort) -> Option<Finding> {
-    let device_name = &card.device;
-    let Some(group_type) = root.read_text(card.device_sysfs_path("iommu_group/type")) else {
+fn check_iommu(root: &HostRoot, port: &RdmaPort) -> Option<Finding> {
+    let device_name = &port.device;
+    let Some(group_type) = root.read_text(port.device_sysfs_path("iommu_group/type")) else {
         return Some(Finding::ok(
             TOPIC,
             format!("{device_name} accesses memory without an IOMMU"),
@@ -53,20 +53,21 @@ fn check_iommu(root: &HostRoot, card: &RdmaPort) -> Option<Finding> {
         "the IOMMU translates every address for {device_name} ({group_type}), which reduces throughput: boot \
          with `iommu=pt` to enable passthrough for the host's own devices"
     );
-    let command = "sed -i 's/^GRUB_CMDLINE_LINUX=\"/&iommu=pt /' /etc/default/grub && update-grub";
-    Some(Finding::warning(TOPIC, text).with_fix(command))
+    let fix_command =
+        "sed -i 's/^GRUB_CMDLINE_LINUX=\"/&iommu=pt /' /etc/default/grub && update-grub";
+    Some(Finding::warning(TOPIC, text).with_fix(fix_command))
 }
 
-fn read_device_attribute(root: &HostRoot, address: &str, name: &str) -> String {
-    root.read_text(format!("sys/bus/pci/devices/{address}/{name}"))
+fn read_device_attribute(root: &HostRoot, pci_address: &str, name: &str) -> String {
+    root.read_text(format!("sys/bus/pci/devices/{pci_address}/{name}"))
         .unwrap_or_default()
 }
 
 /// Returns whether the host has an NVIDIA display or 3D controller.
 fn has_gpu(root: &HostRoot) -> bool {
-    let is_gpu = |address: &String| {
-        read_device_attribute(root, address, "vendor") == "0x10de"
-            && read_device_attribute(root, address, "class").starts_with("0x03")
+    let is_gpu = |pci_address: &String| {
+        read_device_attribute(root, pci_address, "vendor") == "0x10de"
+            && read_device_attribute(root, pci_address, "class").starts_with("0x03")
     };
     root.list_dir("sys/bus/pci/devices").iter().any(is_gpu)
 }
@@ -77,13 +78,13 @@ fn check_gpudirect_support(root: &HostRoot) -> Finding {
     let driver_version = root
         .read_text("proc/driver/nvidia/version")
         .unwrap_or_default();
-    let module = ["nvidia_peermem", "nv_peer_mem"]
+    let peer_memory_module = ["nvidia_peermem", "nv_peer_mem"]
         .into_iter()
         .find(|name| root.exists(format!("sys/module/{name}")));
-    match module {
-        Some(module) => Finding::ok(
+    match peer_memory_module {
+        Some(peer_memory_module) => Finding::ok(
             TOPIC,
-            format!("RDMA cards can access GPU memory ({module})"),
+            format!("RDMA cards can access GPU memory ({peer_memory_module})"),
         ),
         None if driver_version.contains("Open Kernel Module")
             && root.kernel_version() >= Some((5, 12)) =>
@@ -104,16 +105,16 @@ fn check_gpudirect_support(root: &HostRoot) -> Finding {
 /// CPU.
 fn check_acs(root: &HostRoot) -> Finding {
     let (mut redirecting_bridges, mut has_unreadable_bridge) = (Vec::new(), false);
-    for address in root.list_dir("sys/bus/pci/devices") {
-        if !read_device_attribute(root, &address, "class").starts_with("0x0604") {
+    for pci_address in root.list_dir("sys/bus/pci/devices") {
+        if !read_device_attribute(root, &pci_address, "class").starts_with("0x0604") {
             continue;
         }
-        let config_space = fs::read(root.path(format!("sys/bus/pci/devices/{address}/config")))
+        let config_space = fs::read(root.path(format!("sys/bus/pci/devices/{pci_address}/config")))
             .unwrap_or_default();
         // Non-root users can read only the first 64 bytes of the configuration space.
         has_unreadable_bridge |= config_space.len() < EXTENDED_CAPABILITIES_OFFSET;
         if read_acs_control(&config_space).is_some_and(|control| control & ACS_REDIRECT_BITS != 0) {
-            redirecting_bridges.push(address);
+            redirecting_bridges.push(pci_address);
         }
     }
     match &redirecting_bridges[..] {
@@ -134,7 +135,7 @@ fn check_acs(root: &HostRoot) -> Finding {
                 redirecting_bridges.len()
             );
             let disable_command =
-                |bridge: &String| format!("setpci -s {bridge} ECAP_ACS+0x6.w=0000");
+                |bridge_address: &String| format!("setpci -s {bridge_address} ECAP_ACS+0x6.w=0000");
             redirecting_bridges
                 .iter()
                 .map(disable_command)
@@ -175,8 +176,8 @@ mod tests {
     ];
     const BRIDGE_DIR: &str = "sys/bus/pci/devices/0000:16:00.0";
 
-    fn run_checks(files: &[(&str, &str)], acs_control_bits: u8) -> Vec<Finding> {
-        let (_dir, root) = fake_host(&[HEALTHY_CARD_FILES, files].concat());
+    fn run_checks(extra_files: &[(&str, &str)], acs_control_bits: u8) -> Vec<Finding> {
+        let (_dir, root) = fake_host(&[HEALTHY_CARD_FILES, extra_files].concat());
         let mut config_space = vec![0; 4096];
         // An unrelated capability, followed by ACS at 0x148.
         config_space[0x100..0x104].copy_from_slice(&(0x148 << 20 | 1 << 16 | 1u32).to_le_bytes());
@@ -185,7 +186,7 @@ mod tests {
         if root.exists(BRIDGE_DIR) {
             fs::write(root.path(format!("{BRIDGE_DIR}/config")), config_space).unwrap();
         }
-        check(&root, &list_rdma_ports(&root))
+        check_pci(&root, &list_rdma_ports(&root))
     }
 
     #[test]

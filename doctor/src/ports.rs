@@ -19,8 +19,12 @@ struct ListeningSocket {
 }
 
 /// Checks every configured listen address.
-pub fn check(root: &HostRoot, host_config: &HostConfig, processes: &[Process]) -> Vec<Finding> {
-    let (listeners, local_addresses) = (read_listeners(root), read_local_addresses(root));
+pub fn check_listen_ports(
+    root: &HostRoot,
+    host_config: &HostConfig,
+    processes: &[Process],
+) -> Vec<Finding> {
+    let (listeners, local_addresses) = (read_listening_sockets(root), read_local_addresses(root));
     let endpoints = host_config
         .roles
         .iter()
@@ -63,10 +67,10 @@ fn check_endpoint(
             .with_fix(format!("ip address add {ip}/BITS dev DEVICE"));
     }
     let is_conflicting = |listener: &&ListeningSocket| {
-        let overlaps = |ip: IpAddr| {
+        let overlaps_listener = |ip: IpAddr| {
             ip == listener.address || ip.is_unspecified() || listener.address.is_unspecified()
         };
-        listener.port == port && ip.is_none_or(overlaps)
+        listener.port == port && ip.is_none_or(overlaps_listener)
     };
     let Some(conflicting_listener) = listeners
         .iter()
@@ -94,12 +98,12 @@ fn check_endpoint(
             ),
         ),
         Some(process) => {
-            let owner = match &process.role {
+            let owner_name = match &process.role {
                 Some(role) => format!("`tenfour {role}`"),
                 None => process.name.clone(),
             };
             let text = format!(
-                "{address}, which the {role_name} needs, is in use by {owner} (process {}): configure \
+                "{address}, which the {role_name} needs, is in use by {owner_name} (process {}): configure \
                  another port, or stop that process",
                 process.pid
             );
@@ -115,25 +119,25 @@ fn check_endpoint(
     }
 }
 
-fn read_listeners(root: &HostRoot) -> Vec<ListeningSocket> {
+fn read_listening_sockets(root: &HostRoot) -> Vec<ListeningSocket> {
     let socket_tables =
         ["proc/net/tcp", "proc/net/tcp6"].map(|file| root.read_text(file).unwrap_or_default());
     socket_tables
         .iter()
         .flat_map(|text| text.lines().skip(1))
-        .filter_map(parse_listener)
+        .filter_map(parse_listening_socket)
         .collect()
 }
 
 /// Parses a line such as `0: 0100007F:2382 00000000:0000 0A …`. The inode is the tenth field.
-fn parse_listener(line: &str) -> Option<ListeningSocket> {
+fn parse_listening_socket(line: &str) -> Option<ListeningSocket> {
     let fields: Vec<&str> = line.split_whitespace().collect();
-    let (address, port) = fields.get(1)?.split_once(':')?;
+    let (hex_address, hex_port) = fields.get(1)?.split_once(':')?;
     let inode = (*fields.get(9)?).to_owned();
-    let port = u16::from_str_radix(port, 16).ok()?;
+    let hex_port = u16::from_str_radix(hex_port, 16).ok()?;
     (fields.get(3) == Some(&TCP_LISTEN)).then_some(ListeningSocket {
-        address: parse_hex_address(address)?,
-        port,
+        address: parse_hex_address(hex_address)?,
+        port: hex_port,
         inode,
     })
 }
@@ -150,8 +154,8 @@ fn parse_hex_address(text: &str) -> Option<IpAddr> {
     match text.len() {
         8 => Some(Ipv4Addr::from(word_at(0)?).into()),
         32 => {
-            let words = [word_at(0)?, word_at(8)?, word_at(16)?, word_at(24)?].concat();
-            Some(Ipv6Addr::from(<[u8; 16]>::try_from(words).ok()?).to_canonical())
+            let address_bytes = [word_at(0)?, word_at(8)?, word_at(16)?, word_at(24)?].concat();
+            Some(Ipv6Addr::from(<[u8; 16]>::try_from(address_bytes).ok()?).to_canonical())
         }
         _ => None,
     }
@@ -161,8 +165,8 @@ fn parse_hex_address(text: &str) -> Option<IpAddr> {
 fn read_local_addresses(root: &HostRoot) -> Vec<IpAddr> {
     // In `fib_trie`, a local address appears as a line such as `|-- 10.0.0.4`, followed by `/32
     // host LOCAL`.
-    let routes = root.read_text("proc/net/fib_trie").unwrap_or_default();
-    let lines: Vec<&str> = routes.lines().map(str::trim).collect();
+    let fib_trie = root.read_text("proc/net/fib_trie").unwrap_or_default();
+    let lines: Vec<&str> = fib_trie.lines().map(str::trim).collect();
     let is_local_route = |line_pair: &&[&str]| {
         line_pair
             .get(1)
@@ -233,7 +237,7 @@ mod tests {
             roles: vec![role],
             ..HostConfig::default()
         };
-        check(&root, &host_config, &list_processes(&root)).remove(0)
+        check_listen_ports(&root, &host_config, &list_processes(&root)).remove(0)
     }
 
     #[test]

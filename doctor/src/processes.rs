@@ -39,13 +39,13 @@ pub fn list_processes(root: &HostRoot) -> Vec<Process> {
             .read_text(format!("proc/{pid}/cmdline"))
             .unwrap_or_default();
         let mut arguments = cmdline.split('\0');
-        let program = arguments
+        let program_name = arguments
             .next()
             .and_then(|path| Path::new(path).file_name())
             .unwrap_or_default();
         let role = arguments
             .next()
-            .filter(|_| program == "tenfour")
+            .filter(|_| program_name == "tenfour")
             .map(str::to_owned);
         Some(Process { pid, name, role })
     };

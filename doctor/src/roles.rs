@@ -71,18 +71,18 @@ impl ListenEndpoint {
     }
 
     /// Parses a listen address for shard traffic or RDMA clients. An address may name its transport
-    /// with a `verbs:` or `tcp:` prefix; otherwise `default_provider` applies. Returns `None` for a
+    /// with a `verbs:` or `tcp:` prefix; otherwise `default_transport` applies. Returns `None` for a
     /// Unix socket.
-    fn parse_fabric_endpoint(text: &str, default_provider: &str) -> Option<Self> {
-        let (provider, address) = match text.split_once(':') {
+    fn parse_fabric_endpoint(text: &str, default_transport: &str) -> Option<Self> {
+        let (transport, address) = match text.split_once(':') {
             Some((provider @ ("verbs" | "tcp"), address)) => (provider, address),
-            _ => (default_provider, text),
+            _ => (default_transport, text),
         };
         let address = address.parse().ok()?;
         Some(Self {
             address,
-            is_tcp: provider != "verbs",
-            is_rdma: provider != "tcp",
+            is_tcp: transport != "verbs",
+            is_rdma: transport != "tcp",
         })
     }
 
@@ -98,7 +98,7 @@ impl ListenEndpoint {
 pub struct Disk {
     pub dir: PathBuf,
     /// `None` for a metadata directory, and for a node's disk that has no `capacity` option.
-    pub capacity: Option<u64>,
+    pub capacity_bytes: Option<u64>,
 }
 
 impl HostConfig {
@@ -106,12 +106,12 @@ impl HostConfig {
     /// does not run.
     pub fn read(config_path: Option<&Path>, host_name: Option<&str>) -> Result<Self> {
         let mut host_config = Self::default();
-        let tcp_listeners = [
+        let tcp_addresses_by_role = [
             host_config.add_role_if_configured::<MetaFile>(config_path, host_name)?,
             host_config.add_role_if_configured::<NodeFile>(config_path, host_name)?,
             host_config.add_role_if_configured::<GatewayFile>(config_path, host_name)?,
         ];
-        if let Err(error) = reject_port_conflicts(&tcp_listeners.concat()) {
+        if let Err(error) = reject_port_conflicts(&tcp_addresses_by_role.concat()) {
             host_config.option_errors.push(format!("{error:#}"));
         }
         Ok(host_config)
@@ -147,7 +147,7 @@ impl HostConfig {
         });
         self.cluster
             .get_or_insert_with(|| process_config.cluster().clone());
-        Ok(process_config.tcp_listeners())
+        Ok(process_config.tcp_listen_addresses())
     }
 
     /// The traffic class of RDMA packets (DSCP and ECN bits).
@@ -180,16 +180,16 @@ trait ProcessRequirements {
 }
 
 /// Returns whether any of these endpoints is unusable without an RDMA device.
-fn requires_rdma_device(endpoints: &[String]) -> bool {
-    endpoints
+fn requires_rdma_device(listen_addresses: &[String]) -> bool {
+    listen_addresses
         .iter()
-        .any(|endpoint| endpoint.starts_with("verbs:") || endpoint.starts_with("auto:"))
+        .any(|address| address.starts_with("verbs:") || address.starts_with("auto:"))
 }
 
-fn disk_with_absolute_path(dir: &Path, capacity: Option<u64>) -> Disk {
+fn disk_with_absolute_path(dir: &Path, capacity_bytes: Option<u64>) -> Disk {
     Disk {
         dir: std::path::absolute(dir).unwrap_or_else(|_| dir.to_owned()),
-        capacity,
+        capacity_bytes,
     }
 }
 
@@ -198,7 +198,7 @@ impl ProcessRequirements for MetaFile {
         Role {
             endpoints: vec![ListenEndpoint::tcp(&self.listen)],
             disks: vec![disk_with_absolute_path(&self.dir, None)],
-            file_descriptor_count: (meta::required_descriptors(self) + CONNECTION_DESCRIPTORS)
+            file_descriptor_count: (meta::required_descriptor_count(self) + CONNECTION_DESCRIPTORS)
                 as u64,
             ..Role::default()
         }
@@ -251,7 +251,7 @@ impl ProcessRequirements for NodeFile {
                 .collect(),
             memory_bytes,
             rdma_registered_bytes: memory_bytes,
-            file_descriptor_count: (node::required_descriptors(self) + CONNECTION_DESCRIPTORS)
+            file_descriptor_count: (node::required_descriptor_count(self) + CONNECTION_DESCRIPTORS)
                 as u64,
             ..Role::default()
         }
@@ -351,7 +351,7 @@ gateway = true
             node.endpoints[0].is_rdma && node.endpoints[0].is_tcp && !storage_config.needs_rdma
         );
         assert_eq!(
-            (node.disks.len(), node.disks[1].capacity),
+            (node.disks.len(), node.disks[1].capacity_bytes),
             (2, Some(1 << 40))
         );
         assert_eq!(
@@ -390,23 +390,23 @@ gateway = true
     fn invalid_options_are_reported() {
         let dir = tempfile::tempdir().unwrap();
         let config_path = dir.path().join("cluster.toml");
-        let option_errors = |node_option: &str| {
+        let errors_with_node_option = |node_option: &str| {
             let text = SHARED_CONFIG_TOML.replace("[node]", &format!("[node]\n{node_option}"));
             std::fs::write(&config_path, text).unwrap();
             let host_config = HostConfig::read(Some(&config_path), Some("storage-2")).unwrap();
             host_config.option_errors
         };
-        assert_eq!(option_errors(""), Vec::<String>::new());
+        assert_eq!(errors_with_node_option(""), Vec::<String>::new());
         let long_socket_option = format!("client_listen = ['/{}']", "x".repeat(107));
-        for (node_option, culprit) in [
+        for (node_option, expected_text) in [
             ("client_listen = ['0.0.0.0:9203']", "client_listen"),
             ("client_listen = [':9201']", "10.0.0.2:9201"),
             ("client_memory = '1KiB'", "client_memory"),
             (long_socket_option.as_str(), "client_listen"),
         ] {
-            let errors = option_errors(node_option);
+            let errors = errors_with_node_option(node_option);
             assert!(
-                errors.len() == 1 && errors[0].contains(culprit),
+                errors.len() == 1 && errors[0].contains(expected_text),
                 "{errors:?}"
             );
         }

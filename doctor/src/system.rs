@@ -7,7 +7,7 @@ use super::root::HostRoot;
 const KERNEL_TOPIC: &str = "kernel";
 const CLOCK_TOPIC: &str = "clock";
 /// Process names of time synchronisation daemons; the kernel truncates names to 15 characters.
-const TIME_SERVICES: [&str; 6] = [
+const TIME_DAEMON_NAMES: [&str; 6] = [
     "chronyd",
     "ntpd",
     "openntpd",
@@ -17,11 +17,11 @@ const TIME_SERVICES: [&str; 6] = [
 ];
 const CLOCKSOURCE_DIR: &str = "sys/devices/system/clocksource/clocksource0";
 
-pub fn check(root: &HostRoot, processes: &[Process]) -> Vec<Finding> {
+pub fn check_kernel_and_clock(root: &HostRoot, processes: &[Process]) -> Vec<Finding> {
     let mut findings = vec![check_kernel_version(root)];
     findings.extend(check_io_uring(root));
     findings.extend(check_clock_source(root));
-    findings.push(check_time_service(root, processes));
+    findings.push(check_time_daemon(root, processes));
     findings
 }
 
@@ -122,10 +122,10 @@ fn check_clock_source(root: &HostRoot) -> Option<Finding> {
     )
 }
 
-fn check_time_service(root: &HostRoot, processes: &[Process]) -> Finding {
+fn check_time_daemon(root: &HostRoot, processes: &[Process]) -> Finding {
     let time_daemon = processes
         .iter()
-        .find(|process| TIME_SERVICES.contains(&process.name.as_str()));
+        .find(|process| TIME_DAEMON_NAMES.contains(&process.name.as_str()));
     match time_daemon {
         // This file exists once the clock has been synchronised (systemd-timesyncd.service(8)).
         Some(process)
@@ -163,7 +163,7 @@ mod tests {
 
     fn run_checks(files: &[(&str, &str)]) -> Vec<Finding> {
         let (_dir, root) = fake_host(files);
-        check(&root, &list_processes(&root))
+        check_kernel_and_clock(&root, &list_processes(&root))
     }
 
     #[test]

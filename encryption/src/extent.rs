@@ -50,28 +50,32 @@ pub const fn plaintext_bytes(stored_len: usize) -> usize {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PackageRange {
     /// Zero-based index of the first package within the extent.
-    pub first_package: u32,
+    pub first_package_number: u32,
     /// Byte range of the packages, relative to the start of the stored extent.
     pub stored_range: Range<usize>,
     /// Number of plaintext bytes in the first package that precede the requested range.
     pub skip_bytes: usize,
 }
 
-/// Finds the packages that cover `range`, which must not be empty.
-pub fn covering_packages(range: Range<usize>, extent_len: usize) -> PackageRange {
-    let first_package = range.start / PACKAGE_PLAINTEXT_BYTES;
-    let stored_end = range.end.div_ceil(PACKAGE_PLAINTEXT_BYTES) * PACKAGE_BYTES;
-    let stored_range = first_package * PACKAGE_BYTES..stored_end.min(stored_bytes(extent_len));
+/// Finds the packages that cover `plaintext_range`, which must not be empty.
+pub fn covering_packages(
+    plaintext_range: Range<usize>,
+    extent_plaintext_len: usize,
+) -> PackageRange {
+    let first_package_number = plaintext_range.start / PACKAGE_PLAINTEXT_BYTES;
+    let stored_end = plaintext_range.end.div_ceil(PACKAGE_PLAINTEXT_BYTES) * PACKAGE_BYTES;
+    let stored_range =
+        first_package_number * PACKAGE_BYTES..stored_end.min(stored_bytes(extent_plaintext_len));
     PackageRange {
-        first_package: first_package as u32,
+        first_package_number: first_package_number as u32,
         stored_range,
-        skip_bytes: range.start - first_package * PACKAGE_PLAINTEXT_BYTES,
+        skip_bytes: plaintext_range.start - first_package_number * PACKAGE_PLAINTEXT_BYTES,
     }
 }
 
 /// Encrypts an extent, one package at a time.
 pub struct ExtentEncryptor {
-    key: LessSafeKey,
+    extent_key: LessSafeKey,
     /// Nonce of the first package. Each later package uses this nonce XORed with its package
     /// number.
     base_nonce: [u8; NONCE_LEN],
@@ -82,31 +86,32 @@ impl ExtentEncryptor {
     /// # Panics
     /// If the operating system's random number generator fails.
     #[allow(clippy::expect_used)] // The Linux RNG does not fail after boot.
-    pub(crate) fn new(key: &DataKey, stripe: StripeId, offset: u32) -> Self {
-        let mut nonce = [0; NONCE_LEN];
-        getrandom::fill(&mut nonce).expect("failed to get random bytes from the operating system");
+    pub(crate) fn new(data_key: &DataKey, stripe_id: StripeId, offset: u32) -> Self {
+        let mut base_nonce = [0; NONCE_LEN];
+        getrandom::fill(&mut base_nonce)
+            .expect("failed to get random bytes from the operating system");
         Self {
-            key: derive_extent_key(key, stripe, offset),
-            base_nonce: nonce,
+            extent_key: derive_extent_key(data_key, stripe_id, offset),
+            base_nonce,
             next_package_number: 0,
         }
     }
 
     /// Encrypts the next package and appends it to `output`. `plaintext` must have
     /// [`PACKAGE_PLAINTEXT_BYTES`] bytes, or fewer for the last package.
-    pub fn seal(&mut self, plaintext: &[u8], is_last: bool, output: &mut Vec<u8>) {
+    pub fn encrypt_package(&mut self, plaintext: &[u8], is_last: bool, output: &mut Vec<u8>) {
         let start = output.len();
         output.resize(start + plaintext.len() + TRAILER_BYTES, 0);
-        self.seal_into(plaintext, is_last, output.split_at_mut(start).1);
+        self.encrypt_package_into(plaintext, is_last, output.split_at_mut(start).1);
     }
 
-    /// Like `seal`, but writes into `output`, which must be [`TRAILER_BYTES`] longer than
+    /// Like `encrypt_package`, but writes into `output`, which must be [`TRAILER_BYTES`] longer than
     /// `plaintext`. `output` never holds plaintext, even temporarily.
     ///
     /// # Panics
     /// If `output` has the wrong length, or `plaintext` exceeds AES-GCM's limit of 64 GiB.
     #[allow(clippy::expect_used)] // A package is at most 64 KiB.
-    pub fn seal_into(&mut self, plaintext: &[u8], is_last: bool, output: &mut [u8]) {
+    pub fn encrypt_package_into(&mut self, plaintext: &[u8], is_last: bool, output: &mut [u8]) {
         let mut nonce = self.base_nonce;
         for (byte, number_byte) in nonce
             .iter_mut()
@@ -121,7 +126,7 @@ impl ExtentEncryptor {
         let (ciphertext, trailer) = output.split_at_mut(plaintext.len());
         let (tag_out, nonce_out) = trailer.split_at_mut(TAG_BYTES);
         nonce_out.copy_from_slice(&nonce);
-        let result = self.key.seal_out_of_place_scatter(
+        let result = self.extent_key.seal_out_of_place_scatter(
             unique_nonce,
             associated_data,
             plaintext,
@@ -133,11 +138,11 @@ impl ExtentEncryptor {
     }
 
     /// Encrypts a whole extent in memory, and returns its stored form. Intended for short extents.
-    pub fn seal_all(mut self, plaintext: &[u8]) -> Vec<u8> {
+    pub fn encrypt_extent(mut self, plaintext: &[u8]) -> Vec<u8> {
         let mut output = Vec::with_capacity(stored_bytes(plaintext.len()));
         let mut packages = plaintext.chunks(PACKAGE_PLAINTEXT_BYTES).peekable();
         while let Some(package) = packages.next() {
-            self.seal(package, packages.peek().is_none(), &mut output);
+            self.encrypt_package(package, packages.peek().is_none(), &mut output);
         }
         output
     }
@@ -145,15 +150,15 @@ impl ExtentEncryptor {
 
 /// Decrypts the packages of an extent.
 pub struct ExtentDecryptor {
-    key: LessSafeKey,
+    extent_key: LessSafeKey,
     package_count: u32,
 }
 
 impl ExtentDecryptor {
-    pub(crate) fn new(key: &DataKey, extent: &Extent) -> Self {
+    pub(crate) fn new(data_key: &DataKey, extent: &Extent) -> Self {
         let package_count = (extent.bytes as usize).div_ceil(PACKAGE_PLAINTEXT_BYTES) as u32;
         Self {
-            key: derive_extent_key(key, extent.stripe, extent.offset),
+            extent_key: derive_extent_key(data_key, extent.stripe, extent.offset),
             package_count,
         }
     }
@@ -175,12 +180,12 @@ impl ExtentDecryptor {
             .checked_sub(TRAILER_BYTES)
             .ok_or(DecryptError)?;
         let plaintext = plaintext.get_mut(..plaintext_len).ok_or(DecryptError)?;
-        self.open_into_exact_buffer(package_number, package, plaintext)
+        self.decrypt_into_exact_buffer(package_number, package, plaintext)
             .inspect_err(|DecryptError| plaintext.fill(0))?;
         Ok(plaintext_len)
     }
 
-    fn open_into_exact_buffer(
+    fn decrypt_into_exact_buffer(
         &self,
         package_number: u32,
         package: &[u8],
@@ -192,13 +197,13 @@ impl ExtentDecryptor {
             package_number,
             package_number + 1 == self.package_count,
         ));
-        let nonce = || Nonce::try_assume_unique_for_key(nonce).map_err(|_| DecryptError);
+        let parse_nonce = || Nonce::try_assume_unique_for_key(nonce).map_err(|_| DecryptError);
         if is_planted(Bug::AuthTagIgnored) {
             // Deliberate bug, enabled only by tests: skip the tag check. In counter mode,
             // encrypting the ciphertext again yields the plaintext.
             let ignored_tag = &mut [0; TAG_BYTES];
-            let result = self.key.seal_out_of_place_scatter(
-                nonce()?,
+            let result = self.extent_key.seal_out_of_place_scatter(
+                parse_nonce()?,
                 associated_data,
                 ciphertext,
                 plaintext,
@@ -207,19 +212,19 @@ impl ExtentDecryptor {
             );
             return result.map_err(|_| DecryptError);
         }
-        self.key
-            .open_separate_gather(nonce()?, associated_data, ciphertext, tag, plaintext)
+        self.extent_key
+            .open_separate_gather(parse_nonce()?, associated_data, ciphertext, tag, plaintext)
             .map_err(|_| DecryptError)
     }
 }
 
 impl DataKey {
-    /// Returns an encryptor for the extent that will be stored at `offset` in `stripe`.
+    /// Returns an encryptor for the extent that will be stored at `offset` in `stripe_id`.
     ///
     /// # Panics
     /// If the operating system's random number generator fails.
-    pub fn extent_encryptor(&self, stripe: StripeId, offset: u32) -> ExtentEncryptor {
-        ExtentEncryptor::new(self, stripe, offset)
+    pub fn extent_encryptor(&self, stripe_id: StripeId, offset: u32) -> ExtentEncryptor {
+        ExtentEncryptor::new(self, stripe_id, offset)
     }
 
     /// Returns a decryptor for `extent`. `extent.bytes` must be the plaintext length, not the
@@ -229,16 +234,16 @@ impl DataKey {
     }
 }
 
-/// Derives the key for the extent at `offset` in `stripe`.
+/// Derives the key for the extent at `offset` in `stripe_id`.
 #[allow(clippy::expect_used)] // The lengths are constants.
-fn derive_extent_key(key: &DataKey, stripe: StripeId, offset: u32) -> LessSafeKey {
+fn derive_extent_key(data_key: &DataKey, stripe_id: StripeId, offset: u32) -> LessSafeKey {
     let stripe_id_bytes = if is_planted(Bug::StripeNotAuthenticated) {
         [0; _]
     } else {
-        stripe.to_bytes()
+        stripe_id.to_bytes()
     };
     let hkdf_info = [&stripe_id_bytes[..], &offset.to_be_bytes()];
-    let pseudorandom_key = Salt::new(HKDF_SHA256, HKDF_SALT).extract(key.bytes());
+    let pseudorandom_key = Salt::new(HKDF_SHA256, HKDF_SALT).extract(data_key.bytes());
     let key_material = pseudorandom_key
         .expand(&hkdf_info, &AES_256_GCM)
         .expect("the key length is within HKDF's output limit");
@@ -263,12 +268,12 @@ mod tests {
     use proptest::prelude::*;
     use tenfour_types::{LeaseId, MetaGroupId};
 
-    const STRIPE: StripeId = StripeId {
+    const STRIPE_ID: StripeId = StripeId {
         meta_group: MetaGroupId(1),
         lease: LeaseId(2),
         counter: 3,
     };
-    const OFFSET: u32 = 777;
+    const EXTENT_OFFSET: u32 = 777;
 
     fn test_plaintext(len: usize) -> Vec<u8> {
         (0..len)
@@ -284,21 +289,21 @@ mod tests {
         extent_len: usize,
     ) -> Result<Vec<u8>, DecryptError> {
         let decryptor = key.extent_decryptor(&Extent {
-            stripe: STRIPE,
-            offset: OFFSET,
+            stripe: STRIPE_ID,
+            offset: EXTENT_OFFSET,
             bytes: extent_len as u32,
         });
         let PackageRange {
-            first_package: first_package_number,
+            first_package_number,
             stored_range,
             skip_bytes: skipped_bytes,
         } = covering_packages(range.clone(), extent_len);
         let mut plaintext = Vec::new();
-        for (number, package) in
+        for (package_number, package) in
             (first_package_number..).zip(ciphertext[stored_range].chunks(PACKAGE_BYTES))
         {
             let mut buffer = vec![0; PACKAGE_PLAINTEXT_BYTES];
-            let result = decryptor.open(number, package, &mut buffer);
+            let result = decryptor.open(package_number, package, &mut buffer);
             assert!(
                 result.is_ok() || buffer.iter().all(|byte| *byte == 0),
                 "the output must be zeroed on failure"
@@ -353,15 +358,20 @@ mod tests {
             DataKey::random(),
             test_plaintext(2 * PACKAGE_PLAINTEXT_BYTES),
         );
-        let [first_ciphertext, second_ciphertext] =
-            [(); 2].map(|()| key.extent_encryptor(STRIPE, OFFSET).seal_all(&plaintext));
-        let nonces = |ciphertext: &[u8]| {
+        let [first_ciphertext, second_ciphertext] = [(); 2].map(|()| {
+            key.extent_encryptor(STRIPE_ID, EXTENT_OFFSET)
+                .encrypt_extent(&plaintext)
+        });
+        let extract_nonces = |ciphertext: &[u8]| {
             ciphertext
                 .chunks(PACKAGE_BYTES)
                 .map(|package| package[PACKAGE_BYTES - NONCE_LEN..].to_vec())
                 .collect()
         };
-        let all_nonces: [Vec<Vec<u8>>; 2] = [nonces(&first_ciphertext), nonces(&second_ciphertext)];
+        let all_nonces: [Vec<Vec<u8>>; 2] = [
+            extract_nonces(&first_ciphertext),
+            extract_nonces(&second_ciphertext),
+        ];
         let distinct_nonces: std::collections::BTreeSet<&Vec<u8>> =
             all_nonces.iter().flatten().collect();
         assert_eq!(
@@ -392,7 +402,7 @@ mod tests {
             range_ends in any::<[prop::sample::Index; 2]>(),
         ) {
             let (key, plaintext) = (DataKey::random(), test_plaintext(plaintext_len));
-            let ciphertext = key.extent_encryptor(STRIPE, OFFSET).seal_all(&plaintext);
+            let ciphertext = key.extent_encryptor(STRIPE_ID, EXTENT_OFFSET).encrypt_extent(&plaintext);
             prop_assert_eq!((ciphertext.len(), plaintext_bytes(ciphertext.len())), (stored_bytes(plaintext_len), plaintext_len));
             let [first_offset, second_offset] = range_ends.map(|end| end.index(plaintext_len));
             let range = first_offset.min(second_offset)..first_offset.max(second_offset) + 1;
@@ -406,7 +416,7 @@ mod tests {
             bit in 0..8_u8,
         ) {
             let key = DataKey::random();
-            let mut ciphertext = key.extent_encryptor(STRIPE, OFFSET).seal_all(&test_plaintext(plaintext_len));
+            let mut ciphertext = key.extent_encryptor(STRIPE_ID, EXTENT_OFFSET).encrypt_extent(&test_plaintext(plaintext_len));
             let offset = position.index(ciphertext.len());
             ciphertext[offset] ^= 1 << bit;
             prop_assert_eq!(decrypt_range(&key, &ciphertext, 0..plaintext_len, plaintext_len), Err(DecryptError));
@@ -415,7 +425,7 @@ mod tests {
         #[test]
         fn truncated_extent_fails_to_decrypt_its_last_package(plaintext_len in plaintext_lengths(), max_truncated_len in plaintext_lengths()) {
             let key = DataKey::random();
-            let ciphertext = key.extent_encryptor(STRIPE, OFFSET).seal_all(&test_plaintext(plaintext_len));
+            let ciphertext = key.extent_encryptor(STRIPE_ID, EXTENT_OFFSET).encrypt_extent(&test_plaintext(plaintext_len));
             let truncated_len = max_truncated_len.min(plaintext_len);
             prop_assume!(truncated_len < plaintext_len);
             prop_assert_eq!(decrypt_range(&key, &ciphertext, truncated_len - 1..truncated_len, truncated_len), Err(DecryptError));

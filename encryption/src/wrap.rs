@@ -46,12 +46,12 @@ impl WrappingKey {
         LessSafeKey::new(UnboundKey::from(key_material))
     }
 
-    /// Encrypts `key`. `context` is authenticated, so unwrapping requires the same value.
+    /// Encrypts `key`. `associated_data` is authenticated, so unwrapping requires the same value.
     ///
     /// # Panics
     /// If the operating system's random number generator fails.
     #[allow(clippy::expect_used)] // The Linux RNG does not fail after boot, and a key is far below AES-GCM's length limit.
-    pub fn wrap(&self, key: &DataKey, context: &[u8]) -> Vec<u8> {
+    pub fn wrap(&self, key: &DataKey, associated_data: &[u8]) -> Vec<u8> {
         let mut wrapped_key = vec![0; WRAPPED_KEY_BYTES];
         let (salt, ciphertext_and_tag) = wrapped_key.split_at_mut(SALT_BYTES);
         let (ciphertext, tag) = ciphertext_and_tag.split_at_mut(KEY_BYTES);
@@ -59,7 +59,7 @@ impl WrappingKey {
         ciphertext.copy_from_slice(key.bytes());
         let tag_result = self.derive_key(salt).seal_in_place_separate_tag(
             zero_nonce(),
-            Aad::from(context),
+            Aad::from(associated_data),
             ciphertext,
         );
         tag.copy_from_slice(
@@ -70,15 +70,21 @@ impl WrappingKey {
         wrapped_key
     }
 
-    /// Decrypts a key that was wrapped with the same `context`.
-    pub fn unwrap(&self, wrapped_key: &[u8], context: &[u8]) -> Result<DataKey, DecryptError> {
-        let (salt, ciphertext) = wrapped_key
+    /// Decrypts a key that was wrapped with the same `associated_data`.
+    pub fn unwrap(
+        &self,
+        wrapped_key: &[u8],
+        associated_data: &[u8],
+    ) -> Result<DataKey, DecryptError> {
+        let (salt, ciphertext_and_tag) = wrapped_key
             .split_at_checked(SALT_BYTES)
             .ok_or(DecryptError)?;
-        let mut buffer = Zeroizing::new(ciphertext.to_vec());
-        let plaintext =
-            self.derive_key(salt)
-                .open_in_place(zero_nonce(), Aad::from(context), &mut buffer);
+        let mut buffer = Zeroizing::new(ciphertext_and_tag.to_vec());
+        let plaintext = self.derive_key(salt).open_in_place(
+            zero_nonce(),
+            Aad::from(associated_data),
+            &mut buffer,
+        );
         let plaintext = plaintext.map_err(|_| DecryptError)?;
         Ok(DataKey::new(
             <[u8; KEY_BYTES]>::try_from(&*plaintext).map_err(|_| DecryptError)?,

@@ -7,7 +7,7 @@ use tenfour_encryption::{DataKey, PACKAGE_BYTES, PACKAGE_PLAINTEXT_BYTES};
 use tenfour_types::bugs::Bug;
 use tenfour_types::{Extent, LeaseId, MetaGroupId, StripeId};
 
-const STRIPE: StripeId = StripeId {
+const STRIPE_ID: StripeId = StripeId {
     meta_group: MetaGroupId(1),
     lease: LeaseId(2),
     counter: 3,
@@ -40,7 +40,9 @@ fn decrypts_after_forgery(forgery: Option<Forgery>) -> bool {
     let plaintext: Vec<u8> = (0..PACKAGE_COUNT * PACKAGE_PLAINTEXT_BYTES)
         .map(|index| (index / 1000) as u8)
         .collect();
-    let mut ciphertext = key.extent_encryptor(STRIPE, 0).seal_all(&plaintext);
+    let mut ciphertext = key
+        .extent_encryptor(STRIPE_ID, 0)
+        .encrypt_extent(&plaintext);
     match forgery {
         None => {}
         Some(Forgery::FlippedBit) => ciphertext[PACKAGE_BYTES + 5] ^= 1,
@@ -49,11 +51,11 @@ fn decrypts_after_forgery(forgery: Option<Forgery>) -> bool {
                 .extent_encryptor(
                     StripeId {
                         counter: 2,
-                        ..STRIPE
+                        ..STRIPE_ID
                     },
                     0,
                 )
-                .seal_all(&plaintext);
+                .encrypt_extent(&plaintext);
             ciphertext[..PACKAGE_BYTES].copy_from_slice(&earlier_ciphertext[..PACKAGE_BYTES]);
         }
         Some(Forgery::SwappedPackages) => {
@@ -63,7 +65,7 @@ fn decrypts_after_forgery(forgery: Option<Forgery>) -> bool {
     }
     let plaintext_len = (ciphertext.len() / PACKAGE_BYTES * PACKAGE_PLAINTEXT_BYTES) as u32;
     let decryptor = key.extent_decryptor(&Extent {
-        stripe: STRIPE,
+        stripe: STRIPE_ID,
         offset: 0,
         bytes: plaintext_len,
     });

@@ -47,7 +47,7 @@ fn main() {
     if std::env::args().any(|argument| argument == "--test") {
         return;
     }
-    let memory: Vec<u8> = (0..COLD_CACHE_TOTAL_BYTES)
+    let input_data: Vec<u8> = (0..COLD_CACHE_TOTAL_BYTES)
         .map(|i| (i.wrapping_mul(2_654_435_761) >> 13) as u8)
         .collect();
     let kernels = Md5Lanes::all();
@@ -63,12 +63,14 @@ fn main() {
         let stride_bytes = COLD_CACHE_TOTAL_BYTES / stream_count;
         for (cache_state, stream_bytes) in [("warm", UPDATE_BYTES), ("cold", stride_bytes)] {
             let streams: Vec<&[u8]> = (0..stream_count)
-                .map(|stream| &memory[stream * stride_bytes..stream * stride_bytes + stream_bytes])
+                .map(|stream| {
+                    &input_data[stream * stride_bytes..stream * stride_bytes + stream_bytes]
+                })
                 .collect();
-            let mut samples = vec![Vec::new(); 2 + kernels.len()];
+            let mut samples_by_hasher = vec![Vec::new(); 2 + kernels.len()];
             for _ in 0..ROUNDS {
                 let mut reference_hashers = vec![ReferenceMd5::new(); stream_count];
-                samples[0].push(measure_gb_per_s(&streams, |chunks| {
+                samples_by_hasher[0].push(measure_gb_per_s(&streams, |chunks| {
                     reference_hashers
                         .iter_mut()
                         .zip(chunks)
@@ -76,15 +78,15 @@ fn main() {
                 }));
                 black_box(&reference_hashers);
                 let mut sequential_hashers = vec![Md5::new(); stream_count];
-                samples[1].push(measure_gb_per_s(&streams, |chunks| {
+                samples_by_hasher[1].push(measure_gb_per_s(&streams, |chunks| {
                     sequential_hashers
                         .iter_mut()
                         .zip(chunks)
                         .for_each(|(md5, chunk)| md5.update(chunk));
                 }));
-                for (kernel, samples) in kernels.iter().zip(&mut samples[2..]) {
+                for (kernel, samples_by_hasher) in kernels.iter().zip(&mut samples_by_hasher[2..]) {
                     let mut parallel_hashers = sequential_hashers.clone();
-                    samples.push(measure_gb_per_s(&streams, |chunks| {
+                    samples_by_hasher.push(measure_gb_per_s(&streams, |chunks| {
                         let mut streams_to_update: Vec<_> = parallel_hashers
                             .iter_mut()
                             .zip(chunks.iter().copied())
@@ -94,14 +96,14 @@ fn main() {
                     black_box(&parallel_hashers);
                 }
             }
-            let medians: Vec<f64> = samples.into_iter().map(median).collect();
+            let median_rates: Vec<f64> = samples_by_hasher.into_iter().map(median).collect();
             print!(
                 "{stream_count:<8}{cache_state:>8}{:>12.2}{:>12.2}",
-                medians[0], medians[1]
+                median_rates[0], median_rates[1]
             );
-            medians[2..]
+            median_rates[2..]
                 .iter()
-                .for_each(|rate| print!("{rate:>8.2} ({:>4.1}x)", rate / medians[0]));
+                .for_each(|rate| print!("{rate:>8.2} ({:>4.1}x)", rate / median_rates[0]));
             println!();
         }
     }

@@ -67,11 +67,11 @@ static SHIFT_FACTORS: [[u64; 16]; 16] = {
 
 /// Returns `x^(8 · n)`, the factor that shifts a CRC past `n` further bytes. To combine two CRCs,
 /// the first is multiplied by the factor for the length of the second byte string.
-const fn shift_factor(bytes: u64) -> u64 {
-    let mut factor = SHIFT_FACTORS[0][(bytes & 15) as usize];
+const fn shift_factor(byte_count: u64) -> u64 {
+    let mut factor = SHIFT_FACTORS[0][(byte_count & 15) as usize];
     let mut place = 1;
-    while place < 16 && bytes >> (4 * place) > 0 {
-        let digit = bytes >> (4 * place) & 15;
+    while place < 16 && byte_count >> (4 * place) > 0 {
+        let digit = byte_count >> (4 * place) & 15;
         if digit > 0 {
             factor = multiply_polynomials(factor, SHIFT_FACTORS[place][digit as usize]);
         }
@@ -119,14 +119,14 @@ pub fn block_sums(bytes: &[u8]) -> BlockSums {
 }
 
 /// Verifies part of a payload against its block checksums. `bytes` is the part that starts at block
-/// index `first_block`, and `sums` holds the checksums of the whole payload.
+/// index `first_block_index`, and `sums` holds the checksums of the whole payload.
 ///
 /// `bytes` must consist of whole blocks
 /// ([`geometry::whole_blocks`](crate::geometry::whole_blocks)), because a partial block fails the
 /// check. Only the payload's last block may be shorter than `CRC_BLOCK_BYTES`.
-pub fn verify_blocks(bytes: &[u8], first_block: usize, sums: &[u64]) -> Result<(), BadBlock> {
+pub fn verify_blocks(bytes: &[u8], first_block_index: usize, sums: &[u64]) -> Result<(), BadBlock> {
     for (position, block) in bytes.chunks(CRC_BLOCK_BYTES).enumerate() {
-        let block_index = first_block.saturating_add(position);
+        let block_index = first_block_index.saturating_add(position);
         if sums.get(block_index) != Some(&crc64(block)) {
             return Err(BadBlock { block: block_index });
         }
@@ -348,8 +348,8 @@ mod tests {
     #[test]
     fn block_sums_capacity_is_bounded() {
         let mut sums = BlockSums::new();
-        for number in 0..CRC_BLOCKS_MAX as u64 {
-            assert!(sums.push(number));
+        for checksum in 0..CRC_BLOCKS_MAX as u64 {
+            assert!(sums.push(checksum));
         }
         assert!(!sums.push(1));
         assert_eq!(sums.len(), CRC_BLOCKS_MAX);

@@ -27,16 +27,16 @@ pub const PARITY_MATRIX: [[u8; DATA_SHARDS]; PARITY_SHARDS] = [
 const fn multiply_naive(a: u8, b: u8) -> u8 {
     let mut product = 0;
     let mut shifted_a = a as u16;
-    let mut bits = b;
-    while bits != 0 {
-        if bits & 1 != 0 {
+    let mut remaining_multiplier_bits = b;
+    while remaining_multiplier_bits != 0 {
+        if remaining_multiplier_bits & 1 != 0 {
             product ^= shifted_a;
         }
         shifted_a <<= 1;
         if shifted_a & 0x100 != 0 {
             shifted_a ^= POLYNOMIAL;
         }
-        bits >>= 1;
+        remaining_multiplier_bits >>= 1;
     }
     product as u8
 }
@@ -191,7 +191,7 @@ mod tests {
             reed_solomon_erasure::galois_8::ReedSolomon::new(DATA_SHARDS, PARITY_SHARDS).unwrap();
         for column in 0..DATA_SHARDS {
             let data: Vec<[u8; 1]> = (0..DATA_SHARDS)
-                .map(|shard| [u8::from(shard == column)])
+                .map(|shard_index| [u8::from(shard_index == column)])
                 .collect();
             let mut parity = vec![[0_u8; 1]; PARITY_SHARDS];
             reference_codec.encode_sep(&data, &mut parity).unwrap();

@@ -16,7 +16,7 @@ const CANARY: u8 = 0xa5;
 /// Number of input bytes that select the test case. The remaining bytes seed the shards' contents.
 const HEADER_BYTES: usize = 12;
 
-struct Case {
+struct FuzzCase {
     present_mask: u16,
     /// Indices of the shards to rebuild, in the order passed to the codec. They may be invalid.
     requested_indices: Vec<usize>,
@@ -32,7 +32,7 @@ pub fn reconstruct(bytes: &[u8]) -> bool {
     let Some((header, seed_bytes)) = bytes.split_first_chunk::<HEADER_BYTES>() else {
         return false;
     };
-    let case = Case::from_header(header);
+    let case = FuzzCase::from_header(header);
     let stripe = build_stripe(&case, seed_bytes);
     let codecs = all();
     let Some((reference, other_codecs)) = codecs.split_last() else {
@@ -58,17 +58,17 @@ pub fn reconstruct(bytes: &[u8]) -> bool {
     expected.is_ok()
 }
 
-impl Case {
+impl FuzzCase {
     fn from_header(header: &[u8; HEADER_BYTES]) -> Self {
         let [
             present_low,
             present_high,
             requested_shard_count,
-            request_0,
-            request_1,
-            request_2,
-            request_3,
-            shard_units,
+            requested_index_0,
+            requested_index_1,
+            requested_index_2,
+            requested_index_3,
+            shard_unit_count,
             unaligned_length_selector,
             oversize_selector,
             input_misalignment,
@@ -78,17 +78,17 @@ impl Case {
         Self {
             present_mask: (present_low | present_high << 8) as u16,
             requested_indices: [
-                request_0,
-                request_1,
-                request_2,
-                request_3,
-                request_0 ^ request_1,
+                requested_index_0,
+                requested_index_1,
+                requested_index_2,
+                requested_index_3,
+                requested_index_0 ^ requested_index_1,
             ]
             .into_iter()
             .take(requested_shard_count % 6)
             .map(|index| index % 16)
             .collect(),
-            shard_bytes: shard_units % SHARD_UNITS_MAX * UNIT_BYTES
+            shard_bytes: shard_unit_count % SHARD_UNITS_MAX * UNIT_BYTES
                 + if has_unaligned_length {
                     unaligned_length_selector % UNIT_BYTES
                 } else {
@@ -101,22 +101,22 @@ impl Case {
         }
     }
 
-    fn shard_len(&self, index: usize) -> usize {
+    fn shard_len(&self, shard_index: usize) -> usize {
         self.shard_bytes
             + self
                 .oversized_shard
-                .filter(|(oversized_index, _)| *oversized_index == index)
+                .filter(|(oversized_index, _)| *oversized_index == shard_index)
                 .map_or(0, |(_, extra_bytes)| extra_bytes)
     }
 
-    fn is_present(&self, index: usize) -> bool {
-        self.present_mask >> index & 1 == 1
+    fn is_present(&self, shard_index: usize) -> bool {
+        self.present_mask >> shard_index & 1 == 1
     }
 }
 
 /// Builds a stripe, and checks that all codecs agree on its parity. If the shard length is invalid,
 /// the parity is not computed.
-fn build_stripe(case: &Case, seed_bytes: &[u8]) -> [Vec<u8>; 14] {
+fn build_stripe(case: &FuzzCase, seed_bytes: &[u8]) -> [Vec<u8>; 14] {
     let shard_bytes = case.shard_bytes;
     let shard_byte_at = |index: usize, offset: usize| {
         let seed_byte = seed_bytes
@@ -133,26 +133,26 @@ fn build_stripe(case: &Case, seed_bytes: &[u8]) -> [Vec<u8>; 14] {
             .collect()
     });
     let (data, parity) = shards.split_at_mut(10);
-    let results: Vec<_> = all()
+    let parity_by_codec: Vec<_> = all()
         .into_iter()
-        .map(|codec| (codec.name(), encode(&*codec, data)))
+        .map(|codec| (codec.name(), encode_and_verify_checksums(&*codec, data)))
         .collect();
-    if let Some((_, first_codec_parity)) = results.first() {
-        results.iter().for_each(|(name, result)| {
+    if let Some((_, first_codec_result)) = parity_by_codec.first() {
+        parity_by_codec.iter().for_each(|(name, result)| {
             assert_eq!(
-                result, first_codec_parity,
+                result, first_codec_result,
                 "codec {name} computed different parity than the first codec"
             );
         });
         assert_eq!(
-            first_codec_parity.is_ok(),
+            first_codec_result.is_ok(),
             shard_bytes > 0 && shard_bytes.is_multiple_of(UNIT_BYTES)
         );
-        if let Ok(computed_parity) = first_codec_parity {
+        if let Ok(computed_parity) = first_codec_result {
             parity
                 .iter_mut()
                 .zip(computed_parity)
-                .for_each(|(parity, computed_shard)| parity.clone_from(computed_shard));
+                .for_each(|(parity_shard, computed_shard)| parity_shard.clone_from(computed_shard));
         }
     }
     shards
@@ -160,7 +160,10 @@ fn build_stripe(case: &Case, seed_bytes: &[u8]) -> [Vec<u8>; 14] {
 
 /// Computes the parity of 10 data shards, and verifies the block checksums that the codec produces
 /// while encoding.
-fn encode(codec: &dyn Codec, data: &[Vec<u8>]) -> Result<Vec<Vec<u8>>, CodecError> {
+fn encode_and_verify_checksums(
+    codec: &dyn Codec,
+    data: &[Vec<u8>],
+) -> Result<Vec<Vec<u8>>, CodecError> {
     let shard_bytes = data.first().map_or(0, Vec::len);
     let mut parity = vec![vec![CANARY; shard_bytes]; 4];
     let mut shard_checksums: [BlockSums; 14] = Default::default();
@@ -172,13 +175,13 @@ fn encode(codec: &dyn Codec, data: &[Vec<u8>]) -> Result<Vec<Vec<u8>>, CodecErro
         .zip(&mut parity)
         .for_each(|(output, parity)| *output = parity);
     codec.encode(&inputs, &mut outputs, Some(&mut shard_checksums))?;
-    for (shard_checksums, shard) in shard_checksums.iter().zip(data.iter().chain(&parity)) {
-        assert_eq!(*shard_checksums, block_sums(shard), "{}", codec.name());
+    for (block_checksums, shard) in shard_checksums.iter().zip(data.iter().chain(&parity)) {
+        assert_eq!(*block_checksums, block_sums(shard), "{}", codec.name());
         assert_eq!(
-            crc64_of_blocks(shard_checksums, shard.len()),
+            crc64_of_blocks(block_checksums, shard.len()),
             Some(crc64(shard))
         );
-        assert!(verify_blocks(shard, 0, shard_checksums).is_ok());
+        assert!(verify_blocks(shard, 0, block_checksums).is_ok());
     }
     Ok(parity)
 }
@@ -187,18 +190,18 @@ fn encode(codec: &dyn Codec, data: &[Vec<u8>]) -> Result<Vec<Vec<u8>>, CodecErro
 /// and output lies inside a larger buffer, at the offset given by the case's misalignment.
 fn run_case(
     codec: &dyn Codec,
-    case: &Case,
+    case: &FuzzCase,
     stripe: &[Vec<u8>; 14],
 ) -> Result<Vec<Vec<u8>>, CodecError> {
-    let misaligned_buffer = |index: usize| {
+    let new_input_buffer = |index: usize| {
         let mut buffer = vec![CANARY; case.input_misalignment];
         buffer.extend(stripe.get(index).into_iter().flatten());
         buffer.resize(case.input_misalignment + case.shard_len(index), 0);
         buffer
     };
-    let inputs: Vec<Vec<u8>> = (0..14).map(misaligned_buffer).collect();
+    let input_buffers: Vec<Vec<u8>> = (0..14).map(new_input_buffer).collect();
     let present_shards: [Option<&[u8]>; 14] = std::array::from_fn(|index| {
-        inputs
+        input_buffers
             .get(index)
             .filter(|_| case.is_present(index))
             .and_then(|input| input.get(case.input_misalignment..))
@@ -206,20 +209,20 @@ fn run_case(
     let new_output_buffer = |index: &usize| {
         vec![CANARY; case.output_misalignment + case.shard_len(*index) + UNIT_BYTES]
     };
-    let mut buffers: Vec<Vec<u8>> = case
+    let mut output_buffers: Vec<Vec<u8>> = case
         .requested_indices
         .iter()
         .map(new_output_buffer)
         .collect();
     let mut rebuild_buffers: Vec<(usize, &mut [u8])> = Vec::new();
-    for (index, buffer) in case.requested_indices.iter().zip(&mut buffers) {
+    for (index, buffer) in case.requested_indices.iter().zip(&mut output_buffers) {
         let (_, output) = buffer.split_at_mut(case.output_misalignment);
         let (output, _) = output.split_at_mut(case.shard_len(*index));
         rebuild_buffers.push((*index, output));
     }
     let result = codec.reconstruct(&present_shards, &mut rebuild_buffers);
     let mut rebuilt_shards = Vec::new();
-    for (index, buffer) in case.requested_indices.iter().zip(&buffers) {
+    for (index, buffer) in case.requested_indices.iter().zip(&output_buffers) {
         let (leading_canary, rest) = buffer.split_at(case.output_misalignment);
         let (shard, trailing_canary) = rest.split_at(case.shard_len(*index));
         let is_untouched = |bytes: &[u8]| bytes.iter().all(|byte| *byte == CANARY);
@@ -275,7 +278,7 @@ mod tests {
 
     #[test]
     fn any_ten_shards_rebuild_the_rest() {
-        let seeds = [
+        let seed_inputs = [
             ("nothing-lost", build_fuzz_input(&[], 3, 0)),
             ("one-data-shard", build_fuzz_input(&[4], 1, 1)),
             ("two-data-shards", build_fuzz_input(&[0, 9], 17, 8)),
@@ -284,7 +287,7 @@ mod tests {
             ("all-parity", build_fuzz_input(&[10, 11, 12, 13], 16, 0)),
             ("four-mixed", build_fuzz_input(&[13, 0, 6, 10], 5, 32)),
         ];
-        replay("erasure_reconstruct", reconstruct, &seeds);
+        replay("erasure_reconstruct", reconstruct, &seed_inputs);
     }
 
     #[test]

@@ -52,8 +52,8 @@ impl StripeGeometry {
     /// Returns the range of the stripe's data that one data shard stores. The range is empty if
     /// that shard is all padding.
     #[must_use]
-    pub const fn shard_data(&self, shard: usize) -> Range<usize> {
-        let start = shard.saturating_mul(self.shard_bytes);
+    pub const fn shard_data(&self, shard_index: usize) -> Range<usize> {
+        let start = shard_index.saturating_mul(self.shard_bytes);
         let end = start.saturating_add(self.shard_bytes);
         let data_end = self.data_bytes;
         (if start < data_end { start } else { data_end })..(if end < data_end {
@@ -69,18 +69,18 @@ impl StripeGeometry {
         let geometry = *self;
         let end = range.end.min(self.data_bytes);
         let start = range.start.min(end);
-        let first_shard = start / self.shard_bytes;
+        let first_shard_index = start / self.shard_bytes;
         let shard_indices = if start == end {
             0..0
         } else {
-            first_shard..end.div_ceil(self.shard_bytes)
+            first_shard_index..end.div_ceil(self.shard_bytes)
         };
-        shard_indices.map(move |shard| {
-            let shard_data_range = geometry.shard_data(shard);
+        shard_indices.map(move |shard_index| {
+            let shard_data_range = geometry.shard_data(shard_index);
             let range_in_shard = start.max(shard_data_range.start) - shard_data_range.start
                 ..end.min(shard_data_range.end) - shard_data_range.start;
             ShardRange {
-                shard,
+                shard: shard_index,
                 within: range_in_shard,
             }
         })

@@ -37,11 +37,12 @@ impl Md5 {
 
     /// Hashes the next bytes of the stream.
     pub fn update(&mut self, bytes: &[u8]) {
-        let rest = self.fill_partial_block(bytes);
-        let (blocks, rest) = rest.split_at(rest.len() - rest.len() % BLOCK_BYTES);
+        let unconsumed_bytes = self.fill_partial_block(bytes);
+        let (blocks, unconsumed_bytes) = unconsumed_bytes
+            .split_at(unconsumed_bytes.len() - unconsumed_bytes.len() % BLOCK_BYTES);
         kernel::compress(&mut self.chain, blocks);
         self.total_bytes = self.total_bytes.wrapping_add(blocks.len() as u64);
-        self.start_partial_block(rest);
+        self.start_partial_block(unconsumed_bytes);
     }
 
     /// Hashes the next bytes, and also continues a CRC-64/NVME over them. `previous_crc` is the CRC
@@ -49,8 +50,9 @@ impl Md5 {
     #[must_use]
     pub fn update_with_crc(&mut self, bytes: &[u8], previous_crc: u64) -> u64 {
         let rest = self.fill_partial_block(bytes);
-        let (consumed_prefix, rest) = bytes.split_at(bytes.len() - rest.len());
-        let (blocks, rest) = rest.split_at(rest.len() - rest.len() % BLOCK_BYTES);
+        let (consumed_prefix, unconsumed_bytes) = bytes.split_at(bytes.len() - rest.len());
+        let (blocks, unconsumed_bytes) = unconsumed_bytes
+            .split_at(unconsumed_bytes.len() - unconsumed_bytes.len() % BLOCK_BYTES);
         let crc = crc64_combine(
             previous_crc,
             crc64(consumed_prefix),
@@ -58,8 +60,8 @@ impl Md5 {
         );
         let crc = kernel::compress_with_crc(&mut self.chain, blocks, crc);
         self.total_bytes = self.total_bytes.wrapping_add(blocks.len() as u64);
-        self.start_partial_block(rest);
-        crc64_combine(crc, crc64(rest), rest.len() as u64)
+        self.start_partial_block(unconsumed_bytes);
+        crc64_combine(crc, crc64(unconsumed_bytes), unconsumed_bytes.len() as u64)
     }
 
     /// Former name of [`Self::update_with_crc`].
@@ -113,12 +115,12 @@ impl Md5 {
         rest
     }
 
-    /// Buffers `rest` as the new partial block. `rest` must be shorter than a block, and must be
+    /// Buffers `tail` as the new partial block. `tail` must be shorter than a block, and must be
     /// empty if a partial block is already buffered.
-    fn start_partial_block(&mut self, rest: &[u8]) {
-        if !rest.is_empty() {
-            self.partial_block[..rest.len()].copy_from_slice(rest);
-            self.total_bytes = self.total_bytes.wrapping_add(rest.len() as u64);
+    fn start_partial_block(&mut self, tail: &[u8]) {
+        if !tail.is_empty() {
+            self.partial_block[..tail.len()].copy_from_slice(tail);
+            self.total_bytes = self.total_bytes.wrapping_add(tail.len() as u64);
         }
     }
 }
@@ -334,23 +336,23 @@ mod tests {
 
     #[test]
     fn all_kernels_handle_any_stream_count() {
-        for kernel in Md5Lanes::all() {
+        for hasher in Md5Lanes::all() {
             for stream_count in 0..=2 * LANES_MAX + 1 {
                 let inputs: Vec<Vec<u8>> = (0..stream_count)
-                    .map(|stream| test_bytes(64 * 7, stream as u64))
+                    .map(|stream_index| test_bytes(64 * 7, stream_index as u64))
                     .collect();
                 let mut streams = vec![Md5::new(); stream_count];
                 let mut stream_updates: Vec<_> = streams
                     .iter_mut()
                     .zip(inputs.iter().map(Vec::as_slice))
                     .collect();
-                kernel.update(&mut stream_updates);
+                hasher.update(&mut stream_updates);
                 for (md5, input) in streams.into_iter().zip(&inputs) {
                     assert_eq!(
                         md5.finish(),
                         reference_digest(input),
                         "kernel {} computed a wrong digest with {stream_count} streams",
-                        kernel.name()
+                        hasher.name()
                     );
                 }
             }

@@ -37,7 +37,7 @@ impl Plan {
     pub fn new(present: [bool; TOTAL_SHARDS], requested: &[usize]) -> Self {
         let (data_present, parity_present) = present.split_at(DATA_SHARDS);
         let lost_data_and_count =
-            collect_up_to_four((0..DATA_SHARDS).filter(|shard| !data_present[*shard]));
+            collect_up_to_four((0..DATA_SHARDS).filter(|shard_index| !data_present[*shard_index]));
         let lost_data_indices = &lost_data_and_count.0[..lost_data_and_count.1];
         let parity_rows_and_count = collect_up_to_four(
             (0..PARITY_SHARDS)
@@ -57,9 +57,9 @@ impl Plan {
             *coefficients =
                 syndrome_coefficients(*shard_index, lost_data_indices, used_parity_rows, &inverse);
         }
-        let mut sources = std::array::from_fn(|shard| shard);
-        for (shard, row) in lost_data_indices.iter().zip(used_parity_rows) {
-            sources[*shard] = DATA_SHARDS + row;
+        let mut sources = std::array::from_fn(|shard_index| shard_index);
+        for (shard_index, row) in lost_data_indices.iter().zip(used_parity_rows) {
+            sources[*shard_index] = DATA_SHARDS + row;
         }
         Self {
             combine,
@@ -91,17 +91,17 @@ impl Plan {
         // shard's output, `stored_parity[position]`. But `stored_parity[position]` may itself be
         // replaced later in the same pass, so repeat the pass until no entry can change.
         for _ in 0..PARITY_SHARDS {
-            for (position, shard_index) in requested_indices.iter().enumerate() {
+            for (output_index, shard_index) in requested_indices.iter().enumerate() {
                 if let Some(row) = shard_index.checked_sub(DATA_SHARDS) {
-                    stored_parity[row] = stored_parity[position];
+                    stored_parity[row] = stored_parity[output_index];
                 }
             }
         }
         let mut data: [&[u8]; DATA_SHARDS] =
-            std::array::from_fn(|shard| present_shards[shard].unwrap_or(filler));
-        for (position, shard_index) in requested_indices.iter().enumerate() {
+            std::array::from_fn(|shard_index| present_shards[shard_index].unwrap_or(filler));
+        for (output_index, shard_index) in requested_indices.iter().enumerate() {
             if let Some(data_input) = data.get_mut(*shard_index) {
-                *data_input = stored_parity[position];
+                *data_input = stored_parity[output_index];
             }
         }
         (data, stored_parity)
@@ -156,7 +156,7 @@ impl Plan {
         let is_intact = |pair_number: &usize| {
             !requested_indices
                 .iter()
-                .any(|shard| PAIR_COUNT - shard / 2 == *pair_number)
+                .any(|shard_index| PAIR_COUNT - shard_index / 2 == *pair_number)
         };
         let (intact_pairs, 3) = collect_up_to_four((1..=PAIR_COUNT).filter(is_intact)) else {
             return None;
@@ -174,44 +174,45 @@ impl Plan {
         } else {
             [a ^ b, a ^ c, b ^ c, a ^ b ^ c]
         };
-        let mut output_indexes = [0; PARITY_SHARDS];
-        for (output_index, pair_number) in output_indexes.iter_mut().zip(lost_pairs) {
-            *output_index = requested_indices
+        let mut output_positions = [0; PARITY_SHARDS];
+        for (output_position, pair_number) in output_positions.iter_mut().zip(lost_pairs) {
+            *output_position = requested_indices
                 .iter()
-                .position(|shard| PAIR_COUNT - shard / 2 == pair_number)?;
+                .position(|shard_index| PAIR_COUNT - shard_index / 2 == pair_number)?;
         }
         let [first_shard_of_a, first_shard_of_b, first_shard_of_c] =
             [a, b, c].map(|pair_number| 2 * (PAIR_COUNT - pair_number));
-        let partner_shards = output_indexes.map(|output_index| requested_indices[output_index] ^ 1);
-        let sources = [
+        let partner_indices =
+            output_positions.map(|output_position| requested_indices[output_position] ^ 1);
+        let source_indices = [
             first_shard_of_a + 1,
             first_shard_of_b + 1,
             first_shard_of_c + 1,
             first_shard_of_a,
             first_shard_of_b,
             first_shard_of_c,
-            partner_shards[0],
-            partner_shards[1],
-            partner_shards[2],
-            partner_shards[3],
+            partner_indices[0],
+            partner_indices[1],
+            partner_indices[2],
+            partner_indices[3],
         ];
-        let rows = output_indexes.map(|output_index| {
-            let coefficient_of = |shard: usize| {
+        let rows = output_positions.map(|output_position| {
+            let coefficient_of = |shard_index: usize| {
                 self.sources
                     .iter()
-                    .position(|source| *source == shard)
+                    .position(|source| *source == shard_index)
                     .map_or(0, |source_position| {
-                        self.rows[output_index][source_position]
+                        self.rows[output_position][source_position]
                     })
             };
-            let [a, b, c] =
+            let [coefficient_a, coefficient_b, coefficient_c] =
                 [first_shard_of_a, first_shard_of_b, first_shard_of_c].map(coefficient_of);
             [
-                a,
-                b,
-                c,
-                a ^ coefficient_of(first_shard_of_a + 1),
-                b ^ coefficient_of(first_shard_of_b + 1),
+                coefficient_a,
+                coefficient_b,
+                coefficient_c,
+                coefficient_a ^ coefficient_of(first_shard_of_a + 1),
+                coefficient_b ^ coefficient_of(first_shard_of_b + 1),
             ]
         });
         let third_basis_coefficients = solve_linear_combination(
@@ -220,8 +221,8 @@ impl Plan {
             pair_weights(if is_collinear { lost_pairs[0] } else { c }),
         );
         Some(PartnerPlan {
-            sources,
-            output_indexes,
+            sources: source_indices,
+            output_indexes: output_positions,
             is_collinear,
             third_basis_coefficients,
             rows,
@@ -257,14 +258,14 @@ fn solve_linear_combination(a: [u8; 2], b: [u8; 2], c: [u8; 2]) -> [u8; 2] {
 }
 
 /// Collects up to four indices, and returns them with their count.
-fn collect_up_to_four(indexes: impl Iterator<Item = usize>) -> ([usize; PARITY_SHARDS], usize) {
-    let mut collected_indexes = [0; PARITY_SHARDS];
+fn collect_up_to_four(indices: impl Iterator<Item = usize>) -> ([usize; PARITY_SHARDS], usize) {
+    let mut collected_indices = [0; PARITY_SHARDS];
     let mut count = 0;
-    for (entry, index) in collected_indexes.iter_mut().zip(indexes) {
+    for (entry, index) in collected_indices.iter_mut().zip(indices) {
         *entry = index;
         count += 1;
     }
-    (collected_indexes, count)
+    (collected_indices, count)
 }
 
 /// Returns the syndrome coefficients that reconstruct shard `shard_index`. A lost data shard equals
@@ -273,15 +274,15 @@ fn collect_up_to_four(indexes: impl Iterator<Item = usize>) -> ([usize; PARITY_S
 /// reconstructed data.
 fn syndrome_coefficients(
     shard_index: usize,
-    lost_data: &[usize],
+    lost_data_indices: &[usize],
     parity_rows: &[usize],
     inverse: &SquareMatrix,
 ) -> [u8; PARITY_SHARDS] {
     let mut coefficients = [0; PARITY_SHARDS];
-    for (position, shard) in lost_data.iter().enumerate() {
+    for (position, lost_shard_index) in lost_data_indices.iter().enumerate() {
         let coefficient = match shard_index.checked_sub(DATA_SHARDS) {
-            None => u8::from(*shard == shard_index),
-            Some(row) => PARITY_MATRIX[row][*shard],
+            None => u8::from(*lost_shard_index == shard_index),
+            Some(row) => PARITY_MATRIX[row][*lost_shard_index],
         };
         for (column, row) in parity_rows.iter().enumerate() {
             coefficients[*row] ^= multiply(coefficient, inverse[position][column]);
@@ -295,45 +296,45 @@ fn syndrome_coefficients(
 
 /// Converts a row of syndrome coefficients into coefficients over the ten source shards.
 fn to_source_coefficients(
-    coefficients: &[u8; PARITY_SHARDS],
-    sources: &[usize; DATA_SHARDS],
+    syndrome_row: &[u8; PARITY_SHARDS],
+    source_indices: &[usize; DATA_SHARDS],
 ) -> [u8; DATA_SHARDS] {
-    std::array::from_fn(
-        |source_position| match sources[source_position].checked_sub(DATA_SHARDS) {
-            Some(row) => coefficients[row],
+    std::array::from_fn(|source_position| {
+        match source_indices[source_position].checked_sub(DATA_SHARDS) {
+            Some(row) => syndrome_row[row],
             None => (0..PARITY_SHARDS).fold(0, |sum, row| {
-                sum ^ multiply(coefficients[row], PARITY_MATRIX[row][source_position])
+                sum ^ multiply(syndrome_row[row], PARITY_MATRIX[row][source_position])
             }),
-        },
-    )
+        }
+    })
 }
 
-/// Inverts the submatrix of the parity matrix with rows `parity_rows` and columns `lost_data`, by
+/// Inverts the submatrix of the parity matrix with rows `parity_rows` and columns `lost_data_indices`, by
 /// Gauss-Jordan elimination. No pivot is zero, because every square submatrix of an MDS code's
 /// parity matrix is nonsingular.
-fn invert_parity_submatrix(lost_data: &[usize], parity_rows: &[usize]) -> SquareMatrix {
-    let size = lost_data.len();
+fn invert_parity_submatrix(lost_data_indices: &[usize], parity_rows: &[usize]) -> SquareMatrix {
+    let size = lost_data_indices.len();
     let mut submatrix: SquareMatrix = [[0; PARITY_SHARDS]; PARITY_SHARDS];
     let mut inverse: SquareMatrix = [[0; PARITY_SHARDS]; PARITY_SHARDS];
     for (row, parity_row) in parity_rows.iter().enumerate() {
-        for (column, shard) in lost_data.iter().enumerate() {
-            submatrix[row][column] = PARITY_MATRIX[*parity_row][*shard];
+        for (column, shard_index) in lost_data_indices.iter().enumerate() {
+            submatrix[row][column] = PARITY_MATRIX[*parity_row][*shard_index];
         }
         inverse[row][row] = 1;
     }
-    for pivot in 0..size {
-        let inverse_pivot = invert(submatrix[pivot][pivot]);
+    for pivot_index in 0..size {
+        let inverse_pivot = invert(submatrix[pivot_index][pivot_index]);
         debug_assert_ne!(
             inverse_pivot, 0,
             "zero pivot while inverting a parity submatrix"
         );
-        submatrix[pivot] = submatrix[pivot].map(|value| multiply(value, inverse_pivot));
-        inverse[pivot] = inverse[pivot].map(|value| multiply(value, inverse_pivot));
-        for row in (0..size).filter(|row| *row != pivot) {
-            let factor = submatrix[row][pivot];
+        submatrix[pivot_index] = submatrix[pivot_index].map(|value| multiply(value, inverse_pivot));
+        inverse[pivot_index] = inverse[pivot_index].map(|value| multiply(value, inverse_pivot));
+        for row in (0..size).filter(|row| *row != pivot_index) {
+            let factor = submatrix[row][pivot_index];
             for column in 0..size {
-                submatrix[row][column] ^= multiply(factor, submatrix[pivot][column]);
-                inverse[row][column] ^= multiply(factor, inverse[pivot][column]);
+                submatrix[row][column] ^= multiply(factor, submatrix[pivot_index][column]);
+                inverse[row][column] ^= multiply(factor, inverse[pivot_index][column]);
             }
         }
     }

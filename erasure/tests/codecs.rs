@@ -28,11 +28,13 @@ fn random_stripe(shard_bytes: usize, seed: u64) -> Stripe {
 }
 
 fn data_shards(stripe: &Stripe) -> [&[u8]; 10] {
-    std::array::from_fn(|shard| &stripe[shard][..])
+    std::array::from_fn(|shard_index| &stripe[shard_index][..])
 }
 
-fn lost_indices(mask: u32) -> Vec<usize> {
-    (0..14).filter(|shard| mask >> shard & 1 == 1).collect()
+fn lost_indices(lost_mask: u32) -> Vec<usize> {
+    (0..14)
+        .filter(|shard_index| lost_mask >> shard_index & 1 == 1)
+        .collect()
 }
 
 /// Drops the shards in `lost_mask`, rebuilds `requested_indices` into buffers that are misaligned
@@ -45,8 +47,9 @@ fn check_rebuild(
     misalignment: usize,
 ) {
     let shard_bytes = stripe[0].len();
-    let present_shards =
-        std::array::from_fn(|shard| (lost_mask >> shard & 1 == 0).then_some(&stripe[shard][..]));
+    let present_shards = std::array::from_fn(|shard_index| {
+        (lost_mask >> shard_index & 1 == 0).then_some(&stripe[shard_index][..])
+    });
     let mut buffers: Vec<Vec<u8>> = requested_indices
         .iter()
         .map(|_| vec![0xa5; shard_bytes + misalignment + 1])
@@ -61,19 +64,19 @@ fn check_rebuild(
         )
         .collect();
     codec.reconstruct(&present_shards, &mut outputs).unwrap();
-    for (shard, buffer) in requested_indices.iter().zip(&buffers) {
-        let name = codec.name();
+    for (shard_index, buffer) in requested_indices.iter().zip(&buffers) {
+        let codec_name = codec.name();
         assert_eq!(
             buffer[misalignment..misalignment + shard_bytes],
-            stripe[*shard],
-            "{name} rebuilt shard {shard} incorrectly (loss mask {lost_mask:014b})"
+            stripe[*shard_index],
+            "{codec_name} rebuilt shard {shard_index} incorrectly (loss mask {lost_mask:014b})"
         );
         assert!(
             buffer[..misalignment]
                 .iter()
                 .chain(&buffer[misalignment + shard_bytes..])
                 .all(|byte| *byte == 0xa5),
-            "{name} wrote outside its output buffer"
+            "{codec_name} wrote outside its output buffer"
         );
     }
 }
@@ -87,8 +90,8 @@ fn every_codec_rebuilds_all_1471_loss_patterns() {
     for shard_bytes in [64, 64 * 3, 64 * 17, 8192 + 64, 64 * 301] {
         let stripe = random_stripe(shard_bytes, shard_bytes as u64);
         for codec in all() {
-            for mask in &lost_masks {
-                check_rebuild(&*codec, &stripe, *mask, &lost_indices(*mask), 0);
+            for lost_mask in &lost_masks {
+                check_rebuild(&*codec, &stripe, *lost_mask, &lost_indices(*lost_mask), 0);
             }
         }
     }
@@ -99,51 +102,51 @@ fn every_codec_rebuilds_every_loss_pattern_of_every_shape() {
     const SHARD_BYTES: usize = 64 * 5;
     let mut pattern_count = 0;
     for shape in Shape::all() {
-        let is_stored = |shard: usize| !(shape.data_shards()..10).contains(&shard);
+        let is_stored = |shard_index: usize| !(shape.data_shards()..10).contains(&shard_index);
         // A shortened stripe omits some data shards. Here those shards keep their random bytes, to
         // check that the codec ignores them.
         let mut stripe = random_stripe(SHARD_BYTES, shape.data_shards() as u64);
-        let mut expected = stripe.clone();
-        expected[shape.data_shards()..10]
+        let mut expected_stripe = stripe.clone();
+        expected_stripe[shape.data_shards()..10]
             .iter_mut()
             .for_each(|shard| shard.fill(0));
         ReedSolomon::new(10, 4)
             .unwrap()
-            .encode(&mut expected[..])
+            .encode(&mut expected_stripe[..])
             .unwrap();
-        stripe[10..].clone_from_slice(&expected[10..]);
-        let patterns: Vec<Vec<usize>> = (0..1 << 14)
+        stripe[10..].clone_from_slice(&expected_stripe[10..]);
+        let loss_patterns: Vec<Vec<usize>> = (0..1 << 14)
             .map(lost_indices)
             .filter(|lost| lost.len() <= 5 && lost.iter().all(|shard| is_stored(*shard)))
             .collect();
-        pattern_count += patterns.iter().filter(|lost| lost.len() <= 4).count();
+        pattern_count += loss_patterns.iter().filter(|lost| lost.len() <= 4).count();
         for codec in all() {
             let mut parity = [[0xa5; SHARD_BYTES]; 4];
             let mut outputs = parity.each_mut().map(|shard| &mut shard[..]);
             encode_shortened(&*codec, shape, &data_shards(&stripe), &mut outputs, None).unwrap();
             assert_eq!(
                 parity.concat(),
-                expected[10..].concat(),
+                expected_stripe[10..].concat(),
                 "{} {shape}",
                 codec.name()
             );
-            for lost in &patterns {
-                let present = std::array::from_fn(|shard| {
-                    (!lost.contains(&shard)).then_some(&stripe[shard][..])
+            for lost_shard_indices in &loss_patterns {
+                let present_shards = std::array::from_fn(|shard_index| {
+                    (!lost_shard_indices.contains(&shard_index)).then_some(&stripe[shard_index][..])
                 });
-                let mut buffers = vec![[0xa5; SHARD_BYTES]; lost.len()];
+                let mut buffers = vec![[0xa5; SHARD_BYTES]; lost_shard_indices.len()];
                 let slices = buffers.iter_mut().map(|buffer| &mut buffer[..]);
-                let mut outputs: Vec<_> = lost.iter().copied().zip(slices).collect();
-                let result = reconstruct_shortened(&*codec, shape, &present, &mut outputs);
-                if lost.len() == 5 {
+                let mut outputs: Vec<_> = lost_shard_indices.iter().copied().zip(slices).collect();
+                let result = reconstruct_shortened(&*codec, shape, &present_shards, &mut outputs);
+                if lost_shard_indices.len() == 5 {
                     assert!(matches!(result, Err(CodecError::TooFewShards { .. })));
                     continue;
                 }
                 result.unwrap();
-                for (shard, buffer) in lost.iter().zip(&buffers) {
+                for (shard_index, buffer) in lost_shard_indices.iter().zip(&buffers) {
                     assert!(
-                        buffer[..] == expected[*shard],
-                        "{} rebuilt wrong data (shape {shape}, lost shards {lost:?})",
+                        buffer[..] == expected_stripe[*shard_index],
+                        "{} rebuilt wrong data (shape {shape}, lost shards {lost_shard_indices:?})",
                         codec.name()
                     );
                 }
@@ -167,9 +170,11 @@ fn reference_crate_reconstructs_from_our_parity() {
         codec
             .encode(&data, parity.as_mut_slice().try_into().unwrap(), None)
             .unwrap();
-        for mask in (0..1_u32 << 14).filter(|mask| mask.count_ones() == 4) {
+        for lost_mask in (0..1_u32 << 14).filter(|mask| mask.count_ones() == 4) {
             let mut shards: Vec<Option<Vec<u8>>> = (0..14)
-                .map(|shard| (mask >> shard & 1 == 0).then(|| our_stripe[shard].clone()))
+                .map(|shard_index| {
+                    (lost_mask >> shard_index & 1 == 0).then(|| our_stripe[shard_index].clone())
+                })
                 .collect();
             ReedSolomon::new(10, 4)
                 .unwrap()
@@ -189,18 +194,34 @@ fn reference_crate_reconstructs_from_our_parity() {
 fn rebuilds_a_subset_of_lost_shards() {
     let stripe = random_stripe(64 * 9, 11);
     for codec in all() {
-        for mask in (0..1_u32 << 14).filter(|mask| mask.count_ones() == 4) {
-            let lost_shards = lost_indices(mask);
-            check_rebuild(&*codec, &stripe, mask, &[lost_shards[mask as usize % 4]], 0);
-            check_rebuild(&*codec, &stripe, mask, &[lost_shards[3], lost_shards[0]], 0);
+        for lost_mask in (0..1_u32 << 14).filter(|mask| mask.count_ones() == 4) {
+            let lost_shard_indices = lost_indices(lost_mask);
             check_rebuild(
                 &*codec,
                 &stripe,
-                mask,
-                &[lost_shards[2], lost_shards[3], lost_shards[1]],
+                lost_mask,
+                &[lost_shard_indices[lost_mask as usize % 4]],
                 0,
             );
-            check_rebuild(&*codec, &stripe, mask, &[], 0);
+            check_rebuild(
+                &*codec,
+                &stripe,
+                lost_mask,
+                &[lost_shard_indices[3], lost_shard_indices[0]],
+                0,
+            );
+            check_rebuild(
+                &*codec,
+                &stripe,
+                lost_mask,
+                &[
+                    lost_shard_indices[2],
+                    lost_shard_indices[3],
+                    lost_shard_indices[1],
+                ],
+                0,
+            );
+            check_rebuild(&*codec, &stripe, lost_mask, &[], 0);
         }
     }
 }
@@ -211,12 +232,12 @@ fn sources_with_checksums<'a>(
     checksums: &'a [BlockSums; 14],
     lost_mask: u32,
 ) -> [Option<Source<'a>>; 14] {
-    std::array::from_fn(|shard| {
+    std::array::from_fn(|shard_index| {
         let source = Source {
-            bytes: &stripe[shard],
-            sums: &checksums[shard],
+            bytes: &stripe[shard_index],
+            sums: &checksums[shard_index],
         };
-        (lost_mask >> shard & 1 == 0).then_some(source)
+        (lost_mask >> shard_index & 1 == 0).then_some(source)
     })
 }
 
@@ -226,11 +247,11 @@ fn verified_reconstruction_handles_all_loss_patterns() {
         let stripe = random_stripe(shard_bytes, 17);
         let checksums = stripe.each_ref().map(|shard| block_sums(shard));
         for codec in all() {
-            for mask in (0..1_u32 << 14).filter(|mask| mask.count_ones() <= 4) {
+            for lost_mask in (0..1_u32 << 14).filter(|mask| mask.count_ones() <= 4) {
                 let mut buffers =
                     [const { Vec::new() }; 4].map(|_: Vec<u8>| vec![0x77; shard_bytes]);
                 let stale_checksums = || BlockSums::try_from(&[1, 2, 3][..]).unwrap();
-                let mut shards_to_rebuild: Vec<Rebuilt<'_>> = lost_indices(mask)
+                let mut shards_to_rebuild: Vec<Rebuilt<'_>> = lost_indices(lost_mask)
                     .into_iter()
                     .zip(&mut buffers)
                     .map(|(index, bytes)| Rebuilt {
@@ -241,7 +262,7 @@ fn verified_reconstruction_handles_all_loss_patterns() {
                     .collect();
                 codec
                     .reconstruct_verified(
-                        &sources_with_checksums(&stripe, &checksums, mask),
+                        &sources_with_checksums(&stripe, &checksums, lost_mask),
                         &mut shards_to_rebuild,
                     )
                     .unwrap();
@@ -249,13 +270,13 @@ fn verified_reconstruction_handles_all_loss_patterns() {
                     assert_eq!(
                         shard.bytes,
                         stripe[shard.index],
-                        "{} rebuilt wrong data (loss mask {mask:014b})",
+                        "{} rebuilt wrong data (loss mask {lost_mask:014b})",
                         codec.name()
                     );
                     assert_eq!(
                         shard.sums,
                         checksums[shard.index],
-                        "{} computed wrong checksums (loss mask {mask:014b})",
+                        "{} computed wrong checksums (loss mask {lost_mask:014b})",
                         codec.name()
                     );
                 }
@@ -376,40 +397,46 @@ fn update_adjusts_parity_for_changed_shard() {
             random_stripe(shard_bytes, 31),
         );
         for codec in all() {
-            for index in 0..10 {
+            for changed_shard_index in 0..10 {
                 let mut new_stripe = old_stripe.clone();
-                new_stripe[index].clone_from(&replacement_stripe[index]);
+                new_stripe[changed_shard_index]
+                    .clone_from(&replacement_stripe[changed_shard_index]);
                 ReedSolomon::new(10, 4)
                     .unwrap()
                     .encode(&mut new_stripe[..])
                     .unwrap();
-                let mut parity: [Vec<u8>; 4] = std::array::from_fn(|row| {
+                let mut parity_buffers: [Vec<u8>; 4] = std::array::from_fn(|parity_index| {
                     [
                         &vec![0x3c; misalignment],
-                        &old_stripe[10 + row][..],
+                        &old_stripe[10 + parity_index][..],
                         &[0x3c; 3],
                     ]
                     .concat()
                 });
-                let mut outputs = parity
+                let mut outputs = parity_buffers
                     .each_mut()
                     .map(|shard| &mut shard[misalignment..misalignment + shard_bytes]);
                 codec
-                    .update(index, &old_stripe[index], &new_stripe[index], &mut outputs)
+                    .update(
+                        changed_shard_index,
+                        &old_stripe[changed_shard_index],
+                        &new_stripe[changed_shard_index],
+                        &mut outputs,
+                    )
                     .unwrap();
-                for (row, shard) in parity.iter().enumerate() {
-                    let name = codec.name();
+                for (parity_index, parity_buffer) in parity_buffers.iter().enumerate() {
+                    let codec_name = codec.name();
                     assert_eq!(
-                        shard[misalignment..misalignment + shard_bytes],
-                        new_stripe[10 + row],
-                        "{name} computed wrong parity {row} after updating shard {index}"
+                        parity_buffer[misalignment..misalignment + shard_bytes],
+                        new_stripe[10 + parity_index],
+                        "{codec_name} computed wrong parity {parity_index} after updating shard {changed_shard_index}"
                     );
-                    let mut padding = shard[..misalignment]
+                    let mut canary_bytes = parity_buffer[..misalignment]
                         .iter()
-                        .chain(&shard[misalignment + shard_bytes..]);
+                        .chain(&parity_buffer[misalignment + shard_bytes..]);
                     assert!(
-                        padding.all(|byte| *byte == 0x3c),
-                        "{name} wrote outside its output buffer"
+                        canary_bytes.all(|byte| *byte == 0x3c),
+                        "{codec_name} wrote outside its output buffer"
                     );
                 }
             }
@@ -422,9 +449,9 @@ fn update_adjusts_parity_for_changed_shard() {
 #[test]
 fn encodes_all_80_basis_vectors() {
     for codec in all() {
-        for bit in 0..80 {
+        for input_bit_index in 0..80 {
             let mut data = [[0_u8; 64]; 10];
-            data[bit / 8][bit % 64] = 1 << (bit % 8);
+            data[input_bit_index / 8][input_bit_index % 64] = 1 << (input_bit_index % 8);
             let mut parity = [[0xff_u8; 64]; 4];
             codec
                 .encode(
@@ -435,18 +462,25 @@ fn encodes_all_80_basis_vectors() {
                 .unwrap();
             for row in 0..4 {
                 let product_and_power = (0..8).fold(
-                    (0_u8, PARITY_MATRIX[row][bit / 8]),
+                    (0_u8, PARITY_MATRIX[row][input_bit_index / 8]),
                     |(product, power), position| {
                         let doubled = (power << 1) ^ (if power >> 7 == 1 { 0x1d } else { 0 });
-                        (if position == bit % 8 { power } else { product }, doubled)
+                        (
+                            if position == input_bit_index % 8 {
+                                power
+                            } else {
+                                product
+                            },
+                            doubled,
+                        )
                     },
                 );
                 let mut expected_parity = [0; 64];
-                expected_parity[bit % 64] = product_and_power.0;
+                expected_parity[input_bit_index % 64] = product_and_power.0;
                 assert_eq!(
                     parity[row],
                     expected_parity,
-                    "{} computed wrong parity shard {row} for input bit {bit}",
+                    "{} computed wrong parity shard {row} for input bit {input_bit_index}",
                     codec.name()
                 );
             }
@@ -465,11 +499,12 @@ fn check_encode(
     let shard_bytes = stripe[0].len();
     let mut buffers =
         misalignments.map(|misalignment| vec![0x5a; shard_bytes + misalignment + 63 + 9]);
-    let start_offsets: [usize; 14] = std::array::from_fn(|shard| {
-        buffers[shard].as_ptr().align_offset(64) + misalignments[shard]
+    let start_offsets: [usize; 14] = std::array::from_fn(|shard_index| {
+        buffers[shard_index].as_ptr().align_offset(64) + misalignments[shard_index]
     });
-    for (shard, start_offset) in start_offsets.iter().enumerate().take(10) {
-        buffers[shard][*start_offset..start_offset + shard_bytes].copy_from_slice(&stripe[shard]);
+    for (shard_index, start_offset) in start_offsets.iter().enumerate().take(10) {
+        buffers[shard_index][*start_offset..start_offset + shard_bytes]
+            .copy_from_slice(&stripe[shard_index]);
     }
     let mut slices = buffers
         .iter_mut()
@@ -482,23 +517,23 @@ fn check_encode(
     codec
         .encode(&data, &mut parity, with_checksums.then_some(&mut checksums))
         .unwrap();
-    for (shard, start_offset) in start_offsets.iter().enumerate() {
+    for (shard_index, start_offset) in start_offsets.iter().enumerate() {
         assert_eq!(
-            buffers[shard][*start_offset..start_offset + shard_bytes],
-            stripe[shard],
-            "{}: shard {shard} is wrong after encoding",
+            buffers[shard_index][*start_offset..start_offset + shard_bytes],
+            stripe[shard_index],
+            "{}: shard {shard_index} is wrong after encoding",
             codec.name()
         );
         assert!(
-            buffers[shard][start_offset + shard_bytes..]
+            buffers[shard_index][start_offset + shard_bytes..]
                 .iter()
                 .all(|byte| *byte == 0x5a)
         );
         if with_checksums {
             assert_eq!(
-                checksums[shard],
-                block_sums(&stripe[shard]),
-                "{} computed wrong checksums for shard {shard}",
+                checksums[shard_index],
+                block_sums(&stripe[shard_index]),
+                "{} computed wrong checksums for shard {shard_index}",
                 codec.name()
             );
         }
@@ -639,11 +674,11 @@ fn invalid_calls_return_specific_errors() {
         );
 
         let mut parity = [[0x3c; 128]; 4];
-        let mut update = |index: usize, old: &[u8], new: &[u8]| {
+        let mut update = |index: usize, old_data: &[u8], new_data: &[u8]| {
             codec.update(
                 index,
-                old,
-                new,
+                old_data,
+                new_data,
                 &mut parity.each_mut().map(|shard| &mut shard[..]),
             )
         };

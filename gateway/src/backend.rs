@@ -20,7 +20,7 @@ use tenfour_ops::transfer::{
 use tenfour_ops::{AdminHandles, Backend, CommandBuilder, GroupSelector, OpError, QueryBuilder};
 use tenfour_outbound::events::EventTargets;
 use tenfour_remote::replication::DestinationChecker;
-use tenfour_types::direct::Ticket;
+use tenfour_types::direct::DirectReadTicket;
 use tenfour_types::{ConfigVersion, Level, MetaGroupId, ObjectKey, VersionRef};
 
 #[async_trait::async_trait]
@@ -29,7 +29,7 @@ impl Backend for Gateway {
         self.free_bytes()
     }
 
-    async fn readiness(&self) -> Result<(), NotReady> {
+    async fn check_ready(&self) -> Result<(), NotReady> {
         Gateway::readiness(self).await
     }
 
@@ -50,24 +50,24 @@ impl Backend for Gateway {
         self.shared.event_targets.clone()
     }
 
-    fn destination_check(&self) -> Option<Arc<dyn DestinationCheck>> {
+    fn replication_destination_check(&self) -> Option<Arc<dyn DestinationCheck>> {
         Some(Arc::new(DestinationChecker {
             metadata: self.metadata().clone(),
-            keys: self.shared.keys.clone(),
+            keys: self.shared.key_manager.clone(),
         }))
     }
 
     fn keys(&self) -> Arc<KeyManager> {
-        self.shared.keys.clone()
+        self.shared.key_manager.clone()
     }
 
     fn direct_read_settings(&self) -> DirectReadSettings {
         self.shared.direct_reads
     }
 
-    fn issue_ticket(&self, session: u64, expires_s: u64) -> Option<Ticket> {
+    fn issue_ticket(&self, session_id: u64, expires_s: u64) -> Option<DirectReadTicket> {
         let cluster_key = self.shared.cluster_key.expose();
-        Some(Ticket::issue(cluster_key, session, expires_s))
+        Some(DirectReadTicket::issue(cluster_key, session_id, expires_s))
     }
 
     fn feature_level(&self) -> Level {
@@ -100,7 +100,7 @@ impl Backend for Gateway {
         .await
     }
 
-    async fn wait_for_time(
+    async fn wait_for_cluster_time(
         &self,
         authorizer: &dyn Authorize,
         key: &ObjectKey,
@@ -133,16 +133,16 @@ impl Backend for Gateway {
         version: Option<VersionRef>,
         range: ReadRange,
     ) -> Result<OpenObject, ReadError> {
-        let mut should_try_import_source = true;
+        let mut may_read_import_source = true;
         loop {
             let result = self.get_version(authorizer, key, version, range).await;
-            if should_try_import_source
+            if may_read_import_source
                 && matches!(result, Err(ReadError::NoSuchKey | ReadError::NoSuchVersion))
                 && let Some(import) = self.import_for_request(authorizer)?
             {
                 match Box::pin(import.read(key, version, range)).await? {
                     Some(object) => return Ok(object),
-                    None => should_try_import_source = false,
+                    None => may_read_import_source = false,
                 }
             } else {
                 return result.map(OpenObject::boxed);
@@ -195,15 +195,15 @@ impl Backend for Gateway {
     async fn query(
         &self,
         authorizer: &dyn Authorize,
-        group: GroupSelector<'_>,
+        group_selector: GroupSelector<'_>,
         build_query: &QueryBuilder<'_>,
     ) -> Result<IndexResponse, OpError> {
         let build_group_and_query = |bucket: &AuthorizedBucket| {
-            let group = match group {
+            let group_selector = match group_selector {
                 GroupSelector::ForKey(key) => self.metadata().group_of(bucket.id, key),
-                GroupSelector::Id(group) => group,
+                GroupSelector::Id(group_selector) => group_selector,
             };
-            (group, build_query(bucket))
+            (group_selector, build_query(bucket))
         };
         let response = self.query_group(authorizer, build_group_and_query).await?;
         if matches!(response, IndexResponse::ObjectParts(None))

@@ -28,7 +28,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tenfour_erasure::{crc64, crc64_combine, crc64_of_blocks, verify_blocks};
-use tenfour_ops::counters::{Counters, increment};
+use tenfour_ops::counters::{GatewayCounters, increment};
 use tenfour_types::limits::CRC_BLOCK_BYTES;
 use tenfour_types::{Digest, StripeId};
 
@@ -54,10 +54,10 @@ type RangeHasher = BuildHasherDefault<DefaultHasher>;
 /// a stripe id is reused after a metadata restore.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(crate) struct StripeRange {
-    pub(crate) stripe: StripeId,
+    pub(crate) stripe_id: StripeId,
     /// Digest of one parity shard. It identifies the stripe's content, because parity depends on
     /// all of the data.
-    pub(crate) digest: Digest,
+    pub(crate) parity_digest: Digest,
     pub(crate) start: u32,
     pub(crate) end: u32,
 }
@@ -72,7 +72,10 @@ pub(crate) struct PagedExtent {
 impl PagedExtent {
     /// Splits `range`, given as offsets in the stripe, at page boundaries. For each page that
     /// `range` touches, yields the whole page and the part of `range` within it.
-    fn split(self, range: Range<usize>) -> impl Iterator<Item = (StripeRange, StripeRange)> {
+    fn split_at_pages(
+        self,
+        range: Range<usize>,
+    ) -> impl Iterator<Item = (StripeRange, StripeRange)> {
         let to_key = move |start: usize, end: usize| StripeRange {
             start: start as u32,
             end: end as u32,
@@ -88,11 +91,11 @@ impl PagedExtent {
     }
 }
 
-pub(crate) struct Cache {
+pub(crate) struct ReadCache {
     /// `None` if the cache is disabled.
     table: Option<Table<StripeRange, Entry, ByteWeighter, RangeHasher>>,
     doorkeeper: Doorkeeper,
-    counters: Arc<Counters>,
+    counters: Arc<GatewayCounters>,
     /// Size of all live entries, including evicted ones that are still being sent. May briefly
     /// exceed `capacity_bytes`, because a new entry is charged before the capacity check rejects
     /// it.
@@ -116,9 +119,9 @@ impl Weighter<StripeRange, Entry> for ByteWeighter {
     }
 }
 
-impl Cache {
+impl ReadCache {
     /// A capacity of 0 disables the cache.
-    pub(crate) fn new(capacity_bytes: usize, counters: Arc<Counters>) -> Self {
+    pub(crate) fn new(capacity_bytes: usize, counters: Arc<GatewayCounters>) -> Self {
         // A new entry is charged before the table evicts for it, so the reserve must hold a page.
         let reserve_bytes = (capacity_bytes / IN_FLIGHT_RESERVE_DIVISOR)
             .max(PAGE_BYTES + ENTRY_OVERHEAD_BYTES)
@@ -152,35 +155,44 @@ impl Cache {
     }
 
     /// Returns the bytes of `range`, if it lies within one page and is cached.
-    pub(crate) fn get_within_page(&self, pages: PagedExtent, range: Range<usize>) -> Option<Bytes> {
+    pub(crate) fn get_within_page(
+        &self,
+        paged_extent: PagedExtent,
+        range: Range<usize>,
+    ) -> Option<Bytes> {
         let end = range.end;
-        let (page, part) = pages.split(range).next()?;
-        (part.end as usize == end).then(|| self.get(page, part))?
+        let (page, overlap) = paged_extent.split_at_pages(range).next()?;
+        (overlap.end as usize == end).then(|| self.get(page, overlap))?
     }
 
     /// Returns the index of the first cached page among those that `range` overlaps, or `None` if
     /// none is cached.
     pub(crate) fn first_cached_page_index(
         &self,
-        pages: PagedExtent,
+        paged_extent: PagedExtent,
         range: Range<usize>,
     ) -> Option<usize> {
         let table = self.table.as_ref()?;
-        pages
-            .split(range)
-            .position(|(page, part)| table.contains_key(&page) || table.contains_key(&part))
+        paged_extent
+            .split_at_pages(range)
+            .position(|(page, overlap)| table.contains_key(&page) || table.contains_key(&overlap))
     }
 
     /// Offers freshly read data for caching, one page at a time. `chunks`, concatenated, hold the
     /// bytes of `range`.
-    pub(crate) fn offer_pages(&self, pages: PagedExtent, range: Range<usize>, chunks: &[Bytes]) {
+    pub(crate) fn offer_pages(
+        &self,
+        paged_extent: PagedExtent,
+        range: Range<usize>,
+        chunks: &[Bytes],
+    ) {
         if self.table.is_none() {
             return;
         }
         let (mut chunks, mut chunk) = (chunks.iter(), &[][..]);
         let mut page_slices = Vec::new();
-        for (_, key) in pages.split(range) {
-            let mut remaining_bytes = (key.end - key.start) as usize;
+        for (_, overlap) in paged_extent.split_at_pages(range) {
+            let mut remaining_bytes = (overlap.end - overlap.start) as usize;
             page_slices.clear();
             while remaining_bytes > 0 {
                 if chunk.is_empty() {
@@ -193,22 +205,22 @@ impl Cache {
                 page_slices.push(head);
                 (chunk, remaining_bytes) = (tail, remaining_bytes - head.len());
             }
-            self.offer(key, &page_slices);
+            self.offer(overlap, &page_slices);
         }
     }
 
     /// Returns the bytes of `requested_range`, a subrange of `whole_page`, if either range is cached.
     fn get(&self, whole_page: StripeRange, requested_range: StripeRange) -> Option<Bytes> {
         let table = self.table.as_ref()?;
-        let candidates = [whole_page, requested_range]
+        let candidate_keys = [whole_page, requested_range]
             .into_iter()
             .take(if whole_page == requested_range { 1 } else { 2 });
-        for range in candidates {
-            let Some(entry) = table.get(&range) else {
+        for cached_range in candidate_keys {
+            let Some(entry) = table.get(&cached_range) else {
                 continue;
             };
-            let relative_range = (requested_range.start - range.start) as usize
-                ..(requested_range.end - range.start) as usize;
+            let relative_range = (requested_range.start - cached_range.start) as usize
+                ..(requested_range.end - cached_range.start) as usize;
             if entry.is_intact(&relative_range) {
                 increment(&self.counters.cache_hits);
                 self.counters
@@ -218,10 +230,10 @@ impl Cache {
             }
             increment(&self.counters.corrupt_cache_entries);
             tracing::warn!(
-                stripe = %range.stripe,
+                stripe = %cached_range.stripe_id,
                 "a read cache entry failed its checksum (memory corruption); reading from the nodes instead"
             );
-            table.remove(&range);
+            table.remove(&cached_range);
         }
         None
     }
@@ -252,44 +264,48 @@ impl Cache {
     /// Copies the concatenation of `slices` into a new entry, and verifies the copy. Returns `None`
     /// if the cache is full or the copy's checksum does not match.
     fn copy_to_entry(&self, len: usize, slices: &[impl AsRef<[u8]>]) -> Option<Entry> {
-        let weight = (len + ENTRY_OVERHEAD_BYTES) as u64;
+        let charged_bytes = (len + ENTRY_OVERHEAD_BYTES) as u64;
         let charge = MemoryCharge {
             used_bytes: self.used_bytes.clone(),
-            weight,
+            charged_bytes,
         };
-        let previous_used_bytes = self.used_bytes.fetch_add(weight, Ordering::Relaxed);
-        if previous_used_bytes + weight > self.capacity_bytes {
+        let previous_used_bytes = self.used_bytes.fetch_add(charged_bytes, Ordering::Relaxed);
+        if previous_used_bytes + charged_bytes > self.capacity_bytes {
             return None;
         }
         let mut buffer = Vec::with_capacity(len);
         let slices = slices.iter().map(AsRef::as_ref);
         slices
             .clone()
-            .for_each(|part| buffer.extend_from_slice(part));
-        let checksums: Arc<[u64]> = buffer.chunks(CRC_BLOCK_BYTES).map(crc64).collect();
-        let source_crc = slices.fold(0, |crc, part| {
-            crc64_combine(crc, crc64(part), part.len() as u64)
+            .for_each(|slice| buffer.extend_from_slice(slice));
+        let block_checksums: Arc<[u64]> = buffer.chunks(CRC_BLOCK_BYTES).map(crc64).collect();
+        let source_crc = slices.fold(0, |crc, slice| {
+            crc64_combine(crc, crc64(slice), slice.len() as u64)
         });
         let is_verified =
-            buffer.len() == len && crc64_of_blocks(&checksums, len) == Some(source_crc);
+            buffer.len() == len && crc64_of_blocks(&block_checksums, len) == Some(source_crc);
         let bytes = Bytes::from_owner(TrackedBuffer {
             bytes: buffer,
             _charge: charge,
         });
-        is_verified.then(|| Entry { bytes, checksums })
+        is_verified.then(|| Entry {
+            bytes,
+            checksums: block_checksums,
+        })
     }
 }
 
 impl Entry {
     /// Whether the blocks that cover `range` still match their checksums.
     fn is_intact(&self, range: &Range<usize>) -> bool {
-        let first_block = range.start / CRC_BLOCK_BYTES;
+        let first_block_index = range.start / CRC_BLOCK_BYTES;
         let end = range
             .end
             .next_multiple_of(CRC_BLOCK_BYTES)
             .min(self.bytes.len());
-        let blocks = self.bytes.get(first_block * CRC_BLOCK_BYTES..end);
-        blocks.is_some_and(|blocks| verify_blocks(blocks, first_block, &self.checksums).is_ok())
+        let blocks = self.bytes.get(first_block_index * CRC_BLOCK_BYTES..end);
+        blocks
+            .is_some_and(|blocks| verify_blocks(blocks, first_block_index, &self.checksums).is_ok())
     }
 }
 
@@ -307,12 +323,13 @@ impl AsRef<[u8]> for TrackedBuffer {
 
 struct MemoryCharge {
     used_bytes: Arc<AtomicU64>,
-    weight: u64,
+    charged_bytes: u64,
 }
 
 impl Drop for MemoryCharge {
     fn drop(&mut self) {
-        self.used_bytes.fetch_sub(self.weight, Ordering::Relaxed);
+        self.used_bytes
+            .fetch_sub(self.charged_bytes, Ordering::Relaxed);
     }
 }
 
@@ -342,8 +359,8 @@ impl Doorkeeper {
     fn check_and_insert(&self, range: &StripeRange) -> bool {
         let hash = self.hasher.hash_one(range);
         let tag = (hash >> 32) as u32;
-        let index = hash as usize % self.slots.len().max(1);
-        self.slots.get(index).is_some_and(|slot| {
+        let slot_index = hash as usize % self.slots.len().max(1);
+        self.slots.get(slot_index).is_some_and(|slot| {
             // A concurrent update may be lost, which only delays an admission.
             let tags = slot.load(Ordering::Relaxed);
             let is_known = [tags as u32, (tags >> 32) as u32].contains(&tag);
@@ -362,8 +379,8 @@ mod tests {
 
     const KIB: usize = 1 << 10;
 
-    fn new_cache(capacity_bytes: usize) -> Cache {
-        Cache::new(capacity_bytes, Arc::default())
+    fn new_cache(capacity_bytes: usize) -> ReadCache {
+        ReadCache::new(capacity_bytes, Arc::default())
     }
 
     fn stripe_range(stripe_counter: u64, range: Range<usize>) -> StripeRange {
@@ -373,8 +390,8 @@ mod tests {
             counter: stripe_counter,
         };
         StripeRange {
-            stripe,
-            digest: Digest([7; _]),
+            stripe_id: stripe,
+            parity_digest: Digest([7; _]),
             start: range.start as u32,
             end: range.end as u32,
         }
@@ -388,7 +405,7 @@ mod tests {
 
     /// Reads as a GET does, from the cache or else from simulated nodes. Returns true on a cache
     /// hit.
-    fn read_through(cache: &Cache, stripe_counter: u64, length: usize) -> bool {
+    fn read_through(cache: &ReadCache, stripe_counter: u64, length: usize) -> bool {
         let (range, bytes) = (
             stripe_range(stripe_counter, 0..length),
             test_data(stripe_counter, length),
@@ -418,8 +435,8 @@ mod tests {
         };
         let record_read = |start| {
             doorkeeper.check_and_insert(&StripeRange {
-                stripe,
-                digest: Digest([0; _]),
+                stripe_id: stripe,
+                parity_digest: Digest([0; _]),
                 start,
                 end: 9,
             })
@@ -456,7 +473,7 @@ mod tests {
             None
         );
         let other_digest_range = StripeRange {
-            digest: Digest([8; _]),
+            parity_digest: Digest([8; _]),
             ..full_range
         };
         assert_eq!(
@@ -488,35 +505,41 @@ mod tests {
     fn unaligned_range_is_cached_page_by_page() {
         let cache = new_cache(16 << 20);
         let (extent, range) = (700..700 + 4 * PAGE_BYTES + 9, 5000..3 * PAGE_BYTES);
-        let pages = PagedExtent {
+        let paged_extent = PagedExtent {
             extent: stripe_range(1, extent.clone()),
         };
-        let stripe: Bytes = (0..extent.end).map(|index| (index % 251) as u8).collect();
+        let stripe_data: Bytes = (0..extent.end).map(|index| (index % 251) as u8).collect();
         let chunks = [
-            stripe.slice(5000..900_000),
-            stripe.slice(900_000..range.end),
+            stripe_data.slice(5000..900_000),
+            stripe_data.slice(900_000..range.end),
         ];
         for _ in 0..2 {
-            assert_eq!(cache.first_cached_page_index(pages, range.clone()), None);
-            cache.offer_pages(pages, range.clone(), &chunks);
+            assert_eq!(
+                cache.first_cached_page_index(paged_extent, range.clone()),
+                None
+            );
+            cache.offer_pages(paged_extent, range.clone(), &chunks);
         }
-        let (second_page, third_page) = (700 + PAGE_BYTES, 700 + 2 * PAGE_BYTES);
+        let (second_page_start, third_page_start) = (700 + PAGE_BYTES, 700 + 2 * PAGE_BYTES);
         for part in [
-            5000..second_page,
-            second_page + 3..third_page,
-            third_page..range.end,
+            5000..second_page_start,
+            second_page_start + 3..third_page_start,
+            third_page_start..range.end,
         ] {
             assert_eq!(
-                cache.get_within_page(pages, part.clone()),
-                Some(stripe.slice(part))
+                cache.get_within_page(paged_extent, part.clone()),
+                Some(stripe_data.slice(part))
             );
         }
-        assert_eq!(cache.get_within_page(pages, 700..second_page), None);
         assert_eq!(
-            cache.get_within_page(pages, second_page..third_page + 1),
+            cache.get_within_page(paged_extent, 700..second_page_start),
             None
         );
-        assert_eq!(cache.first_cached_page_index(pages, extent), Some(1));
+        assert_eq!(
+            cache.get_within_page(paged_extent, second_page_start..third_page_start + 1),
+            None
+        );
+        assert_eq!(cache.first_cached_page_index(paged_extent, extent), Some(1));
     }
 
     #[test]
@@ -571,23 +594,23 @@ mod tests {
     #[test]
     fn scan_does_not_evict_hot_entries() {
         let cache = new_cache(4 << 20);
-        let hot_objects = 0..200;
+        let hot_object_ids = 0..200;
         for _ in 0..4 {
-            hot_objects.clone().for_each(|object| {
-                read_through(&cache, object, 4 * KIB);
+            hot_object_ids.clone().for_each(|object_id| {
+                read_through(&cache, object_id, 4 * KIB);
             });
         }
         // Scan ten times the capacity, reading every object twice in quick succession.
-        for object in 1000..11_000 {
-            read_through(&cache, object, 4 * KIB);
-            read_through(&cache, object, 4 * KIB);
+        for object_id in 1000..11_000 {
+            read_through(&cache, object_id, 4 * KIB);
+            read_through(&cache, object_id, 4 * KIB);
         }
-        let hits = hot_objects
-            .filter(|object| read_through(&cache, *object, 4 * KIB))
+        let hit_count = hot_object_ids
+            .filter(|object_id| read_through(&cache, *object_id, 4 * KIB))
             .count();
         assert!(
-            hits > 180,
-            "only {hits} of 200 hot objects are still cached"
+            hit_count > 180,
+            "only {hit_count} of 200 hot objects are still cached"
         );
     }
 
@@ -595,15 +618,15 @@ mod tests {
     fn evicted_entries_use_capacity_until_released() {
         let cache = new_cache(4 << 20);
         let mut held_entries = Vec::new();
-        for object in 0..64 {
-            read_through(&cache, object, 256 * KIB);
-            read_through(&cache, object, 256 * KIB);
-            let full_range = stripe_range(object, 0..256 * KIB);
+        for object_id in 0..64 {
+            read_through(&cache, object_id, 256 * KIB);
+            read_through(&cache, object_id, 256 * KIB);
+            let full_range = stripe_range(object_id, 0..256 * KIB);
             held_entries.extend(cache.get(full_range, full_range));
             assert!(cache.used_bytes.load(Ordering::Relaxed) <= 4 << 20);
         }
-        let entries_in_use = held_entries.len();
-        assert!((8..=16).contains(&entries_in_use), "{entries_in_use}");
+        let held_entry_count = held_entries.len();
+        assert!((8..=16).contains(&held_entry_count), "{held_entry_count}");
         held_entries.clear();
         assert!(
             !read_through(&cache, 100, 256 * KIB)

@@ -122,7 +122,7 @@ impl Gateway {
             make_command,
         )
         .await
-        .map(|(_, output)| output)
+        .map(|(_, success)| success)
     }
 
     /// Like `commit`, for a command that references stripes which are already written. Fails with
@@ -143,28 +143,28 @@ impl Gateway {
         // In a bucket that is being imported from another store, the command's key may first have
         // to be imported or tombstoned. Holds the configuration version under which that was last
         // done.
-        let mut import_prepared_at = None;
+        let mut import_prepared_version = None;
         for _ in 0..ATTEMPTS_MAX {
             if expected_bucket_id.is_some_and(|bucket_id| bucket_id != authorization.bucket.id) {
                 return Err(AccessError::NoSuchBucket.into());
             }
-            let ticket = self.lease().allocate_command();
-            let command_id = ticket.id();
+            let command_ticket = self.lease().allocate_command();
+            let command_id = command_ticket.id();
             let command = make_command(&authorization.bucket, command_id);
-            if import_prepared_at != Some(authorization.config_version)
-                && let Some(dependency) = ImportPrerequisite::for_command(&command)
+            if import_prepared_version != Some(authorization.config_version)
+                && let Some(prerequisite) = ImportPrerequisite::for_command(&command)
                 && authorization
                     .bucket
                     .settings
                     .documents
                     .contains_key(TOMBSTONES_DOCUMENT)
             {
-                ticket.abandon();
+                command_ticket.abandon();
                 if let Some(import) = self.import(authorization.bucket.id) {
-                    Box::pin(import.prepare(key, dependency)).await?;
+                    Box::pin(import.satisfy_prerequisite(key, prerequisite)).await?;
                 }
-                dependency.add_tombstone(self, authorizer, key).await?;
-                import_prepared_at = Some(authorization.config_version);
+                prerequisite.add_tombstone(self, authorizer, key).await?;
+                import_prepared_version = Some(authorization.config_version);
                 continue;
             }
             let command = replication::apply_replication_rules(
@@ -172,7 +172,7 @@ impl Gateway {
                 &authorization.bucket.settings,
                 self.metadata().level(),
             );
-            let group = self.metadata().group_of(authorization.bucket.id, key);
+            let group_id = self.metadata().group_of(authorization.bucket.id, key);
             let envelope = Envelope {
                 id: command_id,
                 config: authorization.config_version,
@@ -181,13 +181,13 @@ impl Gateway {
             let bucket_and_key = (authorization.bucket.id, key.clone());
             let pending_command = PendingCommand {
                 gateway: self.clone(),
-                group,
+                group_id,
                 bucket_and_key,
-                ticket,
+                command_ticket,
                 stripes: stripe_tickets,
             };
             match pending_command.execute(envelope).await {
-                (Ok(output), _) => return Ok((command_id, output)),
+                (Ok(success), _) => return Ok((command_id, success)),
                 (
                     Err(CommitError::Rejected(IndexRejection::StaleConfig { current })),
                     returned_tickets,
@@ -200,7 +200,7 @@ impl Gateway {
                     returned_tickets,
                 ) => {
                     stripe_tickets = returned_tickets;
-                    self.rebalance_quota(&authorization.bucket, group, shortfall)
+                    self.rebalance_quota(&authorization.bucket, group_id, shortfall)
                         .await?;
                 }
                 (Err(error), _) => return Err(error),
@@ -240,12 +240,15 @@ impl Gateway {
         let to_query_error = |error: MetadataError| QueryError::Metadata(error.to_string());
         let mut authorization = self.authorize(authorizer).await?;
         for _ in 0..ATTEMPTS_MAX {
-            let (group, query) = make_query(&authorization.bucket);
-            let result = self.single_flight.query(&self.lease(), group, query).await;
-            let (response, ticket) = result.map_err(to_query_error)?;
+            let (group_id, query) = make_query(&authorization.bucket);
+            let result = self
+                .single_flight
+                .query(&self.lease(), group_id, query)
+                .await;
+            let (response, read_ticket) = result.map_err(to_query_error)?;
             if response.config <= authorization.config_version || is_planted(Bug::StalePermissions)
             {
-                return Ok((authorization, response, ticket));
+                return Ok((authorization, response, read_ticket));
             }
             let bucket_id = authorization.bucket.id;
             authorization = self.reauthorize(authorizer, response.config).await?;
@@ -254,7 +257,7 @@ impl Gateway {
             if authorization.bucket.id == bucket_id
                 && response.config <= authorization.config_version
             {
-                return Ok((authorization, response, ticket));
+                return Ok((authorization, response, read_ticket));
             }
         }
         Err(QueryError::Metadata(
@@ -305,9 +308,9 @@ fn check_authorization(
 /// A command in flight, with the tickets that must be marked once its outcome is known.
 struct PendingCommand {
     gateway: Gateway,
-    group: MetaGroupId,
+    group_id: MetaGroupId,
     bucket_and_key: (BucketId, ObjectKey),
-    ticket: CommandTicket,
+    command_ticket: CommandTicket,
     stripes: Vec<StripeTicket>,
 }
 
@@ -337,7 +340,7 @@ impl PendingCommand {
         let commit_future = gateway
             .counters()
             .commit
-            .measure(gateway.metadata().commit(self.group, envelope));
+            .measure(gateway.metadata().commit(self.group_id, envelope));
         let reply = if failpoints::is_armed(failpoints::COMMITTING) {
             run_with_failpoint(commit_future).await
         } else {
@@ -352,25 +355,25 @@ impl PendingCommand {
         reply: Result<IndexReply, MetadataError>,
     ) -> (Result<IndexSuccess, CommitError>, Vec<StripeTicket>) {
         match reply {
-            Ok(Ok(output)) => {
-                self.ticket.mark_decided();
+            Ok(Ok(success)) => {
+                self.command_ticket.mark_decided();
                 self.stripes
                     .into_iter()
                     .for_each(StripeTicket::mark_committed);
-                (Ok(output), Vec::new())
+                (Ok(success), Vec::new())
             }
             // The outcome is unknown, since an earlier transmission of the command may have been
             // applied before the lease ended.
             Ok(Err(IndexRejection::LeaseEnded)) => {
                 self.gateway
                     .shared
-                    .replace_ended_lease(self.ticket.id().lease);
+                    .replace_ended_lease(self.command_ticket.id().lease);
                 (Err(CommitError::OutcomeUnknown), Vec::new())
             }
             Ok(Err(
                 rejection @ (IndexRejection::StaleConfig { .. } | IndexRejection::QuotaExceeded(_)),
             )) => {
-                self.ticket.mark_decided();
+                self.command_ticket.mark_decided();
                 // Mark the stripe tickets here, because the caller may have been cancelled. If the
                 // caller does not retry, it drops the marked tickets, which abandons their stripes.
                 self.stripes
@@ -379,7 +382,7 @@ impl PendingCommand {
                 (Err(CommitError::Rejected(rejection)), self.stripes)
             }
             Ok(Err(rejection)) => {
-                self.ticket.mark_decided();
+                self.command_ticket.mark_decided();
                 self.stripes.into_iter().for_each(StripeTicket::abandon);
                 (Err(CommitError::Rejected(rejection)), Vec::new())
             }
@@ -388,7 +391,7 @@ impl PendingCommand {
                 (Err(CommitError::OutcomeUnknown), Vec::new())
             }
             Err(error) => {
-                self.ticket.abandon();
+                self.command_ticket.abandon();
                 self.stripes.into_iter().for_each(StripeTicket::abandon);
                 (Err(CommitError::Metadata(error.to_string())), Vec::new())
             }
@@ -402,7 +405,8 @@ impl PendingCommand {
     /// metadata service applies each id only once. The no-op therefore either returns the original
     /// command's reply, or prevents the original from being applied later.
     async fn resolve_outcome(self) {
-        let (command_id, (bucket_id, key)) = (self.ticket.id(), self.bucket_and_key.clone());
+        let (command_id, (bucket_id, key)) =
+            (self.command_ticket.id(), self.bucket_and_key.clone());
         let command = IndexCommand::AbortUpload {
             bucket: bucket_id,
             key,
@@ -424,7 +428,7 @@ impl PendingCommand {
             if let Ok(reply) = self
                 .gateway
                 .metadata()
-                .commit(self.group, envelope.clone())
+                .commit(self.group_id, envelope.clone())
                 .await
             {
                 drop(self.handle_reply(Ok(reply)));
@@ -435,12 +439,12 @@ impl PendingCommand {
 }
 
 /// Triggers the failpoint when the commit finishes or after a short delay, whichever is first.
-async fn run_with_failpoint<F: Future>(commit: F) -> F::Output {
-    let mut commit = std::pin::pin!(commit);
+async fn run_with_failpoint<F: Future>(commit_future: F) -> F::Output {
+    let mut commit_future = std::pin::pin!(commit_future);
     tokio::select! {
         biased;
-        reply = &mut commit => { failpoints::trigger(failpoints::COMMITTING); reply }
-        () = tokio::time::sleep(COMMITTING_FAILPOINT_DELAY) => { failpoints::trigger(failpoints::COMMITTING); commit.await }
+        reply = &mut commit_future => { failpoints::trigger(failpoints::COMMITTING); reply }
+        () = tokio::time::sleep(COMMITTING_FAILPOINT_DELAY) => { failpoints::trigger(failpoints::COMMITTING); commit_future.await }
     }
 }
 

@@ -47,16 +47,16 @@ fn configured_failpoint() -> Option<&'static Failpoint> {
         .get_or_init(|| {
             std::env::var("TENFOUR_STOP_AT")
                 .ok()
-                .map(|text| parse(&text))
+                .map(|text| parse_failpoint(&text))
         })
         .as_ref()
 }
 
-fn parse(text: &str) -> Failpoint {
-    let (name, count) = text.rsplit_once(':').unwrap_or((text, "1"));
+fn parse_failpoint(text: &str) -> Failpoint {
+    let (name, hit_count) = text.rsplit_once(':').unwrap_or((text, "1"));
     Failpoint {
         name: name.to_owned(),
-        hits_left: AtomicU64::new(count.parse().unwrap_or(1).max(1)),
+        hits_left: AtomicU64::new(hit_count.parse().unwrap_or(1).max(1)),
     }
 }
 
@@ -86,12 +86,12 @@ mod tests {
 
     #[test]
     fn failpoint_parses_with_or_without_count() {
-        let failpoint = parse("put.sending:3");
+        let failpoint = parse_failpoint("put.sending:3");
         assert_eq!(
             (failpoint.name.as_str(), failpoint.hits_left.into_inner()),
             ("put.sending", 3)
         );
-        let failpoint = parse("put.durable");
+        let failpoint = parse_failpoint("put.durable");
         assert_eq!(
             (failpoint.name.as_str(), failpoint.hits_left.into_inner()),
             ("put.durable", 1)

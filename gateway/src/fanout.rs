@@ -21,7 +21,7 @@ mod substitutes;
 use crate::failpoints;
 use crate::memory::{RecordBuffer, RecordBufferGuard};
 use crate::nodes::{Credit, Inbox, NodeError, StoreAck, StoreResponse};
-use crate::shared::Shared;
+use crate::shared::GatewayState;
 use crate::stripe::{AddressedStripe, EncodedStripe, StripeError};
 use placement::{Placement, Reservation};
 use std::collections::VecDeque;
@@ -32,13 +32,13 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tenfour_ops::counters::increment;
 use tenfour_ops::trace::{self, ShardLocation};
-use tenfour_ops::transport::Transports;
+use tenfour_ops::transport::TransportSet;
 use tenfour_placement::{ClusterMap, Tolerance};
 use tenfour_rdma::Frozen;
 use tenfour_types::Scaled;
 use tenfour_types::limits::TOTAL_SHARDS;
 use tenfour_types::shard_service::ShardError;
-use tenfour_types::{DiskId, Epoch, NodeId, Override, ShardIndex, StripeRow};
+use tenfour_types::{DiskId, Epoch, NodeId, PlacementOverride, ShardIndex, StripeRow};
 use tokio::time::{Instant, sleep_until, timeout};
 
 /// How long to wait for a shard's initial disk, counted from the send, before settling for a
@@ -67,7 +67,7 @@ impl From<StripeError> for FanoutError {
 /// A stripe whose shards are all durable, and their locations.
 pub(crate) struct DurableStripe {
     row: StripeRow,
-    transports: Transports,
+    transports: TransportSet,
 }
 
 impl DurableStripe {
@@ -77,29 +77,29 @@ impl DurableStripe {
         epoch: Epoch,
         placement: &Placement,
         acknowledged_copies: &[Option<(DiskId, StoreAck)>; TOTAL_SHARDS],
-        transports: Transports,
+        transports: TransportSet,
     ) -> Option<Self> {
-        let mut overrides = Vec::new();
+        let mut placement_overrides = Vec::new();
         for index in stripe.shape().shards() {
             let (disk, _) = acknowledged_copies[index.get()].as_ref()?;
             if placement.home_disks[index.get()] != *disk {
-                overrides.push(Override { index, disk: *disk });
+                placement_overrides.push(PlacementOverride { index, disk: *disk });
             }
         }
         let row = StripeRow {
             id: stripe.id(),
-            group: placement.group,
+            group: placement.group_id,
             epoch,
             data_bytes: stripe.data_bytes(),
             live_bytes: stripe.data_bytes(),
             digests: stripe.digests,
-            overrides,
+            overrides: placement_overrides,
         };
         Some(Self { row, transports })
     }
 
     /// Returns the transports that carried the shards.
-    pub(crate) fn transports(&self) -> Transports {
+    pub(crate) fn transports(&self) -> TransportSet {
         self.transports
     }
 
@@ -112,18 +112,18 @@ impl DurableStripe {
 /// Writes a stripe to the nodes. Calls `on_buffers_final` just before the shards are sent. By then
 /// the shard headers are written, and the stripe's buffers no longer change.
 pub(crate) async fn write_stripe_shards(
-    shared: &Shared,
+    gateway_state: &GatewayState,
     encoded_stripe: EncodedStripe,
     on_buffers_final: impl FnOnce(&AddressedStripe),
 ) -> Result<DurableStripe, FanoutError> {
-    let deadline = Instant::now() + shared.write_timeout;
+    let deadline = Instant::now() + gateway_state.write_timeout;
     let Reservation {
         map,
         placement,
         min_tolerance,
         credits,
-    } = placement::reserve(
-        shared,
+    } = placement::reserve_placement(
+        gateway_state,
         encoded_stripe.id(),
         encoded_stripe.shape(),
         deadline,
@@ -136,14 +136,14 @@ pub(crate) async fn write_stripe_shards(
         .zip(&placement.home_disks)
         .filter(|(initial_disk, home_disk)| initial_disk != home_disk)
         .count();
-    shared
+    gateway_state
         .counters
         .substitute_writes
         .fetch_add(substitute_count as u64, Ordering::Relaxed);
     let stripe = encoded_stripe.write_headers(&placement.initial_disks, map.epoch)?;
     on_buffers_final(&stripe);
     let mut fanout = Fanout {
-        shared,
+        gateway_state,
         map,
         placement,
         min_tolerance,
@@ -156,14 +156,14 @@ pub(crate) async fn write_stripe_shards(
         failed_disks: Vec::new(),
         shards_awaiting_new_map: Vec::new(),
         shards_to_retry_on_home_disk: Vec::new(),
-        transports: Transports::default(),
+        transports: TransportSet::default(),
     };
-    fanout.post_initial(credits);
+    fanout.post_initial_attempts(credits);
     failpoints::trigger(failpoints::SENT);
     let write_result = fanout
         .wait_until_durable(deadline)
         .await
-        .and_then(|()| fanout.check_spread());
+        .and_then(|()| fanout.check_min_tolerance());
     fanout.trace_outstanding_attempts();
     let Fanout {
         map,
@@ -178,7 +178,7 @@ pub(crate) async fn write_stripe_shards(
             .ok_or_else(|| {
                 FanoutError::Unavailable("not all shards were acknowledged".to_owned())
             })?;
-    increment(&shared.counters.stripes);
+    increment(&gateway_state.counters.stripes);
     Ok(durable_stripe)
 }
 
@@ -197,7 +197,7 @@ struct Attempt<'a> {
 }
 
 struct Fanout<'a> {
-    shared: &'a Shared,
+    gateway_state: &'a GatewayState,
     /// The cluster map that `placement` is based on. The stripe is committed with this map's epoch.
     map: Arc<ClusterMap>,
     placement: Placement,
@@ -221,7 +221,7 @@ struct Fanout<'a> {
     /// because a newer map has changed that disk.
     shards_to_retry_on_home_disk: Vec<ShardIndex>,
     /// The transports used so far.
-    transports: Transports,
+    transports: TransportSet,
 }
 
 /// A shard and the disk chosen for it, with the staging slot and the buffer needed to send a copy
@@ -236,12 +236,14 @@ impl<'a> Fanout<'a> {
     /// store more shards than it has slots. Such a shard is queued for its home disk. A substitute
     /// is not used, because it could put two shards on one disk and lower the stripe's failure
     /// tolerance.
-    fn post_initial(&mut self, credits: Vec<Option<Credit>>) {
+    fn post_initial_attempts(&mut self, credits: Vec<Option<Credit>>) {
         for (index, credit) in self.stripe.shape().shards().zip(credits) {
             let disk = self.placement.initial_disks[index.get()];
             failpoints::trigger(failpoints::SENDING);
             match (credit, self.stripe.record(index)) {
-                (Some(credit), Some(record)) => self.post(index, disk, credit, record, None),
+                (Some(credit), Some(shard_record)) => {
+                    self.post_shard(index, disk, credit, shard_record, None);
+                }
                 _ => {
                     self.shards_to_retry_on_home_disk.push(index);
                     self.shards_to_send.push_back(index);
@@ -250,21 +252,21 @@ impl<'a> Fanout<'a> {
         }
     }
 
-    fn post(
+    fn post_shard(
         &mut self,
         index: ShardIndex,
         disk: DiskId,
         credit: Credit,
-        record: Frozen,
+        shard_record: Frozen,
         copy_buffer: Option<RecordBufferGuard<'a>>,
     ) {
-        let (provider, record_bytes) = (credit.provider(), record.len());
+        let (provider, record_bytes) = (credit.provider(), shard_record.len());
         let post_failed = credit
-            .post(disk, record, &self.inbox, self.attempts.len())
+            .write_record(disk, shard_record, &self.inbox, self.attempts.len())
             .is_err();
         if !post_failed {
             self.transports.insert(provider);
-            self.shared
+            self.gateway_state
                 .counters
                 .traffic
                 .record_store(provider, record_bytes);
@@ -290,14 +292,14 @@ impl<'a> Fanout<'a> {
         let inbox = self.inbox.clone();
         let mut acquire_future: Option<AcquireFuture<'a>> = None;
         let mut map_refresh: Option<MapRefresh<'a>> = None;
-        let mut next_check_at = Instant::now() + self.shared.nodes.store_hedge_delay();
+        let mut next_check_at = Instant::now() + self.gateway_state.nodes.store_hedge_delay();
         let shape = self.stripe.shape();
         while shape.shards().any(|index| self.is_not_durable(index)) {
             if acquire_future.is_none() {
                 acquire_future = self.prepare_next_attempt(deadline)?;
             }
             if map_refresh.is_none() && !self.shards_awaiting_new_map.is_empty() {
-                map_refresh = Some(Box::pin(self.shared.newer_map(self.map.epoch)));
+                map_refresh = Some(Box::pin(self.gateway_state.fetch_newer_map(self.map.epoch)));
             }
             // Wait for all initial responses together, to save wake-ups. After a hedge or retry,
             // wake for each response.
@@ -306,14 +308,14 @@ impl<'a> Fanout<'a> {
                 .iter()
                 .filter(|attempt| !attempt.is_finished)
                 .count();
-            let min_responses = if self.attempts.len() > shape.total_shards() {
+            let min_response_count = if self.attempts.len() > shape.total_shards() {
                 1
             } else {
                 outstanding_count
             };
             tokio::select! {
                 biased;
-                responses = inbox.take(min_responses) => responses.into_iter().for_each(|response| self.handle_response(response)),
+                responses = inbox.take(min_response_count) => responses.into_iter().for_each(|response| self.handle_response(response)),
                 acquire_result = await_if_some(&mut acquire_future) => {
                     acquire_future = None;
                     self.handle_acquired(acquire_result);
@@ -328,8 +330,8 @@ impl<'a> Fanout<'a> {
                     }
                     inbox.take_now().into_iter().for_each(|response| self.handle_response(response));
                     self.promote_standbys();
-                    self.hedge();
-                    next_check_at = Instant::now() + self.shared.nodes.store_hedge_delay();
+                    self.hedge_overdue_shards();
+                    next_check_at = Instant::now() + self.gateway_state.nodes.store_hedge_delay();
                 }
             }
         }
@@ -349,13 +351,13 @@ impl<'a> Fanout<'a> {
             attempt.started_at,
         );
         trace::record_shard_span("store shard", started_at.into_std(), || {
-            let shard = ShardLocation {
+            let location = ShardLocation {
                 node: self.map.node_of(disk),
                 disk,
                 index,
             };
             (
-                shard,
+                location,
                 response.result.as_ref().err().map(ToString::to_string),
             )
         });
@@ -373,9 +375,9 @@ impl<'a> Fanout<'a> {
                 self.failed_disks.push(disk);
                 if let NodeError::Rejected(error) = failure {
                     if error == ShardError::DiskFull {
-                        increment(&self.shared.disk_full_rejections);
+                        increment(&self.gateway_state.disk_full_rejections);
                     }
-                    self.shared.nodes.record_rejection(disk, error);
+                    self.gateway_state.nodes.record_rejection(disk, error);
                 }
                 self.promote_standbys();
                 if self.standby_copies[index.get()].is_none() {
@@ -396,12 +398,12 @@ impl<'a> Fanout<'a> {
         } in self.attempts.iter().filter(|attempt| !attempt.is_finished)
         {
             trace::record_shard_span("store shard", started_at.into_std(), || {
-                let shard = ShardLocation {
+                let location = ShardLocation {
                     node: self.map.node_of(*disk),
                     disk: *disk,
                     index: *index,
                 };
-                (shard, Some(trace::HEDGED_MESSAGE.to_owned()))
+                (location, Some(trace::HEDGED_MESSAGE.to_owned()))
             });
         }
     }
@@ -464,8 +466,8 @@ impl<'a> Fanout<'a> {
     }
 
     /// Requests a substitute for every shard whose latest attempt is overdue.
-    fn hedge(&mut self) {
-        let hedge_delay = self.shared.nodes.store_hedge_delay();
+    fn hedge_overdue_shards(&mut self) {
+        let hedge_delay = self.gateway_state.nodes.store_hedge_delay();
         for index in self.stripe.shape().shards() {
             let latest_attempt = self
                 .attempts
@@ -478,7 +480,7 @@ impl<'a> Fanout<'a> {
                     !attempt.is_finished && attempt.started_at.elapsed() >= hedge_delay
                 })
             {
-                increment(&self.shared.counters.write_hedges);
+                increment(&self.gateway_state.counters.write_hedges);
                 self.queue_next_attempt(index);
             }
         }
@@ -518,19 +520,19 @@ impl<'a> Fanout<'a> {
             };
             match chosen_disk.and_then(|disk| Some((disk, self.map.node_of(disk)?))) {
                 Some((disk, node)) => {
-                    let timeout = self
-                        .shared
+                    let max_wait = self
+                        .gateway_state
                         .nodes
                         .store_hedge_delay()
                         .min(deadline - Instant::now());
                     let record_bytes = self.stripe.record_bytes();
                     return Ok(Some(Box::pin(acquire_slot_and_buffer(
-                        self.shared,
+                        self.gateway_state,
                         index,
                         disk,
                         node,
                         record_bytes,
-                        timeout,
+                        max_wait,
                     ))));
                 }
                 None if has_attempt_in_flight => {}
@@ -548,21 +550,22 @@ impl<'a> Fanout<'a> {
         if !self.is_not_durable(index) {
             return;
         }
-        let copied_bytes =
+        let copied_len =
             self.stripe
                 .copy_record_for(index, disk, self.map.epoch, copy_buffer.bytes());
-        if let Some((guard, record)) = copied_bytes.and_then(|bytes| copy_buffer.freeze(bytes)) {
+        if let Some((guard, shard_record)) = copied_len.and_then(|bytes| copy_buffer.freeze(bytes))
+        {
             if self.placement.home_disks[index.get()] != disk {
-                increment(&self.shared.counters.substitute_writes);
+                increment(&self.gateway_state.counters.substitute_writes);
             }
-            self.post(index, disk, credit, record, Some(guard));
+            self.post_shard(index, disk, credit, shard_record, Some(guard));
         }
     }
 
     /// Handles a `StaleEpoch` rejection: the shard's home disk has changed since the cluster map
     /// with this `epoch`.
     fn handle_stale_map(&mut self, index: ShardIndex, epoch: Epoch) {
-        increment(&self.shared.counters.stale_map_rejections);
+        increment(&self.gateway_state.counters.stale_map_rejections);
         if self.map.epoch == epoch {
             return self.shards_awaiting_new_map.push(index);
         }
@@ -574,7 +577,7 @@ impl<'a> Fanout<'a> {
     fn apply_map(&mut self, newer_map: Option<Arc<ClusterMap>>) {
         let rejected_shards = std::mem::take(&mut self.shards_awaiting_new_map);
         if let Some(map) = newer_map
-            && let Some(placement_group) = map.placement_group(self.placement.group)
+            && let Some(placement_group) = map.placement_group(self.placement.group_id)
         {
             self.placement.home_disks = placement_group.slots.each_ref().map(|slot| slot.disk);
             self.map = map;
@@ -587,7 +590,7 @@ impl<'a> Fanout<'a> {
 }
 
 async fn acquire_slot_and_buffer(
-    gateway_state: &Shared,
+    gateway_state: &GatewayState,
     index: ShardIndex,
     disk: DiskId,
     node: NodeId,

@@ -3,14 +3,14 @@
 //! A gateway holds only soft state: a lease, versioned caches and connections. Its handles are
 //! cheap to clone.
 
-use crate::cache::Cache;
+use crate::cache::ReadCache;
 use crate::etag::{EtagFactory, EtagKind};
 use crate::latency::LatencyTracker;
 use crate::memory::Memory;
-use crate::nodes::{Nodes, NodesConfig};
+use crate::nodes::{NodeRegistry, NodesConfig};
 use crate::pack::Packer;
-use crate::readiness::Readiness;
-use crate::shared::{LeaseRenewal, PIN_COMMITS_MAX, Shared};
+use crate::readiness::ReadinessChecker;
+use crate::shared::{GatewayState, LeaseReplacement, PIN_COMMITS_MAX};
 use crate::single_flight::SingleFlight;
 use crate::usage::UsageCache;
 use arc_swap::ArcSwap;
@@ -24,7 +24,7 @@ use tenfour_kms::service::ServiceConfigError;
 use tenfour_kms::{KeyManager, KeysConfig};
 use tenfour_metadata_client::{Lease, Metadata, MetadataConfig, MetadataError};
 use tenfour_ops::NotReady;
-use tenfour_ops::counters::Counters;
+use tenfour_ops::counters::GatewayCounters;
 use tenfour_ops::direct::DirectReadSettings;
 use tenfour_ops::encryption::EncryptionSettings;
 use tenfour_ops::lifecycle::DEFAULT_DAY_LENGTH;
@@ -193,10 +193,10 @@ impl StartError {
 /// A handle to a running gateway. Clones refer to the same gateway.
 #[derive(Clone)]
 pub struct Gateway {
-    pub(crate) shared: Arc<Shared>,
+    pub(crate) shared: Arc<GatewayState>,
     pub(crate) packer: Arc<Packer>,
     pub(crate) single_flight: SingleFlight,
-    readiness: Arc<Readiness>,
+    readiness: Arc<ReadinessChecker>,
 }
 
 impl Gateway {
@@ -228,16 +228,16 @@ impl Gateway {
             config.keys.clone(),
         )?);
         let domain = open_domain(&config)?;
-        let counters = Arc::<Counters>::default();
+        let counters = Arc::<GatewayCounters>::default();
         let etag_factory = EtagFactory::start(config.etag, counters.clone())
             .map_err(StartError::HashingThreads)?;
         // Acquiring the lease must be the last step that can fail, because a later error would
         // leave the lease open.
         let lease = metadata.acquire_lease(&config.name).await?;
         let memory = Memory::new(domain.pool().clone(), config.memory_timeout.scaled());
-        let nodes = Nodes::start(
+        let nodes = NodeRegistry::start(
             NodesConfig {
-                cluster: config.cluster,
+                cluster_id: config.cluster,
                 endpoint_upgrade_interval: config.fabric_upgrade_interval.scaled(),
                 node_down_timeout: config.node_down_timeout.scaled(),
                 store_latency: LatencyTracker::new(
@@ -262,22 +262,22 @@ impl Gateway {
         nodes
             .wait_for_connections(INITIAL_CONNECT_TIMEOUT.scaled())
             .await;
-        let gateway_state = Arc::new(Shared {
+        let gateway_state = Arc::new(GatewayState {
             name: config.name,
-            cluster: config.cluster,
+            cluster_id: config.cluster,
             cluster_key: config.cluster_key,
             metadata,
             lease: ArcSwap::from_pointee(lease),
-            lease_renewal: LeaseRenewal::default(),
+            lease_replacement: LeaseReplacement::default(),
             map_refresh_lock: tokio::sync::Mutex::new(()),
             nodes,
             memory,
-            cache: Cache::new(config.cache_bytes, counters.clone()),
+            cache: ReadCache::new(config.cache_bytes, counters.clone()),
             codec: config.codec,
             etag_factory,
             counters,
             event_targets,
-            keys,
+            key_manager: keys,
             disk_full_rejections: AtomicU64::new(0),
             write_timeout: config.write_timeout.scaled(),
             read_timeout: config.read_timeout.scaled(),
@@ -288,9 +288,9 @@ impl Gateway {
             encryption: config.encryption,
             direct_reads: config.direct_reads,
             usage_cache: UsageCache::default(),
-            imports: Arc::default(),
+            import_state: Arc::default(),
         });
-        gateway_state.keys.spawn_maintenance();
+        gateway_state.key_manager.spawn_maintenance();
         let packer = Packer::new(gateway_state.clone(), config.memory_timeout.scaled());
         let single_flight = SingleFlight::new(gateway_state.counters.clone());
         Ok(Self {
@@ -330,13 +330,13 @@ impl Gateway {
             .await
     }
 
-    pub fn counters(&self) -> &Counters {
+    pub fn counters(&self) -> &GatewayCounters {
         &self.shared.counters
     }
 
     /// Returns the manager that wraps and unwraps object keys.
     pub fn keys(&self) -> &KeyManager {
-        &self.shared.keys
+        &self.shared.key_manager
     }
 
     /// Returns the number of nodes that are currently responsive.
@@ -367,7 +367,7 @@ impl Gateway {
         let lease = Lease::clone(&self.lease());
         // First publish the lease's watermark, the id below which all its operations are decided.
         // That saves the metadata service from looking up those operations when it ends the lease.
-        if let Err(error) = lease.publish().await {
+        if let Err(error) = lease.publish_watermarks().await {
             tracing::debug!(%error, "failed to publish the lease's final watermark during shutdown");
         }
         if let Err(error) = lease.end().await {

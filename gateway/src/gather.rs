@@ -19,7 +19,7 @@ pub(crate) use many::gather_many;
 
 use crate::memory::{Flow, MemoryExhausted};
 use crate::nodes::{FetchResponse, HealthView, Inbox, Link, NodeError};
-use crate::shared::Shared;
+use crate::shared::GatewayState;
 use bytes::Bytes;
 use holders::{FailedHolder, RetryState};
 use plan::{FetchPlan, ShardRange, ShardState};
@@ -30,7 +30,7 @@ use tenfour_erasure::geometry::StripeGeometry;
 use tenfour_erasure::verify_blocks;
 use tenfour_ops::counters::increment;
 use tenfour_ops::trace;
-use tenfour_ops::transport::Transports;
+use tenfour_ops::transport::TransportSet;
 use tenfour_placement::ClusterMap;
 use tenfour_rdma::{Buffer, Frozen, Grant};
 use tenfour_types::bugs::{Bug, is_planted};
@@ -58,7 +58,7 @@ impl From<MemoryExhausted> for GatherError {
 /// An in-progress read of a stripe range. Nodes keep writing into the read's buffers even while the
 /// future is not being polled.
 pub(crate) struct Gather {
-    shared: Arc<Shared>,
+    gateway_state: Arc<GatewayState>,
     memory_account: Flow,
     map: Arc<ClusterMap>,
     health_view: HealthView,
@@ -118,8 +118,8 @@ impl Gather {
     /// shards. If `may_wait_for_resources` is true, waits for both; the caller must then hold no
     /// pool memory, or it could deadlock. Otherwise, returns `None` when either is lacking.
     pub(crate) async fn start(
-        gateway_state: &Arc<Shared>,
-        flow: Flow,
+        gateway_state: &Arc<GatewayState>,
+        memory_account: Flow,
         row: &Arc<StripeRow>,
         range: Range<usize>,
         may_wait_for_resources: bool,
@@ -133,8 +133,8 @@ impl Gather {
         let geometry = StripeGeometry::with_shape(row.data_bytes as usize, row.shape())
             .ok_or_else(invalid_row_error)?;
         let mut gather = Self {
-            shared: gateway_state.clone(),
-            memory_account: flow,
+            gateway_state: gateway_state.clone(),
+            memory_account,
             map: gateway_state.metadata.map(),
             health_view: gateway_state.nodes.view_for_reading(),
             row: row.clone(),
@@ -153,33 +153,34 @@ impl Gather {
             gather.restart_fetches().await?;
             return Ok(Some(gather));
         }
-        let Some(fetches) = gather.next_fetches() else {
+        let Some(planned_fetches) = gather.next_fetches() else {
             return Ok(None);
         };
-        let has_memory = gather.try_send_fetches(fetches) != SendStatus::NoMemory;
+        let has_memory = gather.try_send_fetches(planned_fetches) != SendStatus::NoMemory;
         Ok(has_memory.then_some(gather))
     }
 
     /// Returns the transports that a read of this range would use if no fetch failed.
     pub(crate) fn expected_transports(
-        gateway_state: &Shared,
+        gateway_state: &GatewayState,
         row: &StripeRow,
         range: Range<usize>,
-    ) -> Transports {
+    ) -> TransportSet {
         let map = gateway_state.metadata.map();
         let Some(geometry) = StripeGeometry::with_shape(row.data_bytes as usize, row.shape())
         else {
-            return Transports::default();
+            return TransportSet::default();
         };
-        let links = plan::needed_ranges(geometry, range)
-            .into_iter()
-            .filter_map(|shard_range| {
-                let mut nodes = map
-                    .shard_locations(row, shard_range.index)
-                    .filter_map(|disk| map.node_of(disk));
-                nodes.find_map(|node| gateway_state.nodes.link(node))
-            });
-        links.map(|link| link.provider()).collect()
+        let node_links =
+            plan::needed_ranges(geometry, range)
+                .into_iter()
+                .filter_map(|shard_range| {
+                    let mut nodes = map
+                        .shard_locations(row, shard_range.index)
+                        .filter_map(|disk| map.node_of(disk));
+                    nodes.find_map(|node| gateway_state.nodes.link_or_wake(node))
+                });
+        node_links.map(|link| link.provider()).collect()
     }
 
     /// Waits for the data, and returns it in order. Cancel safe.
@@ -196,8 +197,8 @@ impl Gather {
     async fn wait_for_enough_shards(&mut self) -> Result<(), GatherError> {
         let deadline = self.get_or_start_deadline();
         while !plan::has_enough_shards(&self.needed_ranges, &self.shards) {
-            let fetches = self.plan_fetches_with_retry().await?;
-            match self.try_send_fetches(fetches) {
+            let planned_fetches = self.plan_fetches_with_retry().await?;
+            match self.try_send_fetches(planned_fetches) {
                 SendStatus::AllSent => {}
                 SendStatus::SomeFailed => continue,
                 SendStatus::NoMemory => {
@@ -208,7 +209,7 @@ impl Gather {
             if plan::has_enough_shards(&self.needed_ranges, &self.shards) {
                 break;
             }
-            let hedge_delay = self.shared.nodes.fetch_hedge_delay();
+            let hedge_delay = self.gateway_state.nodes.fetch_hedge_delay();
             let oldest_sent_at = self
                 .fetches
                 .iter()
@@ -249,13 +250,13 @@ impl Gather {
     fn get_or_start_deadline(&mut self) -> Instant {
         *self
             .deadline
-            .get_or_insert_with(|| Instant::now() + self.shared.read_timeout)
+            .get_or_insert_with(|| Instant::now() + self.gateway_state.read_timeout)
     }
 
     /// Returns the fetches to send now, or `None` if too few shards are available.
     fn next_fetches(&self) -> Option<Vec<(ShardIndex, Range<usize>)>> {
         match plan::plan_fetches(&self.needed_ranges, &self.shards) {
-            FetchPlan::Fetch(fetches) => Some(fetches),
+            FetchPlan::Fetch(planned_fetches) => Some(planned_fetches),
             FetchPlan::Impossible => None,
         }
     }
@@ -266,8 +267,8 @@ impl Gather {
         &mut self,
     ) -> Result<Vec<(ShardIndex, Range<usize>)>, GatherError> {
         loop {
-            if let Some(fetches) = self.next_fetches() {
-                return Ok(fetches);
+            if let Some(planned_fetches) = self.next_fetches() {
+                return Ok(planned_fetches);
             }
             if !self.prepare_retry().await {
                 return Err(self.unavailable_error());
@@ -275,13 +276,16 @@ impl Gather {
         }
     }
 
-    fn try_send_fetches(&mut self, fetches: Vec<(ShardIndex, Range<usize>)>) -> SendStatus {
-        if fetches.is_empty() {
+    fn try_send_fetches(&mut self, planned_fetches: Vec<(ShardIndex, Range<usize>)>) -> SendStatus {
+        if planned_fetches.is_empty() {
             return SendStatus::AllSent;
         }
-        let lengths: Vec<usize> = fetches.iter().map(|(_, range)| range.len()).collect();
-        match self.shared.memory.try_take(&lengths) {
-            Some(buffers) => self.send_fetches(fetches, buffers),
+        let buffer_lengths: Vec<usize> = planned_fetches
+            .iter()
+            .map(|(_, range)| range.len())
+            .collect();
+        match self.gateway_state.memory.try_take(&buffer_lengths) {
+            Some(buffers) => self.send_fetches(planned_fetches, buffers),
             None => SendStatus::NoMemory,
         }
     }
@@ -293,30 +297,33 @@ impl Gather {
         self.fetches.clear();
         self.inbox = Inbox::new();
         self.shards.iter_mut().for_each(ShardState::clear_blocks);
-        let fetches = self.plan_fetches_with_retry().await?;
-        let lengths: Vec<usize> = fetches.iter().map(|(_, range)| range.len()).collect();
+        let planned_fetches = self.plan_fetches_with_retry().await?;
+        let buffer_lengths: Vec<usize> = planned_fetches
+            .iter()
+            .map(|(_, range)| range.len())
+            .collect();
         let buffers = self
-            .shared
+            .gateway_state
             .memory
-            .take_for_user(self.memory_account, &lengths)
+            .take_for_user(self.memory_account, &buffer_lengths)
             .await?;
-        self.send_fetches(fetches, buffers);
+        self.send_fetches(planned_fetches, buffers);
         Ok(())
     }
 
     fn send_fetches(
         &mut self,
-        fetches: Vec<(ShardIndex, Range<usize>)>,
+        planned_fetches: Vec<(ShardIndex, Range<usize>)>,
         buffers: Vec<Buffer>,
     ) -> SendStatus {
         let mut status = SendStatus::AllSent;
-        for ((index, range), buffer) in fetches.into_iter().zip(buffers) {
+        for ((index, range), buffer) in planned_fetches.into_iter().zip(buffers) {
             if !self
                 .needed_ranges
                 .iter()
                 .any(|shard_range| shard_range.index == index)
             {
-                increment(&self.shared.counters.read_hedges);
+                increment(&self.gateway_state.counters.read_hedges);
             }
             let Some((disk, _)) = self.next_holder(index) else {
                 self.shards[index.get()].is_failed = true;
@@ -345,10 +352,10 @@ impl Gather {
         let link: Arc<Link> = self
             .map
             .node_of(disk)
-            .and_then(|node| self.shared.nodes.link(node))
+            .and_then(|node| self.gateway_state.nodes.link_or_wake(node))
             .ok_or(NodeError::Disconnected)?;
-        let tag = self.fetches.len();
-        self.shared
+        let fetch_index = self.fetches.len();
+        self.gateway_state
             .counters
             .traffic
             .record_fetch(link.provider(), range.len());
@@ -362,17 +369,17 @@ impl Gather {
             sent_at,
             is_completed,
         });
-        let epoch_and_feature_level = (epoch, self.shared.metadata.level());
-        let send_result = link.fetch(
+        let epoch_and_feature_level = (epoch, self.gateway_state.metadata.level());
+        let send_result = link.send_fetch(
             self.shard_ref(index, disk),
             epoch_and_feature_level,
             range,
             buffer,
             &self.inbox,
-            tag,
+            fetch_index,
         );
         // A request that was not sent gets no response, so remove its entry.
-        send_result.inspect_err(|_| self.fetches.truncate(tag))
+        send_result.inspect_err(|_| self.fetches.truncate(fetch_index))
     }
 
     fn shard_ref(&self, index: ShardIndex, disk: DiskId) -> ShardRef {
@@ -392,8 +399,8 @@ impl Gather {
 
     /// Marks overdue shards as late, so that they are reconstructed from others.
     fn mark_late_shards(&mut self) {
-        let hedge_delay = self.shared.nodes.fetch_hedge_delay();
-        for (tag, fetch) in self.fetches.iter().enumerate() {
+        let hedge_delay = self.gateway_state.nodes.fetch_hedge_delay();
+        for (fetch_index, fetch) in self.fetches.iter().enumerate() {
             let shard = &mut self.shards[fetch.index.get()];
             if fetch.is_in_flight(shard) && fetch.sent_at.elapsed() >= hedge_delay {
                 if !shard.is_late {
@@ -409,8 +416,8 @@ impl Gather {
                 shard.is_late = true;
                 if is_planted(Bug::BufferReuse) {
                     let node = self.map.node_of(fetch.disk);
-                    let link = node.and_then(|node| self.shared.nodes.link(node));
-                    link.inspect(|link| link.release_fetch_early(&self.inbox, tag));
+                    let link = node.and_then(|node| self.gateway_state.nodes.link_or_wake(node));
+                    link.inspect(|link| link.release_fetch_early(&self.inbox, fetch_index));
                 }
             }
         }
@@ -432,18 +439,20 @@ impl Gather {
             } = *fetch;
             let range = range.clone();
             trace::record_shard_span("fetch shard", sent_at.into_std(), || {
-                let holder = trace::ShardLocation {
+                let location = trace::ShardLocation {
                     node: self.map.node_of(disk),
                     disk,
                     index,
                 };
-                (holder, result.as_ref().err().map(ToString::to_string))
+                (location, result.as_ref().err().map(ToString::to_string))
             });
             let verify_result = match result {
                 Ok((grant, checksum_table)) => {
-                    let verify_result = self.verify(index, &range, grant, &checksum_table).await;
+                    let verify_result = self
+                        .seal_and_verify(index, &range, grant, &checksum_table)
+                        .await;
                     if let (Err(_), Some(node)) = (&verify_result, self.map.node_of(disk)) {
-                        self.shared
+                        self.gateway_state
                             .nodes
                             .request_recheck(node, self.shard_ref(index, disk));
                     }
@@ -475,7 +484,7 @@ impl Gather {
     }
 
     /// Revokes the node's access to the buffer, and verifies its contents.
-    async fn verify(
+    async fn seal_and_verify(
         &self,
         index: ShardIndex,
         range: &Range<usize>,
@@ -526,11 +535,17 @@ fn are_blocks_intact(
     index: ShardIndex,
     offset: usize,
     blocks: &[u8],
-    table: &ShardChecksums,
+    checksum_table: &ShardChecksums,
 ) -> bool {
-    let digest = shard_digest(row.id, index, table.payload_bytes, &table.block_sums);
-    let matches_row = table.payload_bytes as usize == row.shard_bytes()
+    let digest = shard_digest(
+        row.id,
+        index,
+        checksum_table.payload_bytes,
+        &checksum_table.block_sums,
+    );
+    let matches_row = checksum_table.payload_bytes as usize == row.shard_bytes()
         && Some(&digest) == row.digests.get(index.get());
-    let is_intact = verify_blocks(blocks, offset / CRC_BLOCK_BYTES, &table.block_sums).is_ok();
+    let is_intact =
+        verify_blocks(blocks, offset / CRC_BLOCK_BYTES, &checksum_table.block_sums).is_ok();
     (matches_row && is_intact) || is_planted(Bug::DigestIgnored)
 }

@@ -40,7 +40,7 @@ use tenfour_ops::transfer::{
     Authorize, AuthorizedBucket, BodyStream, DirectStripe, OpenObject, PinnedBody, ReadError,
     ReadRange,
 };
-use tenfour_ops::transport::Transports;
+use tenfour_ops::transport::TransportSet;
 use tenfour_types::limits::{STRIPE_DATA_BYTES_MAX, TOTAL_SHARDS};
 use tenfour_types::{Body, Extent, ObjectKey, VersionRef};
 use tokio::time::Instant;
@@ -86,9 +86,9 @@ impl Gateway {
         //    version readable even if the object is overwritten.
         let used_versioned_query = AtomicBool::new(false);
         let build_query = |bucket: &AuthorizedBucket| {
-            let group = self.metadata().group_of(bucket.id, key);
-            let (has_versions, bucket_id, key) = (bucket.is_versioned(), bucket.id, key.clone());
-            used_versioned_query.store(has_versions, Ordering::Relaxed);
+            let group_id = self.metadata().group_of(bucket.id, key);
+            let (is_versioned, bucket_id, key) = (bucket.is_versioned(), bucket.id, key.clone());
+            used_versioned_query.store(is_versioned, Ordering::Relaxed);
             let part_number = if let ReadRange::Part(number) = requested_range {
                 Some(number)
             } else {
@@ -96,7 +96,7 @@ impl Gateway {
             };
             let range = lookup_range(requested_range);
             let query = match part_number {
-                _ if has_versions => IndexQuery::Version {
+                _ if is_versioned => IndexQuery::Version {
                     bucket: bucket_id,
                     key,
                     version,
@@ -114,9 +114,9 @@ impl Gateway {
                     range,
                 },
             };
-            (group, query)
+            (group_id, query)
         };
-        let (authorization, response, ticket) = loop {
+        let (authorization, response, read_ticket) = loop {
             let lookup_future = self
                 .counters()
                 .lookup
@@ -130,7 +130,7 @@ impl Gateway {
                 break lookup_result;
             }
         };
-        let view_and_ticket = (object_view(response)?, ticket);
+        let view_and_ticket = (extract_object_view(response)?, read_ticket);
         let read_request = (key, version, requested_range);
         self.open_looked_up_version(authorizer, &authorization, read_request, view_and_ticket)
     }
@@ -141,12 +141,12 @@ impl Gateway {
         authorizer: &dyn Authorize,
         authorization: &Authorization,
         (key, version, requested_range): (&ObjectKey, Option<VersionRef>, ReadRange),
-        (view, ticket): (Option<ObjectView>, ReadTicket),
+        (view, read_ticket): (Option<ObjectView>, ReadTicket),
     ) -> Result<OpenObject<ObjectReader>, ReadError> {
-        let has_versions = authorization.bucket.is_versioned();
+        let is_versioned = authorization.bucket.is_versioned();
         // An unversioned bucket has only the null version.
         let view =
-            view.filter(|_| has_versions || matches!(version, None | Some(VersionRef::Null)));
+            view.filter(|_| is_versioned || matches!(version, None | Some(VersionRef::Null)));
         let not_found_error = if version.is_some() {
             ReadError::NoSuchVersion
         } else {
@@ -185,7 +185,7 @@ impl Gateway {
         let mut reader = ObjectReader {
             gateway: self.clone(),
             object: ObjectVersion::new(
-                ticket.group(),
+                read_ticket.group(),
                 authorization,
                 key,
                 (manifest.version, object_version_id),
@@ -194,26 +194,26 @@ impl Gateway {
             are_segments_stale: false,
             delivered_offset: start,
             fetch_offset: start,
-            end,
+            end_offset: end,
             key_state: if attributes.encryption.is_some() {
                 KeyState::Locked
             } else {
                 KeyState::Unencrypted
             },
-            memory_account: Flow::for_account(authorizer.account()),
+            memory_account: Flow::for_account(authorizer.fair_queue_name()),
             max_step_bytes: STRIPE_DATA_BYTES_MAX,
             copy_end_offset: start,
             buffer: ReadBuffer::default(),
             buffer_ready_at: Instant::now(),
             parked_buffer: None,
-            version_pin: VersionPin::new(ticket),
+            version_pin: VersionPin::new(read_ticket),
             direct_read: None,
         };
         increment(&self.counters().gets);
         // Take the first page from the cache if it is there. It cannot be stale, because the cache
         // is keyed by the stripe that the manifest names.
         let transports = reader.prepare_first_stripe();
-        let version_id = has_versions.then_some(object_version_id);
+        let version_id = is_versioned.then_some(object_version_id);
         Ok(OpenObject {
             manifest: Arc::new(manifest),
             attributes,
@@ -226,7 +226,7 @@ impl Gateway {
     }
 }
 
-fn object_view(response: VersionedIndexResponse) -> Result<Option<ObjectView>, ReadError> {
+fn extract_object_view(response: VersionedIndexResponse) -> Result<Option<ObjectView>, ReadError> {
     match response.response {
         IndexResponse::Object(view) => Ok(view),
         _ => Err(unexpected_response()),
@@ -252,7 +252,7 @@ pub struct ObjectReader {
     delivered_offset: u64,
     /// Offset of the first byte whose fetch has not started.
     fetch_offset: u64,
-    end: u64,
+    end_offset: u64,
     key_state: KeyState,
     memory_account: Flow,
     /// Maximum number of bytes in one step, that is, one read from the nodes or the cache.
@@ -280,7 +280,7 @@ impl BodyStream for ObjectReader {
                 return Some(Ok(self.lend_or_copy(bytes)));
             }
             let result = match self.buffer.packages.pop_front() {
-                Some(packages) => self.decrypt(packages).map(Some),
+                Some(packages) => self.decrypt_next_packages(packages).map(Some),
                 // Boxed, so that returning buffered data does not allocate this large future.
                 None => match Box::pin(self.fill_buffer()).await {
                     Ok(true) => continue,
@@ -289,7 +289,7 @@ impl BodyStream for ObjectReader {
                 },
             };
             if result.is_err() {
-                (self.fetch_offset, self.buffer) = (self.end, ReadBuffer::default());
+                (self.fetch_offset, self.buffer) = (self.end_offset, ReadBuffer::default());
             }
             return result.transpose();
         }
@@ -307,7 +307,7 @@ impl BodyStream for ObjectReader {
         self.next_planned_stripe().await
     }
 
-    fn unlock(&mut self, key: DataKey) {
+    fn set_data_key(&mut self, key: DataKey) {
         if !matches!(self.key_state, KeyState::Unencrypted) {
             self.key_state = KeyState::Unlocked(key);
         }
@@ -344,9 +344,10 @@ impl ObjectReader {
     /// Lending is limited because the client may hold the result for a long time.
     fn lend_or_copy(&mut self, mut bytes: Bytes) -> Bytes {
         let ready_chunks = &mut self.buffer.ready_chunks;
-        let is_last_step = self.fetch_offset == self.end && self.buffer.prefetches.is_empty();
+        let is_last_step =
+            self.fetch_offset == self.end_offset && self.buffer.prefetches.is_empty();
         if is_last_step
-            && self.end - self.delivered_offset <= COPY_CHUNK_BYTES as u64
+            && self.end_offset - self.delivered_offset <= COPY_CHUNK_BYTES as u64
             && !ready_chunks.is_empty()
         {
             // For a small remainder, one copy is cheaper than sending many fragments.
@@ -375,9 +376,12 @@ impl ObjectReader {
     /// Decrypts the first few of `packages` (separately encrypted chunks), and puts the rest back
     /// into the buffer. The plaintext counts as memory lent to the client; if too much is lent
     /// already, decrypts only one package.
-    fn decrypt(&mut self, mut packages: EncryptedPackages) -> Result<Bytes, ReadError> {
-        let shared = self.gateway.shared.clone();
-        let max_packages = if shared
+    fn decrypt_next_packages(
+        &mut self,
+        mut packages: EncryptedPackages,
+    ) -> Result<Bytes, ReadError> {
+        let gateway_state = self.gateway.shared.clone();
+        let max_packages = if gateway_state
             .memory
             .can_lend(DECRYPT_BATCH_PACKAGES * PACKAGE_PLAINTEXT_BYTES)
         {
@@ -389,13 +393,13 @@ impl ObjectReader {
             .decrypt(
                 &self.key_state,
                 max_packages,
-                &shared.memory.decrypt_buffers,
+                &gateway_state.memory.decrypt_buffers,
             )
             .inspect_err(|error| {
-                increment(&shared.counters.decryption_failures);
+                increment(&gateway_state.counters.decryption_failures);
                 tracing::error!(%error, key = %self.object.key, "failed to decrypt an object");
             })?;
-        shared
+        gateway_state
             .counters
             .decrypted_bytes
             .fetch_add(plaintext.len() as u64, Ordering::Relaxed);
@@ -403,7 +407,7 @@ impl ObjectReader {
             self.buffer.packages.push_front(packages);
         }
         self.record_delivered(plaintext.len());
-        Ok(shared.memory.lend(&plaintext).unwrap_or(plaintext))
+        Ok(gateway_state.memory.lend(&plaintext).unwrap_or(plaintext))
     }
 
     /// Records `byte_count` bytes as delivered, and parks the remaining buffered data, which other
@@ -413,23 +417,23 @@ impl ObjectReader {
         self.version_pin.renew_or_release(
             &self.gateway,
             &self.object,
-            self.delivered_offset < self.end,
+            self.delivered_offset < self.end_offset,
         );
         self.park_buffer();
     }
 
     fn park_buffer(&mut self) {
         if !self.buffer.is_empty() {
-            let readahead = self.gateway.shared.memory.readahead_pool();
+            let readahead_pool = self.gateway.shared.memory.readahead_pool();
             self.parked_buffer =
-                Some(readahead.put(std::mem::take(&mut self.buffer), self.buffer_ready_at));
+                Some(readahead_pool.put(std::mem::take(&mut self.buffer), self.buffer_ready_at));
         }
     }
 
     /// Buffers the first page from the cache if possible. Returns the transports to report for the
     /// whole read: "cache" on a hit, or else the transports of the first stripe's shards. Later
     /// stripes are assumed to use the same transports.
-    fn prepare_first_stripe(&mut self) -> Transports {
+    fn prepare_first_stripe(&mut self) -> TransportSet {
         let contains_fetch_offset = |segment: &&Segment| {
             (segment.object_offset..segment.object_offset + u64::from(segment.extent.bytes))
                 .contains(&self.fetch_offset)
@@ -438,14 +442,14 @@ impl ObjectReader {
             .segments
             .iter()
             .find(contains_fetch_offset)
-            .filter(|_| self.fetch_offset < self.end)
+            .filter(|_| self.fetch_offset < self.end_offset)
             .cloned();
         match segment {
-            None => Transports::default(),
-            Some(segment) if self.buffer_cached_page(&segment) => Transports::cached(),
+            None => TransportSet::default(),
+            Some(segment) if self.buffer_cached_page(&segment) => TransportSet::cache_hit(),
             Some(segment) => Gather::expected_transports(
                 &self.gateway.shared,
-                &segment.row,
+                &segment.stripe_row,
                 self.next_step(&segment, self.max_step_bytes).stored_range,
             ),
         }
@@ -461,7 +465,7 @@ impl ObjectReader {
             return false;
         };
         self.advance_past(&step);
-        self.buffer.add(&step, [bytes]);
+        self.buffer.push_step_data(&step, [bytes]);
         true
     }
 
@@ -493,8 +497,8 @@ impl ObjectReader {
         };
         PagedExtent {
             extent: StripeRange {
-                stripe,
-                digest: segment.row.digests[TOTAL_SHARDS - 1],
+                stripe_id: stripe,
+                parity_digest: segment.stripe_row.digests[TOTAL_SHARDS - 1],
                 start: offset,
                 end: offset + stored_size,
             },
@@ -505,8 +509,9 @@ impl ObjectReader {
     fn next_step(&self, segment: &Segment, max_bytes: usize) -> ReadStep {
         let (extent, offset_in_segment) =
             (segment.extent, self.fetch_offset - segment.object_offset);
-        let end = (u64::from(extent.bytes)).min(offset_in_segment + self.end - self.fetch_offset);
-        let requested_range = offset_in_segment as usize..end as usize;
+        let end_in_segment =
+            (u64::from(extent.bytes)).min(offset_in_segment + self.end_offset - self.fetch_offset);
+        let requested_range = offset_in_segment as usize..end_in_segment as usize;
         let (requested_range, packages) = if let KeyState::Unencrypted = self.key_state {
             (
                 requested_range.start..requested_range.end.min(requested_range.start + max_bytes),
@@ -525,7 +530,7 @@ impl ObjectReader {
             extent,
             plaintext_bytes: requested_range.len(),
             stored_range: extent_offset + stored_range.start..extent_offset + stored_range.end,
-            packages,
+            package_range: packages,
         }
     }
 
@@ -533,7 +538,7 @@ impl ObjectReader {
     /// after it. Returns false at the end of the range. Cancel safe.
     async fn fill_buffer(&mut self) -> Result<bool, ReadError> {
         if self.buffer.prefetches.is_empty() {
-            if self.fetch_offset >= self.end {
+            if self.fetch_offset >= self.end_offset {
                 return Ok(false);
             }
             let segment = self.current_segment().await?;
@@ -543,8 +548,11 @@ impl ObjectReader {
         }
         // `prefetches` is empty if the data came from the cache.
         if let Some(prefetch) = self.buffer.prefetches.front_mut() {
-            let shared = &self.gateway.shared;
-            let gather_future = shared.counters.gather.measure(prefetch.gather.finish());
+            let gateway_state = &self.gateway.shared;
+            let gather_future = gateway_state
+                .counters
+                .gather
+                .measure(prefetch.gather.finish());
             let gather_result = trace::with_span("read stripe", gather_future).await;
             let prefetch = self.buffer.prefetches.pop_front();
             let chunks = match gather_result {
@@ -559,11 +567,16 @@ impl ObjectReader {
                 }
                 Err(error) => return Err(error.into()),
             };
-            if let Some(Prefetch { step, pages, .. }) = prefetch {
-                shared
+            if let Some(Prefetch {
+                step,
+                paged_extent: pages,
+                ..
+            }) = prefetch
+            {
+                gateway_state
                     .cache
                     .offer_pages(pages, step.stored_range.clone(), &chunks);
-                self.buffer.add(&step, chunks);
+                self.buffer.push_step_data(&step, chunks);
             }
         }
         self.buffer_ready_at = Instant::now();
@@ -577,7 +590,7 @@ impl ObjectReader {
 
     /// Starts as many prefetches as memory allows, up to the next cached page.
     async fn read_ahead(&mut self) -> Result<(), ReadError> {
-        while self.max_step_bytes == STRIPE_DATA_BYTES_MAX && self.fetch_offset < self.end {
+        while self.max_step_bytes == STRIPE_DATA_BYTES_MAX && self.fetch_offset < self.end_offset {
             let memory = &self.gateway.shared.memory;
             let has_memory = match self.buffer.prefetches.len() {
                 0 => memory.try_free_half_of_pool(),
@@ -604,13 +617,13 @@ impl ObjectReader {
             single_flight,
             ..
         } = &self.gateway;
-        let (mut step, pages) = (
+        let (mut step, paged_extent) = (
             self.next_step(segment, self.max_step_bytes),
             self.cache_pages_for(segment),
         );
         match shared
             .cache
-            .first_cached_page_index(pages, step.stored_range.clone())
+            .first_cached_page_index(paged_extent, step.stored_range.clone())
         {
             Some(0) if !may_wait => return Ok(false),
             None | Some(0) => {}
@@ -620,7 +633,13 @@ impl ObjectReader {
         }
         let range = step.stored_range.clone();
         let Some(gather) = single_flight
-            .read(shared, self.memory_account, &segment.row, range, may_wait)
+            .read(
+                shared,
+                self.memory_account,
+                &segment.stripe_row,
+                range,
+                may_wait,
+            )
             .await?
         else {
             return Ok(false);
@@ -629,7 +648,7 @@ impl ObjectReader {
         self.buffer.prefetches.push_back(Prefetch {
             gather,
             step,
-            pages,
+            paged_extent,
         });
         Ok(true)
     }
@@ -652,8 +671,8 @@ impl ObjectReader {
         }
         for _ in 0..2 {
             while let Some(segment) = self.segments.front() {
-                let end = segment.object_offset + u64::from(segment.extent.bytes);
-                if end <= self.fetch_offset {
+                let segment_end = segment.object_offset + u64::from(segment.extent.bytes);
+                if segment_end <= self.fetch_offset {
                     self.segments.pop_front();
                 } else if segment.object_offset <= self.fetch_offset {
                     return Ok(segment.clone());
@@ -674,18 +693,18 @@ impl ObjectReader {
     /// Looks up the segments from `fetch_offset` on. Returns `None` if the version no longer
     /// exists.
     async fn query_segments(&mut self) -> Result<Option<VecDeque<Segment>>, ReadError> {
-        let range = (self.fetch_offset, self.end);
+        let range = (self.fetch_offset, self.end_offset);
         if let Some(segments) = self.version_pin.cached_segments(range) {
             return Ok(Some(segments));
         }
-        let generation = self.version_pin.generation();
+        let pin_generation = self.version_pin.generation();
         let query = self
             .object
             .segments_query(self.version_pin.lookup_range(range));
         let response = self
             .gateway
             .metadata()
-            .query(self.object.group, query)
+            .query(self.object.group_id, query)
             .await;
         match response
             .map_err(|error| ReadError::Metadata(error.to_string()))?
@@ -693,7 +712,7 @@ impl ObjectReader {
         {
             IndexResponse::Segments(segments) => {
                 self.version_pin
-                    .cache_segments(generation, segments.iter().flatten());
+                    .cache_segments(pin_generation, segments.iter().flatten());
                 Ok(segments.map(VecDeque::from))
             }
             _ => Err(unexpected_response()),

@@ -11,25 +11,25 @@ use tenfour_types::BucketId;
 
 impl Gateway {
     /// Returns the bucket's import, according to the cached configuration.
-    pub fn import(&self, bucket: BucketId) -> Option<Import> {
+    pub fn import(&self, bucket_id: BucketId) -> Option<Import> {
         self.import_with_settings(
-            bucket,
-            ImportSettings::for_bucket(&self.metadata().config(), bucket)?,
+            bucket_id,
+            ImportSettings::for_bucket(&self.metadata().config(), bucket_id)?,
         )
     }
 
-    /// Returns an import of `bucket` with these settings, which need not be stored in the bucket's
+    /// Returns an import of `bucket_id` with these settings, which need not be stored in the bucket's
     /// configuration yet. Returns `None` if the bucket does not exist.
     pub fn import_with_settings(
         &self,
-        bucket: BucketId,
+        bucket_id: BucketId,
         settings: ImportSettings,
     ) -> Option<Import> {
         Some(Import {
             backend: Arc::new(self.clone()),
             metadata: self.metadata().clone(),
-            shared: self.shared.imports.clone(),
-            bucket: self.metadata().config().bucket_by_id(bucket)?.clone(),
+            shared: self.shared.import_state.clone(),
+            bucket: self.metadata().config().bucket_by_id(bucket_id)?.clone(),
             settings: Arc::new(settings),
             is_background_job: false,
         })

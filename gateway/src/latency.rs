@@ -34,8 +34,8 @@ impl LatencyTracker {
     }
 
     /// Records one response time.
-    pub(crate) fn record(&self, elapsed: Duration) {
-        if let Some(bucket) = self.buckets.get(bucket_index(elapsed)) {
+    pub(crate) fn record_latency(&self, latency: Duration) {
+        if let Some(bucket) = self.buckets.get(bucket_index(latency)) {
             bucket.fetch_add(1, Ordering::Relaxed);
         }
         let sample_count = self.samples_since_decay.fetch_add(1, Ordering::Relaxed) + 1;
@@ -62,16 +62,17 @@ impl LatencyTracker {
             .map(|bucket| bucket.load(Ordering::Relaxed).into())
             .collect();
         let total: u64 = counts.iter().sum();
-        let mut tail_samples = total / 100;
-        let mut p99_bucket = 0;
+        let mut remaining_tail_samples = total / 100;
+        let mut p99_bucket_index = 0;
         for (index, count) in counts.iter().enumerate().rev() {
-            p99_bucket = index;
-            if *count > tail_samples {
+            p99_bucket_index = index;
+            if *count > remaining_tail_samples {
                 break;
             }
-            tail_samples -= count;
+            remaining_tail_samples -= count;
         }
-        let delay = (bucket_upper_bound(p99_bucket) * 3 / 2).clamp(self.min_delay, self.max_delay);
+        let delay =
+            (bucket_upper_bound(p99_bucket_index) * 3 / 2).clamp(self.min_delay, self.max_delay);
         self.hedge_delay_micros
             .store(delay.as_micros() as u64, Ordering::Relaxed);
     }
@@ -79,8 +80,8 @@ impl LatencyTracker {
 
 /// Returns the histogram bucket for a latency. Each doubling of the latency spans four buckets,
 /// starting at 4 µs.
-fn bucket_index(elapsed: Duration) -> usize {
-    let micros = (elapsed.as_micros() as u64).max(4);
+fn bucket_index(latency: Duration) -> usize {
+    let micros = (latency.as_micros() as u64).max(4);
     let octave = micros.ilog2();
     let quarter = (micros >> (octave - 2)) & 3;
     ((octave - 2) as usize * 4 + quarter as usize).min(BUCKET_COUNT - 1)
@@ -99,11 +100,11 @@ mod tests {
     #[test]
     fn bucket_bounds_contain_their_samples() {
         for micros in (0..2000).chain([10_000, 1_000_000, 3_333_333]) {
-            let elapsed = Duration::from_micros(micros);
-            let bucket = bucket_index(elapsed);
-            assert!(elapsed < bucket_upper_bound(bucket), "{micros}");
+            let latency = Duration::from_micros(micros);
+            let index = bucket_index(latency);
+            assert!(latency < bucket_upper_bound(index), "{micros}");
             assert!(
-                bucket == 0 || elapsed >= bucket_upper_bound(bucket - 1),
+                index == 0 || latency >= bucket_upper_bound(index - 1),
                 "{micros}"
             );
         }
@@ -113,27 +114,27 @@ mod tests {
     #[test]
     fn hedge_delay_tracks_p99_within_bounds() {
         let (min_delay, max_delay) = (Duration::from_millis(50), Duration::from_secs(1));
-        let latency = LatencyTracker::new(min_delay, max_delay);
-        assert_eq!(latency.hedge_delay(), min_delay);
+        let tracker = LatencyTracker::new(min_delay, max_delay);
+        assert_eq!(tracker.hedge_delay(), min_delay);
         for _ in 0..320 {
-            latency.record(Duration::from_millis(1));
+            tracker.record_latency(Duration::from_millis(1));
         }
-        assert_eq!(latency.hedge_delay(), min_delay);
+        assert_eq!(tracker.hedge_delay(), min_delay);
         for _ in 0..64 {
-            latency.record(Duration::from_millis(200));
+            tracker.record_latency(Duration::from_millis(200));
         }
-        let delay = latency.hedge_delay();
+        let delay = tracker.hedge_delay();
         assert!(
             delay > Duration::from_millis(300) && delay < Duration::from_millis(400),
             "{delay:?}"
         );
         for _ in 0..64 {
-            latency.record(Duration::from_secs(5));
+            tracker.record_latency(Duration::from_secs(5));
         }
-        assert_eq!(latency.hedge_delay(), max_delay);
+        assert_eq!(tracker.hedge_delay(), max_delay);
         for _ in 0..20_000 {
-            latency.record(Duration::from_millis(1));
+            tracker.record_latency(Duration::from_millis(1));
         }
-        assert_eq!(latency.hedge_delay(), min_delay);
+        assert_eq!(tracker.hedge_delay(), min_delay);
     }
 }

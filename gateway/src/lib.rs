@@ -35,7 +35,7 @@ pub use gateway::{
 };
 pub use get::ObjectReader;
 pub use jobs::backup::{BackupError, BackupScheduler};
-pub use jobs::delivery::EventDelivery;
+pub use jobs::delivery::EventDeliveryHandle;
 pub use jobs::lifecycle::LifecycleTask;
-pub use jobs::repack::Repacker;
-pub use jobs::restripe::{RestripePassResult, Restriper};
+pub use jobs::repack::RepackTask;
+pub use jobs::restripe::{RestripePassResult, RestripeTask};

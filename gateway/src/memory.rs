@@ -56,7 +56,7 @@ pub(crate) struct Memory {
     acquire_timeout: Duration,
     readahead_pool: Arc<ReadaheadPool>,
     lent_bytes: Arc<AtomicUsize>,
-    spares: Mutex<Spares>,
+    spares: Mutex<SpareBuffers>,
     /// Buffers in ordinary (not RDMA-registered) memory. Each holds the plaintext of one package
     /// before encryption.
     pub(crate) encrypt_buffers: BufferPool,
@@ -65,7 +65,7 @@ pub(crate) struct Memory {
 }
 
 #[derive(Default)]
-struct Spares {
+struct SpareBuffers {
     free_buffers: Vec<Buffer>,
     /// Released spares that an in-flight operation may still be reading.
     in_flight_buffers: Vec<Frozen>,
@@ -82,7 +82,7 @@ impl Memory {
         let free_buffers = (0..spare_count)
             .filter_map(|_| pool.try_lease(RECORD_BYTES_MAX))
             .collect();
-        let spares = Mutex::new(Spares {
+        let spares = Mutex::new(SpareBuffers {
             free_buffers,
             in_flight_buffers: Vec::new(),
         });
@@ -118,9 +118,9 @@ impl Memory {
             return Ok(buffers);
         }
         let allocation_future = async {
-            let bytes = lengths.iter().sum();
-            let _turn = self.allocation_lock.take(user_flow, bytes).await;
-            self.evict_until_free(bytes);
+            let total_bytes = lengths.iter().sum();
+            let _turn = self.allocation_lock.take(user_flow, total_bytes).await;
+            self.evict_until_free(total_bytes);
             let mut buffers = Vec::with_capacity(lengths.len());
             for length in lengths {
                 buffers.push(self.allocate_buffer(*length).await?);
@@ -133,10 +133,10 @@ impl Memory {
     }
 
     async fn allocate_buffer(&self, bytes: usize) -> Result<Buffer, MemoryExhausted> {
-        let mut lease_future = pin!(self.pool.lease(bytes));
+        let mut buffer_future = pin!(self.pool.lease(bytes));
         loop {
-            match timeout(RECLAIM_POLL_INTERVAL, lease_future.as_mut()).await {
-                Ok(lease_result) => return lease_result.map_err(|_| MemoryExhausted),
+            match timeout(RECLAIM_POLL_INTERVAL, buffer_future.as_mut()).await {
+                Ok(buffer_result) => return buffer_result.map_err(|_| MemoryExhausted),
                 Err(_) => {
                     // Evict at least one reader's buffer even if enough memory is free in total,
                     // since that memory may be fragmented.
@@ -169,15 +169,15 @@ impl Memory {
             <= self.pool.capacity_bytes() / LENT_POOL_DIVISOR
     }
 
-    /// Lends `bytes` to a client connection, and counts its length as lent until the returned
+    /// Lends `data` to a client connection, and counts its length as lent until the returned
     /// buffer is dropped. Returns `None` if that would exceed the lending limit.
-    pub(crate) fn lend(&self, bytes: &Bytes) -> Option<Bytes> {
-        let previously_lent_bytes = self.lent_bytes.fetch_add(bytes.len(), Ordering::Relaxed);
+    pub(crate) fn lend(&self, data: &Bytes) -> Option<Bytes> {
+        let previously_lent_bytes = self.lent_bytes.fetch_add(data.len(), Ordering::Relaxed);
         let lent_buffer = LentBytes {
-            bytes: bytes.clone(),
+            data: data.clone(),
             total_lent_bytes: self.lent_bytes.clone(),
         };
-        (previously_lent_bytes + bytes.len() <= self.pool.capacity_bytes() / LENT_POOL_DIVISOR)
+        (previously_lent_bytes + data.len() <= self.pool.capacity_bytes() / LENT_POOL_DIVISOR)
             .then(|| Bytes::from_owner(lent_buffer))
     }
 
@@ -229,7 +229,7 @@ impl Memory {
                     buffer: Some(buffer),
                 };
             }
-            if let Some(buffer) = self.spares.lock().take() {
+            if let Some(buffer) = self.spares.lock().take_free() {
                 return RecordBuffer {
                     return_spare_to: Some(self),
                     buffer: Some(buffer),
@@ -242,20 +242,20 @@ impl Memory {
 
 /// Bytes held by a client connection, counted until dropped.
 struct LentBytes {
-    bytes: Bytes,
+    data: Bytes,
     total_lent_bytes: Arc<AtomicUsize>,
 }
 
 impl AsRef<[u8]> for LentBytes {
     fn as_ref(&self) -> &[u8] {
-        &self.bytes
+        &self.data
     }
 }
 
 impl Drop for LentBytes {
     fn drop(&mut self) {
         self.total_lent_bytes
-            .fetch_sub(self.bytes.len(), Ordering::Relaxed);
+            .fetch_sub(self.data.len(), Ordering::Relaxed);
     }
 }
 
@@ -308,8 +308,8 @@ impl Drop for RecordBufferGuard<'_> {
     }
 }
 
-impl Spares {
-    fn take(&mut self) -> Option<Buffer> {
+impl SpareBuffers {
+    fn take_free(&mut self) -> Option<Buffer> {
         for spare in std::mem::take(&mut self.in_flight_buffers) {
             match spare.try_unfreeze() {
                 Ok(buffer) => self.free_buffers.push(buffer),

@@ -19,11 +19,11 @@ mod layout;
 
 use crate::failpoints;
 use crate::fanout::{DurableStripe, FanoutError, write_stripe_shards};
-use crate::shared::Shared;
+use crate::shared::GatewayState;
 use crate::stripe::{StripeBuilder, buffer_sizes};
 use batch_timer::BatchTimer;
 use futures::future::join_all;
-use layout::{Layout, TINY_BYTES_MAX, plan_layout};
+use layout::{PackLayout, TINY_BYTES_MAX, plan_layout};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -35,7 +35,7 @@ use tenfour_metadata_client::StripeTicket;
 use tenfour_ops::counters::increment;
 use tenfour_ops::trace::{self, Trace};
 use tenfour_ops::transfer::WriteError;
-use tenfour_ops::transport::Transports;
+use tenfour_ops::transport::TransportSet;
 use tenfour_rdma::Buffer;
 use tenfour_types::limits::DATA_SHARDS;
 use tenfour_types::{Extent, MetaGroupId, Shape, StripeId, StripeRow};
@@ -53,7 +53,7 @@ const OBJECT_OVERHEAD_BYTES: usize = 1 << 10;
 
 /// Collects a gateway's small objects, and writes them in shared stripes.
 pub(crate) struct Packer {
-    shared: Arc<Shared>,
+    gateway_state: Arc<GatewayState>,
     state: Mutex<PackerState>,
     /// Wakes the writer task when the batch may be due earlier than planned.
     batch_due_notify: Notify,
@@ -73,19 +73,19 @@ pub(crate) struct SmallObject {
 /// The location of an object that is durable but not yet committed.
 pub(crate) struct PackedObject {
     /// Records whether the stripe was committed or abandoned. All objects in the stripe share it.
-    pub(crate) ticket: StripeTicket,
-    pub(crate) row: StripeRow,
+    pub(crate) stripe_ticket: StripeTicket,
+    pub(crate) stripe_row: StripeRow,
     pub(crate) extent: Extent,
-    pub(crate) transports: Transports,
+    pub(crate) transports: TransportSet,
     /// The batch that wrote the object. Must be held until the object is committed or abandoned,
     /// since the next batch waits for this one to finish.
-    pub(crate) batch: Arc<Batch>,
+    pub(crate) batch: Arc<StripeBatch>,
 }
 
 /// Stripes that are written together. The batch finishes when its last reference is dropped.
-pub(crate) struct Batch {
+pub(crate) struct StripeBatch {
     packer: Arc<Packer>,
-    number: u64,
+    batch_number: u64,
     started_at: Instant,
     object_count: usize,
 }
@@ -134,13 +134,13 @@ impl SmallObject {
 
 impl Packer {
     /// `budget_timeout` limits the wait for the memory budget.
-    pub(crate) fn new(gateway_state: Arc<Shared>, budget_timeout: Duration) -> Arc<Self> {
-        let budget = Arc::new(Semaphore::new(MEMORY_BUDGET_BYTES));
+    pub(crate) fn new(gateway_state: Arc<GatewayState>, budget_timeout: Duration) -> Arc<Self> {
+        let memory_budget = Arc::new(Semaphore::new(MEMORY_BUDGET_BYTES));
         Arc::new(Self {
-            shared: gateway_state,
+            gateway_state,
             state: Mutex::default(),
             batch_due_notify: Notify::new(),
-            memory_budget: budget,
+            memory_budget,
             budget_timeout,
         })
     }
@@ -151,7 +151,7 @@ impl Packer {
     /// Also returns `None` for an object above `TINY_BYTES_MAX` if reserving would leave less than
     /// half of the budget free. Otherwise slow uploads of such objects could use up the budget and
     /// delay smaller objects.
-    pub(crate) async fn reserve(
+    pub(crate) async fn reserve_object_buffer(
         &self,
         size: u64,
         data_key: Option<&DataKey>,
@@ -192,7 +192,7 @@ impl Packer {
         small_object: SmallObject,
     ) -> PackHandle {
         let (pending_object, handle) = new_pending_object(small_object);
-        self.push(group, vec![pending_object]);
+        self.add_pending_objects(group, vec![pending_object]);
         handle
     }
 
@@ -203,15 +203,19 @@ impl Packer {
         objects: Vec<SmallObject>,
     ) -> Vec<PackHandle> {
         let (pending_objects, handles) = objects.into_iter().map(new_pending_object).unzip();
-        self.push(group, pending_objects);
+        self.add_pending_objects(group, pending_objects);
         handles
     }
 
-    fn push(self: &Arc<Self>, group: MetaGroupId, new_objects: Vec<PendingObject>) {
+    fn add_pending_objects(self: &Arc<Self>, group: MetaGroupId, new_objects: Vec<PendingObject>) {
         let mut state = self.state.lock();
-        let objects = state.pending_by_group.entry(group).or_default();
-        objects.extend(new_objects);
-        if fills_stripe(objects.iter().map(|object| object.small_object.bytes.len())) {
+        let group_objects = state.pending_by_group.entry(group).or_default();
+        group_objects.extend(new_objects);
+        if fills_stripe(
+            group_objects
+                .iter()
+                .map(|object| object.small_object.bytes.len()),
+        ) {
             let ready_batch = state.take_batch(self);
             drop(state);
             tokio::spawn(write_batch(ready_batch));
@@ -258,7 +262,7 @@ fn new_pending_object(small_object: SmallObject) -> (PendingObject, PackHandle) 
 
 /// A batch and its objects. A batch includes the pending objects of all metadata groups, so that no
 /// group can starve.
-type ReadyBatch = (Arc<Batch>, PendingByGroup);
+type ReadyBatch = (Arc<StripeBatch>, PendingByGroup);
 
 impl PackerState {
     fn batch_deadline(&self) -> Option<Instant> {
@@ -268,11 +272,11 @@ impl PackerState {
 
     fn take_batch(&mut self, packer: &Arc<Packer>) -> ReadyBatch {
         let (pending_by_group, now) = (std::mem::take(&mut self.pending_by_group), Instant::now());
-        let number = self.timer.start_batch(now);
+        let batch_number = self.timer.start_batch(now);
         (
-            Arc::new(Batch {
+            Arc::new(StripeBatch {
                 packer: packer.clone(),
-                number,
+                batch_number,
                 started_at: now,
                 object_count: count_objects(&pending_by_group),
             }),
@@ -289,10 +293,14 @@ fn count_objects(pending_by_group: &PendingByGroup) -> usize {
 /// `STRIPE_OBJECTS_MAX` of them, or if each shard would be at least as large as both the longest
 /// object and `TINY_BYTES_MAX`. An object then spans at most two shards, so a larger stripe would
 /// not make a GET read from noticeably fewer nodes.
-pub(crate) fn fills_stripe(lengths: impl Iterator<Item = usize> + Clone) -> bool {
-    let longest_bytes = lengths.clone().max().unwrap_or(0).max(TINY_BYTES_MAX);
-    lengths.clone().sum::<usize>() >= DATA_SHARDS * longest_bytes
-        || lengths.count() >= STRIPE_OBJECTS_MAX
+pub(crate) fn fills_stripe(object_lengths: impl Iterator<Item = usize> + Clone) -> bool {
+    let longest_bytes = object_lengths
+        .clone()
+        .max()
+        .unwrap_or(0)
+        .max(TINY_BYTES_MAX);
+    object_lengths.clone().sum::<usize>() >= DATA_SHARDS * longest_bytes
+        || object_lengths.count() >= STRIPE_OBJECTS_MAX
 }
 
 /// Waits until the batch is due, then writes it.
@@ -321,37 +329,41 @@ async fn write_batch((batch, pending_by_group): ReadyBatch) {
     let first_group = non_empty_groups.next();
     for (group, objects) in non_empty_groups {
         let batch = batch.clone();
-        tokio::spawn(async move { batch.write_group(group, objects).await });
+        tokio::spawn(async move { batch.write_metadata_group_objects(group, objects).await });
     }
     if let Some((group, objects)) = first_group {
-        batch.write_group(group, objects).await;
+        batch.write_metadata_group_objects(group, objects).await;
     }
 }
 
-impl Batch {
-    async fn write_group(self: &Arc<Self>, group: MetaGroupId, objects: Vec<PendingObject>) {
+impl StripeBatch {
+    async fn write_metadata_group_objects(
+        self: &Arc<Self>,
+        group: MetaGroupId,
+        objects: Vec<PendingObject>,
+    ) {
         // Several requests share this write. Record it only in the trace of the first request that
         // has one.
         let trace = objects
             .iter()
             .find_map(|pending_object| pending_object.trace.clone());
-        let shared = &self.packer.shared;
-        let shapes = shared.metadata.map().allowed_shapes();
-        let writes = split_to_fit(objects, *shapes.end())
+        let gateway_state = &self.packer.gateway_state;
+        let allowed_shapes = gateway_state.metadata.map().allowed_shapes();
+        let writes = split_to_fit(objects, *allowed_shapes.end())
             .into_iter()
-            .map(|objects| write_stripe(self, group, &shapes, objects));
-        let write_future = shared.counters.pack.measure(join_all(writes));
+            .map(|objects| write_stripe(self, group, &allowed_shapes, objects));
+        let write_future = gateway_state.counters.pack.measure(join_all(writes));
         trace::scope(trace, write_future).await;
     }
 }
 
-impl Drop for Batch {
+impl Drop for StripeBatch {
     fn drop(&mut self) {
         let packer = &self.packer;
         let mut state = packer.state.lock();
         let pending_count = count_objects(&state.pending_by_group);
         state.timer.finish_batch(
-            self.number,
+            self.batch_number,
             self.started_at,
             self.object_count,
             pending_count,
@@ -383,44 +395,54 @@ fn split_to_fit(objects: Vec<PendingObject>, shape: Shape) -> Vec<Vec<PendingObj
 
 /// Writes one stripe, and sends the result to each object's request.
 async fn write_stripe(
-    batch: &Arc<Batch>,
+    batch: &Arc<StripeBatch>,
     group: MetaGroupId,
-    shapes: &RangeInclusive<Shape>,
+    allowed_shapes: &RangeInclusive<Shape>,
     objects: Vec<PendingObject>,
 ) {
-    let shared = &*batch.packer.shared;
-    let ticket = shared.lease.load().allocate_stripe(group);
+    let gateway_state = &*batch.packer.gateway_state;
+    let stripe_ticket = gateway_state.lease.load().allocate_stripe(group);
     let (small_objects, result_senders): (Vec<_>, Vec<_>) = objects
         .into_iter()
         .map(|pending_object| (pending_object.small_object, pending_object.result_sender))
         .unzip();
-    let lengths: Vec<usize> = small_objects
+    let plaintext_lengths: Vec<usize> = small_objects
         .iter()
         .map(|small_object| small_object.bytes.len())
         .collect();
-    match encode_and_write_stripe(shared, ticket.id(), shapes, small_objects).await {
+    match encode_and_write_stripe(
+        gateway_state,
+        stripe_ticket.id(),
+        allowed_shapes,
+        small_objects,
+    )
+    .await
+    {
         Ok((layout, stripe)) => {
             let transports = stripe.transports();
             let stripe_row = stripe.into_row();
             if result_senders.len() > 1 {
-                increment(&shared.counters.shared_stripes);
-                shared
+                increment(&gateway_state.counters.shared_stripes);
+                gateway_state
                     .counters
                     .packed_objects
                     .fetch_add(result_senders.len() as u64, Ordering::Relaxed);
             }
-            for ((result_sender, range), length) in
-                result_senders.into_iter().zip(layout.ranges).zip(lengths)
+            for ((result_sender, range), length) in result_senders
+                .into_iter()
+                .zip(layout.ranges)
+                .zip(plaintext_lengths)
             {
                 let extent = Extent {
                     stripe: stripe_row.id,
                     offset: range.start as u32,
                     bytes: length as u32,
                 };
-                let (ticket, row, batch) = (ticket.share(), stripe_row.clone(), batch.clone());
+                let (stripe_ticket, row, batch) =
+                    (stripe_ticket.share(), stripe_row.clone(), batch.clone());
                 let object = PackedObject {
-                    ticket,
-                    row,
+                    stripe_ticket,
+                    stripe_row: row,
                     extent,
                     transports,
                     batch,
@@ -437,9 +459,9 @@ async fn write_stripe(
 
 /// Copies the objects to their positions in the stripe, encrypting them if required.
 fn fill_stripe(
-    gateway_state: &Shared,
+    gateway_state: &GatewayState,
     buffers: Vec<Buffer>,
-    (stripe_id, layout): (StripeId, &Layout),
+    (stripe_id, layout): (StripeId, &PackLayout),
     objects: &[SmallObject],
 ) -> Option<StripeBuilder> {
     let mut builder = StripeBuilder::new(buffers, layout.geometry)?;
@@ -449,14 +471,15 @@ fn fill_stripe(
         builder.pad_to(range.start);
         match &small_object.data_key {
             None => builder.append(&small_object.bytes),
-            Some(key) => {
+            Some(data_key) => {
                 gateway_state
                     .counters
                     .encrypted_bytes
                     .fetch_add(small_object.bytes.len() as u64, Ordering::Relaxed);
                 builder.append(
-                    &key.extent_encryptor(stripe_id, range.start as u32)
-                        .seal_all(&small_object.bytes),
+                    &data_key
+                        .extent_encryptor(stripe_id, range.start as u32)
+                        .encrypt_extent(&small_object.bytes),
                 );
             }
         }
@@ -466,15 +489,15 @@ fn fill_stripe(
 }
 
 async fn encode_and_write_stripe(
-    gateway_state: &Shared,
+    gateway_state: &GatewayState,
     stripe_id: StripeId,
-    shapes: &RangeInclusive<Shape>,
+    allowed_shapes: &RangeInclusive<Shape>,
     objects: Vec<SmallObject>,
-) -> Result<(Layout, DurableStripe), WriteError> {
-    let lengths: Vec<usize> = objects.iter().map(SmallObject::stored_bytes).collect();
+) -> Result<(PackLayout, DurableStripe), WriteError> {
+    let stored_lengths: Vec<usize> = objects.iter().map(SmallObject::stored_bytes).collect();
     let too_large_error =
         || WriteError::Unavailable("the small objects do not fit in one stripe".to_owned());
-    let layout = plan_layout(&lengths, shapes).ok_or_else(too_large_error)?;
+    let layout = plan_layout(&stored_lengths, allowed_shapes).ok_or_else(too_large_error)?;
     let buffers = gateway_state
         .memory
         .take(&buffer_sizes(layout.geometry))

@@ -22,8 +22,8 @@ use crate::failpoints;
 use crate::fanout::{DurableStripe, FanoutError, write_stripe_shards};
 use crate::gateway::Gateway;
 use crate::memory::Flow;
-use crate::pack::Batch;
-use crate::shared::Shared;
+use crate::pack::StripeBatch;
+use crate::shared::GatewayState;
 use crate::stripe::{AddressedStripe, EncodedStripe, buffer_sizes};
 use futures::StreamExt as _;
 use futures::future::poll_fn;
@@ -48,7 +48,7 @@ use tenfour_ops::transfer::{
     AccessError, Authorize, AuthorizedBucket, BodySummary, PutResult, Source, WriteDestination,
     WriteError,
 };
-use tenfour_ops::transport::Transports;
+use tenfour_ops::transport::TransportSet;
 use tenfour_rdma::Buffer;
 use tenfour_types::limits::{PARTS_MAX, PUT_BYTES_MAX};
 use tenfour_types::{Body, CommandId, Extent, Manifest, MetaGroupId, StripeRow};
@@ -80,7 +80,11 @@ impl Gateway {
             .group_of(authorization.bucket.id, destination.key());
 
         let (summary, durable_data) = self
-            .write_stripes(group, Flow::for_account(authorizer.account()), source)
+            .write_stripes(
+                group,
+                Flow::for_account(authorizer.fair_queue_name()),
+                source,
+            )
             .await?;
 
         // 7. Commit the stripe rows and the manifest, with the precondition, in one Raft entry. The
@@ -98,33 +102,33 @@ impl Gateway {
     }
 
     /// Steps 1 to 6: writes the data durably to stripes of a metadata group, without committing
-    /// them. `flow` identifies the user, so that waits for memory are fair among users.
+    /// them. `user_flow` identifies the user, so that waits for memory are fair among users.
     pub(crate) async fn write_stripes(
         &self,
         group: MetaGroupId,
-        flow: Flow,
+        user_flow: Flow,
         source: &mut dyn Source,
     ) -> Result<(BodySummary, DurableData), WriteError> {
-        let shared = &*self.shared;
+        let gateway_state = &*self.shared;
         let data_key = source.data_key().cloned();
         if source.is_size_exact()
             && let Some(small_object) = self
                 .packer
-                .reserve(source.size(), data_key.as_ref())
+                .reserve_object_buffer(source.size(), data_key.as_ref())
                 .await?
         {
             return self.write_small(group, source, small_object).await;
         }
         let lease = self.lease();
 
-        let mut etag_hasher = shared
+        let mut etag_hasher = gateway_state
             .etag_factory
             .new_hasher(source.size(), EtagOptions::for_source(source));
         let mut writes_in_flight = FuturesUnordered::new();
         let mut written_stripes = WrittenStripes::default();
         let mut planner = StripePlanner::new(
             source.size(),
-            shared.metadata.map().shape(),
+            gateway_state.metadata.map().shape(),
             data_key.is_some(),
         );
         for stripe_number in 0.. {
@@ -136,17 +140,17 @@ impl Gateway {
             )
             .await??;
             planner.update_source_size(source.size());
-            let Some(geometry) = planner.next_stripe(&shared.memory) else {
+            let Some(geometry) = planner.plan_next_stripe(&gateway_state.memory) else {
                 break;
             };
             // 1. Allocate a stripe id under the gateway's metadata lease, and memory for one
             //    stripe. A crash leaves only an unused id, which needs no cleanup other than ending
             //    that lease.
-            let ticket = lease.allocate_stripe(group);
-            let stripe_id = ticket.id();
+            let stripe_ticket = lease.allocate_stripe(group);
+            let stripe_id = stripe_ticket.id();
             let buffers = acquire_stripe_memory(
-                shared,
-                flow,
+                gateway_state,
+                user_flow,
                 geometry,
                 &mut writes_in_flight,
                 &mut written_stripes,
@@ -161,14 +165,14 @@ impl Gateway {
                 match &data_key {
                     None => {
                         planner
-                            .fill(&shared.memory, buffers, geometry, source)
+                            .fill(&gateway_state.memory, buffers, geometry, source)
                             .await
                     }
                     Some(data_key) => {
                         let stripe_memory = (buffers, geometry);
                         planner
                             .fill_encrypted(
-                                shared,
+                                gateway_state,
                                 stripe_memory,
                                 source,
                                 data_key.extent_encryptor(stripe_id, 0),
@@ -178,8 +182,10 @@ impl Gateway {
                     }
                 }
             };
-            let fill_future =
-                trace::with_span("receive", shared.counters.receive.measure(fill_future));
+            let fill_future = trace::with_span(
+                "receive",
+                gateway_state.counters.receive.measure(fill_future),
+            );
             let builder =
                 drive_writes_during(&mut writes_in_flight, &mut written_stripes, fill_future)
                     .await??;
@@ -187,10 +193,10 @@ impl Gateway {
 
             // 3. Encode in place, with all checksums in the same pass. A crash leaves the same
             //    garbage as step 2.
-            let encode_future = shared
+            let encode_future = gateway_state
                 .counters
                 .encode
-                .measure(builder.encode_yielding(stripe_id, &*shared.codec));
+                .measure(builder.encode_yielding(stripe_id, &*gateway_state.codec));
             let encoded_stripe =
                 drive_writes_during(&mut writes_in_flight, &mut written_stripes, encode_future)
                     .await?
@@ -213,12 +219,12 @@ impl Gateway {
             //    records each shard's first durable copy. A crash leaves 0 to 14 shards (or copies
             //    of shards), durable or not, as garbage.
             while writes_in_flight.len() >= STRIPES_IN_FLIGHT_MAX {
-                written_stripes.push(writes_in_flight.next().await)?;
+                written_stripes.record_result(writes_in_flight.next().await)?;
             }
             writes_in_flight.push(write_stripe(
-                shared,
+                gateway_state,
                 stripe_number,
-                ticket,
+                stripe_ticket,
                 encoded_stripe,
                 hash_submitter,
             ));
@@ -226,7 +232,7 @@ impl Gateway {
         // Step 6 for the last stripes. A crash leaves up to 14 durable shards per stripe as
         // garbage.
         while !writes_in_flight.is_empty() {
-            written_stripes.push(writes_in_flight.next().await)?;
+            written_stripes.record_result(writes_in_flight.next().await)?;
         }
         drop(writes_in_flight);
 
@@ -235,7 +241,10 @@ impl Gateway {
         let digests = etag_hasher.finish().await.map_err(log_internal_error)?;
         let summary = source.finish(digests).await?;
         failpoints::trigger(failpoints::VERIFIED);
-        Ok((summary, written_stripes.into_durable(data_key.is_some())))
+        Ok((
+            summary,
+            written_stripes.into_durable_data(data_key.is_some()),
+        ))
     }
 
     async fn commit_put(
@@ -247,7 +256,7 @@ impl Gateway {
         durable_data: DurableData,
     ) -> Result<PutResult, WriteError> {
         let DurableData {
-            stripe_tickets: tickets,
+            stripe_tickets,
             rows,
             extents,
             transports,
@@ -257,9 +266,9 @@ impl Gateway {
         let bucket_id = authorization.bucket.id;
         // Whether the bucket is versioned, according to the configuration of the last commit
         // attempt.
-        let has_versions = AtomicBool::new(false);
+        let is_versioned = AtomicBool::new(false);
         let make_command = |bucket: &AuthorizedBucket, command_id: CommandId| {
-            has_versions.store(bucket.is_versioned(), Ordering::Relaxed);
+            is_versioned.store(bucket.is_versioned(), Ordering::Relaxed);
             build_commit_command(
                 destination,
                 bucket,
@@ -275,13 +284,13 @@ impl Gateway {
                 authorization,
                 destination.key(),
                 Some(bucket_id),
-                tickets,
+                stripe_tickets,
                 make_command,
             )
             .await;
         let (version_command_id, result) = commit_result.map_err(to_write_error)?;
         let version_id = match result {
-            IndexSuccess::Version(id) if has_versions.into_inner() => Some(id),
+            IndexSuccess::Version(id) if is_versioned.into_inner() => Some(id),
             _ => None,
         };
         failpoints::trigger(failpoints::COMMITTED);
@@ -311,8 +320,8 @@ fn validate_request(destination: &WriteDestination, size: u64) -> Result<(), Wri
 /// it holds other stripes; it first waits for those stripes to be written, which frees their
 /// memory.
 async fn acquire_stripe_memory<F>(
-    shared: &Shared,
-    flow: Flow,
+    gateway_state: &GatewayState,
+    user_flow: Flow,
     geometry: StripeGeometry,
     writes_in_flight: &mut FuturesUnordered<F>,
     written_stripes: &mut WrittenStripes,
@@ -320,19 +329,19 @@ async fn acquire_stripe_memory<F>(
 where
     F: Future<Output = Result<WrittenStripe, FanoutError>>,
 {
-    let lengths = buffer_sizes(geometry);
+    let buffer_lengths = buffer_sizes(geometry);
     loop {
-        return match shared.memory.try_take(&lengths) {
-            None if writes_in_flight.is_empty() => shared
+        return match gateway_state.memory.try_take(&buffer_lengths) {
+            None if writes_in_flight.is_empty() => gateway_state
                 .memory
-                .take_for_user(flow, &lengths)
+                .take_for_user(user_flow, &buffer_lengths)
                 .await
                 .map_err(|_| {
-                    increment(&shared.counters.memory_timeouts);
+                    increment(&gateway_state.counters.memory_timeouts);
                     WriteError::Overloaded
                 }),
             None => {
-                written_stripes.push(writes_in_flight.next().await)?;
+                written_stripes.record_result(writes_in_flight.next().await)?;
                 continue;
             }
             Some(buffers) => Ok(buffers),
@@ -342,7 +351,7 @@ where
 
 /// Runs `work` while also polling the stripe writes. Fails as soon as a write fails.
 async fn drive_writes_during<F, W>(
-    stripe_writes: &mut FuturesUnordered<F>,
+    writes_in_flight: &mut FuturesUnordered<F>,
     written_stripes: &mut WrittenStripes,
     work: W,
 ) -> Result<W::Output, WriteError>
@@ -352,8 +361,8 @@ where
 {
     let mut work = pin!(work);
     poll_fn(|context| {
-        while let Poll::Ready(Some(result)) = stripe_writes.poll_next_unpin(context) {
-            if let Err(error) = written_stripes.push(Some(result)) {
+        while let Poll::Ready(Some(result)) = writes_in_flight.poll_next_unpin(context) {
+            if let Err(error) = written_stripes.record_result(Some(result)) {
                 return Poll::Ready(Err(error));
             }
         }
@@ -365,14 +374,14 @@ where
 /// A stripe of the object, after all its shards have become durable.
 struct WrittenStripe {
     stripe_number: usize,
-    ticket: StripeTicket,
+    stripe_ticket: StripeTicket,
     stripe: DurableStripe,
 }
 
 async fn write_stripe(
-    gateway_state: &Shared,
+    gateway_state: &GatewayState,
     stripe_number: usize,
-    ticket: StripeTicket,
+    stripe_ticket: StripeTicket,
     encoded_stripe: EncodedStripe,
     hash_submitter: Option<StripeSubmitter>,
 ) -> Result<WrittenStripe, FanoutError> {
@@ -396,7 +405,7 @@ async fn write_stripe(
     }
     Ok(WrittenStripe {
         stripe_number,
-        ticket,
+        stripe_ticket,
         stripe,
     })
 }
@@ -408,7 +417,7 @@ struct WrittenStripes {
 }
 
 impl WrittenStripes {
-    fn push(
+    fn record_result(
         &mut self,
         result: Option<Result<WrittenStripe, FanoutError>>,
     ) -> Result<(), WriteError> {
@@ -422,11 +431,16 @@ impl WrittenStripes {
 
     /// Sorts the stripes into object order. Extents count plaintext bytes, even for an encrypted
     /// object.
-    fn into_durable(mut self, is_encrypted: bool) -> DurableData {
+    fn into_durable_data(mut self, is_encrypted: bool) -> DurableData {
         self.stripes
             .sort_unstable_by_key(|stripe| stripe.stripe_number);
         let mut durable_data = DurableData::default();
-        for WrittenStripe { ticket, stripe, .. } in self.stripes {
+        for WrittenStripe {
+            stripe_ticket: ticket,
+            stripe,
+            ..
+        } in self.stripes
+        {
             durable_data.transports.extend(stripe.transports());
             let stripe_row = stripe.into_row();
             let bytes = if is_encrypted {
@@ -453,10 +467,10 @@ pub(crate) struct DurableData {
     pub(crate) rows: Vec<StripeRow>,
     /// The object's ranges in the stripes, in object order.
     pub(crate) extents: Vec<Extent>,
-    pub(crate) transports: Transports,
+    pub(crate) transports: TransportSet,
     /// The small-object batch, if the data is in a shared stripe. Held until the commit, since the
     /// next batch waits for this batch to finish.
-    pub(crate) batch: Option<Arc<Batch>>,
+    pub(crate) batch: Option<Arc<StripeBatch>>,
 }
 
 impl DurableData {
@@ -477,7 +491,7 @@ fn build_commit_command(
     command_id: CommandId,
     summary: &BodySummary,
     modified_ms: u64,
-    (extents, stripes): (Vec<Extent>, Vec<StripeRow>),
+    (extents, stripe_rows): (Vec<Extent>, Vec<StripeRow>),
 ) -> IndexCommand {
     let size = extents.iter().map(|extent| u64::from(extent.bytes)).sum();
     let BodySummary { etag, checksums } = summary.clone();
@@ -499,7 +513,13 @@ fn build_commit_command(
                 body,
             };
             if let Some(identity) = VersionIdentity::from_headers(&manifest.headers) {
-                return identity.build_insert_command(bucket, key, manifest, attributes, stripes);
+                return identity.build_insert_command(
+                    bucket,
+                    key,
+                    manifest,
+                    attributes,
+                    stripe_rows,
+                );
             }
             let (new_version, bucket_id) = (
                 bucket.new_version_params(&key, attributes, modified_ms),
@@ -511,14 +531,14 @@ fn build_commit_command(
                     key,
                     precondition,
                     manifest,
-                    stripes,
+                    stripes: stripe_rows,
                 },
                 Some(new_version) => IndexCommand::PutVersion {
                     bucket: bucket_id,
                     key,
                     precondition,
                     manifest,
-                    stripes,
+                    stripes: stripe_rows,
                     new_version,
                 },
             }
@@ -542,7 +562,7 @@ fn build_commit_command(
                 key,
                 upload,
                 part,
-                stripes,
+                stripes: stripe_rows,
             }
         }
     }
@@ -571,7 +591,7 @@ fn to_write_error(error: CommitError) -> WriteError {
 impl From<FanoutError> for WriteError {
     fn from(error: FanoutError) -> Self {
         match error {
-            FanoutError::Full(reason) => Self::Full(reason),
+            FanoutError::Full(reason) => Self::DisksFull(reason),
             FanoutError::Unavailable(reason) => Self::Unavailable(reason),
         }
     }

@@ -76,7 +76,7 @@ impl Gateway {
         destination: &WriteDestination,
         size: u64,
     ) -> Result<(), WriteError> {
-        let cached_version = self.metadata().config().version;
+        let cached_config_version = self.metadata().config().version;
         let result = self
             .check_quotas_in_cached_config(authorizer, destination, size)
             .await;
@@ -89,7 +89,7 @@ impl Gateway {
                 .metadata()
                 .refresh_config()
                 .await
-                .is_ok_and(|config| config.version > cached_version)
+                .is_ok_and(|config| config.version > cached_config_version)
         {
             return self
                 .check_quotas_in_cached_config(authorizer, destination, size)
@@ -140,10 +140,10 @@ impl Gateway {
             return Ok(());
         }
         let called_at = Instant::now();
-        let sample_lock = self.shared.usage_cache.entry(scope.clone());
+        let sample_lock = self.shared.usage_cache.get_or_insert(scope.clone());
         let measured_usage = {
             let mut cached_sample = sample_lock.lock().await;
-            let has_space = |sample: &UsageSample| {
+            let has_enough_quota = |sample: &UsageSample| {
                 fits(
                     quota,
                     sample.measured_usage.saturating_add(sample.admitted_usage),
@@ -153,7 +153,7 @@ impl Gateway {
             // Reuse a sample that another request took while this one waited for the lock.
             let is_fresh = |sample: &UsageSample| {
                 sample.measured_at >= called_at
-                    || (sample.measured_at.elapsed() < USAGE_TTL && has_space(sample))
+                    || (sample.measured_at.elapsed() < USAGE_TTL && has_enough_quota(sample))
             };
             if !cached_sample.as_ref().is_some_and(is_fresh) {
                 if let Some(sample) = &*cached_sample {
@@ -179,7 +179,7 @@ impl Gateway {
             let Some(sample) = cached_sample.as_mut() else {
                 return Ok(());
             };
-            if has_space(sample) {
+            if has_enough_quota(sample) {
                 sample.admitted_usage = sample
                     .admitted_usage
                     .saturating_add(pending_write.added_usage());
@@ -225,7 +225,7 @@ impl Gateway {
                     );
                 Ok(match allocation_task.await {
                     Ok(Ok(
-                        QuotaCheck::Available(current_usage) | QuotaCheck::Full(current_usage),
+                        QuotaCheck::Available(current_usage) | QuotaCheck::Exceeded(current_usage),
                     )) => Some(current_usage),
                     Ok(Err(error)) => return Err(error),
                     // A panic in the task has already been reported.
@@ -235,8 +235,9 @@ impl Gateway {
             QuotaScope::Owner(owner) => {
                 let config = metadata.config();
                 let owned_buckets = config.buckets_owned_by(owner).into_iter();
-                let owned_buckets: Vec<BucketId> = owned_buckets.map(|bucket| bucket.id).collect();
-                let current_usage = metadata.usage(&owned_buckets).await?;
+                let owned_bucket_ids: Vec<BucketId> =
+                    owned_buckets.map(|bucket| bucket.id).collect();
+                let current_usage = metadata.bucket_usages(&owned_bucket_ids).await?;
                 Ok(current_usage.map(|current_usage| {
                     current_usage
                         .into_iter()
@@ -248,7 +249,7 @@ impl Gateway {
 
     /// Returns the usage that the write frees by replacing an existing object or part.
     async fn replaced_usage(&self, pending_write: &PendingWrite<'_>) -> Result<Usage, QueryError> {
-        let (key, part) = match pending_write.destination {
+        let (key, upload_and_part_number) = match pending_write.destination {
             WriteDestination::Object { key, .. } => (key, None),
             WriteDestination::Part {
                 key,
@@ -263,11 +264,11 @@ impl Gateway {
                     .await?
             }
         };
-        let Some((upload_id, part_number)) = part else {
+        let Some((upload_id, part_number)) = upload_and_part_number else {
             return Ok(object_usage);
         };
         let bytes = self
-            .part_bytes(pending_write.authorizer, key, upload_id, part_number)
+            .existing_part_bytes(pending_write.authorizer, key, upload_id, part_number)
             .await?;
         Ok(Usage {
             objects: object_usage.objects,
@@ -280,7 +281,7 @@ impl Gateway {
         authorizer: &dyn Authorize,
         key: &ObjectKey,
     ) -> Result<Usage, QueryError> {
-        let response = self.query_group(authorizer, |bucket| {
+        let response_future = self.query_group(authorizer, |bucket| {
             let (bucket, version, key) = (bucket.id, Some(VersionRef::Null), key.clone());
             let group = self.metadata().group_of(bucket, &key);
             (
@@ -294,20 +295,20 @@ impl Gateway {
                 },
             )
         });
-        Ok(match response.await? {
+        Ok(match response_future.await? {
             IndexResponse::Object(Some(view)) => Usage::object(view.manifest.size),
             _ => Usage::default(),
         })
     }
 
-    async fn part_bytes(
+    async fn existing_part_bytes(
         &self,
         authorizer: &dyn Authorize,
         key: &ObjectKey,
         upload_id: UploadId,
         part_number: u32,
     ) -> Result<u64, QueryError> {
-        let response = self.query_group(authorizer, |bucket| {
+        let response_future = self.query_group(authorizer, |bucket| {
             let (bucket, key) = (bucket.id, key.clone());
             let group = self.metadata().group_of(bucket, &key);
             (
@@ -321,7 +322,7 @@ impl Gateway {
                 },
             )
         });
-        let IndexResponse::Parts(Some(view)) = response.await? else {
+        let IndexResponse::Parts(Some(view)) = response_future.await? else {
             return Ok(0);
         };
         Ok(view
@@ -345,7 +346,7 @@ impl Gateway {
         );
         // Lock the bucket's cached usage sample, so that one request rebalances at a time. One
         // rebalancing may also free enough quota for the requests that wait for the lock.
-        let sample_lock = self.shared.usage_cache.entry(scope.clone());
+        let sample_lock = self.shared.usage_cache.get_or_insert(scope.clone());
         let _guard = sample_lock.lock().await;
         match self
             .metadata()
@@ -353,7 +354,7 @@ impl Gateway {
             .await
         {
             Ok(QuotaCheck::Available(_) | QuotaCheck::NotCounted) => Ok(()),
-            Ok(QuotaCheck::Full(current_usage)) => {
+            Ok(QuotaCheck::Exceeded(current_usage)) => {
                 // The quota may have changed meanwhile.
                 let quota =
                     Quota::from_settings(&self.metadata().config().bucket_settings(bucket.id));
@@ -374,8 +375,8 @@ impl PendingWrite<'_> {
     }
 }
 
-fn exceeds_limit(quota: Option<u64>, current_usage: u64, extra_usage: u64) -> bool {
-    extra_usage > 0 && quota.is_some_and(|quota| current_usage.saturating_add(extra_usage) > quota)
+fn exceeds_limit(limit: Option<u64>, current_usage: u64, extra_usage: u64) -> bool {
+    extra_usage > 0 && limit.is_some_and(|limit| current_usage.saturating_add(extra_usage) > limit)
 }
 
 fn fits(quota: Quota, current_usage: Usage, extra_usage: Usage) -> bool {
@@ -390,13 +391,13 @@ fn quota_exceeded_error(
     current_usage: Usage,
     extra_usage: Usage,
 ) -> AccessError {
-    let subject = match scope {
+    let quota_description = match scope {
         QuotaScope::Bucket(_) => format!("The quota of the bucket {}", bucket.name),
         QuotaScope::Owner(owner) => {
             format!("The quota of {owner}, who owns the bucket {},", bucket.name)
         }
     };
-    let (quota, unit, current_usage, extra_usage) =
+    let (limit, unit, current_usage, extra_usage) =
         if exceeds_limit(quota.bytes, current_usage.bytes, extra_usage.bytes) {
             (quota.bytes, "bytes", current_usage.bytes, extra_usage.bytes)
         } else {
@@ -408,9 +409,9 @@ fn quota_exceeded_error(
             )
         };
     AccessError::QuotaExceeded(format!(
-        "{subject} is {} {unit}: {current_usage} are in use, and this request needs {extra_usage} more. Delete \
+        "{quota_description} is {} {unit}: {current_usage} are in use, and this request needs {extra_usage} more. Delete \
          objects, or ask an administrator to raise the quota.",
-        quota.unwrap_or(0)
+        limit.unwrap_or(0)
     ))
 }
 
@@ -459,7 +460,7 @@ mod tests {
         assert!(has_quota(&config, "photos") && !has_quota(&config, "films"));
         let user_quotas = [("ann", "buckets=5"), ("bob", "objects=5")];
         let documents = user_quotas
-            .map(|(key, text)| (Quota::user_document_name(key), text.to_owned()))
+            .map(|(user_name, text)| (Quota::user_document_name(user_name), text.to_owned()))
             .into_iter()
             .collect();
         config.identities = Arc::new(Identities {
@@ -487,7 +488,7 @@ mod tests {
         let quota = Quota {
             bytes: Some(100),
             objects: Some(3),
-            buckets: None,
+            max_buckets: None,
         };
         let current_usage = Usage {
             objects: 3,

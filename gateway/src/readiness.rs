@@ -3,7 +3,7 @@
 //! This is separate from liveness, since restarting a gateway that cannot reach the metadata
 //! service does not help.
 
-use crate::nodes::{HealthView, Nodes};
+use crate::nodes::{HealthView, NodeRegistry};
 use futures::future::join_all;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -24,13 +24,13 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Whether the gateway is draining (shutting down), and the cached result of the last readiness
 /// check.
 #[derive(Default)]
-pub(crate) struct Readiness {
+pub(crate) struct ReadinessChecker {
     is_draining: AtomicBool,
     /// Locked during a probe, so that concurrent checks share its result.
     last_result: Mutex<Option<(Instant, Result<(), NotReady>)>>,
 }
 
-impl Readiness {
+impl ReadinessChecker {
     /// Marks the gateway as permanently not ready.
     pub(crate) fn start_draining(&self) {
         self.is_draining.store(true, Ordering::Relaxed);
@@ -42,7 +42,11 @@ impl Readiness {
     }
 
     /// Returns `Ok` if the gateway can serve requests, or else the reason.
-    pub(crate) async fn check(&self, metadata: &Metadata, nodes: &Nodes) -> Result<(), NotReady> {
+    pub(crate) async fn check(
+        &self,
+        metadata: &Metadata,
+        nodes: &NodeRegistry,
+    ) -> Result<(), NotReady> {
         if self.is_draining() {
             return Err(NotReady::Stopping);
         }
@@ -67,7 +71,7 @@ impl Readiness {
                         "this gateway is not ready: a metadata group is not responding"
                     );
                 }
-                Err(NotReady::Metadata(group))
+                Err(NotReady::MetadataGroupUnavailable(group))
             }
         };
         *last_result = Some((Instant::now(), result.clone()));
@@ -85,30 +89,30 @@ enum ProbeError {
 
 /// Queries every metadata group. On failure, returns a group that did not respond, and why.
 async fn probe_metadata(metadata: &Metadata) -> Result<(), (MetaGroupId, ProbeError)> {
-    let probe_group_0 = async { metadata.refresh_config().await.map(drop) };
+    let group_0_probe = async { metadata.refresh_config().await.map(drop) };
     let probe_group = async |group: MetaGroupId| {
         let query = IndexQuery::IsEmpty {
             bucket: BucketId(0),
         };
-        with_timeout(group, async {
+        probe_with_timeout(group, async {
             metadata.query(group, query).await.map(drop)
         })
         .await
     };
-    let probe_other_groups = join_all(metadata.index_groups().into_iter().map(probe_group));
+    let other_group_probes = join_all(metadata.index_groups().into_iter().map(probe_group));
     let (group_0_result, other_results) = tokio::join!(
-        with_timeout(MetaGroupId(0), probe_group_0),
-        probe_other_groups
+        probe_with_timeout(MetaGroupId(0), group_0_probe),
+        other_group_probes
     );
     group_0_result.and_then(|()| other_results.into_iter().collect())
 }
 
-async fn with_timeout(
+async fn probe_with_timeout(
     group: MetaGroupId,
     probe: impl Future<Output = Result<(), MetadataError>>,
 ) -> Result<(), (MetaGroupId, ProbeError)> {
     match timeout(PROBE_TIMEOUT.scaled(), probe).await {
-        Ok(response) => response.map_err(|error| (group, error.into())),
+        Ok(result) => result.map_err(|error| (group, error.into())),
         Err(_) => Err((group, ProbeError::Timeout)),
     }
 }

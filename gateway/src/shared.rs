@@ -1,10 +1,10 @@
 //! State shared by a gateway's read and write paths: the metadata client, node connections, memory,
 //! the cache, counters, and the gateway's *lease* (its session with the metadata service).
 
-use crate::cache::Cache;
+use crate::cache::ReadCache;
 use crate::etag::EtagFactory;
 use crate::memory::Memory;
-use crate::nodes::Nodes;
+use crate::nodes::NodeRegistry;
 use crate::usage::UsageCache;
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use tenfour_erasure::Codec;
 use tenfour_kms::KeyManager;
 use tenfour_metadata_client::{Lease, Metadata};
-use tenfour_ops::counters::Counters;
+use tenfour_ops::counters::GatewayCounters;
 use tenfour_ops::direct::DirectReadSettings;
 use tenfour_ops::encryption::EncryptionSettings;
 use tenfour_outbound::events::EventTargets;
@@ -31,24 +31,24 @@ const REPEATED_LOSS_WINDOW: Duration = Duration::from_mins(5);
 /// once, and the resulting commits must not flood the metadata service.
 pub(crate) const PIN_COMMITS_MAX: usize = 32;
 
-pub(crate) struct Shared {
+pub(crate) struct GatewayState {
     pub(crate) name: String,
-    pub(crate) cluster: ClusterId,
+    pub(crate) cluster_id: ClusterId,
     pub(crate) cluster_key: ClusterKey,
     pub(crate) metadata: Metadata,
     pub(crate) lease: ArcSwap<Lease>,
-    pub(crate) lease_renewal: LeaseRenewal,
+    pub(crate) lease_replacement: LeaseReplacement,
     /// Serializes the cluster map refreshes that start when a node rejects this gateway's map as
     /// outdated.
     pub(crate) map_refresh_lock: tokio::sync::Mutex<()>,
-    pub(crate) nodes: Nodes,
+    pub(crate) nodes: NodeRegistry,
     pub(crate) memory: Memory,
-    pub(crate) cache: Cache,
+    pub(crate) cache: ReadCache,
     pub(crate) codec: Arc<dyn Codec>,
     pub(crate) etag_factory: EtagFactory,
-    pub(crate) counters: Arc<Counters>,
+    pub(crate) counters: Arc<GatewayCounters>,
     pub(crate) event_targets: Arc<EventTargets>,
-    pub(crate) keys: Arc<KeyManager>,
+    pub(crate) key_manager: Arc<KeyManager>,
     /// Number of shard writes that were rejected because the disk was full.
     pub(crate) disk_full_rejections: AtomicU64,
     pub(crate) write_timeout: Duration,
@@ -61,18 +61,18 @@ pub(crate) struct Shared {
     pub(crate) encryption: EncryptionSettings,
     pub(crate) direct_reads: DirectReadSettings,
     pub(crate) usage_cache: UsageCache,
-    pub(crate) imports: Arc<SharedImportState>,
+    pub(crate) import_state: Arc<SharedImportState>,
 }
 
 /// State for replacing a lease that the cluster has ended.
 #[derive(Default)]
-pub(crate) struct LeaseRenewal {
+pub(crate) struct LeaseReplacement {
     is_running: AtomicBool,
     /// The last lease that the cluster ended, and when this gateway noticed the loss.
     last_lost_lease: Mutex<Option<(LeaseId, Instant)>>,
 }
 
-impl Shared {
+impl GatewayState {
     /// Returns the current lease, whose id is part of every command id and stripe id. If the
     /// cluster has ended that lease, also starts acquiring a new one, since an ended lease no
     /// longer protects reads from garbage collection.
@@ -84,30 +84,38 @@ impl Shared {
         lease
     }
 
-    /// Acquires a new lease in the background, unless `ended_lease` is already being replaced.
-    pub(crate) fn replace_ended_lease(self: &Arc<Self>, ended_lease: LeaseId) {
-        if self.lease_renewal.is_running.swap(true, Ordering::AcqRel) {
+    /// Acquires a new lease in the background, unless `ended_lease_id` is already being replaced.
+    pub(crate) fn replace_ended_lease(self: &Arc<Self>, ended_lease_id: LeaseId) {
+        if self
+            .lease_replacement
+            .is_running
+            .swap(true, Ordering::AcqRel)
+        {
             return;
         }
         // A command that was in flight may report the end of a lease that has already been
         // replaced.
-        if self.lease.load().id() != ended_lease {
+        if self.lease.load().id() != ended_lease_id {
             return self
-                .lease_renewal
+                .lease_replacement
                 .is_running
                 .store(false, Ordering::Release);
         }
-        let shared = self.clone();
+        let gateway_state = self.clone();
         tokio::spawn(async move {
-            shared.log_lost_lease(ended_lease);
-            match shared.metadata.acquire_lease(&shared.name).await {
-                Ok(lease) => shared.lease.store(Arc::new(lease)),
+            gateway_state.log_lost_lease(ended_lease_id);
+            match gateway_state
+                .metadata
+                .acquire_lease(&gateway_state.name)
+                .await
+            {
+                Ok(lease) => gateway_state.lease.store(Arc::new(lease)),
                 Err(error) => {
                     tracing::warn!(%error, "failed to acquire a new gateway lease from the metadata service");
                 }
             }
-            shared
-                .lease_renewal
+            gateway_state
+                .lease_replacement
                 .is_running
                 .store(false, Ordering::Release);
         });
@@ -115,19 +123,19 @@ impl Shared {
 
     /// Logs the loss of a lease. A single loss is caused by a long pause of the gateway, or by an
     /// operator's command. Repeated losses suggest that another gateway has the same name.
-    fn log_lost_lease(&self, lease: LeaseId) {
+    fn log_lost_lease(&self, lease_id: LeaseId) {
         let name = &self.name;
         let previous_loss = self
-            .lease_renewal
+            .lease_replacement
             .last_lost_lease
             .lock()
-            .replace((lease, Instant::now()));
-        if previous_loss.is_some_and(|(previous_lease, lost_at)| {
-            previous_lease != lease && lost_at.elapsed() < REPEATED_LOSS_WINDOW.scaled()
+            .replace((lease_id, Instant::now()));
+        if previous_loss.is_some_and(|(previous_lease_id, lost_at)| {
+            previous_lease_id != lease_id && lost_at.elapsed() < REPEATED_LOSS_WINDOW.scaled()
         }) {
             tracing::error!(
                 name,
-                %lease,
+                lease = %lease_id,
                 "the cluster has ended this gateway's lease (its registration) again. If another \
                  gateway runs under the same name, the two make each other's writes fail: give \
                  each gateway a unique `name`"
@@ -135,7 +143,7 @@ impl Shared {
         } else {
             tracing::warn!(
                 name,
-                %lease,
+                lease = %lease_id,
                 "the cluster has ended this gateway's lease (its registration); acquiring a new \
                  one"
             );
@@ -144,7 +152,7 @@ impl Shared {
 
     /// Returns a cluster map newer than `stale_epoch`, the epoch that a node has rejected as
     /// outdated. Returns `None` if the metadata service is unavailable.
-    pub(crate) async fn newer_map(&self, stale_epoch: Epoch) -> Option<Arc<ClusterMap>> {
+    pub(crate) async fn fetch_newer_map(&self, stale_epoch: Epoch) -> Option<Arc<ClusterMap>> {
         let _guard = self.map_refresh_lock.lock().await;
         let cached_map = self.metadata.map();
         if cached_map.epoch > stale_epoch {

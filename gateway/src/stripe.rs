@@ -45,23 +45,23 @@ fn record_start(geometry: StripeGeometry, buffer_position: usize) -> usize {
 pub(crate) fn buffer_sizes(geometry: StripeGeometry) -> Vec<usize> {
     let record_bytes = payload_offset_bytes(geometry.shard_bytes) + geometry.shard_bytes;
     (0..geometry.shape.total_shards())
-        .map(|shard| record_start(geometry, shard) + record_bytes)
+        .map(|buffer_position| record_start(geometry, buffer_position) + record_bytes)
         .collect()
 }
 
 /// A stripe that is being filled with data.
 pub(crate) struct StripeBuilder {
-    shards: Vec<Buffer>,
+    shard_buffers: Vec<Buffer>,
     geometry: StripeGeometry,
     filled_bytes: usize,
 }
 
 /// A stripe whose parity and checksums are computed, but whose shard headers are not written yet.
 pub(crate) struct EncodedStripe {
-    shards: Vec<Buffer>,
+    shard_buffers: Vec<Buffer>,
     geometry: StripeGeometry,
     block_checksums: Box<[BlockSums; TOTAL_SHARDS]>,
-    id: StripeId,
+    stripe_id: StripeId,
     digests: [Digest; TOTAL_SHARDS],
 }
 
@@ -71,7 +71,7 @@ pub(crate) struct AddressedStripe {
     records: [Option<Frozen>; TOTAL_SHARDS],
     geometry: StripeGeometry,
     block_checksums: Box<[BlockSums; TOTAL_SHARDS]>,
-    id: StripeId,
+    stripe_id: StripeId,
     pub(crate) digests: [Digest; TOTAL_SHARDS],
 }
 
@@ -99,7 +99,7 @@ impl StripeBuilder {
     /// one for each stored shard.
     pub(crate) fn new(buffers: Vec<Buffer>, geometry: StripeGeometry) -> Option<Self> {
         (buffers.len() == geometry.shape.total_shards()).then_some(Self {
-            shards: buffers,
+            shard_buffers: buffers,
             geometry,
             filled_bytes: 0,
         })
@@ -107,31 +107,31 @@ impl StripeBuilder {
 
     /// Returns the unfilled part of the current data shard, or an empty slice if the stripe is
     /// full.
-    pub(crate) fn unfilled(&mut self) -> &mut [u8] {
-        let shard = self.filled_bytes / self.geometry.shard_bytes;
-        let data_range = self.geometry.shard_data(shard);
+    pub(crate) fn unfilled_space(&mut self) -> &mut [u8] {
+        let shard_index = self.filled_bytes / self.geometry.shard_bytes;
+        let data_range = self.geometry.shard_data(shard_index);
         let filled_in_shard = self.filled_bytes.saturating_sub(data_range.start);
         match self
-            .shards
-            .get_mut(shard)
-            .filter(|_| shard < self.geometry.shape.data_shards())
+            .shard_buffers
+            .get_mut(shard_index)
+            .filter(|_| shard_index < self.geometry.shape.data_shards())
         {
-            Some(buffer) => payload_mut(self.geometry, shard, buffer)
+            Some(buffer) => payload_mut(self.geometry, shard_index, buffer)
                 .get_mut(filled_in_shard..data_range.len())
                 .unwrap_or_default(),
             None => &mut [],
         }
     }
 
-    /// Marks the first `byte_count` bytes of the slice returned by `unfilled` as filled.
-    pub(crate) fn advance(&mut self, byte_count: usize) {
+    /// Marks the first `byte_count` bytes of the slice returned by `unfilled_space` as filled.
+    pub(crate) fn mark_filled(&mut self, byte_count: usize) {
         self.filled_bytes = (self.filled_bytes + byte_count).min(self.geometry.data_bytes);
     }
 
     /// Appends bytes, ignoring any that do not fit.
     pub(crate) fn append(&mut self, mut bytes: &[u8]) {
         while !bytes.is_empty() {
-            let space = self.unfilled();
+            let space = self.unfilled_space();
             let (prefix, rest) = bytes.split_at(bytes.len().min(space.len()));
             let Some(destination) = space
                 .get_mut(..prefix.len())
@@ -140,7 +140,7 @@ impl StripeBuilder {
                 return;
             };
             copy_in_chunks(prefix, destination);
-            self.advance(prefix.len());
+            self.mark_filled(prefix.len());
             bytes = rest;
         }
     }
@@ -149,7 +149,7 @@ impl StripeBuilder {
     pub(crate) fn pad_to(&mut self, offset: usize) {
         while self.filled_bytes < offset {
             let missing_bytes = offset - self.filled_bytes;
-            let space = self.unfilled();
+            let space = self.unfilled_space();
             let zero_count = missing_bytes.min(space.len());
             let Some(space) = space
                 .get_mut(..zero_count)
@@ -158,7 +158,7 @@ impl StripeBuilder {
                 return;
             };
             space.fill(0);
-            self.advance(zero_count);
+            self.mark_filled(zero_count);
         }
     }
 
@@ -167,13 +167,13 @@ impl StripeBuilder {
     pub(crate) fn truncate(mut self) -> Option<Self> {
         let geometry = StripeGeometry::with_shape(self.filled_bytes, self.geometry.shape)?;
         let mut received_data = Vec::with_capacity(self.filled_bytes);
-        for (shard, buffer) in self
-            .shards
+        for (shard_index, buffer) in self
+            .shard_buffers
             .iter_mut()
             .enumerate()
             .take(self.geometry.shape.data_shards())
         {
-            let payload = payload_mut(self.geometry, shard, buffer);
+            let payload = payload_mut(self.geometry, shard_index, buffer);
             let filled_in_payload = payload.len().min(self.filled_bytes - received_data.len());
             received_data.extend_from_slice(payload.get(..filled_in_payload)?);
         }
@@ -198,8 +198,9 @@ fn object_range(geometry: StripeGeometry, shard_index: usize) -> Range<usize> {
 }
 
 /// Returns the payload (data or parity, including padding) within a shard's buffer.
-fn payload_mut(geometry: StripeGeometry, shard_index: usize, buffer: &mut Buffer) -> &mut [u8] {
-    let start = record_start(geometry, shard_index) + payload_offset_bytes(geometry.shard_bytes);
+fn payload_mut(geometry: StripeGeometry, buffer_position: usize, buffer: &mut Buffer) -> &mut [u8] {
+    let start =
+        record_start(geometry, buffer_position) + payload_offset_bytes(geometry.shard_bytes);
     buffer
         .get_mut(start..start + geometry.shard_bytes)
         .unwrap_or_default()
@@ -207,7 +208,7 @@ fn payload_mut(geometry: StripeGeometry, shard_index: usize, buffer: &mut Buffer
 
 impl EncodedStripe {
     pub(crate) fn id(&self) -> StripeId {
-        self.id
+        self.stripe_id
     }
 
     pub(crate) fn shape(&self) -> Shape {
@@ -215,7 +216,7 @@ impl EncodedStripe {
     }
 
     fn object_data_slices(&self) -> impl Iterator<Item = &[u8]> {
-        self.shards
+        self.shard_buffers
             .iter()
             .enumerate()
             .take(self.geometry.shape.data_shards())
@@ -264,17 +265,20 @@ impl EncodedStripe {
         epoch: Epoch,
     ) -> Result<AddressedStripe, StripeError> {
         let Self {
-            shards,
+            shard_buffers: shards,
             geometry,
             block_checksums,
-            id,
+            stripe_id: id,
             digests,
         } = self;
         let header_bytes = payload_offset_bytes(geometry.shard_bytes);
         let mut records = [const { None }; TOTAL_SHARDS];
-        for (position, (index, mut buffer)) in geometry.shape.shards().zip(shards).enumerate() {
-            let start = record_start(geometry, position);
-            let header = shard_header(id, geometry, &digests, epoch, index, disks[index.get()]);
+        for (buffer_position, (index, mut buffer)) in
+            geometry.shape.shards().zip(shards).enumerate()
+        {
+            let start = record_start(geometry, buffer_position);
+            let header =
+                build_shard_header(id, geometry, &digests, epoch, index, disks[index.get()]);
             let header_buffer = buffer
                 .get_mut(start..start + header_bytes)
                 .ok_or(StripeError::BufferTooSmall)?;
@@ -289,7 +293,7 @@ impl EncodedStripe {
             records,
             geometry,
             block_checksums,
-            id,
+            stripe_id: id,
             digests,
         })
     }
@@ -297,7 +301,7 @@ impl EncodedStripe {
 
 impl AddressedStripe {
     pub(crate) fn id(&self) -> StripeId {
-        self.id
+        self.stripe_id
     }
 
     pub(crate) fn shape(&self) -> Shape {
@@ -345,7 +349,14 @@ impl AddressedStripe {
     ) -> Option<usize> {
         let record = self.record(index)?;
         buffer.get_mut(..record.len())?.copy_from_slice(&record);
-        let header = shard_header(self.id, self.geometry, &self.digests, epoch, index, disk);
+        let header = build_shard_header(
+            self.stripe_id,
+            self.geometry,
+            &self.digests,
+            epoch,
+            index,
+            disk,
+        );
         let buffer = buffer.get_mut(..payload_offset_bytes(self.geometry.shard_bytes))?;
         header
             .write(self.block_checksums.get(index.get())?, crc64, buffer)
@@ -353,7 +364,7 @@ impl AddressedStripe {
     }
 }
 
-fn shard_header(
+fn build_shard_header(
     stripe_id: StripeId,
     geometry: StripeGeometry,
     digests: &[Digest; TOTAL_SHARDS],
@@ -395,27 +406,27 @@ mod tests {
         );
         let domain = Domain::open(config).unwrap();
         let geometry = StripeGeometry::new(data_bytes).unwrap();
-        let lease_buffer = |bytes: &usize| {
+        let allocate_buffer = |bytes: &usize| {
             let mut buffer = domain.pool().try_lease(*bytes).unwrap();
             buffer.fill(0xa5);
             buffer
         };
         let mut builder = StripeBuilder::new(
-            buffer_sizes(geometry).iter().map(lease_buffer).collect(),
+            buffer_sizes(geometry).iter().map(allocate_buffer).collect(),
             geometry,
         )
         .unwrap();
         let mut next_offset = 0usize;
         while !builder.is_full() {
-            let space = builder.unfilled();
+            let space = builder.unfilled_space();
             let chunk_len = space.len().min(1777);
             for byte in &mut space[..chunk_len] {
                 *byte = next_offset as u8;
                 next_offset += 1;
             }
-            builder.advance(chunk_len);
+            builder.mark_filled(chunk_len);
         }
-        assert!(builder.unfilled().is_empty());
+        assert!(builder.unfilled_space().is_empty());
         assert_eq!(next_offset, data_bytes);
         let encoded_stripe = builder
             .encode(STRIPE_ID, &*tenfour_erasure::best())
@@ -456,7 +467,7 @@ mod tests {
                     .all(|(offset, byte)| *byte == offset as u8)
                     && joined_chunks.len() == data_bytes
             );
-            let mut object = Vec::new();
+            let mut padded_object_data = Vec::new();
             for index in ShardIndex::all() {
                 let record = stripe.record(index).unwrap();
                 let header = ShardHeader::read(&record, crc64).unwrap();
@@ -469,17 +480,21 @@ mod tests {
                 assert_eq!(payload.len(), header.payload_bytes as usize);
                 tenfour_erasure::verify_blocks(payload, 0, &block_checksums).unwrap();
                 if index.is_data() {
-                    object.extend_from_slice(payload);
+                    padded_object_data.extend_from_slice(payload);
                 }
             }
             assert!(
-                object
+                padded_object_data
                     .iter()
                     .take(data_bytes)
                     .enumerate()
                     .all(|(offset, byte)| *byte == offset as u8)
             );
-            assert!(object[data_bytes..].iter().all(|byte| *byte == 0));
+            assert!(
+                padded_object_data[data_bytes..]
+                    .iter()
+                    .all(|byte| *byte == 0)
+            );
         }
     }
 

@@ -36,10 +36,10 @@ type UsageEntry = tokio::sync::Mutex<Option<UsageSample>>;
 pub(crate) struct UsageCache(Mutex<BTreeMap<QuotaScope, Arc<UsageEntry>>>);
 
 impl UsageCache {
-    pub(crate) fn entry(&self, scope: QuotaScope) -> Arc<UsageEntry> {
+    pub(crate) fn get_or_insert(&self, scope: QuotaScope) -> Arc<UsageEntry> {
         let mut entries = self.0.lock();
         if entries.len() >= CACHED_SCOPES_MAX && !entries.contains_key(&scope) {
-            entries.retain(|_, slot| Arc::strong_count(slot) > 1);
+            entries.retain(|_, entry| Arc::strong_count(entry) > 1);
         }
         entries.entry(scope).or_default().clone()
     }
@@ -52,14 +52,14 @@ mod tests {
     #[test]
     fn unused_entries_are_evicted_when_full() {
         let usage_cache = UsageCache::default();
-        let entry_in_use = usage_cache.entry(QuotaScope::Bucket(BucketId(7)));
-        for number in 0..=CACHED_SCOPES_MAX as u64 {
-            usage_cache.entry(QuotaScope::Bucket(BucketId(number)));
+        let entry_in_use = usage_cache.get_or_insert(QuotaScope::Bucket(BucketId(7)));
+        for bucket_id in 0..=CACHED_SCOPES_MAX as u64 {
+            usage_cache.get_or_insert(QuotaScope::Bucket(BucketId(bucket_id)));
         }
         assert!(usage_cache.0.lock().len() < 10);
         assert!(Arc::ptr_eq(
             &entry_in_use,
-            &usage_cache.entry(QuotaScope::Bucket(BucketId(7)))
+            &usage_cache.get_or_insert(QuotaScope::Bucket(BucketId(7)))
         ));
     }
 }

@@ -2,7 +2,7 @@
 //! shards are not repaired.
 
 use crate::gateway::Gateway;
-use crate::nodes::Nodes;
+use crate::nodes::NodeRegistry;
 use futures::future::join_all;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -22,7 +22,7 @@ impl Gateway {
     pub async fn count_intact_shards(&self, stripe_rows: &[StripeRow]) -> Vec<usize> {
         let map = self.metadata().map();
         let mut shards_by_node: BTreeMap<NodeId, Vec<(usize, ShardRef)>> = BTreeMap::new();
-        for (row_position, row) in stripe_rows.iter().enumerate() {
+        for (stripe_position, row) in stripe_rows.iter().enumerate() {
             for index in row.shards() {
                 for disk in map.shard_locations(row, index) {
                     let shard = ShardRef {
@@ -35,17 +35,17 @@ impl Gateway {
                         shards_by_node
                             .entry(node)
                             .or_default()
-                            .push((row_position, shard));
+                            .push((stripe_position, shard));
                     }
                 }
             }
         }
-        let requests = shards_by_node
+        let verify_futures = shards_by_node
             .iter()
             .map(|(node, shards)| verify_shards_on_node(&self.shared.nodes, *node, shards));
         let mut intact_flags = vec![[false; 14]; stripe_rows.len()];
-        for (row_position, index) in join_all(requests).await.into_iter().flatten() {
-            if let Some(flags) = intact_flags.get_mut(row_position) {
+        for (stripe_position, index) in join_all(verify_futures).await.into_iter().flatten() {
+            if let Some(flags) = intact_flags.get_mut(stripe_position) {
                 flags[index.get()] = true;
             }
         }
@@ -59,18 +59,18 @@ impl Gateway {
 /// Returns the shards that the node confirms to be intact. The `usize` beside each shard is its
 /// stripe's position in the caller's list.
 async fn verify_shards_on_node(
-    nodes: &Nodes,
+    nodes: &NodeRegistry,
     node: NodeId,
     shards: &[(usize, ShardRef)],
 ) -> Vec<(usize, ShardIndex)> {
-    let mut confirmed_shards = Vec::new();
+    let mut intact_shards = Vec::new();
     for shard_batch in shards.chunks(SHARDS_PER_REQUEST) {
         let Some(link) = nodes.wait_for_link(node).await else {
-            return confirmed_shards;
+            return intact_shards;
         };
         let shard_refs: Vec<ShardRef> = shard_batch.iter().map(|(_, shard)| *shard).collect();
         let response_future = link.call(|request_id| ToNode::Verify {
-            request: request_id,
+            request_id,
             shards: shard_refs,
         });
         if let Ok(Ok(FromNode::Verified { results, .. })) =
@@ -80,10 +80,10 @@ async fn verify_shards_on_node(
                 .iter()
                 .zip(results)
                 .filter(|(_, result)| result.is_ok());
-            confirmed_shards.extend(
-                intact_results.map(|((row_position, shard), _)| (*row_position, shard.index)),
+            intact_shards.extend(
+                intact_results.map(|((stripe_position, shard), _)| (*stripe_position, shard.index)),
             );
         }
     }
-    confirmed_shards
+    intact_shards
 }

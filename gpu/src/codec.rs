@@ -29,38 +29,38 @@ use tenfour_types::limits::{
     DATA_SHARDS, PARITY_SHARDS, SHARD_ALIGN_BYTES, SHARD_BYTES_MAX, TOTAL_SHARDS,
 };
 
-use crate::counters::Counters;
-use crate::device::{Device, DeviceError, InputLocation, Job, Slot};
-use crate::engine::{Engine, PendingJob};
+use crate::counters::OffloadCounters;
+use crate::device::{Device, DeviceError, InputLocation, Slot, StripeJob};
+use crate::engine::{DeviceEngine, PendingJob};
 use crate::fold::{FoldedLine, fold_shard};
-use crate::work::Work;
+use crate::work::StripeOperation;
 
 #[derive(Debug)]
 pub(crate) struct DeviceCodec<D: Device> {
-    engine: Engine<D>,
-    cpu: Arc<dyn Codec>,
-    counters: Arc<Counters>,
+    engine: DeviceEngine<D>,
+    cpu_codec: Arc<dyn Codec>,
+    counters: Arc<OffloadCounters>,
 }
 
 impl<D: Device> DeviceCodec<D> {
     pub(crate) fn new(
-        engine: Engine<D>,
+        engine: DeviceEngine<D>,
         cpu_codec: Arc<dyn Codec>,
-        counters: Arc<Counters>,
+        counters: Arc<OffloadCounters>,
     ) -> Self {
         Self {
             engine,
-            cpu: cpu_codec,
+            cpu_codec,
             counters,
         }
     }
 
-    pub(crate) fn engine(&self) -> &Engine<D> {
+    pub(crate) fn engine(&self) -> &DeviceEngine<D> {
         &self.engine
     }
 
     pub(crate) fn cpu(&self) -> &Arc<dyn Codec> {
-        &self.cpu
+        &self.cpu_codec
     }
 
     /// Whether these bytes lie in host memory that is registered with the device. The device reads
@@ -73,7 +73,7 @@ impl<D: Device> DeviceCodec<D> {
     /// disabled. `source_shard` returns a shard's bytes by its index in the stripe.
     fn try_submit<'a>(
         &self,
-        work: Work,
+        work: StripeOperation,
         source_shard: impl Fn(usize) -> &'a [u8],
     ) -> Option<PendingJob<D::Slot>> {
         let Some(mut slot) = self.engine.take_slot() else {
@@ -83,18 +83,22 @@ impl<D: Device> DeviceCodec<D> {
             return None;
         };
         let shard_bytes = source_shard(work.sources[0]).len();
-        let mut inputs = [InputLocation::Staged; DATA_SHARDS];
-        let buffers = slot.inputs().chunks_exact_mut(shard_bytes);
-        for ((input, buffer), source) in inputs.iter_mut().zip(buffers).zip(work.sources) {
-            match self.engine.registrations().find(source_shard(source)) {
+        let mut input_locations = [InputLocation::Staged; DATA_SHARDS];
+        let staging_buffers = slot.inputs().chunks_exact_mut(shard_bytes);
+        for ((input, buffer), source_index) in input_locations
+            .iter_mut()
+            .zip(staging_buffers)
+            .zip(work.sources)
+        {
+            match self.engine.registrations().find(source_shard(source_index)) {
                 Some(registered_slice) => *input = InputLocation::Registered(registered_slice),
-                None => buffer.copy_from_slice(source_shard(source)),
+                None => buffer.copy_from_slice(source_shard(source_index)),
             }
         }
-        Some(self.engine.submit(Job {
+        Some(self.engine.submit(StripeJob {
             work,
             shard_bytes,
-            inputs,
+            input_locations,
             slot,
         }))
     }
@@ -103,7 +107,7 @@ impl<D: Device> DeviceCodec<D> {
     /// shards to `outputs`. Also fills `checksums`, if given. A mismatch disables the device.
     /// Returns `false` if the device is disabled, in which case the caller must recompute the
     /// outputs on the CPU.
-    fn wait_and_verify<'a>(
+    fn wait_and_copy_verified<'a>(
         &self,
         pending_job: &PendingJob<D::Slot>,
         outputs: impl Iterator<Item = &'a mut [u8]>,
@@ -111,7 +115,9 @@ impl<D: Device> DeviceCodec<D> {
         checksums: Option<&mut [BlockSums]>,
     ) -> bool {
         let Some(job) = self.engine.wait(pending_job) else {
-            self.counters.cpu_fallbacks.fetch_add(1, Ordering::Relaxed);
+            self.counters
+                .cpu_fallback_stripes
+                .fetch_add(1, Ordering::Relaxed);
             return false;
         };
         let device_outputs = || job.slot.outputs().chunks_exact(job.shard_bytes);
@@ -128,12 +134,14 @@ impl<D: Device> DeviceCodec<D> {
                 .bytes
                 .fetch_add((job.shard_bytes * DATA_SHARDS) as u64, Ordering::Relaxed);
         } else {
-            let (kernel, shard_bytes) = (job.work.kernel.name(), job.shard_bytes);
+            let (kernel_name, shard_bytes) = (job.work.kernel.name(), job.shard_bytes);
             self.engine.disable(DeviceError::Wrong {
-                kernel,
+                kernel: kernel_name,
                 shard_bytes,
             });
-            self.counters.cpu_fallbacks.fetch_add(1, Ordering::Relaxed);
+            self.counters
+                .cpu_fallback_stripes
+                .fetch_add(1, Ordering::Relaxed);
         }
         self.engine.release_slot(job.slot);
         is_correct
@@ -151,7 +159,7 @@ fn fits_in_slot(shard_bytes: usize, lengths: impl IntoIterator<Item = usize>) ->
 fn plan_rebuild(
     present_shards: &[Option<&[u8]>; TOTAL_SHARDS],
     rebuild_buffers: &[(usize, &mut [u8])],
-) -> Option<Work> {
+) -> Option<StripeOperation> {
     let lengths = || present_shards.iter().flatten().map(|shard| shard.len());
     let shard_bytes = lengths().next()?;
     let requested_indices: Vec<usize> = rebuild_buffers.iter().map(|(index, _)| *index).collect();
@@ -170,7 +178,7 @@ fn plan_rebuild(
             .all(is_missing_and_not_duplicate);
     is_well_formed
         .then(|| {
-            Work::rebuild(
+            StripeOperation::rebuild(
                 present_shards.each_ref().map(Option::is_some),
                 &requested_indices,
             )
@@ -199,12 +207,12 @@ impl<D: Device> Codec for DeviceCodec<D> {
             .iter()
             .map(|shard| shard.len())
             .chain(parity.iter().map(|shard| shard.len()));
-        let pending_job = match fits_in_slot(data[0].len(), lengths) {
-            true => self.try_submit(Work::encode(), |shard| data[shard]),
+        let submission = match fits_in_slot(data[0].len(), lengths) {
+            true => self.try_submit(StripeOperation::encode(), |shard_index| data[shard_index]),
             false => None,
         };
-        let Some(submitted_job) = pending_job else {
-            return self.cpu.encode(data, parity, checksums);
+        let Some(pending_job) = submission else {
+            return self.cpu_codec.encode(data, parity, checksums);
         };
         let mut checksums = checksums;
         let (data_checksums, parity_checksums) = checksums
@@ -212,24 +220,24 @@ impl<D: Device> Codec for DeviceCodec<D> {
             .map(|checksums| checksums.split_at_mut(DATA_SHARDS))
             .unzip();
         let mut data_checksums = data_checksums.into_iter().flatten();
-        let folded_data = data.map(|shard| fold_shard(shard, data_checksums.next()));
+        let data_lines = data.map(|shard| fold_shard(shard, data_checksums.next()));
         let mut expected_output_lines = [[0; SHARD_ALIGN_BYTES]; PARITY_SHARDS];
         let mut expected_line_slices = expected_output_lines.each_mut().map(|line| &mut line[..]);
-        self.cpu.encode(
-            &folded_data.each_ref().map(|line| &line[..]),
+        self.cpu_codec.encode(
+            &data_lines.each_ref().map(|line| &line[..]),
             &mut expected_line_slices,
             None,
         )?;
         let outputs = parity.iter_mut().map(|shard| &mut **shard);
-        if self.wait_and_verify(
-            &submitted_job,
+        if self.wait_and_copy_verified(
+            &pending_job,
             outputs,
             &expected_output_lines,
             parity_checksums,
         ) {
             return Ok(());
         }
-        self.cpu.encode(data, parity, checksums)
+        self.cpu_codec.encode(data, parity, checksums)
     }
 
     fn reconstruct(
@@ -238,34 +246,35 @@ impl<D: Device> Codec for DeviceCodec<D> {
         rebuild_buffers: &mut [(usize, &mut [u8])],
     ) -> Result<(), CodecError> {
         let Some(work) = plan_rebuild(present_shards, rebuild_buffers) else {
-            return self.cpu.reconstruct(present_shards, rebuild_buffers);
+            return self.cpu_codec.reconstruct(present_shards, rebuild_buffers);
         };
-        let sources = work.sources;
-        let Some(submitted_job) =
-            self.try_submit(work, |shard| present_shards[shard].unwrap_or_default())
-        else {
-            return self.cpu.reconstruct(present_shards, rebuild_buffers);
+        let source_indices = work.sources;
+        let Some(pending_job) = self.try_submit(work, |shard_index| {
+            present_shards[shard_index].unwrap_or_default()
+        }) else {
+            return self.cpu_codec.reconstruct(present_shards, rebuild_buffers);
         };
-        let mut folded_sources = [None; TOTAL_SHARDS];
-        for source in sources {
-            folded_sources[source] = present_shards[source].map(|shard| fold_shard(shard, None));
+        let mut source_lines = [None; TOTAL_SHARDS];
+        for source_index in source_indices {
+            source_lines[source_index] =
+                present_shards[source_index].map(|shard| fold_shard(shard, None));
         }
         let mut expected_output_lines = vec![[0; SHARD_ALIGN_BYTES]; rebuild_buffers.len()];
-        let buffers = rebuild_buffers.iter().zip(&mut expected_output_lines);
-        let mut line_rebuild_buffers: Vec<(usize, &mut [u8])> = buffers
+        let requests_with_lines = rebuild_buffers.iter().zip(&mut expected_output_lines);
+        let mut line_rebuild_buffers: Vec<(usize, &mut [u8])> = requests_with_lines
             .map(|((index, _), line)| (*index, &mut line[..]))
             .collect();
-        self.cpu.reconstruct(
-            &folded_sources
+        self.cpu_codec.reconstruct(
+            &source_lines
                 .each_ref()
                 .map(|line| line.as_ref().map(|line| &line[..])),
             &mut line_rebuild_buffers,
         )?;
         let outputs = rebuild_buffers.iter_mut().map(|(_, buffer)| &mut **buffer);
-        if self.wait_and_verify(&submitted_job, outputs, &expected_output_lines, None) {
+        if self.wait_and_copy_verified(&pending_job, outputs, &expected_output_lines, None) {
             return Ok(());
         }
-        self.cpu.reconstruct(present_shards, rebuild_buffers)
+        self.cpu_codec.reconstruct(present_shards, rebuild_buffers)
     }
 
     /// Runs on the CPU: updating parity for one shard is not worth a round trip to the device.
@@ -276,6 +285,6 @@ impl<D: Device> Codec for DeviceCodec<D> {
         new_data: &[u8],
         parity: &mut [&mut [u8]; PARITY_SHARDS],
     ) -> Result<(), CodecError> {
-        self.cpu.update(index, old_data, new_data, parity)
+        self.cpu_codec.update(index, old_data, new_data, parity)
     }
 }

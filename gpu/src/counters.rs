@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Cumulative counters.
 #[derive(Debug, Default)]
-pub(crate) struct Counters {
+pub(crate) struct OffloadCounters {
     /// Stripes encoded or rebuilt on the device.
     pub(crate) stripes: AtomicU64,
     /// Data bytes in the stripes that the device processed.
@@ -14,12 +14,12 @@ pub(crate) struct Counters {
     /// or had no free stripe buffer.
     pub(crate) declined_stripes: AtomicU64,
     /// Stripes redone on the CPU after the device failed on them.
-    pub(crate) cpu_fallbacks: AtomicU64,
+    pub(crate) cpu_fallback_stripes: AtomicU64,
     /// Stripes that were sent straight to the CPU, without trying the device.
-    pub(crate) cpu_stripes: AtomicU64,
+    pub(crate) direct_cpu_stripes: AtomicU64,
 }
 
-impl Counters {
+impl OffloadCounters {
     /// Returns each counter's metric name and value.
     pub(crate) fn snapshot(&self) -> [(&'static str, u64); 5] {
         let value_of = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
@@ -27,8 +27,8 @@ impl Counters {
             ("gpu_stripes", value_of(&self.stripes)),
             ("gpu_bytes", value_of(&self.bytes)),
             ("gpu_declined", value_of(&self.declined_stripes)),
-            ("gpu_taken_over", value_of(&self.cpu_fallbacks)),
-            ("gpu_not_chosen", value_of(&self.cpu_stripes)),
+            ("gpu_taken_over", value_of(&self.cpu_fallback_stripes)),
+            ("gpu_not_chosen", value_of(&self.direct_cpu_stripes)),
         ]
     }
 }

@@ -14,8 +14,8 @@ use std::time::Duration;
 
 use tenfour_types::limits::{DATA_SHARDS, SHARD_ALIGN_BYTES, TOTAL_SHARDS};
 
-use crate::host_memory::{RegisteredSlice, Registrations};
-use crate::work::{Stripe, Work};
+use crate::host_memory::{RegisteredRanges, RegisteredSlice};
+use crate::work::{Stripe, StripeOperation};
 
 /// Number of lanes (CUDA streams). Each lane runs one batch at a time. Three lanes let one batch
 /// copy in while a second computes and a third copies out.
@@ -34,14 +34,18 @@ pub(crate) trait Device: Sized + Debug + 'static {
 
     /// Returns the registered (pinned) ranges of host memory, which the device reads without a
     /// staging copy.
-    fn registrations(&self) -> Registrations;
+    fn registrations(&self) -> RegisteredRanges;
 
-    /// Starts running `jobs` (copy in, compute, copy out) and returns without waiting. `lane` must
+    /// Starts running `jobs` (copy in, compute, copy out) and returns without waiting. `lane_index` must
     /// be the index of an idle lane.
-    fn launch(&mut self, lane: usize, jobs: &mut [Job<Self::Slot>]) -> Result<(), DeviceError>;
+    fn launch(
+        &mut self,
+        lane_index: usize,
+        jobs: &mut [StripeJob<Self::Slot>],
+    ) -> Result<(), DeviceError>;
 
-    /// Whether all work launched in `lane` has finished.
-    fn is_done(&mut self, lane: usize) -> Result<bool, DeviceError>;
+    /// Whether all work launched in `lane_index` has finished.
+    fn is_done(&mut self, lane_index: usize) -> Result<bool, DeviceError>;
 }
 
 /// The host side of a stripe's memory.
@@ -55,10 +59,10 @@ pub(crate) trait Slot: Send + Debug + 'static {
 
 /// The work for one stripe, with its slot.
 #[derive(Debug)]
-pub(crate) struct Job<S> {
-    pub(crate) work: Work,
+pub(crate) struct StripeJob<S> {
+    pub(crate) work: StripeOperation,
     pub(crate) shard_bytes: usize,
-    pub(crate) inputs: [InputLocation; DATA_SHARDS],
+    pub(crate) input_locations: [InputLocation; DATA_SHARDS],
     pub(crate) slot: S,
 }
 
@@ -74,10 +78,10 @@ pub(crate) enum InputLocation {
 /// Groups the jobs that have the same kernel and coefficients, in order of first appearance.
 /// `slot_address` takes a job's index and slot, and returns the slot's start address.
 pub(crate) fn group_by_work<S>(
-    jobs: &[Job<S>],
+    jobs: &[StripeJob<S>],
     slot_address: impl Fn(usize, &S) -> u64,
-) -> Vec<(Work, Vec<Stripe>)> {
-    let mut groups: Vec<(Work, Vec<Stripe>)> = Vec::new();
+) -> Vec<(StripeOperation, Vec<Stripe>)> {
+    let mut groups: Vec<(StripeOperation, Vec<Stripe>)> = Vec::new();
     for (index, job) in jobs.iter().enumerate() {
         let stripe = Stripe::for_work(slot_address(index, &job.slot), job.shard_bytes, &job.work);
         match groups.iter_mut().find(|(work, _)| *work == job.work) {
@@ -162,9 +166,9 @@ impl DeviceError {
 /// Calls the driver, and converts a panic into an error. The CUDA bindings panic if the driver
 /// lacks a symbol, and such a panic must not terminate the process.
 pub(crate) fn catch_driver_panic<T>(
-    call: impl FnOnce() -> Result<T, DeviceError>,
+    driver_call: impl FnOnce() -> Result<T, DeviceError>,
 ) -> Result<T, DeviceError> {
-    catch_unwind(AssertUnwindSafe(call)).unwrap_or_else(|panic| {
+    catch_unwind(AssertUnwindSafe(driver_call)).unwrap_or_else(|panic| {
         let panic_message = panic
             .downcast_ref::<String>()
             .map(String::as_str)
@@ -179,12 +183,12 @@ pub(crate) fn catch_driver_panic<T>(
 /// never return.
 pub(crate) fn call_with_timeout<T: Send + 'static>(
     timeout: Duration,
-    call: impl FnOnce() -> Result<T, DeviceError> + Send + 'static,
+    driver_call: impl FnOnce() -> Result<T, DeviceError> + Send + 'static,
 ) -> Result<T, DeviceError> {
     let (sender, receiver) = sync_channel(1);
     thread::Builder::new()
         .name("tenfour-gpu-drv".to_owned())
-        .spawn(move || drop(sender.send(catch_driver_panic(call))))
+        .spawn(move || drop(sender.send(catch_driver_panic(driver_call))))
         .map_err(|error| DeviceError::Thread(error.to_string()))?;
     receiver
         .recv_timeout(timeout)

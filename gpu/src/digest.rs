@@ -17,8 +17,8 @@ pub(crate) const SUBTREE_BYTES: usize = blake3::CHUNK_LEN << SUBTREE_LEVELS;
 
 /// Returns the number of subtrees that the device hashes for an input of the given length: all but
 /// the last.
-pub(crate) fn subtree_count(bytes: usize) -> usize {
-    bytes.saturating_sub(1) / SUBTREE_BYTES
+pub(crate) fn subtree_count(input_bytes: usize) -> usize {
+    input_bytes.saturating_sub(1) / SUBTREE_BYTES
 }
 
 /// Computes the digest from the `chaining_values` of all subtrees except the last, and from the

@@ -23,8 +23,8 @@ use std::time::{Duration, Instant};
 use parking_lot::{Condvar, Mutex};
 use tenfour_types::Scaled;
 
-use crate::device::{Device, DeviceError, Job, LANE_COUNT, catch_driver_panic};
-use crate::host_memory::Registrations;
+use crate::device::{Device, DeviceError, LANE_COUNT, StripeJob, catch_driver_panic};
+use crate::host_memory::RegisteredRanges;
 
 /// Maximum number of stripes in flight. Each stripe's slot takes 14 MiB of pinned host memory and
 /// 14 MiB of device memory.
@@ -36,13 +36,13 @@ pub(crate) const BATCH_TIMEOUT: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_micros(20);
 
 /// A device and the thread that drives it.
-pub(crate) struct Engine<D: Device> {
-    shared: Arc<Shared<D::Slot>>,
+pub(crate) struct DeviceEngine<D: Device> {
+    shared: Arc<SharedEngineState<D::Slot>>,
     device_name: String,
-    registrations: Registrations,
+    registrations: RegisteredRanges,
 }
 
-struct Shared<S> {
+struct SharedEngineState<S> {
     state: Mutex<QueueState<S>>,
     state_changed: Condvar,
     batch_timeout: Duration,
@@ -52,19 +52,19 @@ struct Shared<S> {
 struct QueueState<S> {
     queue: VecDeque<QueuedJob<S>>,
     free_slots: Vec<S>,
-    failure: Option<DeviceError>,
+    disable_reason: Option<DeviceError>,
     is_stopping: bool,
 }
 
 struct QueuedJob<S> {
-    job: Job<S>,
-    reply_tx: SyncSender<Job<S>>,
+    job: StripeJob<S>,
+    reply_tx: SyncSender<StripeJob<S>>,
 }
 
 /// Handle for a submitted job.
-pub(crate) struct PendingJob<S>(Receiver<Job<S>>);
+pub(crate) struct PendingJob<S>(Receiver<StripeJob<S>>);
 
-impl<D: Device> Engine<D> {
+impl<D: Device> DeviceEngine<D> {
     /// Opens the device on a dedicated thread, which then owns it. Fails if opening takes longer
     /// than `open_timeout`.
     pub(crate) fn start(
@@ -72,11 +72,11 @@ impl<D: Device> Engine<D> {
         batch_timeout: Duration,
         open_timeout: Duration,
     ) -> Result<Self, DeviceError> {
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(SharedEngineState {
             state: Mutex::new(QueueState {
                 queue: VecDeque::new(),
                 free_slots: Vec::new(),
-                failure: None,
+                disable_reason: None,
                 is_stopping: false,
             }),
             state_changed: Condvar::new(),
@@ -108,12 +108,12 @@ impl<D: Device> Engine<D> {
             .spawn(thread_body)
             .map_err(|error| DeviceError::Thread(error.to_string()))?;
         let open_timeout = open_timeout.scaled();
-        let (name, registrations) = open_rx
+        let (device_name, registrations) = open_rx
             .recv_timeout(open_timeout)
             .unwrap_or(Err(DeviceError::Hung(open_timeout)))?;
         Ok(Self {
             shared,
-            device_name: name,
+            device_name,
             registrations,
         })
     }
@@ -122,7 +122,7 @@ impl<D: Device> Engine<D> {
         &self.device_name
     }
 
-    pub(crate) fn registrations(&self) -> &Registrations {
+    pub(crate) fn registrations(&self) -> &RegisteredRanges {
         &self.registrations
     }
 
@@ -137,7 +137,7 @@ impl<D: Device> Engine<D> {
 
     /// Returns the error that disabled the device, if any.
     pub(crate) fn failure(&self) -> Option<DeviceError> {
-        self.shared.state.lock().failure.clone()
+        self.shared.state.lock().disable_reason.clone()
     }
 
     /// Takes a free slot. Returns `None` if there is none, or if the device is disabled or shutting
@@ -155,10 +155,10 @@ impl<D: Device> Engine<D> {
         self.shared.release_slot(slot);
     }
 
-    pub(crate) fn submit(&self, job: Job<D::Slot>) -> PendingJob<D::Slot> {
+    pub(crate) fn submit(&self, job: StripeJob<D::Slot>) -> PendingJob<D::Slot> {
         let (reply_tx, reply_rx) = sync_channel(1);
         let mut state = self.shared.state.lock();
-        if state.failure.is_some() {
+        if state.disable_reason.is_some() {
             forget(job);
         } else {
             state.queue.push_back(QueuedJob { job, reply_tx });
@@ -169,16 +169,16 @@ impl<D: Device> Engine<D> {
 
     /// Waits for a job. Returns `None` if the device was disabled meanwhile. A timeout disables the
     /// device.
-    pub(crate) fn wait(&self, pending_job: &PendingJob<D::Slot>) -> Option<Job<D::Slot>> {
-        let timeout = self.shared.batch_timeout;
+    pub(crate) fn wait(&self, pending_job: &PendingJob<D::Slot>) -> Option<StripeJob<D::Slot>> {
+        let batch_timeout = self.shared.batch_timeout;
         // At worst, a job spends one batch timeout in the queue and another one running. If three
         // timeouts pass, either the engine thread is hung or the whole process was suspended. Wait
         // for one more timeout, so that a suspension does not disable the device.
         let result = pending_job
             .0
-            .recv_timeout(timeout * 3)
+            .recv_timeout(batch_timeout * 3)
             .or_else(|error| match error {
-                RecvTimeoutError::Timeout => pending_job.0.recv_timeout(timeout),
+                RecvTimeoutError::Timeout => pending_job.0.recv_timeout(batch_timeout),
                 RecvTimeoutError::Disconnected => Err(error),
             });
         match result {
@@ -189,7 +189,7 @@ impl<D: Device> Engine<D> {
             Ok(job) => Some(job),
             Err(RecvTimeoutError::Disconnected) => None,
             Err(RecvTimeoutError::Timeout) => {
-                self.disable(DeviceError::Hung(timeout * 4));
+                self.disable(DeviceError::Hung(batch_timeout * 4));
                 None
             }
         }
@@ -208,13 +208,13 @@ impl<D: Device> Engine<D> {
     }
 }
 
-impl<D: Device> Drop for Engine<D> {
+impl<D: Device> Drop for DeviceEngine<D> {
     fn drop(&mut self) {
         self.shutdown();
     }
 }
 
-impl<D: Device> fmt::Debug for Engine<D> {
+impl<D: Device> fmt::Debug for DeviceEngine<D> {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter
             .debug_struct("Engine")
@@ -231,10 +231,10 @@ fn allocate_slots<D: Device>(mut device: D) -> Result<(D, Vec<D::Slot>), DeviceE
     Ok((device, slots))
 }
 
-impl<S> Shared<S> {
+impl<S> SharedEngineState<S> {
     fn release_slot(&self, slot: S) {
         let mut state = self.state.lock();
-        if state.failure.is_some() {
+        if state.disable_reason.is_some() {
             forget(slot);
         } else {
             state.free_slots.push(slot);
@@ -248,14 +248,14 @@ impl<S> Shared<S> {
     /// of queued jobs. Leaks the slots of those jobs, and the free slots.
     fn disable(&self, reason: DeviceError) {
         let mut state = self.state.lock();
-        if state.failure.is_some() {
+        if state.disable_reason.is_some() {
             return;
         }
         tracing::error!(
             %reason,
             "disabled the GPU after an error; encoding runs on the CPU until the next restart"
         );
-        state.failure = Some(reason);
+        state.disable_reason = Some(reason);
         for QueuedJob { job, reply_tx } in state.queue.drain(..) {
             forget(job);
             drop(reply_tx);
@@ -267,14 +267,14 @@ impl<S> Shared<S> {
 
 /// The batch running in a lane.
 struct RunningBatch<S> {
-    jobs: Vec<Job<S>>,
-    reply_senders: Vec<SyncSender<Job<S>>>,
+    jobs: Vec<StripeJob<S>>,
+    reply_senders: Vec<SyncSender<StripeJob<S>>>,
     started_at: Instant,
 }
 
 struct EngineThread<D: Device> {
     device: D,
-    shared: Arc<Shared<D::Slot>>,
+    shared: Arc<SharedEngineState<D::Slot>>,
     lanes: [Option<RunningBatch<D::Slot>>; LANE_COUNT],
 }
 
@@ -303,7 +303,7 @@ impl<D: Device> EngineThread<D> {
         loop {
             let made_progress = self.complete_batches()? | self.launch_batch()?;
             let mut state = self.shared.state.lock();
-            if let Some(reason) = &state.failure {
+            if let Some(reason) = &state.disable_reason {
                 return Err(reason.clone());
             }
             if state.is_stopping && state.free_slots.len() == SLOT_COUNT {
@@ -324,19 +324,19 @@ impl<D: Device> EngineThread<D> {
     /// finished.
     fn complete_batches(&mut self) -> Result<bool, DeviceError> {
         let mut made_progress = false;
-        for lane in 0..LANE_COUNT {
-            let Some(batch) = &self.lanes[lane] else {
+        for lane_index in 0..LANE_COUNT {
+            let Some(batch) = &self.lanes[lane_index] else {
                 continue;
             };
             // Read the clock before polling. In the opposite order, a suspension of the process
             // between the two steps could make a finished batch look overdue.
             let is_overdue = batch.started_at.elapsed() > self.shared.batch_timeout;
-            if self.device.is_done(lane)? {
+            if self.device.is_done(lane_index)? {
                 let Some(RunningBatch {
                     jobs,
                     reply_senders,
                     ..
-                }) = self.lanes[lane].take()
+                }) = self.lanes[lane_index].take()
                 else {
                     continue;
                 };
@@ -356,7 +356,7 @@ impl<D: Device> EngineThread<D> {
     /// Launches all queued jobs as one batch, if a lane is idle. Returns whether a batch was
     /// launched.
     fn launch_batch(&mut self) -> Result<bool, DeviceError> {
-        let Some(lane) = self.lanes.iter().position(Option::is_none) else {
+        let Some(lane_index) = self.lanes.iter().position(Option::is_none) else {
             return Ok(false);
         };
         let queued_jobs = std::mem::take(&mut self.shared.state.lock().queue);
@@ -369,12 +369,12 @@ impl<D: Device> EngineThread<D> {
             .unzip();
         // Store the batch before launching it: if the launch fails halfway, the device may still be
         // using the batch's memory.
-        let batch = self.lanes[lane].insert(RunningBatch {
+        let batch = self.lanes[lane_index].insert(RunningBatch {
             jobs,
             reply_senders,
             started_at: Instant::now(),
         });
-        self.device.launch(lane, &mut batch.jobs)?;
+        self.device.launch(lane_index, &mut batch.jobs)?;
         batch.started_at = Instant::now();
         self.shared
             .launched_batch_count

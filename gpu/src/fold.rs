@@ -66,24 +66,24 @@ mod tests {
             let shards = random_stripe(shard_bytes, 3);
             let folded_data = data_shards(&shards).map(|shard| fold_shard(shard, None));
             let mut expected = [[0; SHARD_ALIGN_BYTES]; 4];
-            let mut expected_lines = expected.each_mut().map(|line| &mut line[..]);
+            let mut expected_line_slices = expected.each_mut().map(|line| &mut line[..]);
             best()
                 .encode(
                     &folded_data.each_ref().map(|line| &line[..]),
-                    &mut expected_lines,
+                    &mut expected_line_slices,
                     None,
                 )
                 .unwrap();
-            for (shard, expected) in shards[10..].iter().zip(expected) {
+            for (shard, expected_line) in shards[10..].iter().zip(expected) {
                 let mut checksums = BlockSums::new();
                 assert_eq!(
                     (fold_shard(shard, Some(&mut checksums)), checksums),
-                    (expected, block_sums(shard))
+                    (expected_line, block_sums(shard))
                 );
                 for corrupt_offset in [0, 63, shard_bytes / 2, shard_bytes - 1] {
-                    let mut shard = shard.clone();
-                    shard[corrupt_offset] ^= 0x80;
-                    assert_ne!(fold_shard(&shard, None), expected);
+                    let mut corrupt_shard = shard.clone();
+                    corrupt_shard[corrupt_offset] ^= 0x80;
+                    assert_ne!(fold_shard(&corrupt_shard, None), expected_line);
                 }
             }
         }

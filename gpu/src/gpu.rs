@@ -11,18 +11,18 @@ use tenfour_types::Scaled;
 use tenfour_types::limits::{DATA_SHARDS, SHARD_BYTES_MAX, TOTAL_SHARDS};
 
 use crate::codec::DeviceCodec;
-use crate::counters::Counters;
+use crate::counters::OffloadCounters;
 use crate::device::{DeviceError, call_with_timeout, catch_driver_panic};
-use crate::engine::{BATCH_TIMEOUT, Engine, SLOT_COUNT};
+use crate::engine::{BATCH_TIMEOUT, DeviceEngine, SLOT_COUNT};
 use crate::ffi::{self, CudaDevice, DeviceMemory, Module, PinnedMemory};
 use crate::measure::{self, MEASURED_STRIPE_BYTES_MAX, Row};
 use crate::probe::{CUDA_LIBRARIES, Probe, probe, probe_with_timeout};
 use crate::selector::{CodecSelector, Costs, OffloadPolicy, STARTUP_TIMEOUT};
-use crate::work::Work;
+use crate::work::StripeOperation;
 
 /// Size of the device buffer for benchmarks that time the kernels without host transfers. It is
 /// larger than any device cache.
-const BENCH_BYTES: usize = 512 << 20;
+const BENCH_BUFFER_BYTES: usize = 512 << 20;
 
 /// Extra timeout for each GiB of host memory that is registered.
 const REGISTER_TIMEOUT_PER_GIB: Duration = Duration::from_secs(1);
@@ -42,7 +42,7 @@ pub struct OpenError {
 pub struct Gpu {
     selector: Arc<CodecSelector<CudaDevice>>,
     module: Arc<Module>,
-    counters: Arc<Counters>,
+    counters: Arc<OffloadCounters>,
 }
 
 impl Gpu {
@@ -79,9 +79,9 @@ impl Gpu {
     /// the CPU can run concurrently at full speed. Unless `policy` is `Always`, nothing is
     /// offloaded to the device until [`Gpu::measure`] has run.
     pub fn open(
-        cpu: Arc<dyn Codec>,
+        cpu_codec: Arc<dyn Codec>,
         policy: OffloadPolicy,
-        processors: usize,
+        processor_count: usize,
     ) -> Result<Self, OpenError> {
         let probe_result = Self::require_device(probe_with_timeout(STARTUP_TIMEOUT))?;
         let (module_tx, module_rx) = sync_channel(1);
@@ -92,7 +92,7 @@ impl Gpu {
             Ok(device)
         };
         let engine =
-            Engine::start(open_device, BATCH_TIMEOUT, STARTUP_TIMEOUT).map_err(|error| {
+            DeviceEngine::start(open_device, BATCH_TIMEOUT, STARTUP_TIMEOUT).map_err(|error| {
                 OpenError {
                     reason: error.startup_message(),
                     found: probe_result.clone(),
@@ -102,12 +102,12 @@ impl Gpu {
             reason: "the GPU thread exited while opening the device".to_owned(),
             found: probe_result,
         })?;
-        let counters = Arc::<Counters>::default();
-        let codec = DeviceCodec::new(engine, cpu, counters.clone());
+        let counters = Arc::<OffloadCounters>::default();
+        let codec = DeviceCodec::new(engine, cpu_codec, counters.clone());
         let selector = Arc::new(CodecSelector::new(
             codec,
             policy,
-            processors,
+            processor_count,
             counters.clone(),
         ));
         Ok(Self {
@@ -143,12 +143,12 @@ impl Gpu {
         self.failure()
     }
 
-    /// Registers `bytes` bytes of host memory at address `start`, so that the device reads them
+    /// Registers `bytes` bytes of host memory at address `start_address`, so that the device reads them
     /// without a staging copy. The range must be whole pages, and `owner` must keep it mapped.
     pub fn register(
         &self,
         owner: impl Any + Send + Sync,
-        start: usize,
+        start_address: usize,
         bytes: usize,
     ) -> Result<(), DeviceError> {
         let (module, registrations) = (
@@ -158,20 +158,26 @@ impl Gpu {
         // Registration faults in every page, so it takes longer for larger ranges.
         let extra_timeout = REGISTER_TIMEOUT_PER_GIB * (bytes >> 30) as u32;
         self.call_driver(extra_timeout, move || {
-            ffi::register(&module, &registrations, Box::new(owner), start, bytes)
+            ffi::register(
+                &module,
+                &registrations,
+                Box::new(owner),
+                start_address,
+                bytes,
+            )
         })
     }
 
-    /// Runs `call` on a separate thread, and waits for at most `STARTUP_TIMEOUT` plus
-    /// `extra_timeout`. A timeout disables the device. Fails without running `call` if the device
+    /// Runs `driver_call` on a separate thread, and waits for at most `STARTUP_TIMEOUT` plus
+    /// `extra_timeout`. A timeout disables the device. Fails without running `driver_call` if the device
     /// is already disabled.
     fn call_driver<T: Send + 'static>(
         &self,
         extra_timeout: Duration,
-        call: impl FnOnce() -> Result<T, DeviceError> + Send + 'static,
+        driver_call: impl FnOnce() -> Result<T, DeviceError> + Send + 'static,
     ) -> Result<T, DeviceError> {
         self.check_device_enabled()?;
-        let result = call_with_timeout((STARTUP_TIMEOUT + extra_timeout).scaled(), call);
+        let result = call_with_timeout((STARTUP_TIMEOUT + extra_timeout).scaled(), driver_call);
         if let Err(reason @ DeviceError::Hung(_)) = &result {
             self.selector.codec().engine().disable(reason.clone());
         }
@@ -221,9 +227,9 @@ impl Gpu {
         Ok(costs)
     }
 
-    fn measure_costs(&self, memory: &mut [u8]) -> Result<Costs, DeviceError> {
-        let costs =
-            measure::measure_costs(self.selector.codec(), memory).map_err(measurement_error)?;
+    fn measure_costs(&self, stripe_buffer: &mut [u8]) -> Result<Costs, DeviceError> {
+        let costs = measure::measure_costs(self.selector.codec(), stripe_buffer)
+            .map_err(measurement_error)?;
         self.check_device_enabled().map(|()| costs)
     }
 
@@ -282,11 +288,13 @@ impl Gpu {
                     .take(caller_count)
                     .map(|memory| &mut memory[..])
                     .collect();
-                for (residency, buffers) in [
+                for (memory_kind, buffers) in [
                     ("registered", &mut registered_buffers),
                     ("host", &mut host_buffers),
                 ] {
-                    for (op, with_checksums) in [("encode", false), ("encode+crc", true)] {
+                    for (operation_name, with_checksums) in
+                        [("encode", false), ("encode+crc", true)]
+                    {
                         let codec = self.selector.codec();
                         let gb_per_s = measure::measure_encode_throughput(
                             codec,
@@ -297,9 +305,9 @@ impl Gpu {
                         )
                         .map_err(measurement_error)?;
                         rows.push(Row {
-                            op,
+                            op: operation_name,
                             shard_bytes,
-                            residency,
+                            residency: memory_kind,
                             callers: caller_count,
                             gb_per_s,
                             of_copy_bandwidth: None,
@@ -316,31 +324,32 @@ impl Gpu {
         shard_bytes: usize,
         duration: Duration,
     ) -> Result<Vec<Row>, DeviceError> {
-        let mut memory = DeviceMemory::new(&self.module, BENCH_BYTES)?;
-        let copy_bytes = BENCH_BYTES / 2;
+        let mut memory = DeviceMemory::new(&self.module, BENCH_BUFFER_BYTES)?;
+        let copy_bytes = BENCH_BUFFER_BYTES / 2;
         let (copy_count, elapsed) = repeat_launches(&mut memory, duration, |memory| {
             memory.launch_copy(copy_bytes)
         })?;
         let copy_gb_per_s =
             2.0 * copy_bytes as f64 * copy_count as f64 / 1e9 / elapsed.as_secs_f64();
-        let stripe_count = (BENCH_BYTES / TOTAL_SHARDS / shard_bytes.max(1)).max(1);
-        let present_without_first_shards =
-            |count: usize| std::array::from_fn(|shard| shard >= count);
+        let stripe_count = (BENCH_BUFFER_BYTES / TOTAL_SHARDS / shard_bytes.max(1)).max(1);
+        let present_without_first_shards = |lost_shard_count: usize| {
+            std::array::from_fn(|shard_index| shard_index >= lost_shard_count)
+        };
         let operations = [
-            ("encode", Some(Work::encode()), TOTAL_SHARDS),
+            ("encode", Some(StripeOperation::encode()), TOTAL_SHARDS),
             (
                 "reconstruct1",
-                Work::rebuild(present_without_first_shards(1), &[0]),
+                StripeOperation::rebuild(present_without_first_shards(1), &[0]),
                 DATA_SHARDS + 1,
             ),
             (
                 "reconstruct4",
-                Work::rebuild(present_without_first_shards(4), &[0, 1, 2, 3]),
+                StripeOperation::rebuild(present_without_first_shards(4), &[0, 1, 2, 3]),
                 TOTAL_SHARDS,
             ),
         ];
         let mut rows = Vec::new();
-        for (operation, work, accessed_shard_count) in operations {
+        for (operation_name, work, accessed_shard_count) in operations {
             let Some(work) = work else { continue };
             let (launch_count, elapsed) = repeat_launches(&mut memory, duration, |memory| {
                 memory.launch(stripe_count, shard_bytes, &work)
@@ -350,7 +359,7 @@ impl Gpu {
             let bandwidth_fraction =
                 gb_per_s * accessed_shard_count as f64 / DATA_SHARDS as f64 / copy_gb_per_s;
             rows.push(Row {
-                op: operation,
+                op: operation_name,
                 shard_bytes,
                 residency: "device",
                 callers: 1,

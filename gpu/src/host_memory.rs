@@ -16,7 +16,7 @@ use parking_lot::RwLock;
 
 /// The registered ranges. Clones share the list.
 #[derive(Clone, Default)]
-pub(crate) struct Registrations(Arc<RwLock<Vec<RegisteredRange>>>);
+pub(crate) struct RegisteredRanges(Arc<RwLock<Vec<RegisteredRange>>>);
 
 struct RegisteredRange {
     start_address: usize,
@@ -30,20 +30,22 @@ pub(crate) struct RegisteredSlice {
     pub(crate) address: usize,
 }
 
-impl Registrations {
+impl RegisteredRanges {
     /// Adds a range. `owner` is dropped when the range is removed, and must keep the range
     /// registered with the driver until then.
-    pub(crate) fn add(&self, start: usize, bytes: usize, owner: impl Any + Send + Sync) {
+    pub(crate) fn add(&self, start_address: usize, bytes: usize, owner: impl Any + Send + Sync) {
         self.0.write().push(RegisteredRange {
-            start_address: start,
+            start_address,
             bytes,
             _owner: Box::new(owner),
         });
     }
 
-    /// Removes the range that begins at `start`.
-    pub(crate) fn remove(&self, start: usize) {
-        self.0.write().retain(|range| range.start_address != start);
+    /// Removes the range that begins at `start_address`.
+    pub(crate) fn remove(&self, start_address: usize) {
+        self.0
+            .write()
+            .retain(|range| range.start_address != start_address);
     }
 
     pub(crate) fn clear(&self) {
@@ -67,7 +69,7 @@ impl Registrations {
     }
 }
 
-impl fmt::Debug for Registrations {
+impl fmt::Debug for RegisteredRanges {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let ranges = self.0.read();
         formatter
@@ -88,7 +90,7 @@ mod tests {
     #[test]
     fn finds_only_registered_ranges() {
         let memory = [0_u8; 100];
-        let registrations = Registrations::default();
+        let registrations = RegisteredRanges::default();
         assert!(registrations.find(&memory[10..20]).is_none());
         registrations.add(memory[10..].as_ptr().addr(), 50, ());
         assert_eq!(

@@ -19,7 +19,7 @@ use crate::selector::{Cost, Costs, Operation};
 /// measured size.
 const MEASURED_SHARD_SIZES: [usize; 5] = [4 << 10, 16 << 10, 64 << 10, 256 << 10, SHARD_BYTES_MAX];
 /// Number of rounds from which the median is taken.
-const ROUNDS: usize = 5;
+const ROUND_COUNT: usize = 5;
 /// Minimum duration of a round.
 const ROUND_DURATION: Duration = Duration::from_micros(300);
 /// Maximum size of a measured stripe.
@@ -65,11 +65,12 @@ impl<'a> StripeBuffer<'a> {
 
     fn encode(&mut self, codec: &dyn Codec, with_checksums: bool) -> Result<(), CodecError> {
         let (data, parity) = self.memory.split_at_mut(DATA_SHARDS * self.shard_bytes);
-        let mut shards = data.chunks_exact(self.shard_bytes);
-        let data: [&[u8]; DATA_SHARDS] = std::array::from_fn(|_| shards.next().unwrap_or_default());
-        let mut shards = parity.chunks_exact_mut(self.shard_bytes);
+        let mut data_shards = data.chunks_exact(self.shard_bytes);
+        let data: [&[u8]; DATA_SHARDS] =
+            std::array::from_fn(|_| data_shards.next().unwrap_or_default());
+        let mut data_shards = parity.chunks_exact_mut(self.shard_bytes);
         let mut parity: [&mut [u8]; PARITY_SHARDS] =
-            std::array::from_fn(|_| shards.next().unwrap_or_default());
+            std::array::from_fn(|_| data_shards.next().unwrap_or_default());
         codec.encode(
             &data,
             &mut parity,
@@ -78,23 +79,28 @@ impl<'a> StripeBuffer<'a> {
     }
 
     /// Reconstructs the first shard from the others.
-    fn rebuild(&mut self, codec: &dyn Codec) -> Result<(), CodecError> {
+    fn rebuild_first_shard(&mut self, codec: &dyn Codec) -> Result<(), CodecError> {
         let (first_shard, other_shards) = self.memory.split_at_mut(self.shard_bytes);
         let mut shards = other_shards.chunks_exact(self.shard_bytes);
-        let present_shards =
-            std::array::from_fn(|shard| if shard == 0 { None } else { shards.next() });
+        let present_shards = std::array::from_fn(|shard_index| {
+            if shard_index == 0 {
+                None
+            } else {
+                shards.next()
+            }
+        });
         codec.reconstruct(&present_shards, &mut [(0, first_shard)])
     }
 
-    fn run(&mut self, codec: &dyn Codec, operation: Operation) -> Result<(), CodecError> {
+    fn run_operation(&mut self, codec: &dyn Codec, operation: Operation) -> Result<(), CodecError> {
         match operation {
             Operation::Encode => self.encode(codec, true),
-            Operation::Rebuild => self.rebuild(codec),
+            Operation::Rebuild => self.rebuild_first_shard(codec),
         }
     }
 
     /// Repeats `operation` for `ROUND_DURATION`, and returns the wall-clock and CPU time per call.
-    fn run_round(
+    fn measure_round(
         &mut self,
         codec: &dyn Codec,
         operation: Operation,
@@ -102,7 +108,7 @@ impl<'a> StripeBuffer<'a> {
         let (started_at, start_cpu_time) = (Instant::now(), thread_cpu_time());
         let mut call_count = 0;
         loop {
-            self.run(codec, operation)?;
+            self.run_operation(codec, operation)?;
             call_count += 1;
             if started_at.elapsed() >= ROUND_DURATION {
                 return Ok((
@@ -133,18 +139,18 @@ fn median<T: Ord + Copy + Default>(mut values: Vec<T>) -> T {
 /// well under a second.
 pub(crate) fn measure_costs<D: Device>(
     codec: &DeviceCodec<D>,
-    memory: &mut [u8],
+    stripe_buffer: &mut [u8],
 ) -> Result<Costs, CodecError> {
     let mut costs = Vec::new();
-    let is_registered = codec.is_registered(memory);
+    let is_registered = codec.is_registered(stripe_buffer);
     for operation in [Operation::Encode, Operation::Rebuild] {
         for shard_bytes in MEASURED_SHARD_SIZES {
-            let mut stripe = StripeBuffer::new(memory, shard_bytes);
+            let mut stripe = StripeBuffer::new(stripe_buffer, shard_bytes);
             let (mut cpu_latencies, mut device_latencies, mut offload_cpu_times) =
                 (Vec::new(), Vec::new(), Vec::new());
-            for _ in 0..ROUNDS {
-                cpu_latencies.push(stripe.run_round(&**codec.cpu(), operation)?.0);
-                let (latency, cpu_time) = stripe.run_round(codec, operation)?;
+            for _ in 0..ROUND_COUNT {
+                cpu_latencies.push(stripe.measure_round(&**codec.cpu(), operation)?.0);
+                let (latency, cpu_time) = stripe.measure_round(codec, operation)?;
                 device_latencies.push(latency);
                 offload_cpu_times.push(cpu_time);
             }
@@ -169,18 +175,18 @@ pub(crate) fn measure_costs<D: Device>(
 /// Measures encoding throughput in GB/s, with one concurrent caller per buffer.
 pub(crate) fn measure_encode_throughput(
     codec: &dyn Codec,
-    buffers: &mut [&mut [u8]],
+    stripe_buffers: &mut [&mut [u8]],
     shard_bytes: usize,
     with_checksums: bool,
     duration: Duration,
 ) -> Result<f64, CodecError> {
     let started_at = Instant::now();
     let total_stripe_count = std::thread::scope(|scope| {
-        let threads: Vec<_> = buffers
+        let threads: Vec<_> = stripe_buffers
             .iter_mut()
-            .map(|memory| {
+            .map(|stripe_buffer| {
                 scope.spawn(|| {
-                    let mut stripe = StripeBuffer::new(memory, shard_bytes);
+                    let mut stripe = StripeBuffer::new(stripe_buffer, shard_bytes);
                     let mut stripe_count = 0_u64;
                     loop {
                         stripe.encode(codec, with_checksums)?;

@@ -43,10 +43,10 @@ pub(crate) fn probe_with_timeout(timeout: Duration) -> Probe {
         compiler: false,
         devices: Vec::new(),
     };
-    call_with_timeout(timeout.scaled(), || Ok(detect())).unwrap_or_else(failed_probe)
+    call_with_timeout(timeout.scaled(), || Ok(probe_without_timeout())).unwrap_or_else(failed_probe)
 }
 
-fn detect() -> Probe {
+fn probe_without_timeout() -> Probe {
     let has_compiler =
         catch_driver_panic(|| Ok(ffi::probe::compiler_is_present())).unwrap_or(false);
     if !catch_driver_panic(|| Ok(ffi::probe::driver_is_present())).unwrap_or(false) {

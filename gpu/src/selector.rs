@@ -19,7 +19,7 @@ use tenfour_erasure::{BlockSums, Codec, CodecError, Rebuilt, Source};
 use tenfour_types::limits::{DATA_SHARDS, PARITY_SHARDS, TOTAL_SHARDS};
 
 use crate::codec::DeviceCodec;
-use crate::counters::Counters;
+use crate::counters::OffloadCounters;
 use crate::device::Device;
 
 /// Policy for offloading stripes to the GPU.
@@ -108,19 +108,28 @@ impl Costs {
     /// `None` if it is never chosen. `is_registered` selects the costs for registered memory.
     /// `is_cpu_saturated` means that all cores are already encoding.
     #[must_use]
-    pub fn min_offloaded_shard_bytes(&self, is_registered: bool, is_loaded: bool) -> Option<usize> {
-        let mut sizes: Vec<usize> = self.0.iter().map(|cost| cost.shard_bytes).collect();
-        sizes.sort_unstable();
-        sizes
-            .into_iter()
-            .find(|bytes| self.prefers_device(Operation::Encode, *bytes, is_registered, is_loaded))
+    pub fn min_offloaded_shard_bytes(
+        &self,
+        is_registered: bool,
+        is_cpu_saturated: bool,
+    ) -> Option<usize> {
+        let mut shard_sizes: Vec<usize> = self.0.iter().map(|cost| cost.shard_bytes).collect();
+        shard_sizes.sort_unstable();
+        shard_sizes.into_iter().find(|shard_bytes| {
+            self.prefers_device(
+                Operation::Encode,
+                *shard_bytes,
+                is_registered,
+                is_cpu_saturated,
+            )
+        })
     }
 
     /// Former name of [`Self::min_offloaded_shard_bytes`].
     #[deprecated(note = "renamed to `min_offloaded_shard_bytes`")]
     #[must_use]
-    pub fn encodes_from(&self, is_registered: bool, is_loaded: bool) -> Option<usize> {
-        self.min_offloaded_shard_bytes(is_registered, is_loaded)
+    pub fn encodes_from(&self, is_registered: bool, is_cpu_saturated: bool) -> Option<usize> {
+        self.min_offloaded_shard_bytes(is_registered, is_cpu_saturated)
     }
 }
 
@@ -128,13 +137,14 @@ impl fmt::Display for Costs {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let memory_kinds = [(true, "registered"), (false, "other")];
         let load_descriptions = [(false, "an idle"), (true, "a busy")];
-        for (index, ((is_registered, memory_kind), (is_loaded, load_description))) in memory_kinds
-            .into_iter()
-            .flat_map(|memory_kind| load_descriptions.map(|load| (memory_kind, load)))
-            .enumerate()
+        for (index, ((is_registered, memory_kind), (is_cpu_saturated, load_description))) in
+            memory_kinds
+                .into_iter()
+                .flat_map(|memory_kind| load_descriptions.map(|load| (memory_kind, load)))
+                .enumerate()
         {
             let separator = if index == 0 { "" } else { ", " };
-            match self.min_offloaded_shard_bytes(is_registered, is_loaded) {
+            match self.min_offloaded_shard_bytes(is_registered, is_cpu_saturated) {
                 Some(bytes) => write!(
                     formatter,
                     "{separator}{memory_kind} memory on {load_description} machine: GPU for shards of at least \
@@ -152,13 +162,13 @@ impl fmt::Display for Costs {
 
 #[derive(Debug)]
 pub(crate) struct CodecSelector<D: Device> {
-    gpu_codec: DeviceCodec<D>,
+    device_codec: DeviceCodec<D>,
     policy: OffloadPolicy,
     costs: RwLock<Costs>,
     /// Number of calls currently running on the CPU.
     active_cpu_calls: AtomicUsize,
     processor_count: usize,
-    counters: Arc<Counters>,
+    counters: Arc<OffloadCounters>,
 }
 
 impl<D: Device> CodecSelector<D> {
@@ -166,10 +176,10 @@ impl<D: Device> CodecSelector<D> {
         device_codec: DeviceCodec<D>,
         policy: OffloadPolicy,
         processor_count: usize,
-        counters: Arc<Counters>,
+        counters: Arc<OffloadCounters>,
     ) -> Self {
         Self {
-            gpu_codec: device_codec,
+            device_codec,
             policy,
             costs: RwLock::default(),
             active_cpu_calls: AtomicUsize::new(0),
@@ -179,7 +189,7 @@ impl<D: Device> CodecSelector<D> {
     }
 
     pub(crate) fn codec(&self) -> &DeviceCodec<D> {
-        &self.gpu_codec
+        &self.device_codec
     }
 
     /// Replaces the costs used for selection.
@@ -199,22 +209,24 @@ impl<D: Device> CodecSelector<D> {
                 // Count the current call too, which is not yet in `active_cpu_calls`.
                 let is_cpu_saturated =
                     self.active_cpu_calls.load(Ordering::Relaxed) + 1 >= self.processor_count;
-                let is_registered = self.gpu_codec.is_registered(sample_shard);
+                let is_registered = self.device_codec.is_registered(sample_shard);
                 self.costs.read().prefers_device(
                     operation,
                     sample_shard.len(),
                     is_registered,
                     is_cpu_saturated,
-                ) && self.gpu_codec.engine().has_free_slot()
+                ) && self.device_codec.engine().has_free_slot()
             }
         }
     }
 
     /// Runs `work` with the CPU codec on the calling thread.
     fn run_on_cpu<T>(&self, work: impl FnOnce(&dyn Codec) -> T) -> T {
-        self.counters.cpu_stripes.fetch_add(1, Ordering::Relaxed);
+        self.counters
+            .direct_cpu_stripes
+            .fetch_add(1, Ordering::Relaxed);
         self.active_cpu_calls.fetch_add(1, Ordering::Relaxed);
-        let result = work(&**self.gpu_codec.cpu());
+        let result = work(&**self.device_codec.cpu());
         self.active_cpu_calls.fetch_sub(1, Ordering::Relaxed);
         result
     }
@@ -232,7 +244,7 @@ impl<D: Device> Codec for CodecSelector<D> {
     /// costs were measured for whole stripes, so the shorter shards of a part would select the
     /// wrong cost.
     fn takes_whole_stripes(&self) -> bool {
-        self.is_device_useful() && self.gpu_codec.takes_whole_stripes()
+        self.is_device_useful() && self.device_codec.takes_whole_stripes()
     }
 
     fn encode(
@@ -242,7 +254,7 @@ impl<D: Device> Codec for CodecSelector<D> {
         checksums: Option<&mut [BlockSums; TOTAL_SHARDS]>,
     ) -> Result<(), CodecError> {
         if self.should_offload(Operation::Encode, data[0]) {
-            self.gpu_codec.encode(data, parity, checksums)
+            self.device_codec.encode(data, parity, checksums)
         } else {
             self.run_on_cpu(|cpu_codec| cpu_codec.encode(data, parity, checksums))
         }
@@ -260,7 +272,8 @@ impl<D: Device> Codec for CodecSelector<D> {
             .copied()
             .unwrap_or_default();
         if self.should_offload(Operation::Rebuild, sample_shard) {
-            self.gpu_codec.reconstruct(present_shards, rebuild_buffers)
+            self.device_codec
+                .reconstruct(present_shards, rebuild_buffers)
         } else {
             self.run_on_cpu(|cpu_codec| cpu_codec.reconstruct(present_shards, rebuild_buffers))
         }
@@ -277,7 +290,7 @@ impl<D: Device> Codec for CodecSelector<D> {
             .next()
             .map_or(&[][..], |source| source.bytes);
         if self.should_offload(Operation::Rebuild, sample_shard) {
-            self.gpu_codec
+            self.device_codec
                 .reconstruct_verified(present_shards, shards_to_rebuild)
         } else {
             self.run_on_cpu(|cpu_codec| {
@@ -288,12 +301,12 @@ impl<D: Device> Codec for CodecSelector<D> {
 
     fn update(
         &self,
-        index: usize,
+        data_shard_index: usize,
         old_data: &[u8],
         new_data: &[u8],
         parity: &mut [&mut [u8]; PARITY_SHARDS],
     ) -> Result<(), CodecError> {
-        self.run_on_cpu(|cpu_codec| cpu_codec.update(index, old_data, new_data, parity))
+        self.run_on_cpu(|cpu_codec| cpu_codec.update(data_shard_index, old_data, new_data, parity))
     }
 }
 
@@ -325,8 +338,9 @@ mod tests {
             registered_encode_cost(1 << 20, 600, 300, 200),
             registered_encode_cost(65536, 40, 80, 15),
         ]);
-        let prefers_device =
-            |bytes, is_loaded| costs.prefers_device(Operation::Encode, bytes, true, is_loaded);
+        let prefers_device = |shard_bytes, is_cpu_saturated| {
+            costs.prefers_device(Operation::Encode, shard_bytes, true, is_cpu_saturated)
+        };
         assert_eq!(
             [4095, 4096, 65535, 65536].map(|bytes| prefers_device(bytes, true)),
             [false, false, false, true]

@@ -9,7 +9,7 @@ use tenfour_erasure::Plan;
 use tenfour_types::limits::{DATA_SHARDS, PARITY_SHARDS, TOTAL_SHARDS};
 
 /// Maximum number of stripes per kernel launch.
-pub(crate) const STRIPES_MAX: usize = 24;
+pub(crate) const STRIPES_PER_LAUNCH_MAX: usize = 24;
 /// Number of threads in a CUDA thread block.
 pub(crate) const THREADS_PER_BLOCK: u32 = 256;
 /// Bytes of each shard that one thread processes.
@@ -51,9 +51,9 @@ impl Kernel {
 }
 
 /// What to compute for one stripe: the kernel, its source and output shards, and its coefficients.
-/// Stripes with equal `Work` share a kernel launch.
+/// Stripes with equal `StripeOperation` share a kernel launch.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Work {
+pub(crate) struct StripeOperation {
     pub(crate) kernel: Kernel,
     /// Indices of the shards that the kernel reads.
     pub(crate) sources: [usize; DATA_SHARDS],
@@ -65,12 +65,12 @@ pub(crate) struct Work {
     coefficients: [[u8; DATA_SHARDS]; PARITY_SHARDS],
 }
 
-impl Work {
+impl StripeOperation {
     /// Returns the work that computes parity from data.
     pub(crate) fn encode() -> Self {
         Self {
             kernel: Kernel::Encode,
-            sources: std::array::from_fn(|shard| shard),
+            sources: std::array::from_fn(|shard_index| shard_index),
             output_indices: std::array::from_fn(|row| DATA_SHARDS + row),
             output_count: PARITY_SHARDS,
             coefficients: [[0; DATA_SHARDS]; PARITY_SHARDS],
@@ -137,17 +137,24 @@ impl Work {
                 words.extend(row[..coefficients_per_row].iter().map(bit_mask));
             }
         }
-        let output_indices = self.output_indices().iter().map(|shard| *shard as u32);
+        let output_indices = self
+            .output_indices()
+            .iter()
+            .map(|shard_index| *shard_index as u32);
         if coefficients_per_row == DATA_SHARDS {
             words.extend(
                 self.sources
                     .iter()
-                    .map(|shard| *shard as u32)
+                    .map(|shard_index| *shard_index as u32)
                     .chain(output_indices),
             );
         } else {
             words.extend(output_indices);
-            words.push(self.sources.iter().fold(0, |mask, shard| mask | 1 << shard));
+            words.push(
+                self.sources
+                    .iter()
+                    .fold(0, |mask, shard_index| mask | 1 << shard_index),
+            );
         }
         words
     }
@@ -162,23 +169,25 @@ pub(crate) struct Stripe {
 }
 
 impl Stripe {
-    /// Places the sources of `work`, then its outputs, consecutively from `base_address`.
-    pub(crate) fn for_work(base_address: u64, shard_bytes: usize, work: &Work) -> Self {
-        let mut shards = [0; TOTAL_SHARDS];
-        for (position, shard) in work.sources.iter().chain(work.output_indices()).enumerate() {
-            shards[*shard] = base_address + (position * shard_bytes) as u64;
+    /// Places the sources of `work`, then its outputs, consecutively from `start_address`.
+    pub(crate) fn for_work(base_address: u64, shard_bytes: usize, work: &StripeOperation) -> Self {
+        let mut shard_addresses = [0; TOTAL_SHARDS];
+        for (position, shard_index) in work.sources.iter().chain(work.output_indices()).enumerate()
+        {
+            shard_addresses[*shard_index] = base_address + (position * shard_bytes) as u64;
         }
         Self {
-            shard_addresses: shards,
+            shard_addresses,
             vector_count: (shard_bytes / VECTOR_BYTES) as u64,
         }
     }
 
     /// Lays out fourteen consecutive shards in index order.
     pub(crate) fn in_index_order(base_address: u64, shard_bytes: usize) -> Self {
-        let shards = std::array::from_fn(|shard| base_address + (shard * shard_bytes) as u64);
+        let shard_addresses =
+            std::array::from_fn(|shard_index| base_address + (shard_index * shard_bytes) as u64);
         Self {
-            shard_addresses: shards,
+            shard_addresses,
             vector_count: (shard_bytes / VECTOR_BYTES) as u64,
         }
     }
@@ -192,7 +201,7 @@ impl Stripe {
 /// The kernels' first parameter: the stripes of one launch. Matches `Batch` in `kernel/code.cu`.
 #[repr(C)]
 #[derive(Debug)]
-pub(crate) struct Batch([Stripe; STRIPES_MAX]);
+pub(crate) struct Batch([Stripe; STRIPES_PER_LAUNCH_MAX]);
 
 #[cfg(test)]
 impl Batch {
@@ -210,7 +219,7 @@ impl Batch {
 
 /// The grid size and stripes of one kernel launch.
 #[derive(Debug)]
-pub(crate) struct Launch {
+pub(crate) struct KernelLaunch {
     pub(crate) block_count: u32,
     /// Number of stripes in `batch`.
     pub(crate) stripes: u32,
@@ -218,20 +227,22 @@ pub(crate) struct Launch {
 }
 
 /// Splits stripes into as few launches as possible.
-pub(crate) fn split_into_launches(stripes: &[Stripe]) -> impl Iterator<Item = Launch> {
-    stripes.chunks(STRIPES_MAX).map(|launch_stripes| {
-        let mut batch = Box::new(Batch([Stripe::default(); STRIPES_MAX]));
-        batch.0[..launch_stripes.len()].copy_from_slice(launch_stripes);
-        Launch {
-            block_count: launch_stripes
-                .iter()
-                .map(Stripe::block_count)
-                .max()
-                .unwrap_or(0),
-            stripes: launch_stripes.len() as u32,
-            batch,
-        }
-    })
+pub(crate) fn split_into_launches(stripes: &[Stripe]) -> impl Iterator<Item = KernelLaunch> {
+    stripes
+        .chunks(STRIPES_PER_LAUNCH_MAX)
+        .map(|launch_stripes| {
+            let mut batch = Box::new(Batch([Stripe::default(); STRIPES_PER_LAUNCH_MAX]));
+            batch.0[..launch_stripes.len()].copy_from_slice(launch_stripes);
+            KernelLaunch {
+                block_count: launch_stripes
+                    .iter()
+                    .map(Stripe::block_count)
+                    .max()
+                    .unwrap_or(0),
+                stripes: launch_stripes.len() as u32,
+                batch,
+            }
+        })
 }
 
 #[cfg(test)]
@@ -243,24 +254,24 @@ mod tests {
     fn parameters_fit_the_launch_limit() {
         let is_present = std::array::from_fn(|shard| shard >= 4);
         for lost_count in 1..=4 {
-            let lost_shards: Vec<usize> = (0..lost_count).collect();
-            let work = Work::rebuild(is_present, &lost_shards).unwrap();
+            let lost_indices: Vec<usize> = (0..lost_count).collect();
+            let work = StripeOperation::rebuild(is_present, &lost_indices).unwrap();
             assert!(
                 size_of::<Batch>() + 4 * work.plan_parameter().len() <= 4096,
                 "the kernel parameters exceed 4 KiB with {lost_count} lost shards"
             );
         }
-        assert_eq!(Work::rebuild(is_present, &[]), None);
-        assert_eq!(Work::rebuild(is_present, &[0, 1, 2, 3, 4]), None);
+        assert_eq!(StripeOperation::rebuild(is_present, &[]), None);
+        assert_eq!(StripeOperation::rebuild(is_present, &[0, 1, 2, 3, 4]), None);
     }
 
     #[test]
     fn grid_width_follows_longest_stripe() {
-        let work = Work::encode();
+        let work = StripeOperation::encode();
         let stripes: Vec<Stripe> = (1..=30)
             .map(|stripe_number| Stripe::for_work(4096, stripe_number * 64 * 100, &work))
             .collect();
-        let launches: Vec<Launch> = split_into_launches(&stripes).collect();
+        let launches: Vec<KernelLaunch> = split_into_launches(&stripes).collect();
         assert_eq!(launches.len(), 2);
         assert_eq!((launches[0].stripes, launches[1].stripes), (24, 6));
         assert_eq!(

@@ -44,7 +44,7 @@ async fn schedule_deletion_with_timeout(
         Ok(keyring.changes_to_store_key(
             &keyring
                 .find(key_id)?
-                .scheduled_for_deletion(DELETION_TIME_UNSET)?,
+                .with_deletion_scheduled(DELETION_TIME_UNSET)?,
         ))
     })
     .await?;
@@ -71,7 +71,7 @@ fn set_deletion_time(
              the key at the same time"
         )));
     }
-    Ok(keyring.changes_to_store_key(&key.scheduled_for_deletion(delete_at_s)?))
+    Ok(keyring.changes_to_store_key(&key.with_deletion_scheduled(delete_at_s)?))
 }
 
 async fn wait_for_time_advance(
@@ -118,20 +118,20 @@ mod tests {
         }
 
         async fn cluster_time_s(&self) -> Result<Option<u64>, KeyError> {
-            let mut times = self.1.lock();
-            Ok(if times.len() > 1 {
-                times.remove(0)
+            let mut remaining_times = self.1.lock();
+            Ok(if remaining_times.len() > 1 {
+                remaining_times.remove(0)
             } else {
-                times[0]
+                remaining_times[0]
             })
         }
 
         async fn commit_changes(
             &self,
-            revision: u64,
-            documents: DocumentChanges,
+            expected_revision: u64,
+            changes: DocumentChanges,
         ) -> Result<bool, KeyError> {
-            self.0.commit_changes(revision, documents).await
+            self.0.commit_changes(expected_revision, changes).await
         }
     }
 

@@ -115,7 +115,7 @@ impl Keyring {
     }
 
     /// Returns the keys' metadata for operators, without key material.
-    pub fn as_json(&self) -> Value {
+    pub fn metadata_json(&self) -> Value {
         let key_json = |key: &KeyringKey| {
             let delete_at_s = key
                 .delete_at_s
@@ -156,12 +156,12 @@ impl Keyring {
 
     /// Returns the names of the master keys that seal the keyring.
     pub fn master_key_names(&self) -> BTreeSet<&str> {
-        self.versions()
+        self.all_key_versions()
             .map(|version| version.master.as_str())
             .collect()
     }
 
-    fn versions(&self) -> impl Iterator<Item = &KeyVersion> {
+    fn all_key_versions(&self) -> impl Iterator<Item = &KeyVersion> {
         self.keys.values().flat_map(|key| &key.versions)
     }
 
@@ -173,7 +173,9 @@ impl Keyring {
         &self,
         master_keys: &'a MasterKeys,
     ) -> Result<&'a MasterKey, KeyError> {
-        let newest_version = self.versions().max_by_key(|version| version.created_s);
+        let newest_version = self
+            .all_key_versions()
+            .max_by_key(|version| version.created_s);
         match newest_version {
             Some(version) => master_keys
                 .find(&version.master)
@@ -183,7 +185,7 @@ impl Keyring {
     }
 
     /// Returns the changes that create a key.
-    pub fn create(
+    pub fn changes_to_create_key(
         &self,
         master_keys: &MasterKeys,
         id: &str,
@@ -207,12 +209,12 @@ impl Keyring {
         };
         key.set_description(description)?;
         key.add_version(self.master_key_for_sealing(master_keys)?, now_s)?;
-        Ok(vec![key.to_document()])
+        Ok(vec![key.to_document_change()])
     }
 
     /// Returns the changes that add a new version to a key. The new version will wrap all new data
     /// keys; older versions can still unwrap existing ones.
-    pub fn rotate(
+    pub fn changes_to_rotate_key(
         &self,
         master_keys: &MasterKeys,
         id: &str,
@@ -220,12 +222,12 @@ impl Keyring {
     ) -> Result<DocumentChanges, KeyError> {
         let mut key = self.find_enabled(id)?.clone();
         key.add_version(self.master_key_for_sealing(master_keys)?, now_s)?;
-        Ok(vec![key.to_document()])
+        Ok(vec![key.to_document_change()])
     }
 
     /// Returns the changes that reseal all key material with `new_master_key`. `master_keys` must
     /// contain the master keys that currently seal the material.
-    pub fn reseal(
+    pub fn changes_to_reseal(
         &self,
         master_keys: &MasterKeys,
         new_master_key: &MasterKey,
@@ -238,17 +240,17 @@ impl Keyring {
         let mut changes = Vec::new();
         for key in self.keys.values() {
             let mut key = key.clone();
-            let id = key.id.clone();
+            let key_id = key.id.clone();
             for version in key
                 .versions
                 .iter_mut()
                 .filter(|version| version.master != new_master_key.name())
             {
-                let material = version.unseal(&id, master_keys)?;
-                version.seal(&id, &material, new_master_key);
+                let key_material = version.unseal(&key_id, master_keys)?;
+                version.seal(&key_id, &key_material, new_master_key);
             }
-            if self.keys.get(&id) != Some(&key) {
-                changes.push(key.to_document());
+            if self.keys.get(&key_id) != Some(&key) {
+                changes.push(key.to_document_change());
             }
         }
         Ok(changes)
@@ -256,7 +258,7 @@ impl Keyring {
 
     /// Returns the document changes that store an updated key.
     pub fn changes_to_store_key(&self, key: &KeyringKey) -> DocumentChanges {
-        vec![key.to_document()]
+        vec![key.to_document_change()]
     }
 
     /// Returns the changes that remove keys whose deletion time has passed.
@@ -295,24 +297,24 @@ impl KeyringKey {
     }
 
     /// Returns a disabled copy of the key.
-    pub fn disabled(&self) -> Result<Self, KeyError> {
+    pub fn to_disabled(&self) -> Result<Self, KeyError> {
         self.check_not_pending_deletion()
             .map(|()| self.with_state(KeyState::Disabled, None))
     }
 
     /// Returns an enabled copy of the key.
-    pub fn enabled(&self) -> Result<Self, KeyError> {
+    pub fn to_enabled(&self) -> Result<Self, KeyError> {
         self.check_not_pending_deletion()
             .map(|()| self.with_state(KeyState::Enabled, None))
     }
 
     /// Returns a copy that is pending deletion at `delete_at_s`, in Unix seconds.
-    pub fn scheduled_for_deletion(&self, delete_at_s: u64) -> Result<Self, KeyError> {
+    pub fn with_deletion_scheduled(&self, delete_at_s: u64) -> Result<Self, KeyError> {
         Ok(self.with_state(KeyState::PendingDeletion, Some(delete_at_s)))
     }
 
     /// Returns a copy with its deletion cancelled. The key stays disabled.
-    pub fn deletion_cancelled(&self) -> Result<Self, KeyError> {
+    pub fn with_deletion_cancelled(&self) -> Result<Self, KeyError> {
         match self.state {
             KeyState::PendingDeletion => Ok(self.with_state(KeyState::Disabled, None)),
             _ => Err(KeyError::Rejected(format!(
@@ -355,7 +357,11 @@ impl KeyringKey {
                 self.id
             )));
         }
-        let is_version_id_taken = |id: &u32| self.versions.iter().any(|version| version.id == *id);
+        let is_version_id_taken = |version_id: &u32| {
+            self.versions
+                .iter()
+                .any(|version| version.id == *version_id)
+        };
         let version_id = std::iter::repeat_with(rand::random)
             .find(|id| !is_version_id_taken(id))
             .unwrap_or_default();
@@ -397,7 +403,7 @@ impl KeyringKey {
         ))
     }
 
-    fn to_document(&self) -> (String, Option<String>) {
+    fn to_document_change(&self) -> (String, Option<String>) {
         (
             document_name(&self.id),
             Some(serde_json::to_string(self).unwrap_or_default()),
@@ -410,11 +416,11 @@ impl KeyVersion {
         format!("tenfour keyring v1\0{key_id}\0{}", self.id).into_bytes()
     }
 
-    fn seal(&mut self, key_id: &str, material: &DataKey, master_key: &MasterKey) {
+    fn seal(&mut self, key_id: &str, key_material: &DataKey, master_key: &MasterKey) {
         self.sealed = hex::encode(
             master_key
                 .key()
-                .wrap(material, &self.associated_data(key_id)),
+                .wrap(key_material, &self.associated_data(key_id)),
         );
         master_key.name().clone_into(&mut self.master);
     }

@@ -20,12 +20,12 @@ mod tests;
 
 use keyring::{DEFAULT_KEY_ID, Keyring};
 use master::MasterKeys;
-use service::{ServiceConfig, ServiceConfigError, ServiceKey, Services};
+use service::{KeyServices, ServiceConfig, ServiceConfigError, ServiceKey};
 use std::fmt;
 use std::sync::Arc;
 use std::time::SystemTime;
 use store::{KeyringStore, MemoryKeyringStore};
-use tenfour_access::ACCOUNT;
+use tenfour_access::ACCOUNT_ID;
 use tenfour_encryption::{DataKey, WrappingKey};
 use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::Config;
@@ -67,16 +67,16 @@ pub enum EncryptionRequest {
     /// SSE-S3, with the cluster's default key.
     S3,
     /// SSE-KMS, with a named key or the default key.
-    Kms {
+    SseKms {
         /// The key's id or ARN.
         key_id: Option<String>,
         /// The JSON text that the client sent.
-        context: Option<String>,
+        encryption_context: Option<String>,
         /// `BucketKeyEnabled`, as reported to clients.
         is_bucket_key_enabled: bool,
     },
     /// SSE-C, with a key sent in each request.
-    Customer(CustomerKey),
+    SseC(CustomerKey),
 }
 
 /// The key that a client sends with each request for an object (SSE-C).
@@ -132,7 +132,7 @@ pub enum KeyError {
 /// SSE-C.
 pub struct KeyManager {
     master_keys: MasterKeys,
-    services: Services,
+    services: KeyServices,
     region: String,
     store: Arc<dyn KeyringStore>,
 }
@@ -146,7 +146,7 @@ impl Default for KeyManager {
         } = KeysConfig::default();
         Self {
             master_keys,
-            services: Services::default(),
+            services: KeyServices::default(),
             region,
             store: Arc::<MemoryKeyringStore>::default(),
         }
@@ -157,7 +157,7 @@ impl KeyManager {
     /// For tests: creates a manager with one master key and an in-memory keyring.
     pub fn new(master_key: &DataKey) -> Self {
         Self {
-            master_keys: MasterKeys::single(master_key),
+            master_keys: MasterKeys::from_single_key(master_key),
             ..Self::default()
         }
     }
@@ -171,7 +171,7 @@ impl KeyManager {
         } = config;
         Ok(Self {
             master_keys,
-            services: Services::new(&services)?,
+            services: KeyServices::new(&services)?,
             region,
             store: Arc::new(metadata),
         })
@@ -192,7 +192,7 @@ impl KeyManager {
         let keyring = self.cached_keyring(config);
         let key = keyring.find(key_id).ok().filter(|key| key.restricted)?;
         Some(format!(
-            "arn:aws:kms:{}:{ACCOUNT}:key/{}",
+            "arn:aws:kms:{}:{ACCOUNT_ID}:key/{}",
             self.region, key.id
         ))
     }
@@ -256,9 +256,9 @@ impl KeyManager {
                 self.wrap_data_key(config, &data_key, EncryptionKind::S3, None, None, true)
                     .await?
             }
-            EncryptionRequest::Kms {
+            EncryptionRequest::SseKms {
                 key_id,
-                context,
+                encryption_context: context,
                 is_bucket_key_enabled,
             } => {
                 let (key_id, context) = (key_id.as_deref(), context.as_deref());
@@ -272,7 +272,7 @@ impl KeyManager {
                 )
                 .await?
             }
-            EncryptionRequest::Customer(customer_key) => {
+            EncryptionRequest::SseC(customer_key) => {
                 let kind = EncryptionKind::Customer;
                 let wrapped_data_key = WrappingKey::from_data_key(customer_key.0.clone())
                     .wrap(&data_key, &associated_data(kind, "", None));
@@ -305,10 +305,10 @@ impl KeyManager {
         let context = context.as_deref();
         let aad = associated_data(*kind, key_id, context);
         if *kind == EncryptionKind::Customer {
-            let customer_key = WrappingKey::from_data_key(
+            let wrapping_key = WrappingKey::from_data_key(
                 customer_key.ok_or(KeyError::CustomerKeyNeeded)?.0.clone(),
             );
-            return customer_key
+            return wrapping_key
                 .unwrap(data_key, &aad)
                 .map_err(|_| KeyError::WrongCustomerKey);
         }
@@ -324,7 +324,9 @@ impl KeyManager {
                     .map_err(|_| KeyError::Damaged)
             }
             (&SERVICE_WRAPPED_TAG, wrapped_key) => {
-                let explicitly_listed_key = self.services.find(key_id, key_id_from_name(key_id));
+                let explicitly_listed_key = self
+                    .services
+                    .find_listed_key(key_id, key_id_from_name(key_id));
                 let service_key = explicitly_listed_key
                     .or_else(|| {
                         self.services
@@ -347,8 +349,8 @@ impl KeyManager {
         data_key: &DataKey,
         kind: EncryptionKind,
         key_name: Option<&str>,
-        context: Option<&str>,
-        uses_bucket_key: bool,
+        encryption_context: Option<&str>,
+        is_bucket_key_enabled: bool,
     ) -> Result<Encryption, KeyError> {
         let (wrapping_key_id, service_key) = match key_name {
             None => match self.services.default_key() {
@@ -357,11 +359,11 @@ impl KeyManager {
             },
             Some(key_name) => self.resolve_key(config, key_name),
         };
-        let aad = associated_data(kind, wrapping_key_id, context);
+        let aad = associated_data(kind, wrapping_key_id, encryption_context);
         let wrapped_data_key = match service_key {
             Some(service_key) => {
                 let wrapped_key = service_key
-                    .wrap(data_key, &aad, context, uses_bucket_key)
+                    .wrap(data_key, &aad, encryption_context, is_bucket_key_enabled)
                     .await?;
                 [&[SERVICE_WRAPPED_TAG][..], &wrapped_key].concat()
             }
@@ -370,14 +372,17 @@ impl KeyManager {
                     .await?
             }
         };
-        let (key_id, context) = (wrapping_key_id.to_owned(), context.map(str::to_owned));
+        let (key_id, encryption_context) = (
+            wrapping_key_id.to_owned(),
+            encryption_context.map(str::to_owned),
+        );
         // `BucketKeyEnabled` is not reported for SSE-S3.
         Ok(Encryption {
             kind,
             data_key: wrapped_data_key,
             key_id,
-            context,
-            bucket_key: uses_bucket_key && kind == EncryptionKind::Kms,
+            context: encryption_context,
+            bucket_key: is_bucket_key_enabled && kind == EncryptionKind::Kms,
         })
     }
 
@@ -396,7 +401,7 @@ impl KeyManager {
         key_name: &'a str,
     ) -> (&'a str, Option<ServiceKey<'a>>) {
         let key_id = key_id_from_name(key_name);
-        if let Some(service_key) = self.services.find(key_name, key_id) {
+        if let Some(service_key) = self.services.find_listed_key(key_name, key_id) {
             return (service_key.id, Some(service_key));
         }
         let is_not_in_keyring = matches!(
@@ -420,7 +425,7 @@ impl KeyManager {
         data_key: &DataKey,
         associated_data: &[u8],
     ) -> Result<Vec<u8>, KeyError> {
-        let keyring = match self.keyring_containing(config, key_id).await {
+        let keyring = match self.fetch_keyring_containing(config, key_id).await {
             Err(KeyError::NoSuchKey(missing_id)) if missing_id == DEFAULT_KEY_ID => {
                 self.ensure_default_key().await?
             }
@@ -444,7 +449,7 @@ impl KeyManager {
         key_id: &str,
         version_id: u32,
     ) -> Result<WrappingKey, KeyError> {
-        let keyring = self.keyring_containing(config, key_id).await?;
+        let keyring = self.fetch_keyring_containing(config, key_id).await?;
         match keyring
             .find_enabled(key_id)?
             .unseal_version(version_id, &self.master_keys)
@@ -470,7 +475,7 @@ impl KeyManager {
 
     /// Returns the cached keyring if it contains `key_id`. Otherwise fetches the latest keyring,
     /// and fails if that one lacks the key too.
-    async fn keyring_containing(
+    async fn fetch_keyring_containing(
         &self,
         config: &Config,
         key_id: &str,
@@ -488,9 +493,12 @@ impl KeyManager {
     async fn ensure_default_key(&self) -> Result<Arc<Keyring>, KeyError> {
         let description = "created automatically, for SSE-S3 and for SSE-KMS without a key id";
         let create_if_missing = |keyring: &Keyring| match keyring.find(DEFAULT_KEY_ID) {
-            Err(KeyError::NoSuchKey(_)) => {
-                keyring.create(&self.master_keys, DEFAULT_KEY_ID, description, now_s())
-            }
+            Err(KeyError::NoSuchKey(_)) => keyring.changes_to_create_key(
+                &self.master_keys,
+                DEFAULT_KEY_ID,
+                description,
+                now_s(),
+            ),
             result => result.map(|_| Vec::new()),
         };
         let config = store::update_keyring(&*self.store, create_if_missing).await?;
@@ -524,15 +532,19 @@ pub fn key_id_from_name(key_name: &str) -> &str {
 
 /// Returns the associated data that binds a wrapped key to its encryption kind, key id and SSE-KMS
 /// encryption context. Unwrapping fails if any of them differs.
-fn associated_data(kind: EncryptionKind, key_id: &str, client_context: Option<&str>) -> Vec<u8> {
-    let kind = match kind {
+fn associated_data(
+    kind: EncryptionKind,
+    key_id: &str,
+    encryption_context: Option<&str>,
+) -> Vec<u8> {
+    let kind_label = match kind {
         EncryptionKind::S3 => "s3",
         EncryptionKind::Kms => "kms",
         EncryptionKind::Customer => "customer",
     };
     format!(
-        "tenfour data key v1\0{kind}\0{key_id}\0{}",
-        client_context.unwrap_or_default()
+        "tenfour data key v1\0{kind_label}\0{key_id}\0{}",
+        encryption_context.unwrap_or_default()
     )
     .into_bytes()
 }

@@ -19,7 +19,7 @@ enum MasterKeyState {
     },
     /// Master keys are configured, but the keyring is sealed with one that is not among them.
     Wrong {
-        missing_name: String,
+        missing_master_key_name: String,
     },
 }
 
@@ -42,7 +42,7 @@ impl KeyManager {
                  read objects encrypted with them. Set `master_key_file`"
             ),
             MasterKeyState::Wrong {
-                missing_name: missing,
+                missing_master_key_name: missing,
             } => tracing::error!(
                 missing,
                 "THIS GATEWAY HAS THE WRONG MASTER KEY: it cannot read objects encrypted with the \
@@ -60,12 +60,12 @@ impl KeyManager {
                 key_count: keyring.keys().count(),
             };
         }
-        let missing_name = keyring
+        let missing_master_key_name = keyring
             .master_key_names()
             .into_iter()
             .find(|name| self.master_keys.find(name).is_none());
-        missing_name.map_or(MasterKeyState::Usable, |name| MasterKeyState::Wrong {
-            missing_name: name.to_owned(),
+        missing_master_key_name.map_or(MasterKeyState::Usable, |name| MasterKeyState::Wrong {
+            missing_master_key_name: name.to_owned(),
         })
     }
 

@@ -38,7 +38,7 @@ pub struct MasterKeys(Vec<MasterKey>);
 #[derive(Clone)]
 pub struct MasterKey {
     name: String,
-    key: WrappingKey,
+    wrapping_key: WrappingKey,
 }
 
 impl MasterKeys {
@@ -62,7 +62,7 @@ impl MasterKeys {
         }
     }
 
-    pub fn single(key: &DataKey) -> Self {
+    pub fn from_single_key(key: &DataKey) -> Self {
         Self(vec![MasterKey::new(key)])
     }
 
@@ -84,7 +84,7 @@ impl MasterKey {
         let digest = blake3::derive_key(NAME_DERIVATION_CONTEXT, key.bytes());
         Self {
             name: hex::encode(&digest[..NAME_HASH_BYTES]),
-            key: WrappingKey::from_data_key(key.clone()),
+            wrapping_key: WrappingKey::from_data_key(key.clone()),
         }
     }
 
@@ -94,7 +94,7 @@ impl MasterKey {
     }
 
     pub(super) fn key(&self) -> &WrappingKey {
-        &self.key
+        &self.wrapping_key
     }
 }
 

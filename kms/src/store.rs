@@ -30,11 +30,11 @@ pub trait KeyringStore: Send + Sync {
     /// Returns `None` if the time is not known yet.
     async fn cluster_time_s(&self) -> Result<Option<u64>, KeyError>;
 
-    /// Commits the changes if the documents are still at `revision`. Returns `true` once the
+    /// Commits the changes if the documents are still at `expected_revision`. Returns `true` once the
     /// changes are in effect on all gateways, or `false` if the revision has changed.
     async fn commit_changes(
         &self,
-        revision: u64,
+        expected_revision: u64,
         changes: DocumentChanges,
     ) -> Result<bool, KeyError>;
 }
@@ -75,10 +75,10 @@ impl KeyringStore for Metadata {
     }
 
     async fn cluster_time_s(&self) -> Result<Option<u64>, KeyError> {
-        let Some(group) = self.index_groups().into_iter().next() else {
+        let Some(metadata_group_id) = self.index_groups().into_iter().next() else {
             return Ok(None);
         };
-        let result = self.query(group, IndexQuery::Time).await;
+        let result = self.query(metadata_group_id, IndexQuery::Time).await;
         match result
             .map_err(|error| KeyError::Unavailable(error.to_string()))?
             .response
@@ -90,16 +90,18 @@ impl KeyringStore for Metadata {
 
     async fn commit_changes(
         &self,
-        revision: u64,
-        document_changes: DocumentChanges,
+        expected_revision: u64,
+        changes: DocumentChanges,
     ) -> Result<bool, KeyError> {
-        let change = IdentityChange {
-            expected_revision: revision,
-            documents: document_changes,
+        let identity_change = IdentityChange {
+            expected_revision,
+            documents: changes,
             ..IdentityChange::default()
         };
         match self
-            .cluster_command(ClusterCommand::ChangeIdentities { change })
+            .cluster_command(ClusterCommand::ChangeIdentities {
+                change: identity_change,
+            })
             .await
         {
             Ok(Ok(_)) => Ok(true),
@@ -130,21 +132,21 @@ impl KeyringStore for MemoryKeyringStore {
 
     async fn commit_changes(
         &self,
-        revision: u64,
-        documents: DocumentChanges,
+        expected_revision: u64,
+        changes: DocumentChanges,
     ) -> Result<bool, KeyError> {
         let mut config = self.0.lock();
-        if config.identities.revision != revision {
+        if config.identities.revision != expected_revision {
             return Ok(false);
         }
         let mut identities = Identities {
-            revision: revision + 1,
+            revision: expected_revision + 1,
             ..(*config.identities).clone()
         };
-        for (name, text) in documents {
+        for (document_name, text) in changes {
             match text {
-                Some(text) => drop(identities.documents.insert(name, text)),
-                None => drop(identities.documents.remove(&name)),
+                Some(text) => drop(identities.documents.insert(document_name, text)),
+                None => drop(identities.documents.remove(&document_name)),
             }
         }
         let version = ConfigVersion(config.version.0 + 1);

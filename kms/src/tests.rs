@@ -28,10 +28,10 @@ fn managers_sharing_keyring<const N: usize>(master_key_texts: [&str; N]) -> [Key
     master_key_texts.map(new_manager)
 }
 
-fn kms_request(key_id: Option<&str>, context: Option<&str>) -> EncryptionRequest {
-    EncryptionRequest::Kms {
+fn kms_request(key_id: Option<&str>, encryption_context: Option<&str>) -> EncryptionRequest {
+    EncryptionRequest::SseKms {
         key_id: key_id.map(str::to_owned),
-        context: context.map(str::to_owned),
+        encryption_context: encryption_context.map(str::to_owned),
         is_bucket_key_enabled: false,
     }
 }
@@ -86,7 +86,7 @@ async fn first_encryption_creates_default_key_shared_by_all_gateways() {
             .unwrap_err(),
         KeyError::NoMasterKey
     );
-    let (key, encryption) = first_gateway
+    let (data_key, encryption) = first_gateway
         .generate_with_default_config(&EncryptionRequest::S3)
         .await
         .unwrap();
@@ -95,13 +95,13 @@ async fn first_encryption_creates_default_key_shared_by_all_gateways() {
             .unwrap_with_default_config(&encryption)
             .await
             .unwrap(),
-        *key.bytes()
+        *data_key.bytes()
     );
-    let (second_key, _) = second_gateway
+    let (second_data_key, _) = second_gateway
         .generate_with_default_config(&EncryptionRequest::S3)
         .await
         .unwrap();
-    assert_ne!(second_key.bytes(), key.bytes());
+    assert_ne!(second_data_key.bytes(), data_key.bytes());
     assert_eq!(
         second_gateway
             .latest_keyring()
@@ -149,12 +149,12 @@ async fn keys_are_named_by_id_or_arn_and_bound_to_their_context() {
         .unwrap_err();
     assert_eq!(error, KeyError::NoSuchKey("orders".to_owned()));
     update_keyring(&*key_manager.store, |keyring| {
-        keyring.create(&key_manager.master_keys, "orders", "", 1)
+        keyring.changes_to_create_key(&key_manager.master_keys, "orders", "", 1)
     })
     .await
     .unwrap();
     let arn = "arn:aws:kms:us-east-1:000000000000:key/orders";
-    let (key, encryption) = key_manager
+    let (data_key, encryption) = key_manager
         .generate_with_default_config(&kms_request(Some(arn), Some("{\"a\":\"b\"}")))
         .await
         .unwrap();
@@ -167,7 +167,7 @@ async fn keys_are_named_by_id_or_arn_and_bound_to_their_context() {
             .unwrap_with_default_config(&encryption)
             .await
             .unwrap(),
-        *key.bytes()
+        *data_key.bytes()
     );
     for altered_encryption in [
         Encryption {
@@ -200,12 +200,12 @@ async fn keys_are_named_by_id_or_arn_and_bound_to_their_context() {
 #[tokio::test]
 async fn old_data_keys_unwrap_after_rotation() {
     let [key_manager] = managers_sharing_keyring([OLD_MASTER_KEY]);
-    let (key, old_encryption) = key_manager
+    let (data_key, old_encryption) = key_manager
         .generate_with_default_config(&EncryptionRequest::S3)
         .await
         .unwrap();
     update_keyring(&*key_manager.store, |keyring| {
-        keyring.rotate(&key_manager.master_keys, DEFAULT_KEY_ID, 2)
+        keyring.changes_to_rotate_key(&key_manager.master_keys, DEFAULT_KEY_ID, 2)
     })
     .await
     .unwrap();
@@ -223,14 +223,14 @@ async fn old_data_keys_unwrap_after_rotation() {
             .unwrap_with_default_config(&old_encryption)
             .await
             .unwrap(),
-        *key.bytes()
+        *data_key.bytes()
     );
 }
 
 #[tokio::test]
 async fn keys_that_are_disabled_pending_deletion_or_deleted_are_rejected() {
     let [key_manager] = managers_sharing_keyring([OLD_MASTER_KEY]);
-    let (key, encryption) = key_manager
+    let (data_key, encryption) = key_manager
         .generate_with_default_config(&EncryptionRequest::S3)
         .await
         .unwrap();
@@ -269,7 +269,7 @@ async fn keys_that_are_disabled_pending_deletion_or_deleted_are_rejected() {
             .unwrap_with_default_config(&encryption)
             .await
             .unwrap(),
-        *key.bytes()
+        *data_key.bytes()
     );
     key_manager
         .set_key_state(DEFAULT_KEY_ID, KeyState::PendingDeletion, Some(now_s()))
@@ -321,10 +321,10 @@ impl KeyringStore for StaleStore {
 
     async fn commit_changes(
         &self,
-        revision: u64,
-        documents: DocumentChanges,
+        expected_revision: u64,
+        changes: DocumentChanges,
     ) -> Result<bool, KeyError> {
-        self.inner.commit_changes(revision, documents).await
+        self.inner.commit_changes(expected_revision, changes).await
     }
 }
 
@@ -373,11 +373,11 @@ async fn key_material_newer_than_cache_is_fetched() {
         .unwrap();
     let stale_config = key_manager.store.cached_config();
     update_keyring(&*key_manager.store, |keyring| {
-        keyring.rotate(&key_manager.master_keys, DEFAULT_KEY_ID, 2)
+        keyring.changes_to_rotate_key(&key_manager.master_keys, DEFAULT_KEY_ID, 2)
     })
     .await
     .unwrap();
-    let (key, encryption) = key_manager
+    let (data_key, encryption) = key_manager
         .generate_with_default_config(&EncryptionRequest::S3)
         .await
         .unwrap();
@@ -396,7 +396,7 @@ async fn key_material_newer_than_cache_is_fetched() {
             .unwrap_with_default_config(&encryption)
             .await
             .unwrap(),
-        *key.bytes()
+        *data_key.bytes()
     );
 
     let store = Arc::new(StaleStore {
@@ -435,7 +435,7 @@ async fn master_key_can_be_rotated_with_rolling_restart() {
     // A gateway that has both master keys still seals (encrypts) new key material with the old
     // master key, because all gateways have that one.
     update_keyring(&*dual_key_gateway.store, |keyring| {
-        keyring.create(&dual_key_gateway.master_keys, "b", "", 2)
+        keyring.changes_to_create_key(&dual_key_gateway.master_keys, "b", "", 2)
     })
     .await
     .unwrap();
@@ -444,7 +444,9 @@ async fn master_key_can_be_rotated_with_rolling_restart() {
         .await
         .unwrap();
     let new_master_key = dual_key_gateway.master_keys.iter().next_back().unwrap();
-    let reseal = |keyring: &Keyring| keyring.reseal(&dual_key_gateway.master_keys, new_master_key);
+    let reseal = |keyring: &Keyring| {
+        keyring.changes_to_reseal(&dual_key_gateway.master_keys, new_master_key)
+    };
     update_keyring(&*dual_key_gateway.store, reseal)
         .await
         .unwrap();
@@ -468,7 +470,7 @@ async fn master_key_can_be_rotated_with_rolling_restart() {
         dual_key_gateway
             .latest_keyring()
             .await
-            .reseal(&dual_key_gateway.master_keys, new_master_key)
+            .changes_to_reseal(&dual_key_gateway.master_keys, new_master_key)
             .unwrap()
             .is_empty(),
         "a second reseal should change nothing"
@@ -477,7 +479,7 @@ async fn master_key_can_be_rotated_with_rolling_restart() {
         old_gateway
             .latest_keyring()
             .await
-            .reseal(
+            .changes_to_reseal(
                 &old_gateway.master_keys,
                 old_gateway.master_keys.iter().next().unwrap()
             )
@@ -489,19 +491,19 @@ async fn master_key_can_be_rotated_with_rolling_restart() {
 async fn customer_key_needs_no_master_key() {
     let key_manager = KeyManager::default();
     let customer_key = CustomerKey(DataKey::new([5; 32]));
-    let (key, encryption) = key_manager
-        .generate_with_default_config(&EncryptionRequest::Customer(customer_key.clone()))
+    let (data_key, encryption) = key_manager
+        .generate_with_default_config(&EncryptionRequest::SseC(customer_key.clone()))
         .await
         .unwrap();
     let unwrap_with = async |customer_key: Option<&CustomerKey>| {
         key_manager
             .unwrap_data_key(&Config::default(), &encryption, customer_key)
             .await
-            .map(|key| *key.bytes())
+            .map(|data_key| *data_key.bytes())
     };
     assert_eq!(
         unwrap_with(Some(&customer_key)).await.unwrap(),
-        *key.bytes()
+        *data_key.bytes()
     );
     assert_eq!(unwrap_with(None).await, Err(KeyError::CustomerKeyNeeded));
     let wrong_key = CustomerKey(DataKey::new([6; 32]));
@@ -536,14 +538,14 @@ async fn unparsable_key_documents_are_preserved() {
         key_manager
             .latest_keyring()
             .await
-            .reseal(&key_manager.master_keys, master_key)
+            .changes_to_reseal(&key_manager.master_keys, master_key)
             .is_err()
     );
     assert!(
         key_manager
             .latest_keyring()
             .await
-            .create(&key_manager.master_keys, DEFAULT_KEY_ID, "", 1)
+            .changes_to_create_key(&key_manager.master_keys, DEFAULT_KEY_ID, "", 1)
             .is_err()
     );
 }

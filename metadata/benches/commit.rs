@@ -30,10 +30,10 @@ fn main() {
         .build();
     runtime
         .expect("failed to build the runtime")
-        .block_on(run());
+        .block_on(run_benchmarks());
 }
 
-async fn run() {
+async fn run_benchmarks() {
     let dir =
         tempfile::tempdir_in(std::env::var_os("TENFOUR_BENCH_DIR").unwrap_or_else(|| ".".into()))
             .expect("failed to create a temporary directory");
@@ -56,7 +56,7 @@ async fn run() {
             peers[&id],
             replica_dir,
         );
-        (config.bootstrap, config.root_user) = (id == 1, Some(root_user.clone()));
+        (config.may_bootstrap, config.root_user) = (id == 1, Some(root_user.clone()));
         MetadataServer::start(config)
     });
     let servers = futures::future::try_join_all(servers)
@@ -69,9 +69,9 @@ async fn run() {
             _ => tokio::time::sleep(Duration::from_millis(50)).await,
         }
     };
-    let name = BucketName::new("bench").expect("valid bucket name");
+    let bucket_name = BucketName::new("bench").expect("valid bucket name");
     let create_bucket = ClusterCommand::CreateBucket {
-        name,
+        name: bucket_name,
         owner: "bench".to_owned(),
         created_ms: 0,
     };
@@ -104,16 +104,22 @@ async fn run() {
         "{:>8} {:>8} {:>12} {:>10} {:>12}",
         "op", "callers", "ops/s", "p50 us", "CPU us/op"
     );
-    let caller = Arc::new(Caller {
+    let client = Arc::new(BenchmarkClient {
         metadata,
         lease,
-        bucket: bucket.id,
+        bucket_id: bucket.id,
     });
     for caller_count in [1, 16, 64] {
-        measure("commit", caller_count, &caller, Caller::commit).await;
+        measure_and_print(
+            "commit",
+            caller_count,
+            &client,
+            BenchmarkClient::commit_object,
+        )
+        .await;
     }
     for caller_count in [1, 16, 64] {
-        measure("read", caller_count, &caller, Caller::read).await;
+        measure_and_print("read", caller_count, &client, BenchmarkClient::read_object).await;
     }
     let process_status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let peak_memory = process_status
@@ -138,18 +144,18 @@ fn free_address() -> SocketAddr {
         .expect("failed to bind a port")
 }
 
-struct Caller {
+struct BenchmarkClient {
     metadata: Metadata,
     lease: Lease,
-    bucket: BucketId,
+    bucket_id: BucketId,
 }
 
-impl Caller {
+impl BenchmarkClient {
     /// Commits a 4 KiB PUT: one stripe and one object.
-    async fn commit(self: Arc<Self>, caller_id: usize, iteration: u64) {
+    async fn commit_object(self: Arc<Self>, caller_id: usize, iteration: u64) {
         let key = ObjectKey::new(&format!("caller-{caller_id}/object-{}", iteration % 64))
             .expect("valid key");
-        let group = self.metadata.group_of(self.bucket, &key);
+        let group = self.metadata.group_of(self.bucket_id, &key);
         let (command_ticket, mut stripe_ticket) = (
             self.lease.allocate_command(),
             self.lease.allocate_stripe(group),
@@ -163,7 +169,7 @@ impl Caller {
             digests: [Digest([5; 16]); 14],
             overrides: Vec::new(),
         };
-        let command = put_command(self.bucket, key, command_ticket.id(), stripe_row);
+        let command = put_command(self.bucket_id, key, command_ticket.id(), stripe_row);
         let envelope = Envelope {
             id: command_ticket.id(),
             config: self.metadata.config().version,
@@ -179,12 +185,12 @@ impl Caller {
         stripe_ticket.mark_committed();
     }
 
-    async fn read(self: Arc<Self>, caller_id: usize, iteration: u64) {
+    async fn read_object(self: Arc<Self>, caller_id: usize, iteration: u64) {
         let key = ObjectKey::new(&format!("caller-{caller_id}/object-{}", iteration % 8))
             .expect("valid key");
-        let group = self.metadata.group_of(self.bucket, &key);
+        let group = self.metadata.group_of(self.bucket_id, &key);
         let query = IndexQuery::Object {
-            bucket: self.bucket,
+            bucket: self.bucket_id,
             key,
             range: Some((0, 4096)),
         };
@@ -231,35 +237,40 @@ fn put_command(
     }
 }
 
-async fn measure<F, R>(label: &str, caller_count: usize, caller: &Arc<Caller>, operation: F)
-where
-    F: Fn(Arc<Caller>, usize, u64) -> R + Copy + Send + 'static,
+async fn measure_and_print<F, R>(
+    label: &str,
+    caller_count: usize,
+    client: &Arc<BenchmarkClient>,
+    operation: F,
+) where
+    F: Fn(Arc<BenchmarkClient>, usize, u64) -> R + Copy + Send + 'static,
     R: Future<Output = ()> + Send,
 {
     let (cpu_before, started_at) = (cpu_time(), Instant::now());
     let tasks = (0..caller_count).map(|caller_id| {
-        let caller = Arc::clone(caller);
+        let client = Arc::clone(client);
         tokio::spawn(async move {
             let mut latencies = Vec::new();
             while started_at.elapsed() < RUN_DURATION {
                 let call_started_at = Instant::now();
-                operation(Arc::clone(&caller), caller_id, latencies.len() as u64).await;
+                operation(Arc::clone(&client), caller_id, latencies.len() as u64).await;
                 latencies.push(call_started_at.elapsed());
             }
             latencies
         })
     });
-    let latencies = futures::future::try_join_all(tasks)
+    let latencies_by_caller = futures::future::try_join_all(tasks)
         .await
         .expect("a caller task panicked");
     let (elapsed, cpu_elapsed) = (started_at.elapsed(), cpu_time() - cpu_before);
-    let mut latencies: Vec<Duration> = latencies.into_iter().flatten().collect();
-    latencies.sort_unstable();
-    let operation_count = latencies.len().max(1);
+    let mut latencies_by_caller: Vec<Duration> =
+        latencies_by_caller.into_iter().flatten().collect();
+    latencies_by_caller.sort_unstable();
+    let operation_count = latencies_by_caller.len().max(1);
     println!(
         "{label:>8} {caller_count:>8} {:>12.0} {:>10} {:>12.0}",
         operation_count as f64 / elapsed.as_secs_f64(),
-        latencies
+        latencies_by_caller
             .get(operation_count / 2)
             .map_or(0, Duration::as_micros),
         cpu_elapsed.as_secs_f64() * 1e6 / operation_count as f64,
@@ -269,8 +280,8 @@ where
 /// Returns the user and system CPU time that this process has used.
 fn cpu_time() -> Duration {
     let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
-    let fields = stat.rsplit(')').next().unwrap_or_default();
-    let ticks: u64 = fields
+    let fields_after_command = stat.rsplit(')').next().unwrap_or_default();
+    let ticks: u64 = fields_after_command
         .split_whitespace()
         .skip(11)
         .take(2)

@@ -8,7 +8,9 @@
 pub use crate::state::fuzz::{cluster_commands, index_commands, rows};
 
 use crate::raft::SnapshotBegin;
-use crate::raft_types::{Batch, BatchBuilder, Entry, Replica, StoredMembership, TypeConfig, Vote};
+use crate::raft_types::{
+    BatchBuilder, CommandBatch, Entry, Replica, StoredMembership, TypeConfig, Vote,
+};
 use crate::store::mark;
 use crate::table::change_log::read_records;
 use crate::table::{MemoryStore, ScanControl, Space, Store, Table, read_increment, write_snapshot};
@@ -49,7 +51,7 @@ pub fn frames(bytes: &[u8]) -> bool {
 
 /// Parses a stream that arrives in two chunks. Returns the re-encoded frames and their total size.
 fn parse_in_two_chunks(stream: &[u8], split_offset: usize) -> (Vec<Vec<u8>>, usize) {
-    let mut frames = Vec::new();
+    let mut encoded_frames = Vec::new();
     let mut buffer = BytesMut::new();
     let (first_chunk, second_chunk) = stream.split_at(split_offset);
     let mut chunks = [first_chunk, second_chunk].into_iter();
@@ -62,7 +64,7 @@ fn parse_in_two_chunks(stream: &[u8], split_offset: usize) -> (Vec<Vec<u8>>, usi
                 None => break,
             },
             Ok(Some(Frame {
-                id,
+                request_id,
                 kind,
                 group,
                 body,
@@ -72,28 +74,33 @@ fn parse_in_two_chunks(stream: &[u8], split_offset: usize) -> (Vec<Vec<u8>>, usi
                     out.extend_from_slice(&body);
                     Ok(())
                 };
-                assert!(Frame::write_with(&mut encoded_frame, id, kind, group, write_body).is_ok());
-                frames.push(encoded_frame);
+                assert!(
+                    Frame::write_with(&mut encoded_frame, request_id, kind, group, write_body)
+                        .is_ok()
+                );
+                encoded_frames.push(encoded_frame);
             }
         }
     }
-    let consumed_bytes = frames.iter().map(Vec::len).sum();
-    (frames, consumed_bytes)
+    let consumed_bytes = encoded_frames.iter().map(Vec::len).sum();
+    (encoded_frames, consumed_bytes)
 }
 
 /// Fuzzes the decoder of the hello, the first message that a peer sends in the handshake.
 pub fn hello(bytes: &[u8]) -> bool {
     let local_hello = Hello::new(ClusterId([9; 16]), Role::Client);
-    let Ok(peer_hello) = local_hello.check(bytes) else {
+    let Ok(peer_hello) = local_hello.decode_and_check_peer(bytes) else {
         return false;
     };
     assert_eq!(
-        local_hello.check(&peer_hello.to_bytes()).as_ref(),
+        local_hello
+            .decode_and_check_peer(&peer_hello.to_bytes())
+            .as_ref(),
         Ok(&peer_hello)
     );
     assert_eq!(
-        (peer_hello.protocol, peer_hello.cluster),
-        (local_hello.protocol, local_hello.cluster)
+        (peer_hello.protocol_version, peer_hello.cluster),
+        (local_hello.protocol_version, local_hello.cluster)
     );
     true
 }
@@ -102,25 +109,25 @@ pub fn hello(bytes: &[u8]) -> bool {
 /// byte selects the type.
 pub fn messages(bytes: &[u8]) -> bool {
     let checks: [fn(&[u8]) -> bool; 20] = [
-        round_trips::<Envelope<IndexCommand>>,
-        round_trips::<ClusterEnvelope>,
-        round_trips::<IndexQuery>,
-        round_trips::<ClusterQuery>,
-        round_trips::<VersionedIndexResponse>,
-        round_trips::<ClusterResponse>,
-        round_trips::<IndexReply>,
-        round_trips::<ClusterReply>,
-        round_trips::<Heartbeat>,
-        round_trips::<(Epoch, ConfigVersion)>,
-        round_trips::<Option<(u64, String)>>,
-        round_trips::<ReplicaStatus>,
-        round_trips::<BTreeMap<u64, Replica>>,
-        round_trips::<AppendEntriesRequest<TypeConfig>>,
-        round_trips::<AppendEntriesResponse<u64>>,
-        |bytes| round_trips::<VoteRequest<u64>>(bytes) | round_trips::<Vote>(bytes),
-        round_trips::<VoteResponse<u64>>,
-        round_trips::<SnapshotBegin>,
-        |bytes| round_trips::<Entry>(bytes) | round_trips::<StoredMembership>(bytes),
+        check_round_trip::<Envelope<IndexCommand>>,
+        check_round_trip::<ClusterEnvelope>,
+        check_round_trip::<IndexQuery>,
+        check_round_trip::<ClusterQuery>,
+        check_round_trip::<VersionedIndexResponse>,
+        check_round_trip::<ClusterResponse>,
+        check_round_trip::<IndexReply>,
+        check_round_trip::<ClusterReply>,
+        check_round_trip::<Heartbeat>,
+        check_round_trip::<(Epoch, ConfigVersion)>,
+        check_round_trip::<Option<(u64, String)>>,
+        check_round_trip::<ReplicaStatus>,
+        check_round_trip::<BTreeMap<u64, Replica>>,
+        check_round_trip::<AppendEntriesRequest<TypeConfig>>,
+        check_round_trip::<AppendEntriesResponse<u64>>,
+        |bytes| check_round_trip::<VoteRequest<u64>>(bytes) | check_round_trip::<Vote>(bytes),
+        check_round_trip::<VoteResponse<u64>>,
+        check_round_trip::<SnapshotBegin>,
+        |bytes| check_round_trip::<Entry>(bytes) | check_round_trip::<StoredMembership>(bytes),
         check_batch,
     ];
     let Some((type_selector, body)) = bytes.split_first() else {
@@ -133,7 +140,7 @@ pub fn messages(bytes: &[u8]) -> bool {
 
 /// Checks that a decoded value re-encodes to at most its original length, and that a second round
 /// trip gives the same bytes.
-fn round_trips<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> bool {
+fn check_round_trip<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> bool {
     let Ok((value, [])) = postcard::take_from_bytes::<T>(bytes) else {
         return false;
     };
@@ -154,7 +161,7 @@ fn round_trips<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> bool {
 /// Checks that a batch (the commands in one Raft entry) is unchanged when it is rebuilt from its
 /// encoded commands.
 fn check_batch(bytes: &[u8]) -> bool {
-    let Ok((batch, [])) = postcard::take_from_bytes::<Batch>(bytes) else {
+    let Ok((batch, [])) = postcard::take_from_bytes::<CommandBatch>(bytes) else {
         return false;
     };
     let envelopes: Result<Vec<_>, _> = batch.envelopes().collect();
@@ -186,7 +193,7 @@ pub fn journal(bytes: &[u8]) -> bool {
     let intact_prefix_len = |bytes: &[u8]| {
         intact_prefix_bytes(bytes)
             .ok()
-            .and_then(|prefix_bytes| usize::try_from(prefix_bytes).ok())
+            .and_then(|prefix_len| usize::try_from(prefix_len).ok())
     };
     let intact_len = intact_prefix_len(bytes).unwrap_or(usize::MAX);
     assert!(intact_len <= bytes.len());
@@ -286,7 +293,7 @@ fn snapshot_stream_len(stream: &[u8]) -> u64 {
     loop {
         let chunk_len = stream
             .get(offset..offset + 4)
-            .and_then(|length| length.try_into().ok())
+            .and_then(|length_field| length_field.try_into().ok())
             .map_or(0, u32::from_le_bytes);
         offset += if chunk_len == 0 {
             4 + 8 + 16
@@ -375,7 +382,7 @@ mod tests {
     use tenfour_metadata_client::api::{ClusterCommand, Config};
     use tenfour_metadata_client::backup::{Catalogue, GroupSnapshot};
     use tenfour_metadata_client::client::GroupStatus;
-    use tenfour_metadata_client::net::Kind;
+    use tenfour_metadata_client::net::FrameKind;
     use tenfour_types::metrics::DiskMetrics;
     use tenfour_types::{
         Attributes, Body, BucketId, CommandId, DiskId, ETag, Headers, LeaseId, Manifest,
@@ -391,11 +398,11 @@ mod tests {
     }
 
     fn sample_membership() -> StoredMembership {
-        let make_replica = |id: u64| {
+        let make_replica = |replica_id: u64| {
             (
-                id,
+                replica_id,
                 Replica {
-                    address: format!("127.0.0.1:{}", 7100 + id),
+                    address: format!("127.0.0.1:{}", 7100 + replica_id),
                     incarnation: u128::MAX,
                 },
             )
@@ -405,8 +412,8 @@ mod tests {
         StoredMembership::new(Some(log_id(1)), Membership::new(vec![voters], replicas))
     }
 
-    fn envelope() -> Envelope<IndexCommand> {
-        let id = CommandId {
+    fn sample_envelope() -> Envelope<IndexCommand> {
+        let command_id = CommandId {
             lease: LeaseId(70_000),
             sequence: 12,
         };
@@ -414,19 +421,19 @@ mod tests {
         let command = IndexCommand::DeleteObject {
             bucket,
             key,
-            precondition: Precondition::Version(id),
+            precondition: Precondition::Version(command_id),
         };
         Envelope {
-            id,
+            id: command_id,
             config: ConfigVersion(300),
             command,
         }
     }
 
-    fn batch_with_envelopes(envelope_count: usize) -> Batch {
+    fn batch_with_envelopes(envelope_count: usize) -> CommandBatch {
         let mut builder = BatchBuilder::new();
         for _ in 0..envelope_count {
-            assert!(builder.push(&postcard::to_stdvec(&envelope()).unwrap()));
+            assert!(builder.push(&postcard::to_stdvec(&sample_envelope()).unwrap()));
         }
         builder.build()
     }
@@ -434,10 +441,10 @@ mod tests {
     #[test]
     fn frames_parse_identically_wherever_stream_is_split() {
         let mut stream = vec![20];
-        Frame::write(&mut stream, 300, Kind::Commit, 1, &envelope()).unwrap();
-        Frame::write(&mut stream, u64::MAX, Kind::Busy, 0, &()).unwrap();
+        Frame::write(&mut stream, 300, FrameKind::Commit, 1, &sample_envelope()).unwrap();
+        Frame::write(&mut stream, u64::MAX, FrameKind::Busy, 0, &()).unwrap();
         let mut single_frame = vec![0];
-        Frame::write(&mut single_frame, 1, Kind::Rejected, u16::MAX, &"why").unwrap();
+        Frame::write(&mut single_frame, 1, FrameKind::Rejected, u16::MAX, &"why").unwrap();
         replay(
             "metadata_frames",
             frames,
@@ -468,7 +475,7 @@ mod tests {
 
     /// Returns corpus seeds for the messages that involve S3 object versioning.
     fn version_message_seeds() -> Vec<(&'static str, Vec<u8>)> {
-        let Envelope { id, config, .. } = envelope();
+        let Envelope { id, config, .. } = sample_envelope();
         let (bucket, key) = (BucketId(3), ObjectKey::new("photos/ä").unwrap());
         let version_id = VersionId::new(300, 1 << 40);
         let retention = Some(Retention {
@@ -481,26 +488,26 @@ mod tests {
             legal_hold: true,
             ..Attributes::default()
         };
-        let kind = EventKind::Deleted;
+        let event_kind = EventKind::Deleted;
         let [user, address, request_id, bucket_name, owner, rule, target] =
             ["root", "::1", "R1", "photos", "root", "all", "queue"].map(str::to_owned);
         let notification = EventNotification {
-            kind,
+            kind: event_kind,
             user,
             address,
             request_id,
             timestamp_ms: 300,
             bucket: bucket_name,
             owner,
-            rule,
-            target: target.clone(),
+            rule_id: rule,
+            target_name: target.clone(),
         };
-        let delete_marker = NewVersion {
+        let marker_params = NewVersion {
             versioning: Versioning::Enabled,
             nonce: 1 << 40,
             attributes: attributes.clone(),
             notification: Some(notification.clone()),
-            is_retained_by_default: true,
+            has_default_retention: true,
         };
         let precondition = Precondition::Match(vec![ETag {
             md5: [7; 16],
@@ -519,13 +526,13 @@ mod tests {
             key: key.clone(),
             version: Some(VersionRef::Id(version_id)),
             conditions,
-            marker_params: delete_marker,
+            marker_params,
             deleted_ms: 300,
             bypass_governance: true,
         };
         let backlog = EventBacklog {
-            pending: 300,
-            dropped: 1,
+            pending_count: 300,
+            dropped_count: 1,
             delivered_below: 2,
             error: "away".to_owned(),
         };
@@ -544,7 +551,7 @@ mod tests {
                 4,
                 &VersionedIndexResponse {
                     config,
-                    applied: 300,
+                    applied_index: 300,
                     response,
                     grouping_version: config,
                 },
@@ -592,13 +599,13 @@ mod tests {
             notification,
         };
         let deleted_reply: IndexReply = Ok(IndexSuccess::VersionDeleted {
-            id: Some(version_id),
+            version_id: Some(version_id),
             is_marker: true,
         });
         let object_lock_change = BucketChange::ObjectLock(ObjectLock {
             default: Some(DefaultRetention {
                 mode: RetentionMode::Compliance,
-                count: 7,
+                period: 7,
                 is_years: true,
             }),
         });
@@ -608,7 +615,7 @@ mod tests {
             documents: [("cors".to_owned(), "<all/>".to_owned())].into(),
             ..BucketSettings::default()
         };
-        let config = Config {
+        let cluster_config = Config {
             settings: [(bucket, Arc::new(settings))].into(),
             ..Config::default()
         };
@@ -661,7 +668,7 @@ mod tests {
             ),
             (
                 "config",
-                encode_with_selector(5, &ClusterResponse::Config(Arc::new(config))),
+                encode_with_selector(5, &ClusterResponse::Config(Arc::new(cluster_config))),
             ),
             ("version-deleted", encode_with_selector(6, &deleted_reply)),
         ]
@@ -685,7 +692,7 @@ mod tests {
         };
         let group_status = GroupStatus {
             group: MetaGroupId(1),
-            leader: Some(2),
+            leader_id: Some(2),
             term: 4,
             voters: vec![1, 2, 3],
             learners: vec![4],
@@ -704,7 +711,7 @@ mod tests {
         });
         let response = VersionedIndexResponse {
             config: ConfigVersion(3),
-            applied: 300,
+            applied_index: 300,
             response: page,
             grouping_version: ConfigVersion(2),
         };
@@ -726,7 +733,7 @@ mod tests {
         };
         let scrub_progress = ScrubProgress {
             disks_in_progress: 1,
-            ended_seconds_ago: Some(300),
+            oldest_cycle_age_seconds: Some(300),
             ..ScrubProgress::default()
         };
         let (node, epoch, poisoned_disks) = (NodeId(3), Epoch(8), vec![DiskId(7)]);
@@ -757,7 +764,7 @@ mod tests {
             disks,
             offline_disks,
             clock_ms,
-            metrics: vec![DiskMetrics {
+            disk_metrics: vec![DiskMetrics {
                 disk: DiskId(7),
                 waiting: 300,
                 ..DiskMetrics::default()
@@ -774,7 +781,7 @@ mod tests {
         let reply: IndexReply = Ok(IndexSuccess::Deleted { existed: true });
         let rejected_reply: IndexReply = Err(IndexRejection::Malformed("what".into()));
         let seeds = [
-            ("envelope", encode_with_selector(0, &envelope())),
+            ("envelope", encode_with_selector(0, &sample_envelope())),
             (
                 "cluster-envelope",
                 encode_with_selector(
@@ -817,8 +824,8 @@ mod tests {
                 encode_with_selector(
                     5,
                     &ClusterResponse::StateMark(Some(StateMark {
-                        mark: 7 << 99,
-                        adopts_all: true,
+                        id: 7 << 99,
+                        adopts_all_shards: true,
                     })),
                 ),
             ),
@@ -865,7 +872,7 @@ mod tests {
                 encode_with_selector(
                     11,
                     &ReplicaStatus {
-                        replica: 1,
+                        replica_id: 1,
                         groups: vec![group_status],
                     },
                 ),
@@ -933,8 +940,9 @@ mod tests {
             ),
         ]
         .into();
-        let block = mark::with_checksum(&postcard::to_extend(&marks_by_group, vec![0; 4]).unwrap());
-        replay("metadata_marks", marks, &[("two-groups", block)]);
+        let encoded_marks =
+            mark::with_checksum(&postcard::to_extend(&marks_by_group, vec![0; 4]).unwrap());
+        replay("metadata_marks", marks, &[("two-groups", encoded_marks)]);
     }
 
     #[test]
@@ -989,13 +997,13 @@ mod tests {
         changes.set(Space::Objects, b"photos/1".to_vec(), Some(b"one".to_vec()));
         changes.set(Space::Objects, b"photos/2".to_vec(), None);
         store.commit_entries(&(5..=6), changes).unwrap();
-        let records = std::fs::read(dir.path().join("changed/0000000000000005")).unwrap();
+        let change_log_bytes = std::fs::read(dir.path().join("changed/0000000000000005")).unwrap();
         let (changed_keys, mut stream) = (store.changed_keys(4, 6).unwrap().unwrap(), Vec::new());
         write_increment(&*store.freeze().unwrap(), &changed_keys, &mut stream).unwrap();
         let to_snapshot = |(group, applied)| GroupSnapshot {
             group: MetaGroupId(group),
-            applied,
-            first_chunk: 1,
+            applied_index: applied,
+            first_chunk_number: 1,
             chunk_count: 2,
             bytes: 300,
         };
@@ -1007,22 +1015,22 @@ mod tests {
             snapshots,
         };
         let incremental_backup = Backup {
-            series: 7 << 99,
-            parent: 2,
+            series_id: 7 << 99,
+            parent_number: 2,
             base_log_indexes: vec![(MetaGroupId(1), 200)],
             ..Backup::from(catalogue.clone())
         };
-        let encode_with_selector = |selector: u8, bytes: Vec<u8>| [vec![selector], bytes].concat();
+        let prefix_with_selector = |selector: u8, bytes: Vec<u8>| [vec![selector], bytes].concat();
         let seeds = [
-            ("notes", encode_with_selector(0, records)),
-            ("increment", encode_with_selector(1, stream)),
+            ("notes", prefix_with_selector(0, change_log_bytes)),
+            ("increment", prefix_with_selector(1, stream)),
             (
                 "first-catalogue",
-                encode_with_selector(2, catalogue.to_bytes()),
+                prefix_with_selector(2, catalogue.to_bytes()),
             ),
             (
                 "catalogue",
-                encode_with_selector(2, incremental_backup.to_bytes()),
+                prefix_with_selector(2, incremental_backup.to_bytes()),
             ),
         ];
         replay("metadata_increments", increments, &seeds);
@@ -1039,7 +1047,7 @@ mod tests {
         let mut empty_stream = Vec::new();
         write_snapshot(&MemoryTable::default(), &mut empty_stream).unwrap();
         assert_eq!(build_snapshot_stream(b""), empty_stream);
-        let rows = [
+        let encoded_rows = [
             &[1, 1, 0, 0, 0, 3, 0, 0, 0][..],
             b"aone",
             &[3, 1, 0, 0, 0, 0, 0, 0, 0],
@@ -1052,7 +1060,7 @@ mod tests {
             &[
                 ("three-rows", stream),
                 ("empty", empty_stream),
-                ("rows-alone", rows),
+                ("rows-alone", encoded_rows),
             ],
         );
     }

@@ -22,20 +22,20 @@ mod survivor;
 #[cfg(test)]
 mod tests;
 
-pub use compare::{ComparisonTotals, Mismatch};
+pub use compare::{ComparisonTotals, StripeMismatch};
 pub use load::OpenSnapshot;
-pub use survivor::{Survivor, query_running_replicas};
+pub use survivor::{SurvivingReplica, query_running_replicas};
 
 use crate::raft_types::Replica;
-use crate::store::{Database, Identity, IdentityError, StoreError};
+use crate::store::{Database, IdentityError, ReplicaIdentity, StoreError};
 use crate::table::TableError;
-use replica_dir::{ReplicaDir, marker_time_ms, read_marker, write_marker};
+use replica_dir::{ReplicaDir, marker_modified_ms, read_marker, write_marker};
 use staging::StagedReplica;
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
-use tenfour_metadata_client::backup::{Chain, StoredShard, UsedIds};
+use tenfour_metadata_client::backup::{BackupChain, StoredShard, UsedIds};
 use tenfour_types::{ClusterId, HostPort, MetaGroupId};
 use thiserror::Error;
 
@@ -92,11 +92,11 @@ pub enum RestoreError {
 pub enum RestoreSource<'a> {
     Backup {
         /// The backup to restore, and the earlier backups that it depends on.
-        chain: &'a Chain,
+        chain: &'a BackupChain,
         /// Opens a group's snapshot within a backup.
         open_snapshot: &'a mut OpenSnapshot<'a>,
     },
-    Replica(&'a Survivor),
+    Replica(&'a SurvivingReplica),
 }
 
 impl RestoreSource<'_> {
@@ -115,7 +115,7 @@ impl RestoreSource<'_> {
             Self::Backup { chain, .. } => {
                 chain.newest().catalogue.snapshots.len().saturating_sub(1) as u16
             }
-            Self::Replica(survivor) => survivor.index_groups(),
+            Self::Replica(survivor) => survivor.initial_object_group_count(),
         }
     }
 }
@@ -132,7 +132,7 @@ pub struct RestoreInput<'a, 's> {
     /// not compared with the disks.
     pub shards: Option<&'a mut dyn Iterator<Item = StoredShard>>,
     /// Called for each stripe whose restored metadata does not match the shards on the disks.
-    pub on_mismatch: &'a mut dyn FnMut(Mismatch),
+    pub on_mismatch: &'a mut dyn FnMut(StripeMismatch),
 }
 
 /// Fully built replicas that wait in their staging directories to be installed.
@@ -154,19 +154,19 @@ impl StagedRestore {
     pub fn completed_at_ms(&self) -> Result<u64, RestoreError> {
         let locations = self.locations_awaiting_install()?;
         locations.first().map_or(Ok(0), |location| {
-            marker_time_ms(&staging_dir(&location.dir))
+            marker_modified_ms(&staging_dir(&location.dir))
         })
     }
 
     /// Returns the destination directories whose contents must be moved away first.
     pub fn occupied_dirs(&self) -> Result<Vec<&Path>, RestoreError> {
-        let mut dirs = Vec::new();
+        let mut occupied_dirs = Vec::new();
         for ReplicaLocation { dir, .. } in self.locations_awaiting_install()? {
-            if ReplicaDir::new(dir).is_occupied()? {
-                dirs.push(&**dir);
+            if ReplicaDir::new(dir).has_conflicting_entries()? {
+                occupied_dirs.push(&**dir);
             }
         }
-        Ok(dirs)
+        Ok(occupied_dirs)
     }
 
     /// Moves the contents of `dir` aside under a name that includes `timestamp_s`, and returns the
@@ -184,10 +184,10 @@ impl StagedRestore {
 
     /// Returns the locations whose replicas are not installed yet.
     fn locations_awaiting_install(&self) -> Result<Vec<&ReplicaLocation>, RestoreError> {
-        let mut locations = Vec::new();
+        let mut pending_locations = Vec::new();
         for location in self.locations.values() {
             if read_marker(&staging_dir(&location.dir))?.as_ref() == Some(&self.marker_text) {
-                locations.push(location);
+                pending_locations.push(location);
             } else if read_marker(&location.dir)?.as_ref() != Some(&self.marker_text) {
                 return Err(dir_error(
                     &location.dir,
@@ -195,18 +195,18 @@ impl StagedRestore {
                 ));
             }
         }
-        Ok(locations)
+        Ok(pending_locations)
     }
 }
 
 /// Returns a restore that was interrupted after staging had completed, if there is one.
-pub fn find_interrupted(
+pub fn find_interrupted_restore(
     locations: &BTreeMap<u64, ReplicaLocation>,
 ) -> Result<Option<StagedRestore>, RestoreError> {
     Ok(
-        marker_of_interrupted_install(locations)?.map(|marker| StagedRestore {
+        marker_of_interrupted_install(locations)?.map(|marker_text| StagedRestore {
             locations: locations.clone(),
-            marker_text: marker,
+            marker_text,
         }),
     )
 }
@@ -253,13 +253,15 @@ pub fn stage_restore(
         .collect();
     let (mut first_replica, mut comparison_totals, mut shards): (Option<StagedReplica>, _, _) =
         (None, ComparisonTotals::default(), shards);
-    for (id, dir) in locations.keys().zip(&staging_dirs) {
-        let mut staged_replica = StagedReplica::create(dir, *id, &members, &source)?;
+    for (replica_id, staging_path) in locations.keys().zip(&staging_dirs) {
+        let mut staged_replica =
+            StagedReplica::create(staging_path, *replica_id, &members, &source)?;
         match &first_replica {
             None => {
                 staged_replica.load(&mut source)?;
-                staged_replica.prepare_state(&source, used_ids, locations, &members)?;
-                comparison_totals = staged_replica.compare(shards.take(), on_mismatch)?;
+                staged_replica.prepare_for_restart(&source, used_ids, locations, &members)?;
+                comparison_totals =
+                    staged_replica.reconcile_with_disks(shards.take(), on_mismatch)?;
             }
             Some(first_replica) => staged_replica.copy_from(first_replica)?,
         }
@@ -272,17 +274,17 @@ pub fn stage_restore(
     } else {
         ""
     };
-    let marker = format!(
+    let marker_text = format!(
         "restoration {:032x}{origin_suffix}\n",
         rand::random::<u128>()
     );
     for staging_path in &staging_dirs {
-        write_marker(staging_path, &marker)?;
+        write_marker(staging_path, &marker_text)?;
     }
     Ok((
         StagedRestore {
             locations: locations.clone(),
-            marker_text: marker,
+            marker_text,
         },
         comparison_totals,
     ))
@@ -329,13 +331,14 @@ pub fn is_vacant(dir: &Path) -> Result<bool, RestoreError> {
 /// a database is created if all replicas lose their data and are then started again. Blocks.
 pub fn is_uninitialised(dir: &Path) -> Result<bool, RestoreError> {
     let log_dir = dir.join("log");
-    let Some(identity) = Identity::read_unchecked(dir).filter(|_| log_dir.join("db").exists())
+    let Some(identity) =
+        ReplicaIdentity::read_unchecked(dir).filter(|_| log_dir.join("db").exists())
     else {
         return is_vacant(dir);
     };
     let database = Database::open(&log_dir)?;
     // Check the database for damage first, because a damaged database may look unused.
-    identity.check_store(dir, &database)?;
+    identity.check_log_store(dir, &database)?;
     Ok(database.is_unused()?)
 }
 

@@ -77,19 +77,19 @@ fn bench_appends(
     let mut keys = Vec::new();
     let (completion_sender, completion_receiver) = channel();
     for _ in 0..queue_depth {
-        let mut memory = AlignedBuffer::zeroed(record_bytes(payload_bytes));
-        memory[payload_offset_bytes(payload_bytes)
+        let mut buffer = AlignedBuffer::zeroed(record_bytes(payload_bytes));
+        buffer[payload_offset_bytes(payload_bytes)
             ..payload_offset_bytes(payload_bytes) + payload_bytes]
             .copy_from_slice(&payload);
-        completion_sender.send(FreeBuffer(memory)).unwrap();
+        completion_sender.send(FreeBuffer(buffer)).unwrap();
     }
     let (initial_flush_count, initial_cpu_time, started_at) =
         (store.status().flushes, cpu_time(), Instant::now());
     for stripe_counter in 0..append_count {
-        let FreeBuffer(memory) = completion_receiver.recv().unwrap();
-        keys.push(append(
+        let FreeBuffer(buffer) = completion_receiver.recv().unwrap();
+        keys.push(submit_append(
             store,
-            memory,
+            buffer,
             stripe_counter,
             &checksums,
             payload_bytes,
@@ -115,24 +115,24 @@ fn bench_appends(
 /// A buffer whose append has completed, and that can be reused for the next shard.
 struct FreeBuffer(AlignedBuffer);
 
-fn append(
+fn submit_append(
     store: &DiskStore<AlignedBuffer>,
-    mut memory: AlignedBuffer,
+    mut buffer: AlignedBuffer,
     stripe_counter: u64,
     checksums: &[u64],
     payload_bytes: usize,
     completion_sender: &Sender<FreeBuffer>,
 ) -> ShardKey {
-    let stripe = StripeId {
+    let stripe_id = StripeId {
         meta_group: MetaGroupId(1),
         lease: LeaseId(1),
         counter: stripe_counter,
     };
-    let index = ShardIndex::new(0).unwrap();
-    let digest = shard_digest(stripe, index, payload_bytes as u32, checksums);
+    let shard_index = ShardIndex::new(0).unwrap();
+    let digest = shard_digest(stripe_id, shard_index, payload_bytes as u32, checksums);
     let header = ShardHeader {
-        stripe,
-        index,
+        stripe: stripe_id,
+        index: shard_index,
         payload_bytes: payload_bytes as u32,
         epoch: Epoch(1),
         disk: DISK_ID,
@@ -141,20 +141,25 @@ fn append(
     assert!(header.write(
         checksums,
         crc64,
-        &mut memory[..payload_offset_bytes(payload_bytes)]
+        &mut buffer[..payload_offset_bytes(payload_bytes)]
     ));
     let Ok(record) =
-        VerifiedRecord::verify(memory, payload_offset_bytes(payload_bytes) + payload_bytes)
+        VerifiedRecord::verify(buffer, payload_offset_bytes(payload_bytes) + payload_bytes)
     else {
         panic!("the record failed verification")
     };
     let completion_sender = completion_sender.clone();
-    store.store(
+    store.store_record(
         record,
-        Box::new(move |StoreOutcome { memory, result }| {
-            result.unwrap();
-            let _ = completion_sender.send(FreeBuffer(memory));
-        }),
+        Box::new(
+            move |StoreOutcome {
+                      memory: buffer,
+                      result,
+                  }| {
+                result.unwrap();
+                let _ = completion_sender.send(FreeBuffer(buffer));
+            },
+        ),
     );
     ShardKey::from(&header)
 }
@@ -174,7 +179,7 @@ fn bench_reads(
     let read_count = keys.len().min(20_000) as u64;
     let (initial_cpu_time, started_at) = (cpu_time(), Instant::now());
     for read_index in 0..read_count {
-        let memory = completion_receiver.recv().unwrap();
+        let buffer = completion_receiver.recv().unwrap();
         let completion_sender = completion_sender.clone();
         // Step through the keys by a prime that divides no `append_count`. No key then repeats, and
         // the reads are not in write order.
@@ -185,7 +190,7 @@ fn bench_reads(
                 offset: 0,
                 bytes: payload_bytes as u32,
             },
-            memory,
+            buffer,
             Box::new(move |result| {
                 let Ok(fetched_shard) = result else {
                     panic!("failed to read a stored shard")
@@ -213,22 +218,22 @@ fn print_row(
     payload_bytes: usize,
     queue_depth: usize,
     completed_operations: u64,
-    flushes: Option<u64>,
+    flush_count: Option<u64>,
     elapsed: Duration,
-    cpu_elapsed: Duration,
+    cpu_time_used: Duration,
 ) {
     let (seconds, operation_count) = (elapsed.as_secs_f64(), completed_operations as f64);
     let total_bytes = operation_count * payload_bytes as f64;
-    let per_flush_column = flushes.map_or(label.to_owned(), |flushes| {
-        format!("{:.1}", operation_count / flushes as f64)
+    let per_flush_column = flush_count.map_or(label.to_owned(), |flush_count| {
+        format!("{:.1}", operation_count / flush_count as f64)
     });
     println!(
         "{payload_bytes:>9} {queue_depth:>6} {:>11.0} {:>9.1} {per_flush_column:>10} {:>9.1} {:>12.1} {:>10.2}",
         operation_count / seconds,
         total_bytes / seconds / 1e6,
         seconds * 1e6 / operation_count,
-        cpu_elapsed.as_secs_f64() * 1e6 / operation_count,
-        cpu_elapsed.as_secs_f64() * (1u64 << 30) as f64 / total_bytes
+        cpu_time_used.as_secs_f64() * 1e6 / operation_count,
+        cpu_time_used.as_secs_f64() * (1u64 << 30) as f64 / total_bytes
     );
 }
 
@@ -241,8 +246,8 @@ fn cpu_time() -> Duration {
         .unwrap()
         .split_whitespace()
         .collect();
-    let ticks: u64 = fields[11].parse::<u64>().unwrap() + fields[12].parse::<u64>().unwrap();
-    Duration::from_millis(10 * ticks)
+    let cpu_ticks: u64 = fields[11].parse::<u64>().unwrap() + fields[12].parse::<u64>().unwrap();
+    Duration::from_millis(10 * cpu_ticks)
 }
 
 fn resident_bytes() -> u64 {

@@ -25,7 +25,7 @@ use tokio::time::sleep;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(60);
 /// Number of stored shards that one page of the disk scan lists.
-const COPIES_PER_SCAN_PAGE: usize = 1024;
+const SHARDS_PER_SCAN_PAGE: usize = 1024;
 
 /// Deletes obsolete backups in the background until dropped.
 pub struct BackupRetention {
@@ -55,7 +55,7 @@ impl BackupRetention {
                         &open_disks.borrow(),
                         &mut removal_tasks,
                         series,
-                        state_mark.mark,
+                        state_mark.id,
                         last_backup_before_restore,
                     );
                 }
@@ -96,11 +96,11 @@ fn start_removals<M: RecordMemory>(
     last_backup_before_restore: Option<u64>,
 ) {
     removal_tasks.retain(|_, task| !task.is_finished());
-    let backups = Arc::new(series);
+    let series = Arc::new(series);
     for (disk_id, store) in disks {
-        let (store, backups) = (Arc::clone(store), Arc::clone(&backups));
+        let (store, series) = (Arc::clone(store), Arc::clone(&series));
         let removal = async move {
-            remove_obsolete_backups(&store, &backups, state_mark, last_backup_before_restore).await
+            remove_obsolete_backups(&store, &series, state_mark, last_backup_before_restore).await
         };
         removal_tasks
             .entry(*disk_id)
@@ -118,22 +118,23 @@ fn start_removals<M: RecordMemory>(
 /// make the backups of the lost metadata look obsolete.
 async fn remove_obsolete_backups<M: RecordMemory>(
     store: &Arc<DiskStore<M>>,
-    backups: &BackupSeries,
+    series: &BackupSeries,
     state_mark: u128,
     last_backup_before_restore: Option<u64>,
 ) -> usize {
     let incarnation = store.run_blocking(DiskStore::metadata_incarnation).await;
     let is_metadata_trusted =
         matches!(incarnation, Ok(Ok(Some(incarnation))) if incarnation.state_mark == state_mark);
-    let Some(last_protected_backup) = (if is_metadata_trusted {
+    let Some(last_protected_backup_number) = (if is_metadata_trusted {
         Some(0)
     } else {
         last_backup_before_restore
     }) else {
         return 0;
     };
-    let is_obsolete =
-        |backup_number| backup_number > last_protected_backup && backups.is_obsolete(backup_number);
+    let is_obsolete = |backup_number| {
+        backup_number > last_protected_backup_number && series.is_obsolete(backup_number)
+    };
     let first_backup_key = |index| ShardKey {
         stripe: chunk_stripe_id(0, 0),
         index,
@@ -143,7 +144,7 @@ async fn remove_obsolete_backups<M: RecordMemory>(
     let mut removed_count = 0;
     loop {
         let page = store
-            .run_blocking(move |store| store.copies(cursor, COPIES_PER_SCAN_PAGE))
+            .run_blocking(move |store| store.list_copies(cursor, SHARDS_PER_SCAN_PAGE))
             .await;
         let Ok(Ok(CopyPage { copies, next })) = page else {
             break;
@@ -179,7 +180,7 @@ mod tests {
     use crate::store::{DiskSettings, MetadataIncarnation, VerifiedRecord};
     use std::collections::BTreeMap;
     use tenfour_erasure::{block_sums, crc64};
-    use tenfour_metadata_client::api::{BackupInfo, Backups};
+    use tenfour_metadata_client::api::{BackupCatalog, BackupInfo};
     use tenfour_types::record::{ShardHeader, payload_offset_bytes, record_bytes, shard_digest};
     use tenfour_types::{ClusterId, Epoch, NodeId};
 
@@ -196,11 +197,11 @@ mod tests {
             disk: DiskId(7),
             digest,
         };
-        let mut memory = AlignedBuffer::zeroed(record_bytes(4096));
+        let mut buffer = AlignedBuffer::zeroed(record_bytes(4096));
         let payload_offset = payload_offset_bytes(4096);
-        assert!(header.write(&checksums, crc64, &mut memory[..payload_offset]));
-        memory[payload_offset..payload_offset + 4096].copy_from_slice(&payload);
-        VerifiedRecord::verify(memory, payload_offset + 4096)
+        assert!(header.write(&checksums, crc64, &mut buffer[..payload_offset]));
+        buffer[payload_offset..payload_offset + 4096].copy_from_slice(&payload);
+        VerifiedRecord::verify(buffer, payload_offset + 4096)
             .unwrap_or_else(|(_, error)| panic!("{error}"))
     }
 
@@ -229,11 +230,11 @@ mod tests {
             number: 5,
             taken_ms: 0,
             bytes: 0,
-            applied: Vec::new(),
+            applied_indexes: Vec::new(),
         };
         BackupSeries {
-            backups: Backups {
-                last_started: 5,
+            backups: BackupCatalog {
+                last_started_number: 5,
                 retained: vec![newest_backup],
             },
             ..BackupSeries::default()
@@ -261,9 +262,12 @@ mod tests {
                 sleep(Duration::from_millis(10)).await;
             }
         }
-        let remaining_shards = [1, 2].map(|id| disks[&DiskId(id)].status().shards);
+        let remaining_shard_counts = [1, 2].map(|id| disks[&DiskId(id)].status().shards);
         assert_eq!(
-            (remaining_shards, removal_tasks[&DiskId(1)].is_finished()),
+            (
+                remaining_shard_counts,
+                removal_tasks[&DiskId(1)].is_finished()
+            ),
             ([4, 1], false)
         );
         hung_disk.set_faults(Faults::default());
@@ -281,44 +285,44 @@ mod tests {
     #[tokio::test]
     async fn backups_are_removed_only_for_trusted_metadata() {
         let dir = tempfile::tempdir().unwrap();
-        let (store, mut backups) = (
+        let (store, mut series) = (
             create_store(FaultyDisk::new(dir.path())).await,
             backup_series(),
         );
         assert_eq!(
-            remove_obsolete_backups(&store, &backups, 1, None).await,
+            remove_obsolete_backups(&store, &series, 1, None).await,
             0,
             "nothing should be removed while the disk has stored no metadata state id"
         );
         store
-            .save_incarnation(&MetadataIncarnation {
+            .save_metadata_incarnation(&MetadataIncarnation {
                 state_mark: 2,
                 applied_indexes: BTreeMap::new(),
             })
             .unwrap();
         assert_eq!(
-            remove_obsolete_backups(&store, &backups, 1, None).await,
+            remove_obsolete_backups(&store, &series, 1, None).await,
             0,
             "nothing should be removed while the disk stores a different metadata state id"
         );
         assert_eq!(
-            remove_obsolete_backups(&store, &backups, 1, Some(3)).await,
+            remove_obsolete_backups(&store, &series, 1, Some(3)).await,
             1,
             "obsolete backups started after the restore should be removed"
         );
-        backups.full.last_started = 3;
+        series.full_backups.last_started_number = 3;
         assert_eq!(
-            remove_obsolete_backups(&store, &backups, 2, Some(3)).await,
+            remove_obsolete_backups(&store, &series, 2, Some(3)).await,
             1,
             "a full backup in progress should be kept"
         );
-        backups.full.last_started = 6;
+        series.full_backups.last_started_number = 6;
         assert_eq!(
-            remove_obsolete_backups(&store, &backups, 2, Some(3)).await,
+            remove_obsolete_backups(&store, &series, 2, Some(3)).await,
             1
         );
         assert_eq!(
-            remove_obsolete_backups(&store, &backups, 2, Some(3)).await,
+            remove_obsolete_backups(&store, &series, 2, Some(3)).await,
             0
         );
     }

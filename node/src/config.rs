@@ -28,7 +28,7 @@ pub const REPAIR_BYTES_MIN: usize = 32 << 20;
 /// Default repair memory; 0 means that the size is derived from the number of disks.
 pub const REPAIR_BYTES_DEFAULT: usize = 0;
 /// Upper limit of the automatically sized repair memory.
-const REPAIR_BYTES_AUTO_MAX: usize = 512 << 20;
+const AUTO_REPAIR_BYTES_MAX: usize = 512 << 20;
 /// Default read rate limit of repair. 0 means no fixed limit: repair uses whatever disk and network
 /// bandwidth is spare.
 pub const REPAIR_BYTES_PER_SECOND_DEFAULT: u64 = 0;
@@ -65,7 +65,7 @@ impl RepairConfig {
         match self.memory_bytes {
             0 => disk_count
                 .saturating_mul(REPAIR_BYTES_MIN)
-                .clamp(REPAIR_BYTES_MIN, REPAIR_BYTES_AUTO_MAX),
+                .clamp(REPAIR_BYTES_MIN, AUTO_REPAIR_BYTES_MAX),
             bytes => bytes,
         }
     }
@@ -143,7 +143,7 @@ pub struct NodeConfig {
     pub fabric: Vec<ListenEndpoint>,
     pub disks: Vec<DiskConfig>,
     /// The newest known cluster map. The node applies it before serving any peer.
-    /// [`crate::Node::set_map`] supplies later maps.
+    /// [`crate::Node::set_cluster_map`] supplies later maps.
     pub map: Arc<ClusterMap>,
     /// Size of the registered memory for shard transfers: three quarters for staging slots (the
     /// buffers into which peers write shards), and the rest for reads.

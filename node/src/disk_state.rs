@@ -1,7 +1,7 @@
 //! Why a configured disk is not in service. `DiskOpener` records the reason, and the shard service
 //! uses it to choose the error for requests to that disk.
 
-use crate::store::Progress;
+use crate::store::ScanProgress;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tenfour_types::DiskId;
@@ -11,7 +11,7 @@ use tenfour_types::DiskId;
 #[derive(Clone, Debug)]
 pub(crate) enum DiskOpenState {
     /// Opening is in progress.
-    Opening(Arc<Progress>),
+    Opening(Arc<ScanProgress>),
     /// Still opening, but unresponsive for so long that the disk counts as lost.
     Hung,
     /// Opening failed. The disk may not be mounted yet, or may need an operator's attention.

@@ -14,7 +14,9 @@ use crate::disk::Disk;
 use crate::disk_state::{DiskOpenState, DiskOpenStates};
 use crate::missing::{is_missing_disk_error, wait_for_any_disk};
 use crate::service::SharedNodeState;
-use crate::store::{DiskSettings, DiskStore, OnPoison, OpenError, Progress, SUPERBLOCK_FILE_NAME};
+use crate::store::{
+    DiskSettings, DiskStore, OnPoison, OpenError, SUPERBLOCK_FILE_NAME, ScanProgress,
+};
 use std::collections::BTreeMap;
 use std::future::pending;
 use std::io;
@@ -43,16 +45,16 @@ pub(crate) const FIRST_DISK_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long to wait for the other disks to open before a disk is marked as lost. Opening them may
 /// reveal that the supposedly lost disk is merely mounted in the wrong directory.
-const MISPLACED_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
+const MISPLACED_DISK_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of segments that are replayed into the shard index before the disk is served. If
 /// the index lacks more segments than this, they are replayed in the background while the disk is
 /// served. A crash alone never leaves that many segments unindexed.
 const FOREGROUND_REPLAY_SEGMENTS_MAX: usize = 64;
 /// Maximum length of the reason that a heartbeat reports for an offline disk.
-const REASON_CHARS_MAX: usize = 300;
+const OFFLINE_REASON_CHARS_MAX: usize = 300;
 
 type OpenDiskFn =
-    dyn Fn(&DiskConfig, &Progress) -> Result<DiskStore<Buffer>, OpenError> + Send + Sync;
+    dyn Fn(&DiskConfig, &ScanProgress) -> Result<DiskStore<Buffer>, OpenError> + Send + Sync;
 
 /// Returns the configured disks that are not fully in service, with the reasons.
 pub(crate) fn offline_disks(config: &NodeConfig, node_state: &SharedNodeState) -> Vec<OfflineDisk> {
@@ -60,7 +62,7 @@ pub(crate) fn offline_disks(config: &NodeConfig, node_state: &SharedNodeState) -
         node_state.open_disks(),
         node_state.unopened_disk_states.borrow().clone(),
     );
-    let describe_unopened = |disk_config: &DiskConfig| {
+    let describe_unopened_disk = |disk_config: &DiskConfig| {
         let (is_opening, reason) = match (
             open_disks.get(&disk_config.id),
             disk_states.get(&disk_config.id)?,
@@ -74,17 +76,17 @@ pub(crate) fn offline_disks(config: &NodeConfig, node_state: &SharedNodeState) -
             }
             _ => return None,
         };
-        Some(offline_disk(disk_config, is_opening, reason))
+        Some(new_offline_disk(disk_config, is_opening, reason))
     };
-    let unopened_disks = config.disks.iter().filter_map(describe_unopened);
+    let unopened_disks = config.disks.iter().filter_map(describe_unopened_disk);
     let poisoned_or_rebuilding_disks = config.disks.iter().filter_map(|disk_config| {
         let store = open_disks.get(&disk_config.id)?;
         match (store.poison_reason(), store.rebuild_progress()) {
-            (Some(reason), _) => Some(offline_disk(disk_config, false, reason.to_owned())),
+            (Some(reason), _) => Some(new_offline_disk(disk_config, false, reason.to_owned())),
             (None, Some(progress)) => {
                 let activity =
                     "rebuilding its index, and serving only some of its shards meanwhile";
-                Some(offline_disk(
+                Some(new_offline_disk(
                     disk_config,
                     true,
                     describe_progress(activity, progress),
@@ -96,17 +98,17 @@ pub(crate) fn offline_disks(config: &NodeConfig, node_state: &SharedNodeState) -
     unopened_disks.chain(poisoned_or_rebuilding_disks).collect()
 }
 
-fn offline_disk(disk_config: &DiskConfig, is_opening: bool, reason: String) -> OfflineDisk {
+fn new_offline_disk(disk_config: &DiskConfig, is_opening: bool, reason: String) -> OfflineDisk {
     let dir = disk_config.dir.display().to_string();
     OfflineDisk {
         disk: disk_config.id,
         dir,
         is_opening,
-        reason: reason.chars().take(REASON_CHARS_MAX).collect(),
+        reason: reason.chars().take(OFFLINE_REASON_CHARS_MAX).collect(),
     }
 }
 
-fn describe_progress(activity: &str, progress: &Progress) -> String {
+fn describe_progress(activity: &str, progress: &ScanProgress) -> String {
     match progress.segment_counts() {
         (_, 0) => activity.to_owned(),
         (segments_read, total_segments) => {
@@ -125,7 +127,7 @@ struct OpenerState {
     node_state: Arc<SharedNodeState>,
     /// The error of each disk that failed to open, by the disk's position in the configuration. One
     /// of them is reported if no disk opens.
-    errors: parking_lot::Mutex<BTreeMap<usize, StartError>>,
+    open_errors: parking_lot::Mutex<BTreeMap<usize, StartError>>,
     open_disk: Box<OpenDiskFn>,
     on_poison: OnPoison,
     missing_disk_timeout: Duration,
@@ -141,7 +143,7 @@ impl DiskOpener {
         on_poison: OnPoison,
     ) -> Self {
         let (node_config, on_poison_clone) = (config.clone(), Arc::clone(&on_poison));
-        let open_disk = move |disk_config: &DiskConfig, progress: &Progress| {
+        let open_disk = move |disk_config: &DiskConfig, progress: &ScanProgress| {
             open_disk_with_fast_retries(
                 &node_config,
                 disk_config,
@@ -150,21 +152,22 @@ impl DiskOpener {
                 progress,
             )
         };
-        let shared = Arc::new(OpenerState {
+        let opener_state = Arc::new(OpenerState {
             node_state: Arc::clone(node_state),
-            errors: parking_lot::Mutex::default(),
+            open_errors: parking_lot::Mutex::default(),
             open_disk: Box::new(open_disk),
             on_poison,
             missing_disk_timeout: config.missing_disk_timeout.scaled(),
             hung_disk_timeout: config.hung_disk_timeout.scaled(),
         });
-        let mut tasks = JoinSet::new();
+        let mut open_tasks = JoinSet::new();
         for (config_index, disk_config) in config.disks.iter().cloned().enumerate() {
-            tasks.spawn(Arc::clone(&shared).open_with_retries(config_index, disk_config));
+            open_tasks
+                .spawn(Arc::clone(&opener_state).open_with_retries(config_index, disk_config));
         }
         Self {
-            opener_state: shared,
-            open_tasks: tasks,
+            opener_state,
+            open_tasks,
         }
     }
 
@@ -187,11 +190,11 @@ impl DiskOpener {
             biased;
             () = self.opener_state.wait_until_no_disk_is_opening() => self.opener_state.take_startup_error().map_or(Ok(()), Err),
             () = straggler_timeout => {
-                tracing::warn!(disks = ?self.opening_disks(), "some disks are slow to open; the node serves its other disks in the meantime");
+                tracing::warn!(disks = ?self.opening_disk_ids(), "some disks are slow to open; the node serves its other disks in the meantime");
                 Ok(())
             }
             () = sleep(first_disk_timeout) => {
-                tracing::warn!(disks = ?self.opening_disks(), "starting the node with no disk open yet; each disk will be served once it opens");
+                tracing::warn!(disks = ?self.opening_disk_ids(), "starting the node with no disk open yet; each disk will be served once it opens");
                 Ok(())
             }
         }
@@ -206,7 +209,7 @@ impl DiskOpener {
         }
     }
 
-    fn opening_disks(&self) -> Vec<DiskId> {
+    fn opening_disk_ids(&self) -> Vec<DiskId> {
         let disk_states = self.opener_state.node_state.unopened_disk_states.borrow();
         let opening_disks = disk_states.iter().filter(|(_, state)| state.is_opening());
         opening_disks.map(|(disk_id, _)| *disk_id).collect()
@@ -225,12 +228,12 @@ impl OpenerState {
         if !self.node_state.open_disks().is_empty() {
             return None;
         }
-        let mut errors = self.errors.lock();
-        let preferred_error = errors
+        let mut open_errors = self.open_errors.lock();
+        let preferred_error = open_errors
             .iter()
             .min_by_key(|(config_index, error)| (error.is_missing(), **config_index));
         let preferred_config_index = preferred_error.map(|(config_index, _)| *config_index);
-        preferred_config_index.and_then(|config_index| errors.remove(&config_index))
+        preferred_config_index.and_then(|config_index| open_errors.remove(&config_index))
     }
 
     async fn wait_until_no_disk_is_opening(&self) {
@@ -247,9 +250,9 @@ impl OpenerState {
 
     /// Opens a disk, retrying while it is missing, read-only or in use.
     async fn open_with_retries(self: Arc<Self>, config_index: usize, disk_config: DiskConfig) {
-        let (mut first_read_only_at, mut is_transient) = (None, false);
+        let (mut first_read_only_at, mut is_transient_error) = (None, false);
         loop {
-            let error = match self.open_in_thread(&disk_config, is_transient).await {
+            let error = match self.open_in_thread(&disk_config, is_transient_error).await {
                 Ok(store) => {
                     return self.node_state.add_disk(store);
                 }
@@ -263,9 +266,11 @@ impl OpenerState {
                     .get_or_insert_with(Instant::now)
                     .elapsed()
                     < self.missing_disk_timeout;
-            is_transient = is_in_read_only_grace_period || error.is_retryable();
-            let is_lost =
-                !disk_config.may_create && !is_missing && !is_transient && error.is_disk_lost();
+            is_transient_error = is_in_read_only_grace_period || error.is_retryable();
+            let is_lost = !disk_config.may_create
+                && !is_missing
+                && !is_transient_error
+                && error.is_disk_lost();
             tracing::error!(
                 target_id = %disk_config.id,
                 %error,
@@ -281,12 +286,12 @@ impl OpenerState {
                 StartError::Disk { source, .. } => DiskOpenState::OpenFailed(source.to_string()),
                 _ => DiskOpenState::OpenFailed(error.to_string()),
             };
-            self.errors.lock().insert(config_index, error);
-            self.set_state(&disk_config, state);
+            self.open_errors.lock().insert(config_index, error);
+            self.set_open_state(&disk_config, state);
             if is_lost {
                 self.mark_lost_unless_misplaced(&disk_config).await;
             }
-            if is_transient {
+            if is_transient_error {
                 sleep(SLOW_RETRY_INTERVAL.scaled()).await;
                 continue;
             }
@@ -301,7 +306,7 @@ impl OpenerState {
         }
     }
 
-    fn set_state(&self, disk_config: &DiskConfig, state: DiskOpenState) {
+    fn set_open_state(&self, disk_config: &DiskConfig, state: DiskOpenState) {
         self.node_state
             .unopened_disk_states
             .send_modify(|states| drop(states.insert(disk_config.id, state)));
@@ -328,17 +333,17 @@ impl OpenerState {
     /// mix-up.
     async fn mark_lost_unless_misplaced(&self, disk_config: &DiskConfig) {
         let _ = timeout(
-            MISPLACED_CHECK_TIMEOUT.scaled(),
+            MISPLACED_DISK_CHECK_TIMEOUT.scaled(),
             self.wait_until_no_disk_is_opening(),
         )
         .await;
-        let is_misplaced = |state: &DiskOpenState| matches!(state, DiskOpenState::Misplaced(found_disk, _) if *found_disk == disk_config.id);
+        let holds_this_disk = |state: &DiskOpenState| matches!(state, DiskOpenState::Misplaced(found_disk, _) if *found_disk == disk_config.id);
         if !self
             .node_state
             .unopened_disk_states
             .borrow()
             .values()
-            .any(is_misplaced)
+            .any(holds_this_disk)
         {
             tracing::error!(
                 target_id = %disk_config.id,
@@ -357,13 +362,17 @@ impl OpenerState {
         disk_config: &DiskConfig,
         is_retry: bool,
     ) -> Result<DiskStore<Buffer>, StartError> {
-        let progress = Arc::<Progress>::default();
+        let progress = Arc::<ScanProgress>::default();
         let _cancel_guard = CancelOnDrop(Arc::clone(&progress));
         let (sender, mut receiver) = oneshot::channel();
-        let (shared, thread_disk_config, thread_progress) =
+        let (opener_state, thread_disk_config, thread_progress) =
             (Arc::clone(self), disk_config.clone(), Arc::clone(&progress));
-        let open_fn =
-            move || drop(sender.send((shared.open_disk)(&thread_disk_config, &thread_progress)));
+        let open_fn = move || {
+            drop(sender.send((opener_state.open_disk)(
+                &thread_disk_config,
+                &thread_progress,
+            )));
+        };
         let into_start_error = |source: OpenError| {
             let (disk_id, dir) = (disk_config.id, disk_config.dir.clone());
             StartError::Disk {
@@ -379,21 +388,21 @@ impl OpenerState {
         // On a retry after a transient error, keep the `OpenFailed` state until opening makes
         // progress or `SLOW_RETRY_INTERVAL` passes. Switching to `Opening` at once would clear the
         // offline-disk alert on every retry.
-        let deadline = Instant::now()
+        let state_update_deadline = Instant::now()
             + if is_retry {
                 SLOW_RETRY_INTERVAL.scaled()
             } else {
                 Duration::ZERO
             };
-        while progress.step_count() == 0 && Instant::now() < deadline {
+        while progress.disk_response_count() == 0 && Instant::now() < state_update_deadline {
             if let Ok(result) = timeout(FAST_RETRY_INTERVAL, &mut receiver).await {
                 return result
                     .map_err(|_| StartError::Panicked)?
                     .map_err(into_start_error);
             }
         }
-        self.set_state(disk_config, DiskOpenState::Opening(Arc::clone(&progress)));
-        let (mut last_step_count, mut is_lost) = (progress.step_count(), false);
+        self.set_open_state(disk_config, DiskOpenState::Opening(Arc::clone(&progress)));
+        let (mut last_step_count, mut is_marked_lost) = (progress.disk_response_count(), false);
         loop {
             match timeout(self.hung_disk_timeout, &mut receiver).await {
                 Ok(result) => {
@@ -401,25 +410,25 @@ impl OpenerState {
                         .map_err(|_| StartError::Panicked)?
                         .map_err(into_start_error);
                 }
-                Err(_) if !is_lost && progress.step_count() == last_step_count => {
+                Err(_) if !is_marked_lost && progress.disk_response_count() == last_step_count => {
                     tracing::error!(
                         target_id = %disk_config.id,
                         directory = %disk_config.dir.display(),
                         timeout = ?self.hung_disk_timeout,
                         "marking a disk as lost: it stopped responding while being opened"
                     );
-                    is_lost = true;
-                    self.set_state(disk_config, DiskOpenState::Hung);
+                    is_marked_lost = true;
+                    self.set_open_state(disk_config, DiskOpenState::Hung);
                     (self.on_poison)(disk_config.id);
                 }
-                Err(_) => last_step_count = progress.step_count(),
+                Err(_) => last_step_count = progress.disk_response_count(),
             }
         }
     }
 }
 
 /// Cancels the opening of a disk when dropped.
-struct CancelOnDrop(Arc<Progress>);
+struct CancelOnDrop(Arc<ScanProgress>);
 
 impl Drop for CancelOnDrop {
     fn drop(&mut self) {
@@ -432,11 +441,11 @@ fn open_disk_with_fast_retries<D: Disk>(
     disk_config: &DiskConfig,
     open_device: &impl Fn(&DiskConfig) -> io::Result<D>,
     on_poison: &OnPoison,
-    progress: &Progress,
+    progress: &ScanProgress,
 ) -> Result<DiskStore<Buffer>, OpenError> {
     let started_at = Instant::now();
     loop {
-        match try_open(config, disk_config, open_device, on_poison, progress) {
+        match open_or_create_store(config, disk_config, open_device, on_poison, progress) {
             Err(error)
                 if error.is_retryable() && started_at.elapsed() < FAST_RETRY_PERIOD.scaled() =>
             {
@@ -447,12 +456,12 @@ fn open_disk_with_fast_retries<D: Disk>(
     }
 }
 
-fn try_open<D: Disk>(
+fn open_or_create_store<D: Disk>(
     config: &NodeConfig,
     disk_config: &DiskConfig,
     open_device: &impl Fn(&DiskConfig) -> io::Result<D>,
     on_poison: &OnPoison,
-    progress: &Progress,
+    progress: &ScanProgress,
 ) -> Result<DiskStore<Buffer>, OpenError> {
     let settings = DiskSettings {
         cluster: config.cluster,
@@ -461,17 +470,20 @@ fn try_open<D: Disk>(
         capacity_bytes: disk_config.capacity_bytes,
         segment_bytes: config.segment_bytes,
     };
-    let disk = open_device(disk_config).map_err(|error| {
+    let device = open_device(disk_config).map_err(|error| {
         match !disk_config.may_create && is_missing_disk_error(disk_config, &error) {
             true => OpenError::Missing,
             false => error.into(),
         }
     })?;
-    let has_superblock = disk.list()?.iter().any(|name| name == SUPERBLOCK_FILE_NAME);
+    let has_superblock = device
+        .list()?
+        .iter()
+        .any(|name| name == SUPERBLOCK_FILE_NAME);
     let store = match disk_config.may_create && !has_superblock {
-        true => DiskStore::create(disk, settings, Arc::clone(on_poison)),
+        true => DiskStore::create(device, settings, Arc::clone(on_poison)),
         false => DiskStore::open_with_progress(
-            disk,
+            device,
             settings,
             Arc::clone(on_poison),
             progress,

@@ -17,7 +17,7 @@
 //!
 //! This crate knows nothing of buckets, users or S3. The caller must register the node with the
 //! metadata service and send its heartbeats, using [`Node::disk_statuses`],
-//! [`Node::watch_poisoned_disks`] and [`Node::set_map`].
+//! [`Node::watch_poisoned_disks`] and [`Node::set_cluster_map`].
 
 mod background;
 mod backups;
@@ -44,7 +44,7 @@ pub use missing::wait_for_any_disk;
 pub use repair::Repair;
 pub use scrub::Scrub;
 pub use service::STAGING_BYTES_MIN;
-pub use topology::TopologyRecorder;
+pub use topology::TopologyFileUpdater;
 
 use disk::{Disk, RealDisk};
 use disk_state::DiskOpenState;
@@ -116,7 +116,7 @@ impl Node {
 
     /// Returns the status of the node's disks.
     pub fn disk_statuses(&self) -> Vec<DiskStatus> {
-        self.state.statuses()
+        self.state.disk_statuses()
     }
 
     /// Returns the latency metrics of the open disks.
@@ -186,7 +186,7 @@ impl Node {
             .state
             .open_disks()
             .values()
-            .any(|store| store.is_available());
+            .any(|store| store.is_accepting_requests());
         !is_any_served && self.offline_disks().iter().any(|disk| disk.is_opening)
     }
 
@@ -211,7 +211,7 @@ impl Node {
     /// disks whose state in the map is `out`. It also rejects a request that is based on an older
     /// map, if the map has since changed in a way that affects the request (see
     /// `service::epoch_check`).
-    pub fn set_map(&self, map: &Arc<ClusterMap>) {
+    pub fn set_cluster_map(&self, map: &Arc<ClusterMap>) {
         self.state.epoch_check.set_map(map);
     }
 
@@ -259,8 +259,8 @@ impl Node {
 
     /// Records the addresses of all nodes and metadata replicas on this node's disks, until the
     /// returned handle is dropped.
-    pub fn start_topology_recorder(&self, metadata: Metadata) -> TopologyRecorder {
-        TopologyRecorder::start(Arc::clone(&self.state), metadata)
+    pub fn start_topology_recorder(&self, metadata: Metadata) -> TopologyFileUpdater {
+        TopologyFileUpdater::start(Arc::clone(&self.state), metadata)
     }
 
     /// Periodically verifies all shards, until the returned handle is dropped.
@@ -271,10 +271,10 @@ impl Node {
 
     /// Stops listening, closes the connections, commits pending writes, and closes the disks.
     pub fn shutdown(self) -> BoxFuture<'static, ()> {
-        Box::pin(self.stop())
+        Box::pin(self.shutdown_unboxed())
     }
 
-    async fn stop(self) {
+    async fn shutdown_unboxed(self) {
         self.disk_opener.stop().await;
         self.listeners.stop().await;
         let state = self.state;

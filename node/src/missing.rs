@@ -12,14 +12,14 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Resolves when any of these disks is present.
 pub async fn wait_for_any_disk(disks: &[DiskConfig]) {
-    while !is_any_present(disks.to_vec()).await {
+    while !is_any_disk_present(disks.to_vec()).await {
         sleep(POLL_INTERVAL.scaled()).await;
     }
 }
 
 /// Returns whether any of these disks has a superblock. Writes nothing, since the directory may be
 /// a mount point whose disk is about to be mounted.
-async fn is_any_present(disks: Vec<DiskConfig>) -> bool {
+async fn is_any_disk_present(disks: Vec<DiskConfig>) -> bool {
     let is_present = |disk: &DiskConfig| disk.dir.join(SUPERBLOCK_FILE_NAME).exists();
     tokio::task::spawn_blocking(move || disks.iter().any(is_present))
         .await

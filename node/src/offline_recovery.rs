@@ -11,7 +11,7 @@
 mod discovery;
 mod nodes;
 
-pub use discovery::{DiscoveredCluster, discover};
+pub use discovery::{DiscoveredCluster, discover_cluster};
 pub use nodes::NodeAddress;
 
 use crate::peer::FetchError;
@@ -50,9 +50,9 @@ enum RecoverySourceError {
 
 /// A local or remote disk that can be read without the metadata service. All methods block.
 trait RecoverySource: Send + Sync {
-    fn id(&self) -> (NodeId, DiskId);
+    fn node_and_disk_id(&self) -> (NodeId, DiskId);
     /// Returns a page of about `limit` shard copies that follow `cursor`, in key order.
-    fn copies(
+    fn list_copies(
         &self,
         cursor: Option<ShardKey>,
         limit: usize,
@@ -62,15 +62,15 @@ trait RecoverySource: Send + Sync {
 }
 
 impl RecoverySource for OfflineDiskStore {
-    fn id(&self) -> (NodeId, DiskId) {
+    fn node_and_disk_id(&self) -> (NodeId, DiskId) {
         (self.superblock().node, self.superblock().disk_id)
     }
-    fn copies(
+    fn list_copies(
         &self,
         cursor: Option<ShardKey>,
         limit: usize,
     ) -> Result<CopyPage, RecoverySourceError> {
-        Self::copies(self, cursor, limit).map_err(RecoverySourceError::Index)
+        Self::list_copies(self, cursor, limit).map_err(RecoverySourceError::Index)
     }
     fn read(&self, copy: &StoredCopy) -> Result<Vec<u8>, RecoverySourceError> {
         Self::read(self, &copy.key).map_err(RecoverySourceError::Shard)
@@ -80,7 +80,7 @@ impl RecoverySource for OfflineDiskStore {
 /// A cluster's disks, opened for reading without the metadata service.
 pub struct RecoveryDisks {
     cluster: ClusterId,
-    key: ClusterKey,
+    cluster_key: ClusterKey,
     sources: Vec<Box<dyn RecoverySource>>,
 }
 
@@ -95,7 +95,7 @@ pub enum RecoveryError {
     },
     /// Decryption or authentication failed.
     #[error(transparent)]
-    Seal(#[from] SealError),
+    Decryption(#[from] SealError),
     /// The shards contradict each other, because of a bug or tampering.
     #[error("the shards of a metadata backup's stripe are inconsistent with each other")]
     InconsistentShards,
@@ -146,7 +146,7 @@ impl RecoveryDisks {
         (
             Self {
                 cluster,
-                key: cluster_key,
+                cluster_key,
                 sources,
             },
             failures,
@@ -163,7 +163,7 @@ impl RecoveryDisks {
         let mut present_shard_masks: BTreeMap<StripeId, u16> = BTreeMap::new();
         for source in &self.sources {
             for StoredCopy { key, .. } in
-                copies_from(&**source, chunk_stripe_id(0, 0), COPIES_PER_PAGE)
+                iter_copies_from(&**source, chunk_stripe_id(0, 0), COPIES_PER_PAGE)
             {
                 *present_shard_masks.entry(key.stripe).or_default() |= 1 << key.index.get();
             }
@@ -173,26 +173,29 @@ impl RecoveryDisks {
             .map(|stripe| stripe.lease.0)
             .collect();
         backup_numbers.dedup();
-        let backups = backup_numbers.into_iter().rev().map(|number| {
-            let backup = self.load_backup(number, &present_shard_masks);
-            FoundBackup { number, backup }
+        let backups = backup_numbers.into_iter().rev().map(|backup_number| {
+            let backup = self.load_backup(backup_number, &present_shard_masks);
+            FoundBackup {
+                number: backup_number,
+                backup,
+            }
         });
         backups.collect()
     }
 
     fn load_backup(
         &self,
-        number: u64,
+        backup_number: u64,
         present_shard_masks: &BTreeMap<StripeId, u16>,
     ) -> Result<Backup, IncompleteBackup> {
-        let shape = self.backup_shape(number);
-        let catalogue_stripe = stripe_id_with_shape(chunk_stripe_id(number, 0), shape);
-        if !present_shard_masks.contains_key(&catalogue_stripe) {
+        let shape = self.find_backup_shape(backup_number);
+        let catalogue_stripe_id = stripe_id_with_shape(chunk_stripe_id(backup_number, 0), shape);
+        if !present_shard_masks.contains_key(&catalogue_stripe_id) {
             return Err(IncompleteBackup::Unfinished);
         }
-        let backup = Backup::from_bytes(&self.read_chunk(catalogue_stripe, shape)?)
+        let backup = Backup::from_bytes(&self.read_chunk(catalogue_stripe_id, shape)?)
             .map_err(|_| SealError::UnknownFormat);
-        let backup = backup.map_err(RecoveryError::Seal)?;
+        let backup = backup.map_err(RecoveryError::Decryption)?;
         let is_unrecoverable = |stripe: &StripeId| {
             present_shard_masks
                 .get(&stripe_id_with_shape(*stripe, shape))
@@ -214,14 +217,13 @@ impl RecoveryDisks {
     /// Returns the shape (number of data shards) of a backup's stripes, which is encoded in each
     /// chunk's stripe id. The shape cannot be inferred from the surviving shards, because a stripe
     /// that has lost shards looks like one that was written with fewer data shards.
-    fn backup_shape(&self, number: u64) -> Shape {
-        let first_chunks = self
-            .sources
-            .iter()
-            .filter_map(|source| copies_from(&**source, chunk_stripe_id(number, 0), 1).next());
+    fn find_backup_shape(&self, backup_number: u64) -> Shape {
+        let first_chunks = self.sources.iter().filter_map(|source| {
+            iter_copies_from(&**source, chunk_stripe_id(backup_number, 0), 1).next()
+        });
         first_chunks
             .map(|copy| copy.key.stripe)
-            .find(|stripe| stripe.lease.0 == number)
+            .find(|stripe| stripe.lease.0 == backup_number)
             .and_then(chunk_shape)
             .unwrap_or(Shape::FULL)
     }
@@ -232,8 +234,10 @@ impl RecoveryDisks {
         backup_number: u64,
         snapshot: &GroupSnapshot,
     ) -> Box<dyn Read + Send> {
-        let chunk_numbers =
-            snapshot.first_chunk..snapshot.first_chunk.saturating_add(snapshot.chunk_count);
+        let chunk_numbers = snapshot.first_chunk_number
+            ..snapshot
+                .first_chunk_number
+                .saturating_add(snapshot.chunk_count);
         Box::new(SnapshotReader {
             disks: Arc::clone(self),
             backup_number,
@@ -248,7 +252,7 @@ impl RecoveryDisks {
     pub fn used_ids(&self) -> UsedIds {
         let mut used_ids = UsedIds::default();
         for source in &self.sources {
-            used_ids.disks.push(source.id());
+            used_ids.disks.push(source.node_and_disk_id());
             let mut next_start_stripe = Some(StripeId::from_bytes([0; StripeId::BYTES]));
             // A stripe id contains the lease id of the gateway that wrote the stripe, or the backup
             // number for a backup's stripe. Stripes with the same lease id are adjacent in key
@@ -258,14 +262,14 @@ impl RecoveryDisks {
                 && let Some(StoredCopy {
                     key: ShardKey { stripe, .. },
                     ..
-                }) = copies_from(&**source, start_stripe, 1).next()
+                }) = iter_copies_from(&**source, start_stripe, 1).next()
             {
                 match stripe.meta_group {
-                    MetaGroupId::BACKUPS => {
+                    MetaGroupId::BACKUP_STRIPES => {
                         used_ids.highest_backup_number =
                             used_ids.highest_backup_number.max(stripe.lease.0);
                     }
-                    _ => used_ids.lease = used_ids.lease.max(stripe.lease),
+                    _ => used_ids.highest_lease_id = used_ids.highest_lease_id.max(stripe.lease),
                 }
                 let last_stripe_id_of_lease = u128::from_be_bytes(
                     StripeId {
@@ -288,7 +292,7 @@ impl RecoveryDisks {
         let mut shards_per_disk: Vec<_> = self
             .sources
             .iter()
-            .map(|source| object_shards(&**source).peekable())
+            .map(|source| non_backup_shards(&**source).peekable())
             .collect();
         std::iter::from_fn(move || {
             let lowest_stripe = shards_per_disk
@@ -302,22 +306,22 @@ impl RecoveryDisks {
     }
 
     /// Reads and decrypts a backup chunk.
-    fn read_chunk(&self, stripe: StripeId, shape: Shape) -> Result<Vec<u8>, RecoveryError> {
+    fn read_chunk(&self, stripe_id: StripeId, shape: Shape) -> Result<Vec<u8>, RecoveryError> {
         Ok(open(
-            &self.key,
+            &self.cluster_key,
             self.cluster,
-            stripe,
-            &self.read_stripe(stripe, shape)?,
+            stripe_id,
+            &self.read_stripe(stripe_id, shape)?,
         )?)
     }
 
     /// Reads a stripe's data, including padding, from any shards that are readable.
-    fn read_stripe(&self, stripe: StripeId, shape: Shape) -> Result<Vec<u8>, RecoveryError> {
+    fn read_stripe(&self, stripe_id: StripeId, shape: Shape) -> Result<Vec<u8>, RecoveryError> {
         let mut shards: [Option<Vec<u8>>; TOTAL_SHARDS] = [const { None }; TOTAL_SHARDS];
         let mut readable_shards = 0;
         for source in &self.sources {
-            for copy in copies_from(&**source, stripe, TOTAL_SHARDS) {
-                if copy.key.stripe != stripe || readable_shards == shape.data_shards() {
+            for copy in iter_copies_from(&**source, stripe_id, TOTAL_SHARDS) {
+                if copy.key.stripe != stripe_id || readable_shards == shape.data_shards() {
                     break;
                 }
                 let Some(empty_entry @ None) = shards.get_mut(copy.key.index.get()) else {
@@ -329,9 +333,9 @@ impl RecoveryDisks {
                         readable_shards += 1;
                     }
                     Err(error) => {
-                        let (index, target_id) = (copy.key.index, source.id().1);
+                        let (index, target_id) = (copy.key.index, source.node_and_disk_id().1);
                         tracing::warn!(
-                            %stripe,
+                            stripe = %stripe_id,
                             %index,
                             %target_id,
                             %error,
@@ -352,12 +356,12 @@ impl RecoveryDisks {
 }
 
 /// Iterates over a disk's shard copies, starting at `start_stripe`. Fetches them in pages of
-/// `batch_size`. If a page cannot be fetched, the error is logged and the iteration ends. Calls to
+/// `page_size`. If a page cannot be fetched, the error is logged and the iteration ends. Calls to
 /// `next` block.
-fn copies_from(
+fn iter_copies_from(
     source: &dyn RecoverySource,
     start_stripe: StripeId,
-    batch_size: usize,
+    page_size: usize,
 ) -> impl Iterator<Item = StoredCopy> + '_ {
     let lowest_key = |index| ShardKey {
         stripe: start_stripe,
@@ -375,23 +379,25 @@ fn copies_from(
                 return None;
             }
             let CopyPage { copies, next } =
-                source.copies(cursor, batch_size).unwrap_or_else(|error| {
-                    tracing::error!(
-                        target_id = %source.id().1,
-                        %error,
-                        "failed to list a disk's shards; skipping the rest of the disk"
-                    );
-                    CopyPage::default()
-                });
+                source
+                    .list_copies(cursor, page_size)
+                    .unwrap_or_else(|error| {
+                        tracing::error!(
+                            target_id = %source.node_and_disk_id().1,
+                            %error,
+                            "failed to list a disk's shards; skipping the rest of the disk"
+                        );
+                        CopyPage::default()
+                    });
             (page, cursor, is_last_page) = (copies.into_iter(), next, next.is_none());
         }
     })
 }
 
 /// Iterates over a disk's shards, excluding those of metadata backups, in stripe order.
-fn object_shards(source: &dyn RecoverySource) -> impl Iterator<Item = StoredShard> + '_ {
-    let (_, disk_id) = source.id();
-    let copies = copies_from(
+fn non_backup_shards(source: &dyn RecoverySource) -> impl Iterator<Item = StoredShard> + '_ {
+    let (_, disk_id) = source.node_and_disk_id();
+    let copies = iter_copies_from(
         source,
         StripeId::from_bytes([0; StripeId::BYTES]),
         COPIES_PER_PAGE,
@@ -464,10 +470,10 @@ impl Read for SnapshotReader {
             };
             let shape = *self
                 .shape
-                .get_or_insert_with(|| self.disks.backup_shape(self.backup_number));
-            let stripe =
+                .get_or_insert_with(|| self.disks.find_backup_shape(self.backup_number));
+            let stripe_id =
                 stripe_id_with_shape(chunk_stripe_id(self.backup_number, chunk_number), shape);
-            let content = self.disks.read_chunk(stripe, shape).map_err(|error| {
+            let content = self.disks.read_chunk(stripe_id, shape).map_err(|error| {
                 io::Error::other(format!(
                     "failed to read chunk {chunk_number} of metadata backup {}: {error}",
                     self.backup_number

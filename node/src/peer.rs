@@ -57,7 +57,7 @@ pub(crate) enum PeerError {
 }
 
 pub(crate) struct Peer {
-    node: NodeId,
+    node_id: NodeId,
     connection: Connection,
     pending_requests: Arc<Mutex<PendingRequests>>,
     receiver_task: JoinHandle<()>,
@@ -90,7 +90,7 @@ impl Peer {
         let peer_hello = Hello::from_bytes(connection.peer_private_data())
             .ok()
             .filter(is_expected);
-        let node = peer_hello.ok_or(PeerError::WrongNode)?.node;
+        let node_id = peer_hello.ok_or(PeerError::WrongNode)?.node;
         match timeout(CONNECT_TIMEOUT.scaled(), connection.recv()).await {
             Ok(Ok(Received::Message(message)))
                 if matches!(FromNode::from_bytes(&message), Ok(FromNode::Slots { .. })) => {}
@@ -105,15 +105,15 @@ impl Peer {
             Arc::clone(&pending_requests),
         ));
         Ok(Self {
-            node,
+            node_id,
             connection,
             pending_requests,
             receiver_task,
         })
     }
 
-    pub(crate) fn node(&self) -> NodeId {
-        self.node
+    pub(crate) fn node_id(&self) -> NodeId {
+        self.node_id
     }
 
     pub(crate) fn is_alive(&self) -> bool {

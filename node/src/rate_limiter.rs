@@ -25,20 +25,20 @@ impl RateLimiter {
             .store(units_per_second, Ordering::Relaxed);
     }
 
-    /// Waits until `count` more units may be processed.
-    pub(crate) async fn acquire(&self, count: usize) {
-        if let Some(start_at) = self.reserve(count, Instant::now()) {
+    /// Waits until `unit_count` more units may be processed.
+    pub(crate) async fn acquire(&self, unit_count: usize) {
+        if let Some(start_at) = self.reserve(unit_count, Instant::now()) {
             sleep_until(start_at).await;
         }
     }
 
-    /// Returns whether `count` more units can be processed within `time_limit`, after the units
+    /// Returns whether `unit_count` more units can be processed within `time_limit`, after the units
     /// that earlier callers have already reserved.
-    pub(crate) fn can_finish_within(&self, count: usize, time_limit: Duration) -> bool {
-        let rate = self.units_per_second.load(Ordering::Relaxed);
-        let required_ns = (count as u64)
+    pub(crate) fn can_finish_within(&self, unit_count: usize, time_limit: Duration) -> bool {
+        let units_per_second = self.units_per_second.load(Ordering::Relaxed);
+        let required_ns = (unit_count as u64)
             .saturating_mul(1_000_000_000)
-            .checked_div(rate);
+            .checked_div(units_per_second);
         let backlog = self
             .next_start_at
             .lock()
@@ -47,13 +47,13 @@ impl RateLimiter {
             .is_none_or(|duration_ns| backlog + Duration::from_nanos(duration_ns) <= time_limit)
     }
 
-    /// Reserves time for `count` units. Returns when their processing may start, or `None` if the
+    /// Reserves time for `unit_count` units. Returns when their processing may start, or `None` if the
     /// rate is unlimited. Later callers wait until the reserved time has passed.
-    fn reserve(&self, count: usize, now: Instant) -> Option<Instant> {
-        let rate = self.units_per_second.load(Ordering::Relaxed);
-        let duration_ns = (count as u64)
+    fn reserve(&self, unit_count: usize, now: Instant) -> Option<Instant> {
+        let units_per_second = self.units_per_second.load(Ordering::Relaxed);
+        let duration_ns = (unit_count as u64)
             .saturating_mul(1_000_000_000)
-            .checked_div(rate)?;
+            .checked_div(units_per_second)?;
         let mut next_start_at = self.next_start_at.lock();
         let start_at = (*next_start_at).max(now);
         *next_start_at = start_at + Duration::from_nanos(duration_ns);

@@ -22,7 +22,7 @@ pub(crate) enum RowFetchError {
 
 /// Returns the stripe id just before `stripe`. Used as the `after` cursor, it makes a scan start at
 /// `stripe`.
-pub(crate) fn predecessor(stripe: StripeId) -> Option<StripeId> {
+pub(crate) fn previous_stripe_id(stripe: StripeId) -> Option<StripeId> {
     let previous_id = u128::from_be_bytes(stripe.to_bytes()).checked_sub(1);
     previous_id.map(|id| StripeId::from_bytes(id.to_be_bytes()))
 }
@@ -35,7 +35,7 @@ pub(crate) async fn fetch_row(
     // The row may have moved to a metadata group that was split from the stripe's original group.
     for meta_group in metadata.group_with_descendants(stripe.meta_group) {
         let query = IndexQuery::Stripes {
-            after: predecessor(stripe),
+            after: previous_stripe_id(stripe),
             limit: 1,
         };
         let IndexResponse::Stripes(page) = metadata.query(meta_group, query).await?.response else {
@@ -53,12 +53,12 @@ pub(crate) async fn fetch_row(
 /// group, and keeps only the lowest stripe ids. With many placement groups selected, it discards
 /// thousands of entries per page.
 fn prefers_full_scan(selectors: &[StripeSelector], placement_group_count: usize) -> bool {
-    let selected_group_count = selectors
+    let selected_placement_group_count = selectors
         .iter()
         .filter(|selector| matches!(selector, StripeSelector::Group(_)))
         .count();
-    selected_group_count > CHEAP_QUERY_PLACEMENT_GROUPS_MAX
-        && 8 * selected_group_count > placement_group_count
+    selected_placement_group_count > CHEAP_QUERY_PLACEMENT_GROUPS_MAX
+        && 8 * selected_placement_group_count > placement_group_count
 }
 
 /// The rows to scan when a query by selector is not possible. The result then includes rows that
@@ -72,7 +72,7 @@ pub(crate) enum ScanFallback {
 
 /// Scans the stripe rows that match any of the selectors, one metadata group at a time and in id
 /// order within each. Each page is a separate linearizable read.
-pub(crate) struct RowScan {
+pub(crate) struct StripeRowScan {
     metadata: Metadata,
     selectors: Vec<StripeSelector>,
     fallback: ScanFallback,
@@ -82,24 +82,24 @@ pub(crate) struct RowScan {
     cursor: Option<StripeId>,
 }
 
-impl RowScan {
+impl StripeRowScan {
     pub(crate) fn new(
         metadata: &Metadata,
         selectors: Vec<StripeSelector>,
         fallback: ScanFallback,
     ) -> Self {
-        let all_groups = if selectors.is_empty() {
+        let known_meta_groups = if selectors.is_empty() {
             Vec::new()
         } else {
             metadata.index_groups()
         };
-        let remaining_groups = all_groups.iter().rev().copied().collect();
+        let remaining_meta_groups = known_meta_groups.iter().rev().copied().collect();
         Self {
             metadata: metadata.clone(),
             selectors,
             fallback,
-            remaining_meta_groups: remaining_groups,
-            known_meta_groups: all_groups,
+            remaining_meta_groups,
+            known_meta_groups,
             cursor: None,
         }
     }
@@ -128,11 +128,11 @@ impl RowScan {
     /// group.
     fn next_meta_group(&mut self) -> Option<MetaGroupId> {
         if self.remaining_meta_groups.is_empty() && !self.selectors.is_empty() {
-            let current_groups = self.metadata.index_groups();
-            if current_groups != self.known_meta_groups {
+            let current_meta_groups = self.metadata.index_groups();
+            if current_meta_groups != self.known_meta_groups {
                 (self.remaining_meta_groups, self.known_meta_groups) = (
-                    current_groups.iter().rev().copied().collect(),
-                    current_groups,
+                    current_meta_groups.iter().rev().copied().collect(),
+                    current_meta_groups,
                 );
             }
         }
@@ -204,12 +204,12 @@ mod tests {
     use tenfour_rdma::ClusterKey;
     use tenfour_types::{
         Body, BucketName, ClusterId, Digest, DiskId, ETag, Epoch, Extent, Headers, Manifest,
-        ObjectKey, Override, PlacementGroupId, ShardIndex,
+        ObjectKey, PlacementGroupId, PlacementOverride, ShardIndex,
     };
 
     const TIMEOUT: Duration = Duration::from_secs(60);
 
-    async fn start_metadata(dir: &std::path::Path) -> (MetadataServer, Metadata) {
+    async fn start_metadata_service(dir: &std::path::Path) -> (MetadataServer, Metadata) {
         let listen_address = std::net::TcpListener::bind("127.0.0.1:0")
             .unwrap()
             .local_addr()
@@ -232,7 +232,7 @@ mod tests {
             dir.to_owned(),
         );
         let config = MetadataServerConfig {
-            bootstrap: true,
+            may_bootstrap: true,
             root_user: Some(root_user),
             ..config
         };
@@ -254,7 +254,7 @@ mod tests {
 
     /// Puts a single-stripe object into each placement group. In even-numbered placement groups,
     /// the stripe has an override that places shard 3 on disk 77.
-    async fn put_object_per_placement_group(metadata: &Metadata, group_count: u32) {
+    async fn put_object_per_placement_group(metadata: &Metadata, placement_group_count: u32) {
         let name = BucketName::new("bucket").unwrap();
         let create_bucket = ClusterCommand::CreateBucket {
             name,
@@ -268,17 +268,17 @@ mod tests {
         };
         let config_version = metadata.refresh_config().await.unwrap().version;
         let lease = metadata.acquire_lease("test").await.unwrap();
-        for placement_group in 0..group_count {
+        for placement_group in 0..placement_group_count {
             let key = ObjectKey::new(&format!("object-{placement_group}")).unwrap();
             let meta_group = metadata.group_of(bucket.id, &key);
-            let (mut ticket, command) =
+            let (mut stripe_ticket, command_ticket) =
                 (lease.allocate_stripe(meta_group), lease.allocate_command());
-            let shard_override = Override {
+            let shard_override = PlacementOverride {
                 index: ShardIndex::new(3).unwrap(),
                 disk: DiskId(77),
             };
             let row = StripeRow {
-                id: ticket.id(),
+                id: stripe_ticket.id(),
                 group: PlacementGroupId(placement_group),
                 epoch: Epoch(0),
                 data_bytes: 5,
@@ -291,7 +291,7 @@ mod tests {
                 },
             };
             let manifest = Manifest {
-                version: command.id(),
+                version: command_ticket.id(),
                 size: 5,
                 etag: ETag {
                     md5: [1; 16],
@@ -314,9 +314,9 @@ mod tests {
                 manifest,
                 stripes,
             };
-            ticket.mark_commit_sent();
+            stripe_ticket.mark_commit_sent();
             let envelope = Envelope {
-                id: command.id(),
+                id: command_ticket.id(),
                 config: config_version,
                 command: put_command,
             };
@@ -325,24 +325,24 @@ mod tests {
                 .await
                 .unwrap()
                 .unwrap();
-            command.mark_decided();
-            ticket.mark_committed();
+            command_ticket.mark_decided();
+            stripe_ticket.mark_committed();
         }
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn scan_returns_only_selected_rows() {
         let dir = tempfile::tempdir().unwrap();
-        let (server, metadata) = start_metadata(dir.path()).await;
+        let (server, metadata) = start_metadata_service(dir.path()).await;
         put_object_per_placement_group(&metadata, 40).await;
         let placement_groups_of_scanned_rows = async |selectors: &[StripeSelector]| {
-            let mut scan = RowScan::new(&metadata, selectors.to_vec(), ScanFallback::All);
-            let mut groups = Vec::new();
+            let mut scan = StripeRowScan::new(&metadata, selectors.to_vec(), ScanFallback::All);
+            let mut placement_group_ids = Vec::new();
             while let Some(page) = scan.next_page().await.unwrap() {
-                groups.extend(page.iter().map(|row| row.group.0));
+                placement_group_ids.extend(page.iter().map(|row| row.group.0));
             }
-            groups.sort_unstable();
-            groups
+            placement_group_ids.sort_unstable();
+            placement_group_ids
         };
         let [shard_3, shard_5] = [3, 5].map(|index| ShardIndex::new(index).unwrap());
         let override_selectors = [

@@ -20,11 +20,11 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_secs(60);
 
 /// A background task that keeps the topology file on each disk up to date. Stops when dropped.
-pub struct TopologyRecorder {
+pub struct TopologyFileUpdater {
     _task: BackgroundTask,
 }
 
-impl TopologyRecorder {
+impl TopologyFileUpdater {
     pub(crate) fn start(node_state: Arc<SharedNodeState>, metadata: Metadata) -> Self {
         let _task = BackgroundTask::spawn(async move {
             // One task per disk, so that a hung disk does not delay the others.
@@ -37,8 +37,12 @@ impl TopologyRecorder {
                     let is_stale = store.topology().as_ref() != Some(&topology);
                     if is_stale && !store.is_poisoned() && metadata.level() >= STORED_TOPOLOGY_LEVEL
                     {
-                        let start_write =
-                            || BackgroundTask::spawn(write_topology(store, Arc::clone(&topology)));
+                        let start_write = || {
+                            BackgroundTask::spawn(save_topology_or_wait(
+                                store,
+                                Arc::clone(&topology),
+                            ))
+                        };
                         write_tasks.entry(disk_id).or_insert_with(start_write);
                     }
                 }
@@ -65,7 +69,7 @@ fn current_topology(
         .collect();
     // The client's replica list is empty just after it has connected, and while the Raft membership
     // is still the initial one. Keep the previous list in that case.
-    let cached_replicas = metadata.replicas().borrow().addresses.clone();
+    let cached_replicas = metadata.watch_replicas().borrow().addresses.clone();
     let replicas = if cached_replicas.is_empty() {
         previous_topology.replicas.clone()
     } else {
@@ -78,15 +82,15 @@ fn current_topology(
         .elapsed()
         .map_or(0, |since_epoch| since_epoch.as_millis() as u64);
     Arc::new(Topology {
-        changed_ms: now_ms.max(previous_topology.changed_ms.saturating_add(1)),
+        first_seen_ms: now_ms.max(previous_topology.first_seen_ms.saturating_add(1)),
         nodes,
         replicas,
     })
 }
 
-async fn write_topology(store: Arc<DiskStore<Buffer>>, topology: Arc<Topology>) {
+async fn save_topology_or_wait(store: Arc<DiskStore<Buffer>>, topology: Arc<Topology>) {
     if let Ok(Err(error)) = store
-        .run_blocking(move |store| store.store_topology(topology))
+        .run_blocking(move |store| store.save_topology(topology))
         .await
     {
         tracing::warn!(

@@ -28,7 +28,7 @@ pub fn config(ca_file: Option<&Path>) -> Result<ClientConfig, TlsClientError> {
         Arc::new(roots)
     });
     let roots = match ca_file {
-        Some(file) => Arc::new(read_roots(file)?),
+        Some(file) => Arc::new(read_root_certificates(file)?),
         None => SYSTEM_ROOTS.clone(),
     };
     let provider = Arc::new(aws_lc_rs::default_provider());
@@ -38,7 +38,7 @@ pub fn config(ca_file: Option<&Path>) -> Result<ClientConfig, TlsClientError> {
     Ok(builder.with_root_certificates(roots).with_no_client_auth())
 }
 
-fn read_roots(file: &Path) -> Result<RootCertStore, TlsClientError> {
+fn read_root_certificates(file: &Path) -> Result<RootCertStore, TlsClientError> {
     let certificate_error = || TlsClientError::InvalidCaFile(file.display().to_string());
     let certificates = CertificateDer::pem_file_iter(file).map_err(|_| certificate_error())?;
     let certificates: Vec<_> = certificates

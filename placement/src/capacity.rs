@@ -20,34 +20,40 @@ pub struct FreeCapacity {
     pub bytes_at_full_tolerance: u64,
 }
 
-/// Returns the usable capacity, given the free bytes of each node. `free_bytes` must have an entry
+/// Returns the usable capacity, given the free bytes of each node. `free_bytes_per_node` must have an entry
 /// for every node, including nodes that are full.
-pub fn free_capacity(free_bytes: &[u64], shape: Shape) -> FreeCapacity {
+pub fn free_capacity(free_bytes_per_node: &[u64], shape: Shape) -> FreeCapacity {
     capacity_for_tolerances(
-        free_bytes,
+        free_bytes_per_node,
         shape,
-        tolerance_with_even_spread(free_bytes.len(), shape),
-        min_node_tolerance(free_bytes.len(), shape),
+        tolerance_with_even_spread(free_bytes_per_node.len(), shape),
+        min_node_tolerance(free_bytes_per_node.len(), shape),
     )
 }
 
-/// Like `free_capacity`, but takes the free bytes of each disk, grouped by node. In small clusters
+/// Like `full_shape_capacity`, but takes the free bytes of each disk, grouped by node. In small clusters
 /// a few full disks can stop writes although every node has free space, because stripes must also
 /// meet the [minimum disk failure tolerance](Tolerance::required_when_full).
-pub fn free_capacity_by_disk(free_bytes: &[Vec<u64>], shape: Shape) -> FreeCapacity {
-    let node_free_bytes = |disks: &Vec<u64>| disks.iter().copied().fold(0, u64::saturating_add);
+pub fn free_capacity_by_disk(disk_free_by_node: &[Vec<u64>], shape: Shape) -> FreeCapacity {
+    let node_free_bytes =
+        |disk_free_bytes: &Vec<u64>| disk_free_bytes.iter().copied().fold(0, u64::saturating_add);
     let node_estimate = free_capacity(
-        &free_bytes.iter().map(node_free_bytes).collect::<Vec<_>>(),
+        &disk_free_by_node
+            .iter()
+            .map(node_free_bytes)
+            .collect::<Vec<_>>(),
         shape,
     );
-    let max_tolerance =
-        Tolerance::for_disks_per_node(&free_bytes.iter().map(Vec::len).collect::<Vec<_>>(), shape);
+    let max_tolerance = Tolerance::for_disks_per_node(
+        &disk_free_by_node.iter().map(Vec::len).collect::<Vec<_>>(),
+        shape,
+    );
     if max_tolerance.disks == max_tolerance.nodes {
         return node_estimate;
     }
     let min_tolerance = max_tolerance.required_when_full();
     let disk_estimate = capacity_for_tolerances(
-        &free_bytes.concat(),
+        &disk_free_by_node.concat(),
         shape,
         max_tolerance.disks,
         min_tolerance.disks,
@@ -56,23 +62,24 @@ pub fn free_capacity_by_disk(free_bytes: &[Vec<u64>], shape: Shape) -> FreeCapac
     // ignores how many one node may hold. Check both limits together, since the disks with free
     // space may all be in one node.
     let stripes_fit = |bytes_per_shard: u64| {
-        let bytes_for_shards = |shards: usize| bytes_per_shard.saturating_mul(shards as u64);
+        let bytes_for_shards =
+            |shard_count: usize| bytes_per_shard.saturating_mul(shard_count as u64);
         let usable_node_bytes = |disk_free_bytes: &Vec<u64>| {
-            let usable_disk_bytes = disk_free_bytes.iter().map(|free_bytes| {
-                bytes_for_shards(min_tolerance.max_shards_per_disk()).min(*free_bytes)
+            let usable_disk_bytes = disk_free_bytes.iter().map(|disk_free_by_node| {
+                bytes_for_shards(min_tolerance.max_shards_per_disk()).min(*disk_free_by_node)
             });
             usable_disk_bytes
                 .fold(0, u64::saturating_add)
                 .min(bytes_for_shards(min_tolerance.max_shards_per_node()))
         };
-        free_bytes
+        disk_free_by_node
             .iter()
             .map(usable_node_bytes)
             .fold(0, u64::saturating_add)
             >= bytes_for_shards(shape.total_shards())
     };
-    let estimate = node_estimate.shard_bytes.min(disk_estimate.shard_bytes);
-    let shard_bytes = max_satisfying(estimate / shape.total_shards() as u64, stripes_fit)
+    let upper_bound_bytes = node_estimate.shard_bytes.min(disk_estimate.shard_bytes);
+    let shard_bytes = max_satisfying(upper_bound_bytes / shape.total_shards() as u64, stripes_fit)
         * shape.total_shards() as u64;
     FreeCapacity {
         shard_bytes,
@@ -92,24 +99,25 @@ fn capacity_for_tolerances(
     max_tolerance: usize,
     min_tolerance: usize,
 ) -> FreeCapacity {
-    let mut remaining = free_bytes.to_vec();
-    remaining.sort_unstable_by(|a, b| b.cmp(a));
-    let mut free_capacity = FreeCapacity::default();
-    while !remaining.is_empty()
-        && tolerance_with_even_spread(remaining.len(), shape) >= min_tolerance
+    let mut remaining_free_bytes = free_bytes.to_vec();
+    remaining_free_bytes.sort_unstable_by(|a, b| b.cmp(a));
+    let mut capacity = FreeCapacity::default();
+    while !remaining_free_bytes.is_empty()
+        && tolerance_with_even_spread(remaining_free_bytes.len(), shape) >= min_tolerance
     {
-        free_capacity.shard_bytes = free_capacity
+        capacity.shard_bytes = capacity
             .shard_bytes
-            .saturating_add(fill_with_stripes(&mut remaining, shape));
-        if tolerance_with_even_spread(remaining.len(), shape) >= max_tolerance {
-            free_capacity.bytes_at_full_tolerance = free_capacity.shard_bytes;
+            .saturating_add(fill_with_stripes(&mut remaining_free_bytes, shape));
+        if tolerance_with_even_spread(remaining_free_bytes.len(), shape) >= max_tolerance {
+            capacity.bytes_at_full_tolerance = capacity.shard_bytes;
         }
         // Drop the failure domains that are now full; they sort last. If there were more domains
         // than a stripe has shards, filling continued until at most `total_shards - 1` had space.
         // Otherwise it stopped when the first domain became full.
-        remaining.truncate((remaining.len() - 1).min(shape.total_shards() - 1));
+        remaining_free_bytes
+            .truncate((remaining_free_bytes.len() - 1).min(shape.total_shards() - 1));
     }
-    free_capacity
+    capacity
 }
 
 /// For an evenly spread stripe, returns the minimum number of shards per node, and the number of
@@ -124,32 +132,32 @@ fn shards_per_node(node_count: usize, shape: Shape) -> (u64, u64) {
 /// Simulates writing as many evenly spread stripes as fit, and returns the bytes used. Each stripe
 /// spans all nodes. If there are more nodes than shards, it uses one node per shard instead.
 ///
-/// `remaining` holds each node's free bytes, and is reduced by the bytes used. It must be sorted in
+/// `remaining_free_bytes` holds each node's free bytes, and is reduced by the bytes used. It must be sorted in
 /// descending order, and is sorted again on return.
-fn fill_with_stripes(remaining: &mut [u64], shape: Shape) -> u64 {
-    let (base_shards, nodes_with_extra) = shards_per_node(remaining.len(), shape);
+fn fill_with_stripes(remaining_free_bytes: &mut [u64], shape: Shape) -> u64 {
+    let (base_shards, nodes_with_extra) = shards_per_node(remaining_free_bytes.len(), shape);
     let (max_free_bytes, min_free_bytes) = (
-        remaining.first().copied().unwrap_or(0),
-        remaining.last().copied().unwrap_or(0),
+        remaining_free_bytes.first().copied().unwrap_or(0),
+        remaining_free_bytes.last().copied().unwrap_or(0),
     );
-    let total_free_bytes = remaining
+    let total_free_bytes = remaining_free_bytes
         .iter()
         .fold(0, |sum: u64, free_bytes| sum.saturating_add(*free_bytes));
     // Every node stores `base_shards` shards of each stripe, and may store one extra. Treat all the
     // stripes as one large stripe whose shards have `bytes_per_shard` bytes. This closure returns
     // the bytes that a node can store as extra shards while it keeps `water_level` bytes free.
-    let extra_shard_bytes = |free_bytes: u64, bytes_per_shard: u64, water_level: u64| {
+    let extra_shard_bytes = |free_bytes: u64, bytes_per_shard: u64, reserved_bytes: u64| {
         u128::from(
             free_bytes
                 .saturating_sub(bytes_per_shard.saturating_mul(base_shards))
-                .saturating_sub(water_level)
+                .saturating_sub(reserved_bytes)
                 .min(bytes_per_shard),
         )
     };
-    let extra_shards_fit = |bytes_per_shard: u64, water_level: u64| {
-        remaining
+    let extra_shards_fit = |bytes_per_shard: u64, reserved_bytes: u64| {
+        remaining_free_bytes
             .iter()
-            .map(|free_bytes| extra_shard_bytes(*free_bytes, bytes_per_shard, water_level))
+            .map(|free_bytes| extra_shard_bytes(*free_bytes, bytes_per_shard, reserved_bytes))
             .sum::<u128>()
             >= u128::from(bytes_per_shard) * u128::from(nodes_with_extra)
     };
@@ -160,16 +168,16 @@ fn fill_with_stripes(remaining: &mut [u64], shape: Shape) -> u64 {
     });
     // Find the most free space that nodes can keep while the extra shards still fit. The extra
     // shards then go to the emptiest nodes, which evens out the free space.
-    let water_level = max_satisfying(max_free_bytes, |water_level| {
+    let reserved_bytes = max_satisfying(max_free_bytes, |water_level| {
         extra_shards_fit(bytes_per_shard, water_level)
     });
-    for free_bytes in remaining.iter_mut() {
+    for free_bytes in remaining_free_bytes.iter_mut() {
         let used_bytes = bytes_per_shard
             .saturating_mul(base_shards)
-            .saturating_add(extra_shard_bytes(*free_bytes, bytes_per_shard, water_level) as u64);
+            .saturating_add(extra_shard_bytes(*free_bytes, bytes_per_shard, reserved_bytes) as u64);
         *free_bytes = free_bytes.saturating_sub(used_bytes);
     }
-    remaining.sort_unstable_by(|a, b| b.cmp(a));
+    remaining_free_bytes.sort_unstable_by(|a, b| b.cmp(a));
     bytes_per_shard.saturating_mul(shape.total_shards() as u64)
 }
 
@@ -194,7 +202,7 @@ mod tests {
     use proptest::prelude::*;
     use tenfour_types::limits::TOTAL_SHARDS;
 
-    fn free_capacity(free_bytes: &[u64]) -> FreeCapacity {
+    fn full_shape_capacity(free_bytes: &[u64]) -> FreeCapacity {
         super::free_capacity(free_bytes, Shape::FULL)
     }
 
@@ -217,24 +225,24 @@ mod tests {
             [vec![640; small_count], vec![3072; large_count]].concat()
         };
         assert_eq!(
-            free_capacity(&free_per_node(11, 3)),
+            full_shape_capacity(&free_per_node(11, 3)),
             FreeCapacity {
                 shard_bytes: 640 * 14,
                 bytes_at_full_tolerance: 640 * 14
             }
         );
         assert_eq!(
-            free_capacity(&[vec![0; 11], vec![3072; 3]].concat()),
+            full_shape_capacity(&[vec![0; 11], vec![3072; 3]].concat()),
             FreeCapacity::default()
         );
         assert_eq!(
-            free_capacity(&free_per_node(14, 0)).bytes_at_full_tolerance,
+            full_shape_capacity(&free_per_node(14, 0)).bytes_at_full_tolerance,
             640 * 14
         );
         // Once the small nodes are full, the seven large ones take two shards of each stripe.
-        let half_small_capacity = free_capacity(&free_per_node(7, 7));
+        let mixed_cluster_capacity = full_shape_capacity(&free_per_node(7, 7));
         assert_eq!(
-            half_small_capacity,
+            mixed_cluster_capacity,
             FreeCapacity {
                 shard_bytes: 640 * 14 + (3072 - 640) * 7,
                 bytes_at_full_tolerance: 640 * 14
@@ -242,14 +250,17 @@ mod tests {
         );
         // With more than fourteen nodes, some stripes skip the small ones.
         assert_eq!(
-            free_capacity(&free_per_node(13, 3)).bytes_at_full_tolerance,
+            full_shape_capacity(&free_per_node(13, 3)).bytes_at_full_tolerance,
             13 * 640 / 11 * 14
         );
         // Three nodes already tolerate no node failure, so the minimum tolerance does not stop
         // writes.
-        assert_eq!(free_capacity(&[100; 3]).shard_bytes, 21 * 14);
+        assert_eq!(full_shape_capacity(&[100; 3]).shard_bytes, 21 * 14);
         assert_eq!(
-            (free_capacity(&[]), free_capacity(&[140]).shard_bytes),
+            (
+                full_shape_capacity(&[]),
+                full_shape_capacity(&[140]).shard_bytes
+            ),
             (FreeCapacity::default(), 140)
         );
     }
@@ -300,9 +311,9 @@ mod tests {
             {
                 return stripe_count;
             }
-            (0..TOTAL_SHARDS).for_each(|shard| {
-                remaining_shard_capacity[shard % node_count] =
-                    remaining_shard_capacity[shard % node_count].saturating_sub(1);
+            (0..TOTAL_SHARDS).for_each(|shard_index| {
+                remaining_shard_capacity[shard_index % node_count] =
+                    remaining_shard_capacity[shard_index % node_count].saturating_sub(1);
             });
             stripe_count += 1;
         }
@@ -313,7 +324,7 @@ mod tests {
 
         #[test]
         fn estimate_matches_simulated_fill(free in prop::collection::vec(200u64..2000, 1..30)) {
-            let (estimated_stripes, stored_stripes) = (free_capacity(&free).shard_bytes / TOTAL_SHARDS as u64, simulate_fill(&free));
+            let (estimated_stripes, stored_stripes) = (full_shape_capacity(&free).shard_bytes / TOTAL_SHARDS as u64, simulate_fill(&free));
             prop_assert!(estimated_stripes.abs_diff(stored_stripes) <= 20 + stored_stripes / 50, "{} stripes estimated, {} stored", estimated_stripes, stored_stripes);
         }
     }

@@ -19,7 +19,7 @@ impl ClusterMap {
     /// Chooses the placement group for a new stripe, uniformly among the groups whose 14 disks are
     /// all usable. If `GROUP_SAMPLES_MAX` random samples find no such group, returns the sampled
     /// group with the most usable disks. Returns `None` if there are no groups.
-    pub fn choose_group(&self, seed: u64) -> Option<PlacementGroupId> {
+    pub fn choose_placement_group(&self, seed: u64) -> Option<PlacementGroupId> {
         let group_count = self.groups.len() as u64;
         let count_usable_disks = |group: &PlacementGroup| {
             group
@@ -28,21 +28,21 @@ impl ClusterMap {
                 .filter(|slot| self.is_usable(slot.disk))
                 .count()
         };
-        let mut best_group = None;
+        let mut best_sample = None;
         for attempt in 0..GROUP_SAMPLES_MAX {
             let group_index = hash_numbers(&[seed, attempt]).checked_rem(group_count)?;
             let usable_count = self
                 .groups
                 .get(group_index as usize)
                 .map_or(0, count_usable_disks);
-            if best_group.is_none_or(|(best_usable_count, _)| usable_count > best_usable_count) {
-                best_group = Some((usable_count, PlacementGroupId(group_index as u32)));
+            if best_sample.is_none_or(|(best_usable_count, _)| usable_count > best_usable_count) {
+                best_sample = Some((usable_count, PlacementGroupId(group_index as u32)));
             }
             if usable_count == TOTAL_SHARDS {
                 break;
             }
         }
-        best_group.map(|(_, group)| group)
+        best_sample.map(|(_, group_id)| group_id)
     }
 
     /// Returns the shards of a stripe on `disks` that exceed their node's even share. Moving those
@@ -68,20 +68,22 @@ impl ClusterMap {
         let writable_disks = self
             .disks
             .iter()
-            .filter(|(id, _)| self.accepts_shards(**id) && has_space(**id));
+            .filter(|(id, _)| self.accepts_substitute_shards(**id) && has_space(**id));
         let node_count = writable_disks
             .map(|(_, disk)| disk.node)
             .collect::<BTreeSet<_>>()
             .len()
             .clamp(1, total_shards);
-        let mut shards_per_node: Vec<Vec<ShardIndex>> = shards_by_node.into_values().collect();
-        shards_per_node.sort_by_key(|shards| Reverse(shards.len()));
-        let even_share =
-            |rank: usize| total_shards / node_count + usize::from(rank < total_shards % node_count);
-        shards_per_node
+        let mut shard_lists_longest_first: Vec<Vec<ShardIndex>> =
+            shards_by_node.into_values().collect();
+        shard_lists_longest_first.sort_by_key(|shards| Reverse(shards.len()));
+        let even_share = |node_rank: usize| {
+            total_shards / node_count + usize::from(node_rank < total_shards % node_count)
+        };
+        shard_lists_longest_first
             .into_iter()
             .enumerate()
-            .flat_map(|(rank, shards)| shards.into_iter().skip(even_share(rank)))
+            .flat_map(|(node_rank, shards)| shards.into_iter().skip(even_share(node_rank)))
             .collect()
     }
 
@@ -107,7 +109,7 @@ impl ClusterMap {
                 .nodes
                 .get(&disk.node)
                 .filter(|node| node.state == NodeState::Up)?;
-            (disk.state == DiskState::Up).then_some(Location {
+            (disk.state == DiskState::Up).then_some(DiskLocation {
                 disk: id,
                 node: disk.node,
                 rack: &node.rack,
@@ -118,11 +120,11 @@ impl ClusterMap {
             let selection_weight = u64::from(disk.weight.max(1)).saturating_mul(free_fraction(id));
             (selection_weight > 0).then_some((location, selection_weight))
         });
-        let weighted_locations: Vec<(Location<'_>, u64)> = weighted_locations.collect();
+        let weighted_locations: Vec<(DiskLocation<'_>, u64)> = weighted_locations.collect();
         let used_locations = other_disks
             .iter()
             .filter_map(|disk_id| locate_disk(*disk_id, self.disks.get(disk_id)?));
-        let mut used_locations: Vec<Location<'_>> = used_locations.collect();
+        let mut used_locations: Vec<DiskLocation<'_>> = used_locations.collect();
         shards_to_place
             .iter()
             .map(|&index| {
@@ -140,16 +142,16 @@ impl ClusterMap {
 
 /// A disk and its failure domains.
 #[derive(Clone, Copy)]
-struct Location<'a> {
+struct DiskLocation<'a> {
     disk: DiskId,
     node: NodeId,
     rack: &'a str,
 }
 
-impl Location<'_> {
+impl DiskLocation<'_> {
     /// Counts the stripe's shards on this location's node, rack and disk. A stripe has few shards,
     /// so scanning them is cheaper than keeping a counter for every disk in the map.
-    fn count_colocated_shards(&self, used_locations: &[Location<'_>]) -> Crowding {
+    fn count_colocated_shards(&self, used_locations: &[DiskLocation<'_>]) -> Crowding {
         let same_rack_locations = used_locations
             .iter()
             .filter(|other| other.rack == self.rack);
@@ -170,11 +172,11 @@ impl Location<'_> {
 /// Picks the disk whose failure domains hold the fewest of the stripe's shards. Ties are broken at
 /// random, in proportion to each disk's weight in `weighted_locations`.
 fn pick_least_crowded<'a>(
-    weighted_locations: &[(Location<'a>, u64)],
-    used_locations: &[Location<'_>],
+    weighted_locations: &[(DiskLocation<'a>, u64)],
+    used_locations: &[DiskLocation<'_>],
     seed: u64,
-) -> Option<Location<'a>> {
-    let mut tied_candidates: Vec<(Location<'a>, u64)> = Vec::new();
+) -> Option<DiskLocation<'a>> {
+    let mut tied_candidates: Vec<(DiskLocation<'a>, u64)> = Vec::new();
     let mut min_crowding = None;
     for &(location, selection_weight) in weighted_locations {
         let crowding = location.count_colocated_shards(used_locations);

@@ -31,12 +31,14 @@ pub fn default_group_count(disk_count: usize) -> usize {
 /// The count grows with the cluster to keep rebuilds fast. Each slot of a lost disk is rebuilt on
 /// one other disk, so fewer slots per disk mean less parallelism.
 pub fn recommended_group_count(disk_count: usize, feature_level: Level) -> usize {
-    let count = disk_count
+    let needed_group_count = disk_count
         .saturating_mul(SLOTS_PER_DISK_MIN)
         .div_ceil(TOTAL_SHARDS);
-    match count.clamp(GROUPS_MIN, group_count_max(feature_level)) {
-        count if count > LEGACY_GROUPS_MAX => count.next_multiple_of(EXTENDED_GROUPS_STEP),
-        count => count.next_power_of_two(),
+    match needed_group_count.clamp(GROUPS_MIN, group_count_max(feature_level)) {
+        needed_group_count if needed_group_count > LEGACY_GROUPS_MAX => {
+            needed_group_count.next_multiple_of(EXTENDED_GROUPS_STEP)
+        }
+        needed_group_count => needed_group_count.next_power_of_two(),
     }
 }
 

@@ -25,7 +25,7 @@ pub struct MapDelta {
     group_count: u32,
     /// New or changed slots, ordered by placement group and shard index. A slot assigns one shard
     /// index of a placement group to a disk.
-    slots: Vec<ChangedSlot>,
+    changed_slots: Vec<ChangedSlot>,
     /// Checksum of the later map.
     checksum: u64,
 }
@@ -53,7 +53,7 @@ impl MapDelta {
     /// `target_node_tolerance`. If the maps differ in that field, applying the delta fails with
     /// `ChecksumMismatch`.
     pub fn between(old_map: &ClusterMap, new_map: &ClusterMap) -> Self {
-        let mut slots: Vec<ChangedSlot> = Vec::new();
+        let mut changed_slots: Vec<ChangedSlot> = Vec::new();
         for (group_index, new_group) in new_map.groups.iter().enumerate() {
             let old_group: Option<&PlacementGroup> = old_map.groups.get(group_index);
             if old_group == Some(new_group) {
@@ -62,7 +62,7 @@ impl MapDelta {
             for index in ShardIndex::all() {
                 let slot: &Slot = new_group.slot(index);
                 if old_group.map(|group| group.slot(index)) != Some(slot) {
-                    slots.push(ChangedSlot {
+                    changed_slots.push(ChangedSlot {
                         group: PlacementGroupId(group_index as u32),
                         index,
                         slot: slot.clone(),
@@ -76,8 +76,8 @@ impl MapDelta {
             nodes: diff_entries(&old_map.nodes, &new_map.nodes),
             disks: diff_entries(&old_map.disks, &new_map.disks),
             group_count: new_map.groups.len() as u32,
-            slots,
-            checksum: checksum(new_map),
+            changed_slots,
+            checksum: map_checksum(new_map),
         }
     }
 
@@ -108,7 +108,7 @@ impl MapDelta {
             expected_checksum = Some(delta.checksum);
         }
         match expected_checksum {
-            Some(expected_checksum) if checksum(&map) != expected_checksum => {
+            Some(expected_checksum) if map_checksum(&map) != expected_checksum => {
                 Err(DeltaError::ChecksumMismatch)
             }
             _ => Ok(map),
@@ -122,7 +122,7 @@ impl MapDelta {
         // A valid delta lists every slot of each new group. Verify this before resizing, so that a
         // corrupt `group_count` cannot cause a large allocation.
         let group_count: usize = self.group_count as usize;
-        if group_count.saturating_sub(map.groups.len()) > self.slots.len() / TOTAL_SHARDS {
+        if group_count.saturating_sub(map.groups.len()) > self.changed_slots.len() / TOTAL_SHARDS {
             return Err(DeltaError::ChecksumMismatch);
         }
         let placeholder_slot = || Slot {
@@ -132,7 +132,7 @@ impl MapDelta {
         map.groups.resize_with(group_count, || PlacementGroup {
             slots: std::array::from_fn(|_| placeholder_slot()),
         });
-        for ChangedSlot { group, index, slot } in &self.slots {
+        for ChangedSlot { group, index, slot } in &self.changed_slots {
             let placement_group: Option<&mut PlacementGroup> = map.groups.get_mut(group.0 as usize);
             placement_group.ok_or(DeltaError::ChecksumMismatch)?.slots[index.get()]
                 .clone_from(slot);
@@ -161,19 +161,19 @@ fn diff_entries<K: Ord + Copy, V: PartialEq + Clone>(
 }
 
 fn apply_entry_changes<K: Ord + Copy, V: Clone>(
-    map: &mut BTreeMap<K, V>,
+    entries: &mut BTreeMap<K, V>,
     changes: &BTreeMap<K, Option<V>>,
 ) {
     for (key, value) in changes {
         match value {
-            Some(value) => map.insert(*key, value.clone()),
-            None => map.remove(key),
+            Some(value) => entries.insert(*key, value.clone()),
+            None => entries.remove(key),
         };
     }
 }
 
 /// Checksums the encoded map.
-fn checksum(map: &ClusterMap) -> u64 {
+fn map_checksum(map: &ClusterMap) -> u64 {
     let bytes: Vec<u8> = map.to_bytes();
     let (words, tail_bytes) = bytes.as_chunks::<8>();
     let last_word: [u8; 8] =
@@ -190,7 +190,7 @@ mod tests {
     use super::*;
     use crate::{DiskState, NodeState, plan};
 
-    fn cluster(node_count: u32) -> ClusterMap {
+    fn make_map(node_count: u32) -> ClusterMap {
         let make_node = |id: u32| {
             let endpoints = vec![format!("tcp:10.0.0.{id}:7000")];
             (
@@ -228,7 +228,7 @@ mod tests {
 
     #[test]
     fn node_down_delta_is_small() {
-        let old_map = cluster(40);
+        let old_map = make_map(40);
         let mut new_map = ClusterMap {
             epoch: Epoch(6),
             ..old_map.clone()
@@ -236,7 +236,7 @@ mod tests {
         new_map.nodes.get_mut(&NodeId(7)).unwrap().state = NodeState::Down;
         let delta = MapDelta::between(&old_map, &new_map);
         assert_eq!(delta.apply(&old_map).as_ref(), Ok(&new_map));
-        assert!(delta.slots.is_empty() && delta.disks.is_empty() && delta.nodes.len() == 1);
+        assert!(delta.changed_slots.is_empty() && delta.disks.is_empty() && delta.nodes.len() == 1);
         let mut later_map = ClusterMap {
             epoch: Epoch(9),
             ..new_map.clone()
@@ -246,7 +246,7 @@ mod tests {
             sources: vec![DiskId(1)],
         };
         let next_delta = MapDelta::between(&new_map, &later_map);
-        assert_eq!(next_delta.slots.len(), 1);
+        assert_eq!(next_delta.changed_slots.len(), 1);
         assert_eq!(
             MapDelta::apply_all([&delta, &next_delta], &old_map),
             Ok(later_map)
@@ -259,7 +259,7 @@ mod tests {
 
     #[test]
     fn wrong_base_map_is_detected() {
-        let old_map = cluster(20);
+        let old_map = make_map(20);
         let mut new_map = ClusterMap {
             epoch: Epoch(6),
             ..old_map.clone()

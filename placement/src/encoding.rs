@@ -24,14 +24,14 @@ impl Serialize for ClusterMap {
             nodes,
             disks,
             groups,
-            target_node_tolerance: node_losses,
+            target_node_tolerance,
         } = self;
-        if *node_losses == 0 && *epoch != EXTENDED_FORMAT_MARKER {
+        if *target_node_tolerance == 0 && *epoch != EXTENDED_FORMAT_MARKER {
             (epoch, nodes, disks, groups).serialize(serializer)
         } else {
             (
                 EXTENDED_FORMAT_MARKER,
-                node_losses,
+                target_node_tolerance,
                 epoch,
                 nodes,
                 disks,
@@ -46,13 +46,13 @@ impl<'de> Deserialize<'de> for ClusterMap {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         // postcard stores no length for a tuple, so the visitor can stop after the four values of
         // the short encoding.
-        deserializer.deserialize_tuple(EXTENDED_VALUE_COUNT, MapVisitor)
+        deserializer.deserialize_tuple(EXTENDED_VALUE_COUNT, ClusterMapVisitor)
     }
 }
 
-struct MapVisitor;
+struct ClusterMapVisitor;
 
-impl<'de> Visitor<'de> for MapVisitor {
+impl<'de> Visitor<'de> for ClusterMapVisitor {
     type Value = ClusterMap;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -60,7 +60,7 @@ impl<'de> Visitor<'de> for MapVisitor {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut values: A) -> Result<ClusterMap, A::Error> {
-        let (node_losses, epoch) = match next_value(&mut values)? {
+        let (target_node_tolerance, epoch) = match next_value(&mut values)? {
             EXTENDED_FORMAT_MARKER => (next_value(&mut values)?, next_value(&mut values)?),
             epoch => (0, epoch),
         };
@@ -69,7 +69,7 @@ impl<'de> Visitor<'de> for MapVisitor {
             nodes: next_value(&mut values)?,
             disks: next_value(&mut values)?,
             groups: next_value(&mut values)?,
-            target_node_tolerance: node_losses,
+            target_node_tolerance,
         })
     }
 }

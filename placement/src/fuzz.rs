@@ -6,7 +6,8 @@
 
 use crate::{ClusterMap, PlacementGroup, rebalance};
 use tenfour_types::{
-    Digest, LeaseId, MetaGroupId, Override, PlacementGroupId, ShardIndex, StripeId, StripeRow, Wire,
+    Digest, LeaseId, MetaGroupId, PlacementGroupId, PlacementOverride, ShardIndex, StripeId,
+    StripeRow, Wire,
 };
 
 /// Maps with more groups or disks than these limits skip the rebalancing check, which would be too
@@ -35,13 +36,13 @@ pub fn map(bytes: &[u8]) -> bool {
 
 fn exercise_queries(map: &ClusterMap, seed: u64) {
     assert!(map.healthy_group_count() <= map.groups.len());
-    let Some(group) = map.choose_group(seed) else {
+    let Some(group_id) = map.choose_placement_group(seed) else {
         return assert!(map.groups.is_empty());
     };
-    assert!(map.placement_group(group).is_some());
+    assert!(map.placement_group(group_id).is_some());
     let all_shards: Vec<ShardIndex> = ShardIndex::all().collect();
     let group_disks: Vec<_> = map
-        .placement_group(group)
+        .placement_group(group_id)
         .into_iter()
         .flat_map(|placement_group| &placement_group.slots)
         .map(|slot| slot.disk)
@@ -55,14 +56,14 @@ fn exercise_queries(map: &ClusterMap, seed: u64) {
             assert!(absent_shards.contains(&index) && map.is_usable(disk));
         }
     }
-    for group in [group, PlacementGroupId(u32::MAX)] {
-        let row = stripe(map, group);
-        let override_holders = map
+    for group_id in [group_id, PlacementGroupId(u32::MAX)] {
+        let row = stripe_with_override(map, group_id);
+        let overridden_shard_disks = map
             .shard_locations(&row, all_shards[13])
             .collect::<Vec<_>>();
-        assert_eq!(override_holders, [row.overrides[0].disk]);
+        assert_eq!(overridden_shard_disks, [row.overrides[0].disk]);
         let slot = map
-            .placement_group(group)
+            .placement_group(group_id)
             .map(|placement_group| placement_group.slot(all_shards[0]));
         let slot_disks = slot
             .into_iter()
@@ -79,7 +80,7 @@ fn exercise_queries(map: &ClusterMap, seed: u64) {
     }
 }
 
-fn stripe(map: &ClusterMap, group: PlacementGroupId) -> StripeRow {
+fn stripe_with_override(map: &ClusterMap, group_id: PlacementGroupId) -> StripeRow {
     let id = StripeId {
         meta_group: MetaGroupId(1),
         lease: LeaseId(1),
@@ -88,13 +89,13 @@ fn stripe(map: &ClusterMap, group: PlacementGroupId) -> StripeRow {
     let index = ShardIndex::all().last();
     let disk = map.disks.keys().next().copied().unwrap_or_default();
     let overrides = index
-        .map(|index| Override { index, disk })
+        .map(|index| PlacementOverride { index, disk })
         .into_iter()
         .collect();
     let digests = [Digest([0; 16]); 14];
     StripeRow {
         id,
-        group,
+        group: group_id,
         epoch: map.epoch,
         data_bytes: 1,
         live_bytes: 1,
@@ -107,10 +108,10 @@ fn stripe(map: &ClusterMap, group: PlacementGroupId) -> StripeRow {
 /// `reassign_lost_slots` moves slots only to eligible disks, and that `next_moves` agrees with
 /// `rebalance`.
 fn check_replan(map: &ClusterMap) {
-    let groups = rebalance(&map.groups, map);
-    assert_eq!(groups.len(), map.groups.len());
-    let moves = crate::diff(&map.groups, &groups);
-    assert_eq!(count_changed_slots(map, &groups), moves.len());
+    let rebalanced_groups = rebalance(&map.groups, map);
+    assert_eq!(rebalanced_groups.len(), map.groups.len());
+    let moves = crate::diff(&map.groups, &rebalanced_groups);
+    assert_eq!(count_changed_slots(map, &rebalanced_groups), moves.len());
     let no_eligible_disk = map.disks.values().all(|disk| {
         let node = map.nodes.get(&disk.node);
         disk.state != crate::DiskState::Up
@@ -121,12 +122,13 @@ fn check_replan(map: &ClusterMap) {
             .get(id)
             .is_some_and(|disk| disk.state == crate::DiskState::Up)
     };
-    let refill_moves = crate::diff(&map.groups, &crate::reassign_lost_slots(&map.groups, map));
+    let reassignment_moves =
+        crate::diff(&map.groups, &crate::reassign_lost_slots(&map.groups, map));
     assert!(
-        refill_moves
+        reassignment_moves
             .iter()
-            .all(|slot_move| is_eligible(&slot_move.to)),
-        "{refill_moves:?}"
+            .all(|slot_move| is_eligible(&slot_move.to_disk)),
+        "{reassignment_moves:?}"
     );
     let pending_moves = crate::next_moves(map, 5);
     assert!(
@@ -138,16 +140,16 @@ fn check_replan(map: &ClusterMap) {
     );
     assert!(
         no_eligible_disk
-            || groups
+            || rebalanced_groups
                 .iter()
                 .flat_map(|group| &group.slots)
                 .all(|slot| is_eligible(&slot.disk))
     );
 }
 
-fn count_changed_slots(map: &ClusterMap, groups: &[PlacementGroup]) -> usize {
-    let slot_disks = |groups: &[PlacementGroup]| {
-        groups
+fn count_changed_slots(map: &ClusterMap, new_groups: &[PlacementGroup]) -> usize {
+    let slot_disks = |new_groups: &[PlacementGroup]| {
+        new_groups
             .iter()
             .flat_map(|placement_group| &placement_group.slots)
             .map(|slot| slot.disk)
@@ -155,7 +157,7 @@ fn count_changed_slots(map: &ClusterMap, groups: &[PlacementGroup]) -> usize {
     };
     slot_disks(&map.groups)
         .into_iter()
-        .zip(slot_disks(groups))
+        .zip(slot_disks(new_groups))
         .filter(|(old, new)| old != new)
         .count()
 }
@@ -171,7 +173,7 @@ mod tests {
     use crate::{Disk, DiskState, Node, NodeState, plan};
     use tenfour_types::{DiskId, Epoch, NodeId};
 
-    fn cluster(node_count: u32, group_count: usize) -> ClusterMap {
+    fn make_map(node_count: u32, group_count: usize) -> ClusterMap {
         let make_node = |id: u32| {
             let endpoints = vec![format!("tcp:127.0.0.1:{}", 7000 + id), "shm:/run/t".into()];
             (
@@ -205,20 +207,20 @@ mod tests {
 
     #[test]
     fn maps_round_trip_and_can_be_planned() {
-        let mut moving_map = cluster(16, 4);
+        let mut moving_map = make_map(16, 4);
         moving_map.disks.get_mut(&DiskId(3)).unwrap().state = DiskState::Poisoned;
         moving_map.nodes.get_mut(&NodeId(5)).unwrap().state = NodeState::Out;
         moving_map.groups = rebalance(&moving_map.groups, &moving_map);
         moving_map.nodes.get_mut(&NodeId(7)).unwrap().state = NodeState::Down;
-        let mut inconsistent_map = cluster(2, 1);
+        let mut inconsistent_map = make_map(2, 1);
         inconsistent_map.disks.get_mut(&DiskId(0)).unwrap().weight = u32::MAX;
         inconsistent_map.disks.get_mut(&DiskId(1)).unwrap().weight = 0;
         inconsistent_map.groups[0].slots[4].disk = DiskId(u32::MAX);
         inconsistent_map.groups[0].slots[5].sources = vec![DiskId(9); 5];
         let seeds = [
             ("empty", ClusterMap::default().to_bytes()),
-            ("one-node", cluster(1, 1).to_bytes()),
-            ("three-nodes", cluster(3, 2).to_bytes()),
+            ("one-node", make_map(1, 1).to_bytes()),
+            ("three-nodes", make_map(3, 2).to_bytes()),
             ("moving", moving_map.to_bytes()),
             ("absurd", inconsistent_map.to_bytes()),
         ];

@@ -20,7 +20,7 @@
 //! - Nothing moves to a node that is down.
 
 use crate::map::{ClusterMap, DiskState, NodeState, PlacementGroup, Slot};
-use crate::moves::{Move, diff};
+use crate::moves::{PlannedMove, diff};
 use crate::plan::{rebalance, slot_after_move};
 use crate::redundancy::node_tolerance;
 use crate::spread::{FailureDomains, ShardCounts};
@@ -41,7 +41,7 @@ pub struct PendingMoves {
     /// Number of moves not yet started, including those in `next`.
     pub unstarted_count: usize,
     /// The moves to start now.
-    pub next: Vec<Move>,
+    pub next: Vec<PlannedMove>,
 }
 
 impl ClusterMap {
@@ -74,16 +74,16 @@ pub fn next_moves(map: &ClusterMap, max_concurrent: usize) -> PendingMoves {
 /// progress are stuck on full disks or unreadable stripes. To bound the total, a disk receives
 /// extra moves only while its number of incoming slots is below `max_concurrent / 2 / disk count`.
 pub fn moves_beyond_limit(map: &ClusterMap, max_concurrent: usize) -> PendingMoves {
-    let mut incoming_slots: BTreeMap<DiskId, usize> = BTreeMap::new();
+    let mut incoming_slot_counts: BTreeMap<DiskId, usize> = BTreeMap::new();
     let moving_slots = map
         .groups
         .iter()
         .flat_map(|placement_group| &placement_group.slots)
         .filter(|slot| !slot.sources.is_empty());
-    moving_slots.for_each(|slot| *incoming_slots.entry(slot.disk).or_default() += 1);
+    moving_slots.for_each(|slot| *incoming_slot_counts.entry(slot.disk).or_default() += 1);
     let max_incoming = max_concurrent / 2 / map.disks.len().max(1);
     let has_few_incoming = |disk_id| {
-        incoming_slots
+        incoming_slot_counts
             .get(&disk_id)
             .is_none_or(|slot_count| *slot_count < max_incoming)
     };
@@ -96,17 +96,17 @@ fn select_moves(
     is_allowed_destination: impl Fn(DiskId) -> bool,
 ) -> PendingMoves {
     let moves = diff(&map.groups, &rebalance(&map.groups, map));
-    let remaining = moves.len();
-    let mut moves_by_group: BTreeMap<_, Vec<Move>> = BTreeMap::new();
+    let unstarted_count = moves.len();
+    let mut moves_by_group: BTreeMap<_, Vec<PlannedMove>> = BTreeMap::new();
     for slot_move in moves {
         moves_by_group
-            .entry(slot_move.group)
+            .entry(slot_move.group_id)
             .or_default()
             .push(slot_move);
     }
-    let is_ready = |slot_move: &Move| {
+    let is_ready = |slot_move: &PlannedMove| {
         let is_previous_move_complete =
-            map.placement_group(slot_move.group)
+            map.placement_group(slot_move.group_id)
                 .is_some_and(|placement_group| {
                     placement_group.slot(slot_move.index).sources.is_empty()
                 });
@@ -118,8 +118,8 @@ fn select_moves(
             .get(&slot_move.from)
             .is_none_or(|disk| disk.state != DiskState::Up);
         is_previous_move_complete
-            && is_allowed_destination(slot_move.to)
-            && map.is_usable(slot_move.to)
+            && is_allowed_destination(slot_move.to_disk)
+            && map.is_usable(slot_move.to_disk)
             && (is_source_being_removed || map.is_usable(slot_move.from))
     };
     let mut ready_groups: Vec<_> = moves_by_group
@@ -127,9 +127,9 @@ fn select_moves(
         .filter(|(_, moves)| moves.iter().all(is_ready))
         .collect();
     let shape = map.shape();
-    ready_groups.sort_by_key(|(group, _)| {
+    ready_groups.sort_by_key(|(group_id, _)| {
         let disks = map
-            .placement_group(*group)
+            .placement_group(*group_id)
             .into_iter()
             .flat_map(|placement_group| {
                 shape.shards().map(|index| placement_group.slot(index).disk)
@@ -145,7 +145,7 @@ fn select_moves(
         next_batch.extend(moves);
     }
     PendingMoves {
-        unstarted_count: remaining,
+        unstarted_count,
         next: next_batch,
     }
 }
@@ -216,29 +216,29 @@ pub fn move_slots_back_to_node(map: &ClusterMap, node: NodeId) -> Vec<PlacementG
         return groups;
     }
     for group in &mut groups {
-        let mut counts = ShardCounts::new(&domains);
+        let mut shard_counts = ShardCounts::new(&domains);
         group
             .slots
             .iter()
             .filter_map(|slot| domains.disk_index_of(slot.disk))
-            .for_each(|disk_index| counts.add(disk_index));
+            .for_each(|disk_index| shard_counts.add_shard(disk_index));
         for slot in &mut group.slots {
             let Some(original_disk) = slot.sources.iter().copied().find(is_on_node) else {
                 continue;
             };
-            let (Some(current_index), Some(original_index)) = (
+            let (Some(current_disk_index), Some(original_disk_index)) = (
                 domains.disk_index_of(slot.disk),
                 domains.disk_index_of(original_disk),
             ) else {
                 continue;
             };
-            counts.remove(current_index);
-            let should_move_back =
-                counts.crowding(original_index) <= counts.crowding(current_index);
-            counts.add(if should_move_back {
-                original_index
+            shard_counts.remove_shard(current_disk_index);
+            let should_move_back = shard_counts.crowding(original_disk_index)
+                <= shard_counts.crowding(current_disk_index);
+            shard_counts.add_shard(if should_move_back {
+                original_disk_index
             } else {
-                current_index
+                current_disk_index
             });
             if should_move_back {
                 *slot = slot_after_move(slot, original_disk, map);

@@ -10,7 +10,7 @@
 //! ([`reassign_lost_slots`]), and when disks are added or removed ([`rebalance`], or step by step
 //! with [`next_moves`]). Map changes are sent as [`MapDelta`]s.
 //!
-//! For a single stripe, the crate chooses the placement group ([`ClusterMap::choose_group`]) and
+//! For a single stripe, the crate chooses the placement group ([`ClusterMap::choose_placement_group`]) and
 //! replacements for unavailable disks ([`ClusterMap::choose_substitutes`]). It also lists the disks
 //! from which to read a shard ([`ClusterMap::shard_locations`]).
 //!
@@ -52,10 +52,10 @@ pub use growth::{
     PendingMoves, move_slots_back_to_node, moves_beyond_limit, next_moves, replace_node,
 };
 pub use map::{ClusterMap, Disk, DiskState, Node, NodeState, PlacementGroup, Slot};
-pub use moves::{Move, diff};
+pub use moves::{PlannedMove, diff};
 pub use plan::{plan, reassign_lost_slots, rebalance};
 pub use redundancy::{Redundancy, min_node_tolerance, node_tolerance, tolerance_with_even_spread};
-pub use shape::{NODE_LOSSES_DEFAULT, NODE_LOSSES_MAX, widest_shape};
+pub use shape::{NODE_TOLERANCE_DEFAULT, NODE_TOLERANCE_MAX, widest_shape};
 pub use tolerance::Tolerance;
 
 /// Hashes a few numbers with the splitmix64 finalizer. The result is the same on every machine.

@@ -123,7 +123,7 @@ impl ClusterMap {
 
     /// Whether a disk can receive shards as a substitute for another disk: it is usable, and
     /// neither draining nor held.
-    pub fn accepts_shards(&self, disk_id: DiskId) -> bool {
+    pub fn accepts_substitute_shards(&self, disk_id: DiskId) -> bool {
         self.is_usable(disk_id)
             && self
                 .disks
@@ -205,9 +205,9 @@ impl ClusterMap {
     /// needed: new shards are only on the current disk, and older shards may be on any previous
     /// one.
     pub fn guaranteed_holder(&self, slot: &Slot) -> Option<DiskId> {
-        let mut candidates = std::iter::once(&slot.disk).chain(&slot.sources);
+        let mut slot_disks = std::iter::once(&slot.disk).chain(&slot.sources);
         let holder = slot.sources.first().unwrap_or(&slot.disk);
-        candidates
+        slot_disks
             .all(|disk| self.is_usable(*disk))
             .then_some(*holder)
     }
@@ -228,9 +228,9 @@ impl ClusterMap {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tenfour_types::{Digest, LeaseId, MetaGroupId, Override, StripeId};
+    use tenfour_types::{Digest, LeaseId, MetaGroupId, PlacementOverride, StripeId};
 
-    fn map() -> ClusterMap {
+    fn make_map() -> ClusterMap {
         let make_node = |id: u32| {
             let endpoints = vec![format!("tcp:127.0.0.1:{}", 7000 + id)];
             (
@@ -267,7 +267,7 @@ mod tests {
         }
     }
 
-    fn stripe(overrides: Vec<Override>) -> StripeRow {
+    fn stripe_with_overrides(overrides: Vec<PlacementOverride>) -> StripeRow {
         let id = StripeId {
             meta_group: MetaGroupId(1),
             lease: LeaseId(1),
@@ -286,20 +286,23 @@ mod tests {
     }
 
     #[test]
-    fn holders_returns_override_or_else_home_disk_then_previous_disks() {
-        let mut map = map();
+    fn shard_locations_are_ordered_by_preference() {
+        let mut map = make_map();
         map.groups[0].slots[2].sources = vec![DiskId(14), DiskId(9)];
         let shard_2 = ShardIndex::new(2).unwrap();
-        let holders = |map: &ClusterMap, stripe: &StripeRow| {
+        let location_ids = |map: &ClusterMap, stripe: &StripeRow| {
             map.shard_locations(stripe, shard_2)
                 .map(|disk| disk.0)
                 .collect::<Vec<_>>()
         };
-        assert_eq!(holders(&map, &stripe(Vec::new())), [2, 14, 9]);
         assert_eq!(
-            holders(
+            location_ids(&map, &stripe_with_overrides(Vec::new())),
+            [2, 14, 9]
+        );
+        assert_eq!(
+            location_ids(
                 &map,
-                &stripe(vec![Override {
+                &stripe_with_overrides(vec![PlacementOverride {
                     index: shard_2,
                     disk: DiskId(7)
                 }])
@@ -307,25 +310,25 @@ mod tests {
             [7]
         );
         assert_eq!(
-            holders(
+            location_ids(
                 &map,
                 &StripeRow {
                     group: PlacementGroupId(99),
-                    ..stripe(Vec::new())
+                    ..stripe_with_overrides(Vec::new())
                 }
             ),
             [0u32; 0]
         );
         map.disks.get_mut(&DiskId(14)).unwrap().state = DiskState::Poisoned;
         assert_eq!(
-            holders(&map, &stripe(Vec::new())),
+            location_ids(&map, &stripe_with_overrides(Vec::new())),
             [2, 9, 14],
             "a lost disk is tried last"
         );
         map.disks.get_mut(&DiskId(2)).unwrap().state = DiskState::Poisoned;
         map.groups[0].slots[2].sources.clear();
         assert_eq!(
-            holders(&map, &stripe(Vec::new())),
+            location_ids(&map, &stripe_with_overrides(Vec::new())),
             [2],
             "a lost disk must be returned while the slot is still assigned to it"
         );
@@ -333,7 +336,7 @@ mod tests {
 
     #[test]
     fn moving_slot_is_readable_only_if_current_and_previous_disks_are_usable() {
-        let mut map = map();
+        let mut map = make_map();
         let make_slot = |sources: &[u32]| Slot {
             disk: DiskId(2),
             sources: sources.iter().copied().map(DiskId).collect(),
@@ -361,7 +364,7 @@ mod tests {
 
     #[test]
     fn group_is_healthy_only_with_usable_disks_and_no_moving_slots() {
-        let mut map = map();
+        let mut map = make_map();
         assert_eq!(map.healthy_group_count(), 1);
         map.groups[0].slots[0].sources = vec![DiskId(14)];
         assert_eq!(map.healthy_group_count(), 0);
@@ -376,7 +379,7 @@ mod tests {
 
     #[test]
     fn map_round_trips_and_truncation_does_not_panic() {
-        let map = map();
+        let map = make_map();
         let bytes = map.to_bytes();
         assert_eq!(ClusterMap::from_bytes(&bytes), Ok(map));
         for length in 0..bytes.len() {

@@ -9,7 +9,7 @@ use crate::map::{ClusterMap, DiskState, NodeState};
 use crate::redundancy::node_tolerance;
 use std::collections::BTreeMap;
 use tenfour_types::limits::TOTAL_SHARDS;
-use tenfour_types::{DiskId, NodeId, Override, ShardIndex, StripeRow};
+use tenfour_types::{DiskId, NodeId, PlacementOverride, ShardIndex, StripeRow};
 
 impl ClusterMap {
     /// Whether a misplaced shard should stay where it is, because the stripe would survive fewer
@@ -21,7 +21,7 @@ impl ClusterMap {
     pub fn should_stay_misplaced(&self, row: &StripeRow, index: ShardIndex) -> bool {
         if !row
             .override_for(index)
-            .is_some_and(|disk| self.accepts_shards(disk))
+            .is_some_and(|disk| self.accepts_substitute_shards(disk))
         {
             return false;
         }
@@ -48,7 +48,7 @@ impl ClusterMap {
         index: ShardIndex,
         accepts_shards: impl Fn(DiskId) -> bool,
     ) -> bool {
-        let can_return_home = |shard_override: &Override| {
+        let can_return_home = |shard_override: &PlacementOverride| {
             self.home_disk_of(row, shard_override.index)
                 .is_some_and(|home_disk| self.is_usable(home_disk) && accepts_shards(home_disk))
                 && !self.should_stay_misplaced(row, shard_override.index)
@@ -57,16 +57,19 @@ impl ClusterMap {
             return false;
         }
         let tolerance_after_repair = |is_repaired: &dyn Fn(ShardIndex) -> bool| {
-            let holder = |index| match row.override_for(index) {
+            let disk_of_shard = |index| match row.override_for(index) {
                 None if is_repaired(index) => self.home_disk_of(row, index),
                 Some(override_disk) => Some(override_disk),
                 None => self.guaranteed_holder(self.placement_group(row.group)?.slot(index)),
             };
-            let holders = row
+            let shard_disks = row
                 .shards()
-                .filter_map(holder)
+                .filter_map(disk_of_shard)
                 .filter(|disk| self.is_usable(*disk));
-            node_tolerance(holders.filter_map(|disk| self.node_of(disk)), row.shape())
+            node_tolerance(
+                shard_disks.filter_map(|disk| self.node_of(disk)),
+                row.shape(),
+            )
         };
         // The group's other moves may complete before or after this one, so take the worse of the
         // two cases.
@@ -83,10 +86,12 @@ impl ClusterMap {
         has_space: impl Fn(DiskId) -> bool,
     ) -> Vec<(ShardIndex, DiskId)> {
         let redundancy_before = self.redundancy(row);
-        let cannot_return_home = |shard_override: &&Override| {
+        let cannot_return_home = |shard_override: &&PlacementOverride| {
             !self
                 .home_disk_of(row, shard_override.index)
-                .is_some_and(|home_disk| self.accepts_shards(home_disk) && has_space(home_disk))
+                .is_some_and(|home_disk| {
+                    self.accepts_substitute_shards(home_disk) && has_space(home_disk)
+                })
         };
         let movable_shards: Vec<ShardIndex> = row
             .overrides
@@ -138,7 +143,7 @@ impl ClusterMap {
         movable_shards: &[ShardIndex],
         has_space: impl Fn(DiskId) -> bool,
     ) -> Option<(ShardIndex, DiskId)> {
-        let holder = |index| {
+        let disk_of_shard = |index| {
             self.shard_locations(row, index)
                 .next()
                 .filter(|disk| !self.needs_rebuild(*disk))
@@ -146,17 +151,17 @@ impl ClusterMap {
         let mut shards_per_node: BTreeMap<NodeId, usize> = BTreeMap::new();
         let nodes = row
             .shards()
-            .filter_map(|index| self.node_of(holder(index)?));
+            .filter_map(|index| self.node_of(disk_of_shard(index)?));
         nodes.for_each(|node| *shards_per_node.entry(node).or_default() += 1);
         let colocated_shard_count = |index: ShardIndex| {
-            holder(index)
+            disk_of_shard(index)
                 .and_then(|disk| self.node_of(disk))
                 .and_then(|node| shards_per_node.get(&node))
                 .copied()
         };
         let index = movable_shards.iter().copied().max_by_key(|index| {
             (
-                holder(*index).is_none(),
+                disk_of_shard(*index).is_none(),
                 colocated_shard_count(*index),
                 *index,
             )
@@ -164,7 +169,7 @@ impl ClusterMap {
         let other_disks: Vec<DiskId> = row
             .shards()
             .filter(|other| *other != index)
-            .filter_map(holder)
+            .filter_map(disk_of_shard)
             .collect();
         let free_fraction = |disk| u64::from(has_space(disk));
         let (_, destination) = self
@@ -189,8 +194,8 @@ mod tests {
     use crate::{plan, rebalance};
     use tenfour_types::{Digest, Epoch, LeaseId, MetaGroupId, PlacementGroupId, StripeId};
 
-    fn add_nodes(map: &mut ClusterMap, nodes: std::ops::RangeInclusive<u32>) {
-        for id in nodes {
+    fn add_nodes(map: &mut ClusterMap, node_ids: std::ops::RangeInclusive<u32>) {
+        for id in node_ids {
             let node = Node {
                 endpoints: Vec::new(),
                 rack: "r".to_owned(),
@@ -209,7 +214,7 @@ mod tests {
     }
 
     /// Returns a stripe whose shards are placed round-robin on the given nodes.
-    fn stripe(map: &ClusterMap, nodes: &[u32]) -> StripeRow {
+    fn stripe_on_nodes(map: &ClusterMap, node_ids: &[u32]) -> StripeRow {
         let id = StripeId {
             meta_group: MetaGroupId(1),
             lease: LeaseId(1),
@@ -225,9 +230,9 @@ mod tests {
             digests,
             overrides: Vec::new(),
         };
-        let make_override = |index: ShardIndex| Override {
+        let make_override = |index: ShardIndex| PlacementOverride {
             index,
-            disk: DiskId(nodes[index.get() % nodes.len()]),
+            disk: DiskId(node_ids[index.get() % node_ids.len()]),
         };
         row.overrides = ShardIndex::all()
             .map(make_override)
@@ -243,9 +248,9 @@ mod tests {
         let mut map = ClusterMap::default();
         add_nodes(&mut map, 1..=14);
         map.groups = plan(&map, 1);
-        let concentrated_stripe = stripe(&map, &[12, 13, 14]);
+        let concentrated_stripe = stripe_on_nodes(&map, &[12, 13, 14]);
         assert_eq!(map.redundancy(&concentrated_stripe).node_tolerance, Some(0));
-        let respread = |map: &ClusterMap, has_space: &dyn Fn(DiskId) -> bool| {
+        let move_count_and_tolerance = |map: &ClusterMap, has_space: &dyn Fn(DiskId) -> bool| {
             let mut row = concentrated_stripe.clone();
             let moves = map.plan_misplaced_shard_moves(&row, has_space);
             for (index, destination) in &moves {
@@ -259,22 +264,25 @@ mod tests {
             (moves.len(), map.redundancy(&row).node_tolerance)
         };
         assert_eq!(
-            respread(&map, &|disk| disk.0 > 11),
+            move_count_and_tolerance(&map, &|disk| disk.0 > 11),
             (0, Some(0)),
             "no shard should move if no other disk has space"
         );
         assert_eq!(
-            respread(&map, &|_| true),
+            move_count_and_tolerance(&map, &|_| true),
             (0, Some(0)),
             "shards that can return home should not move elsewhere"
         );
         add_nodes(&mut map, 15..=18);
-        let (move_count, tolerance) = respread(&map, &|disk| disk.0 > 11);
+        let (move_count, tolerance) = move_count_and_tolerance(&map, &|disk| disk.0 > 11);
         assert!(
             move_count < 14 && tolerance == Some(2),
             "{move_count} {tolerance:?}"
         );
-        assert_eq!(respread(&map, &|disk| disk.0 == 15).1, Some(1));
+        assert_eq!(
+            move_count_and_tolerance(&map, &|disk| disk.0 == 15).1,
+            Some(1)
+        );
     }
 
     #[test]
@@ -290,27 +298,27 @@ mod tests {
         };
         let mut row = StripeRow {
             id,
-            ..stripe(&map, &[1])
+            ..stripe_on_nodes(&map, &[1])
         };
         let index = ShardIndex::new(3).unwrap();
-        row.overrides = vec![Override {
+        row.overrides = vec![PlacementOverride {
             index,
             disk: DiskId(15),
         }];
         let home_disk = map.home_disk_of(&row, index).unwrap();
-        let respread =
+        let plan_moves =
             |map: &ClusterMap| map.plan_misplaced_shard_moves(&row, |disk| disk != home_disk);
-        assert_eq!(respread(&map), []);
+        assert_eq!(plan_moves(&map), []);
         map.nodes.get_mut(&NodeId(15)).unwrap().state = NodeState::Down;
         assert_eq!(
-            respread(&map),
+            plan_moves(&map),
             [],
             "shards on a node that is down but not out must not move"
         );
         for state in [DiskState::Poisoned, DiskState::Out] {
             map.nodes.get_mut(&NodeId(15)).unwrap().state = NodeState::Up;
             map.disks.get_mut(&DiskId(15)).unwrap().state = state;
-            let moves = respread(&map);
+            let moves = plan_moves(&map);
             assert!(
                 matches!(moves[..], [(moved_index, DiskId(16 | 17))] if moved_index == index),
                 "{moves:?}"
@@ -334,11 +342,11 @@ mod tests {
         add_nodes(&mut map, 1..=3);
         map.groups = plan(&map, 1);
         add_nodes(&mut map, 4..=14);
-        let spread_stripe = stripe(&map, &(1..=14).collect::<Vec<_>>());
+        let spread_stripe = stripe_on_nodes(&map, &(1..=14).collect::<Vec<_>>());
         let misplaced_index = spread_stripe.overrides[0].index;
         assert!(map.should_stay_misplaced(&spread_stripe, misplaced_index));
         map.groups = plan(&map, 1);
-        let replanned_stripe = stripe(&map, &(1..=14).collect::<Vec<_>>());
+        let replanned_stripe = stripe_on_nodes(&map, &(1..=14).collect::<Vec<_>>());
         assert!(replanned_stripe.overrides.iter().all(|shard_override| {
             !map.should_stay_misplaced(&replanned_stripe, shard_override.index)
         }));
@@ -350,8 +358,8 @@ mod tests {
     fn slot_move_waits_if_completing_it_reduces_tolerance() {
         let mut map = ClusterMap::default();
         add_nodes(&mut map, 1..=4);
-        let set_rack = |map: &mut ClusterMap, node: u32, rack: &str| {
-            rack.clone_into(&mut map.nodes.get_mut(&NodeId(node)).unwrap().rack);
+        let set_rack = |map: &mut ClusterMap, node_id: u32, rack: &str| {
+            rack.clone_into(&mut map.nodes.get_mut(&NodeId(node_id)).unwrap().rack);
         };
         [(1, "a"), (2, "b"), (3, "c"), (4, "a")]
             .iter()
@@ -361,7 +369,7 @@ mod tests {
         set_rack(&mut map, 1, "b");
         map.groups = rebalance(&map.groups, &map);
         let mut reduced_tolerance_count = 0;
-        for group in (0..64).map(PlacementGroupId) {
+        for group_id in (0..64).map(PlacementGroupId) {
             let id = StripeId {
                 meta_group: MetaGroupId(1),
                 lease: LeaseId(1),
@@ -370,7 +378,7 @@ mod tests {
             let (digests, epoch) = ([Digest([0; 16]); 14], Epoch(1));
             let stripe_at_home = StripeRow {
                 id,
-                group,
+                group: group_id,
                 epoch,
                 data_bytes: 1,
                 live_bytes: 1,
@@ -393,18 +401,21 @@ mod tests {
                 .choose_substitutes(&other_disks, &[index], free_fraction, 7)
                 .unwrap()[0];
             let row = StripeRow {
-                overrides: vec![Override { index, disk }],
+                overrides: vec![PlacementOverride { index, disk }],
                 ..stripe_at_home.clone()
             };
-            for moving_index in ShardIndex::all()
-                .filter(|index| !map.groups[group.0 as usize].slot(*index).sources.is_empty())
-            {
+            for moving_index in ShardIndex::all().filter(|index| {
+                !map.groups[group_id.0 as usize]
+                    .slot(*index)
+                    .sources
+                    .is_empty()
+            }) {
                 if !map.move_reduces_tolerance(&row, moving_index, |_| true) {
                     continue;
                 }
                 reduced_tolerance_count += 1;
                 let mut repaired_map = map.clone();
-                repaired_map.groups[group.0 as usize].slots[moving_index.get()]
+                repaired_map.groups[group_id.0 as usize].slots[moving_index.get()]
                     .sources
                     .clear();
                 assert_eq!(

@@ -5,26 +5,29 @@ use tenfour_types::{DiskId, PlacementGroupId, ShardIndex};
 
 /// A slot's move from one disk to another.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Move {
-    pub group: PlacementGroupId,
+pub struct PlannedMove {
+    pub group_id: PlacementGroupId,
     pub index: ShardIndex,
     pub from: DiskId,
-    pub to: DiskId,
+    pub to_disk: DiskId,
 }
 
 /// Returns the slots whose disk differs between two tables, in order. Placement groups present in
 /// only one table are ignored.
-pub fn diff(old_groups: &[PlacementGroup], new_groups: &[PlacementGroup]) -> Vec<Move> {
+pub fn diff(old_groups: &[PlacementGroup], new_groups: &[PlacementGroup]) -> Vec<PlannedMove> {
     let mut moves = Vec::new();
     for (group_index, (old_group, new_group)) in old_groups.iter().zip(new_groups).enumerate() {
-        for index in ShardIndex::all() {
-            let (from, to) = (old_group.slot(index).disk, new_group.slot(index).disk);
-            if from != to {
-                moves.push(Move {
-                    group: PlacementGroupId(group_index as u32),
-                    index,
-                    from,
-                    to,
+        for shard_index in ShardIndex::all() {
+            let (from_disk, to_disk) = (
+                old_group.slot(shard_index).disk,
+                new_group.slot(shard_index).disk,
+            );
+            if from_disk != to_disk {
+                moves.push(PlannedMove {
+                    group_id: PlacementGroupId(group_index as u32),
+                    index: shard_index,
+                    from: from_disk,
+                    to_disk,
                 });
             }
         }

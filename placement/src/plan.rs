@@ -40,7 +40,7 @@ const MOVABLE_SLOT_SOURCES_MAX: usize = 4;
 /// moves in clusters where unequal racks restrict which disks can exchange slots.
 const BALANCE_TOLERANCE_DIVISOR: u64 = 16;
 /// Maximum length of a chain of slot moves that takes load off one disk.
-const UNLOAD_PATH_MOVES_MAX: usize = 3;
+const MOVE_CHAIN_LENGTH_MAX: usize = 3;
 /// Maximum number of balancing rounds. Typically the second round moves few slots, and the last
 /// moves none.
 const BALANCE_ROUNDS_MAX: usize = 4;
@@ -97,7 +97,7 @@ pub fn rebalance(old_groups: &[PlacementGroup], map: &ClusterMap) -> Vec<Placeme
         .iter()
         .map(|group| group.slots.each_ref().map(index_of_slot_disk))
         .collect();
-    let movable: Vec<_> = old_groups
+    let may_move_for_balance: Vec<_> = old_groups
         .iter()
         .map(|group| {
             group
@@ -108,7 +108,7 @@ pub fn rebalance(old_groups: &[PlacementGroup], map: &ClusterMap) -> Vec<Placeme
         .collect();
     groups_from_table(
         old_groups,
-        &PlacementTable::solve(&domains, rows, movable, map.shape()),
+        &PlacementTable::solve(&domains, rows, may_move_for_balance, map.shape()),
         map,
     )
 }
@@ -133,7 +133,7 @@ pub fn reassign_lost_slots(old_groups: &[PlacementGroup], map: &ClusterMap) -> V
         .map(|group| group.slots.each_ref().map(index_of_slot_disk))
         .collect();
     let mut table = PlacementTable::new(&domains, rows, Vec::new());
-    table.fill();
+    table.fill_vacant_slots();
     let shape = map.shape();
     for group_index in 0..old_groups.len() {
         if table.rows[group_index] != table.initial_rows[group_index] {
@@ -202,11 +202,11 @@ impl<'a> PlacementTable<'a> {
     fn solve(
         domains: &'a FailureDomains,
         rows: Vec<[u32; TOTAL_SHARDS]>,
-        movable_slots: Vec<[bool; TOTAL_SHARDS]>,
+        may_move_for_balance: Vec<[bool; TOTAL_SHARDS]>,
         shape: Shape,
     ) -> Self {
-        let mut table = Self::new(domains, rows, movable_slots);
-        table.fill();
+        let mut table = Self::new(domains, rows, may_move_for_balance);
+        table.fill_vacant_slots();
         table.widen_rows();
         table.balance_load();
         (0..table.rows.len())
@@ -217,7 +217,7 @@ impl<'a> PlacementTable<'a> {
     fn new(
         domains: &'a FailureDomains,
         rows: Vec<[u32; TOTAL_SHARDS]>,
-        movable_slots: Vec<[bool; TOTAL_SHARDS]>,
+        may_move_for_balance: Vec<[bool; TOTAL_SHARDS]>,
     ) -> Self {
         let mut slot_counts = vec![0; domains.disks.len()];
         for &disk_index in rows
@@ -231,12 +231,12 @@ impl<'a> PlacementTable<'a> {
             domains,
             initial_rows: rows.clone(),
             rows,
-            may_move_for_balance: movable_slots,
+            may_move_for_balance,
             slot_counts,
         }
     }
 
-    fn fill(&mut self) {
+    fn fill_vacant_slots(&mut self) {
         let mut ranking = DiskRanking::new(self.domains, &self.slot_counts);
         let mut counts = ShardCounts::new(self.domains);
         for group_index in 0..self.rows.len() {
@@ -247,12 +247,12 @@ impl<'a> PlacementTable<'a> {
             ranking.select_candidates(group_index);
             for position in 0..TOTAL_SHARDS {
                 if self.rows[group_index][position] == VACANT_SLOT {
-                    let disk = ranking
+                    let disk_index = ranking
                         .next(&counts)
                         .unwrap_or_else(|| self.best_disk_for(group_index, &counts));
-                    counts.add(disk);
-                    self.assign((group_index, position), disk);
-                    ranking.add_slot(disk, self.slot_counts[disk] - 1);
+                    counts.add_shard(disk_index);
+                    self.assign_slot((group_index, position), disk_index);
+                    ranking.add_slot(disk_index, self.slot_counts[disk_index] - 1);
                 }
             }
             self.remove_row_counts(group_index, &mut counts);
@@ -262,10 +262,13 @@ impl<'a> PlacementTable<'a> {
     /// Returns the least crowded disk. Ties go to the least loaded disk, then to the lowest
     /// pseudo-random draw.
     fn best_disk_for(&self, group_index: usize, counts: &ShardCounts<'_>) -> usize {
-        let with_draw = |disk: usize| {
+        let with_draw = |disk_index: usize| {
             (
-                disk,
-                hash_numbers(&[group_index as u64, u64::from(self.domains.disks[disk].id.0)]),
+                disk_index,
+                hash_numbers(&[
+                    group_index as u64,
+                    u64::from(self.domains.disks[disk_index].id.0),
+                ]),
             )
         };
         let by_load_then_draw = |&(a, draw_a): &(usize, u64), &(b, draw_b): &(usize, u64)| {
@@ -286,10 +289,12 @@ impl<'a> PlacementTable<'a> {
         let mut counts = ShardCounts::new(self.domains);
         for group_index in 0..self.rows.len() {
             self.add_row_counts(group_index, &mut counts);
-            while let Some((position, disk)) = self.best_widening_move(group_index, &mut counts) {
-                counts.remove(self.rows[group_index][position] as usize);
-                counts.add(disk);
-                self.assign((group_index, position), disk);
+            while let Some((position, disk_index)) =
+                self.best_widening_move(group_index, &mut counts)
+            {
+                counts.remove_shard(self.rows[group_index][position] as usize);
+                counts.add_shard(disk_index);
+                self.assign_slot((group_index, position), disk_index);
             }
             self.remove_row_counts(group_index, &mut counts);
         }
@@ -304,11 +309,11 @@ impl<'a> PlacementTable<'a> {
     ) -> Option<(usize, usize)> {
         let evaluate_move = |position: usize| {
             let current_disk = self.rows[group_index][position] as usize;
-            counts.remove(current_disk);
+            counts.remove_shard(current_disk);
             let gain = counts
                 .min_crowding()
                 .map(|min_crowding| spread_gain(counts.crowding(current_disk), min_crowding));
-            counts.add(current_disk);
+            counts.add_shard(current_disk);
             let gain = gain.filter(|&gain| gain > (0, 0, 0))?;
             Some((
                 position,
@@ -323,9 +328,9 @@ impl<'a> PlacementTable<'a> {
                 })
             },
         )?;
-        counts.remove(current_disk);
+        counts.remove_shard(current_disk);
         let new_disk = self.best_disk_for(group_index, counts);
-        counts.add(current_disk);
+        counts.add_shard(current_disk);
         Some((position, new_disk))
     }
 
@@ -342,14 +347,16 @@ impl<'a> PlacementTable<'a> {
         let mut counts = ShardCounts::new(self.domains);
         let stored_positions = || shape.shards().map(ShardIndex::get);
         stored_positions()
-            .for_each(|position| counts.add(self.rows[group_index][position] as usize));
+            .for_each(|position| counts.add_shard(self.rows[group_index][position] as usize));
         loop {
             let row = self.rows[group_index].map(|disk_index| disk_index as usize);
-            let is_open = |position: &usize| self.domains.disks[row[*position]].accepts_new_slots;
+            let accepts_new_slots =
+                |position: &usize| self.domains.disks[row[*position]].accepts_new_slots;
             let mut swaps = Vec::new();
-            for stored_position in stored_positions().filter(is_open) {
-                counts.remove(row[stored_position]);
-                for omitted_position in (shape.data_shards()..DATA_SHARDS).filter(is_open) {
+            for stored_position in stored_positions().filter(accepts_new_slots) {
+                counts.remove_shard(row[stored_position]);
+                for omitted_position in (shape.data_shards()..DATA_SHARDS).filter(accepts_new_slots)
+                {
                     let gain = spread_gain(
                         counts.crowding(row[stored_position]),
                         counts.crowding(row[omitted_position]),
@@ -358,7 +365,7 @@ impl<'a> PlacementTable<'a> {
                         .map(|position| self.is_moved_by_this_plan((group_index, position)));
                     swaps.push((gain, are_moving, stored_position, omitted_position));
                 }
-                counts.add(row[stored_position]);
+                counts.add_shard(row[stored_position]);
             }
             let best_swap = swaps.into_iter().max();
             let Some((_, _, stored_position, omitted_position)) =
@@ -366,15 +373,15 @@ impl<'a> PlacementTable<'a> {
             else {
                 return;
             };
-            counts.remove(row[stored_position]);
-            counts.add(row[omitted_position]);
+            counts.remove_shard(row[stored_position]);
+            counts.add_shard(row[omitted_position]);
             self.rows[group_index].swap(stored_position, omitted_position);
         }
     }
 
     fn balance_load(&mut self) {
         let most_loaded_disk = self.most_loaded_disk(&vec![false; self.slot_counts.len()]);
-        if !most_loaded_disk.is_some_and(|source| self.can_give_up_slot(source)) {
+        if !most_loaded_disk.is_some_and(|source_disk| self.can_give_up_slot(source_disk)) {
             return;
         }
         let mut slots_by_disk = vec![BTreeSet::new(); self.slot_counts.len()];
@@ -386,18 +393,18 @@ impl<'a> PlacementTable<'a> {
         for _ in 0..BALANCE_ROUNDS_MAX {
             let mut is_disk_stuck = vec![false; self.slot_counts.len()];
             let mut any_moved = false;
-            while let Some(source) = self.most_loaded_disk(&is_disk_stuck) {
-                if !self.can_give_up_slot(source) {
+            while let Some(source_disk) = self.most_loaded_disk(&is_disk_stuck) {
+                if !self.can_give_up_slot(source_disk) {
                     // If the most loaded disk cannot give up a slot, neither can any less loaded
                     // disk.
-                    is_disk_stuck[source] = true;
+                    is_disk_stuck[source_disk] = true;
                     break;
                 }
-                let path = self.find_balancing_move_chain(source, &slots_by_disk);
-                is_disk_stuck[source] = path.is_empty();
-                any_moved |= !path.is_empty();
-                for (slot_position, new_disk) in path {
-                    let old_disk = self.assign(slot_position, new_disk);
+                let move_chain = self.find_balancing_move_chain(source_disk, &slots_by_disk);
+                is_disk_stuck[source_disk] = move_chain.is_empty();
+                any_moved |= !move_chain.is_empty();
+                for (slot_position, new_disk) in move_chain {
+                    let old_disk = self.assign_slot(slot_position, new_disk);
                     slots_by_disk[old_disk].remove(&slot_position);
                     slots_by_disk[new_disk].insert(slot_position);
                 }
@@ -408,34 +415,34 @@ impl<'a> PlacementTable<'a> {
         }
     }
 
-    fn most_loaded_disk(&self, stuck_disks: &[bool]) -> Option<usize> {
+    fn most_loaded_disk(&self, is_disk_stuck: &[bool]) -> Option<usize> {
         let by_load = |&a: &usize, &b: &usize| {
             self.cmp_load((a, self.slot_counts[a]), (b, self.slot_counts[b]))
                 .then(b.cmp(&a))
         };
         (0..self.slot_counts.len())
-            .filter(|&disk| !stuck_disks[disk] && self.slot_counts[disk] > 0)
+            .filter(|&disk| !is_disk_stuck[disk] && self.slot_counts[disk] > 0)
             .max_by(by_load)
     }
 
-    /// Finds the shortest chain of slot moves that takes one slot off `source` and improves the
+    /// Finds the shortest chain of slot moves that takes one slot off `source_disk` and improves the
     /// balance without narrowing any row. Each move is in a different row. The result is empty if
     /// there is no such chain.
     fn find_balancing_move_chain(
         &self,
-        source: usize,
+        source_disk: usize,
         slots_by_disk: &[BTreeSet<SlotPosition>],
     ) -> Vec<(SlotPosition, usize)> {
         let mut predecessors: Vec<Option<(usize, SlotPosition)>> =
             vec![None; self.slot_counts.len()];
         let mut unvisited_by_rack = self.domains.disks_by_rack();
         unvisited_by_rack.retain_mut(|(_, unvisited)| {
-            unvisited.retain(|disk| *disk != source);
+            unvisited.retain(|disk| *disk != source_disk);
             !unvisited.is_empty()
         });
-        let mut frontier = vec![source];
+        let mut frontier = vec![source_disk];
         let mut counts = ShardCounts::new(self.domains);
-        for _ in 0..UNLOAD_PATH_MOVES_MAX {
+        for _ in 0..MOVE_CHAIN_LENGTH_MAX {
             let mut next_frontier = Vec::new();
             for &disk in &frontier {
                 self.visit_move_destinations(
@@ -456,9 +463,9 @@ impl<'a> PlacementTable<'a> {
             if let Some(&best_disk) = next_frontier
                 .iter()
                 .min_by(by_load)
-                .filter(|&&disk| self.improves_balance(source, disk))
+                .filter(|&&disk| self.improves_balance(source_disk, disk))
             {
-                return trace_path(source, best_disk, &predecessors);
+                return trace_move_chain(source_disk, best_disk, &predecessors);
             }
             frontier = next_frontier;
         }
@@ -490,8 +497,8 @@ impl<'a> PlacementTable<'a> {
                     continue;
                 }
                 let row = self.rows[slot_position.0].map(|disk_index| disk_index as usize);
-                row.iter().for_each(|&disk| counts.add(disk));
-                counts.remove(from_disk);
+                row.iter().for_each(|&disk| counts.add_shard(disk));
+                counts.remove_shard(from_disk);
                 let crowding = counts.crowding(from_disk);
                 // As an optimization, skip racks that hold a different number of the row's shards
                 // than the rack of `from_disk`. With unequal racks, this excludes most disks for
@@ -511,23 +518,26 @@ impl<'a> PlacementTable<'a> {
                 matching_disks
                     .drain(..)
                     .for_each(|to_disk| visit(to_disk, slot_position));
-                counts.add(from_disk);
-                row.iter().for_each(|&disk| counts.remove(disk));
+                counts.add_shard(from_disk);
+                row.iter().for_each(|&disk| counts.remove_shard(disk));
             }
         }
     }
 
-    /// Whether moving a slot from `source` to any other disk would improve the balance.
-    fn can_give_up_slot(&self, source: usize) -> bool {
-        (0..self.slot_counts.len()).any(|disk| self.improves_balance(source, disk))
+    /// Whether moving a slot from `source_disk` to any other disk would improve the balance.
+    fn can_give_up_slot(&self, source_disk: usize) -> bool {
+        (0..self.slot_counts.len()).any(|disk| self.improves_balance(source_disk, disk))
     }
 
     /// Whether moving one slot from `from_disk` to `to_disk` lowers the higher of the two disks'
     /// loads by more than the balance tolerance.
     fn improves_balance(&self, from_disk: usize, to_disk: usize) -> bool {
-        let new_load = self.slot_counts[to_disk] + 1;
+        let new_slot_count = self.slot_counts[to_disk] + 1;
         self.cmp_load(
-            (to_disk, new_load + new_load / BALANCE_TOLERANCE_DIVISOR),
+            (
+                to_disk,
+                new_slot_count + new_slot_count / BALANCE_TOLERANCE_DIVISOR,
+            ),
             (from_disk, self.slot_counts[from_disk]),
         )
         .is_lt()
@@ -542,12 +552,13 @@ impl<'a> PlacementTable<'a> {
         self.rows[group_index][position] != self.initial_rows[group_index][position]
     }
 
-    /// Assigns a slot to `disk`. Returns the previous disk, or `disk` if the slot was vacant.
-    fn assign(&mut self, (group_index, position): SlotPosition, disk: usize) -> usize {
-        let previous_disk = std::mem::replace(&mut self.rows[group_index][position], disk as u32);
-        self.slot_counts[disk] += 1;
+    /// Assigns a slot to `disk_index`. Returns the previous disk, or `disk_index` if the slot was vacant.
+    fn assign_slot(&mut self, (group_index, position): SlotPosition, disk_index: usize) -> usize {
+        let previous_disk =
+            std::mem::replace(&mut self.rows[group_index][position], disk_index as u32);
+        self.slot_counts[disk_index] += 1;
         if previous_disk == VACANT_SLOT {
-            return disk;
+            return disk_index;
         }
         self.slot_counts[previous_disk as usize] -= 1;
         previous_disk as usize
@@ -558,7 +569,7 @@ impl<'a> PlacementTable<'a> {
         let assigned_disks = self.rows[group_index]
             .iter()
             .filter(|disk_index| **disk_index != VACANT_SLOT);
-        assigned_disks.for_each(|disk_index| counts.add(*disk_index as usize));
+        assigned_disks.for_each(|disk_index| counts.add_shard(*disk_index as usize));
     }
 
     /// Removes a row's shards from `counts`. This is cheaper than resetting `counts`, whose size
@@ -567,7 +578,7 @@ impl<'a> PlacementTable<'a> {
         let assigned_disks = self.rows[group_index]
             .iter()
             .filter(|disk_index| **disk_index != VACANT_SLOT);
-        assigned_disks.for_each(|disk_index| counts.remove(*disk_index as usize));
+        assigned_disks.for_each(|disk_index| counts.remove_shard(*disk_index as usize));
     }
 }
 
@@ -582,25 +593,25 @@ fn spread_gain(current: Crowding, candidate: Crowding) -> (i32, i32, i32) {
     )
 }
 
-/// Returns the chain of slot moves from `source` to `end`. The result is empty if two moves are in
+/// Returns the chain of slot moves from `source_disk` to `end_disk`. The result is empty if two moves are in
 /// the same row: each move was checked separately, so together they could narrow the row.
-fn trace_path(
-    source: usize,
-    end: usize,
+fn trace_move_chain(
+    source_disk: usize,
+    end_disk: usize,
     predecessors: &[Option<(usize, SlotPosition)>],
 ) -> Vec<(SlotPosition, usize)> {
-    let mut path = Vec::new();
+    let mut move_chain = Vec::new();
     let mut used_rows = BTreeSet::new();
-    let mut to_disk = end;
-    while to_disk != source {
+    let mut to_disk = end_disk;
+    while to_disk != source_disk {
         let Some((from_disk, slot_position)) = predecessors[to_disk] else {
             return Vec::new();
         };
         if !used_rows.insert(slot_position.0) {
             return Vec::new();
         }
-        path.push((slot_position, to_disk));
+        move_chain.push((slot_position, to_disk));
         to_disk = from_disk;
     }
-    path
+    move_chain
 }

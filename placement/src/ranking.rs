@@ -22,7 +22,7 @@ pub(crate) struct DiskRanking<'a> {
     /// Each disk's id and index in `domains.disks`, grouped by load (slots per unit of weight).
     disks_by_load: BTreeMap<u128, Vec<(DiskId, u32)>>,
     /// Each disk's position within its list in `disks_by_load`.
-    positions: Vec<usize>,
+    position_in_load_list: Vec<usize>,
     /// The best disks for the current row as (load rank, pseudo-random draw, disk index), in
     /// ascending order.
     candidates: Vec<(u32, u64, u32)>,
@@ -31,11 +31,11 @@ pub(crate) struct DiskRanking<'a> {
 impl<'a> DiskRanking<'a> {
     /// Ranks the open disks, given each disk's slot count.
     pub(crate) fn new(domains: &'a FailureDomains, slot_counts: &[u64]) -> Self {
-        let positions = vec![0; domains.disks.len()];
+        let position_in_load_list = vec![0; domains.disks.len()];
         let mut ranking = Self {
             domains,
             disks_by_load: BTreeMap::new(),
-            positions,
+            position_in_load_list,
             candidates: Vec::with_capacity(2 * CANDIDATES_PER_ROW),
         };
         for (disk_index, slot_count) in slot_counts
@@ -54,7 +54,7 @@ impl<'a> DiskRanking<'a> {
             .disks_by_load
             .entry(load_with_one_more_slot(slot_count, disk.weight))
             .or_default();
-        self.positions[disk_index] = same_load_disks.len();
+        self.position_in_load_list[disk_index] = same_load_disks.len();
         same_load_disks.push((disk.id, disk_index as u32));
     }
 
@@ -63,10 +63,10 @@ impl<'a> DiskRanking<'a> {
         let old_load =
             load_with_one_more_slot(previous_slot_count, self.domains.disks[disk_index].weight);
         if let Some(same_load_disks) = self.disks_by_load.get_mut(&old_load) {
-            let position = self.positions[disk_index];
+            let position = self.position_in_load_list[disk_index];
             same_load_disks.swap_remove(position);
             if let Some((_, moved_index)) = same_load_disks.get(position) {
-                self.positions[*moved_index as usize] = position;
+                self.position_in_load_list[*moved_index as usize] = position;
             }
             if same_load_disks.is_empty() {
                 self.disks_by_load.remove(&old_load);

@@ -37,21 +37,23 @@ impl Redundancy {
 impl ClusterMap {
     pub fn redundancy(&self, row: &StripeRow) -> Redundancy {
         let shape = row.shape();
-        let holders: Vec<DiskId> = shape
+        let available_shard_disks: Vec<DiskId> = shape
             .shards()
-            .filter_map(|index| self.shard_holder(row, index))
+            .filter_map(|index| self.usable_disk_of_shard(row, index))
             .collect();
-        let missing = shape.total_shards() - holders.len();
-        let nodes = holders.into_iter().filter_map(|disk| self.node_of(disk));
+        let missing_count = shape.total_shards() - available_shard_disks.len();
+        let shard_nodes = available_shard_disks
+            .into_iter()
+            .filter_map(|disk| self.node_of(disk));
         Redundancy {
-            missing_count: missing,
+            missing_count,
             misplaced_count: row.overrides.len(),
-            node_tolerance: node_tolerance(nodes, shape),
+            node_tolerance: node_tolerance(shard_nodes, shape),
         }
     }
 
     /// Returns a usable disk that holds the shard, as far as the map can tell.
-    fn shard_holder(&self, row: &StripeRow, index: ShardIndex) -> Option<DiskId> {
+    fn usable_disk_of_shard(&self, row: &StripeRow, index: ShardIndex) -> Option<DiskId> {
         match row.override_for(index) {
             Some(override_disk) => Some(override_disk).filter(|disk| self.is_usable(*disk)),
             None => self.guaranteed_holder(self.placement_group(row.group)?.slot(index)),
@@ -73,16 +75,16 @@ pub(crate) fn losses_survived<D: Ord>(
 ) -> Option<usize> {
     let mut shards_by_domain: BTreeMap<D, usize> = BTreeMap::new();
     shard_domains.for_each(|domain| *shards_by_domain.entry(domain).or_default() += 1);
-    let mut spare_shards = shards_by_domain
+    let mut spare_shard_count = shards_by_domain
         .values()
         .sum::<usize>()
         .checked_sub(shape.data_shards())?;
     let mut shard_counts: Vec<usize> = shards_by_domain.into_values().collect();
     shard_counts.sort_unstable_by(|a, b| b.cmp(a));
     let losable_domains = shard_counts.into_iter().take_while(|shard_count| {
-        spare_shards
+        spare_shard_count
             .checked_sub(*shard_count)
-            .inspect(|remaining| spare_shards = *remaining)
+            .inspect(|remaining| spare_shard_count = *remaining)
             .is_some()
     });
     Some(losable_domains.count())
@@ -91,15 +93,20 @@ pub(crate) fn losses_survived<D: Ord>(
 /// Returns how many nodes a stripe can lose in the worst case if it is spread evenly over
 /// `node_count` nodes.
 pub fn tolerance_with_even_spread(node_count: usize, shape: Shape) -> usize {
-    let holders = (0..shape.total_shards()).filter_map(|shard| shard.checked_rem(node_count));
-    node_tolerance(holders.map(|node| NodeId(node as u32)), shape).unwrap_or(0)
+    let node_indexes =
+        (0..shape.total_shards()).filter_map(|shard_index| shard_index.checked_rem(node_count));
+    node_tolerance(
+        node_indexes.map(|node_index| NodeId(node_index as u32)),
+        shape,
+    )
+    .unwrap_or(0)
 }
 
-/// Returns the minimum number of node losses that a new stripe must survive. `nodes_up` includes
+/// Returns the minimum number of node losses that a new stripe must survive. `up_node_count` includes
 /// nodes that are full. A write is rejected if full disks would push the stripe's tolerance below
 /// this minimum.
-pub fn min_node_tolerance(nodes_up: usize, shape: Shape) -> usize {
-    tolerance_with_even_spread(nodes_up, shape).min(MIN_TOLERANCE_WHEN_FULL)
+pub fn min_node_tolerance(up_node_count: usize, shape: Shape) -> usize {
+    tolerance_with_even_spread(up_node_count, shape).min(MIN_TOLERANCE_WHEN_FULL)
 }
 
 #[cfg(test)]
@@ -108,10 +115,10 @@ mod tests {
     use crate::map::{Disk, DiskState, Node, NodeState};
     use crate::{plan, rebalance};
     use tenfour_types::{
-        Digest, Epoch, LeaseId, MetaGroupId, Override, PlacementGroupId, StripeId,
+        Digest, Epoch, LeaseId, MetaGroupId, PlacementGroupId, PlacementOverride, StripeId,
     };
 
-    fn cluster(node_count: u32) -> ClusterMap {
+    fn make_map(node_count: u32) -> ClusterMap {
         let mut map = ClusterMap::default();
         for id in 1..=node_count {
             let node = Node {
@@ -131,7 +138,7 @@ mod tests {
         map
     }
 
-    fn stripe() -> StripeRow {
+    fn sample_stripe() -> StripeRow {
         let id = StripeId {
             meta_group: MetaGroupId(1),
             lease: LeaseId(1),
@@ -150,8 +157,8 @@ mod tests {
         }
     }
 
-    fn redundancy(map: &ClusterMap) -> (usize, Option<usize>) {
-        let stripe_redundancy = map.redundancy(&stripe());
+    fn missing_count_and_tolerance(map: &ClusterMap) -> (usize, Option<usize>) {
+        let stripe_redundancy = map.redundancy(&sample_stripe());
         (
             stripe_redundancy.missing_count,
             stripe_redundancy.node_tolerance,
@@ -160,25 +167,25 @@ mod tests {
 
     #[test]
     fn tolerance_counts_nodes_not_disks() {
-        assert_eq!(redundancy(&cluster(14)), (0, Some(4)));
-        assert_eq!(redundancy(&cluster(7)), (0, Some(2)));
+        assert_eq!(missing_count_and_tolerance(&make_map(14)), (0, Some(4)));
+        assert_eq!(missing_count_and_tolerance(&make_map(7)), (0, Some(2)));
         assert_eq!(
-            redundancy(&cluster(3)),
+            missing_count_and_tolerance(&make_map(3)),
             (0, Some(0)),
             "with three nodes, one node holds five shards, so no node loss is survivable"
         );
-        let mut map = cluster(14);
+        let mut map = make_map(14);
         for id in 1..=5 {
             map.nodes.get_mut(&NodeId(id)).unwrap().state = NodeState::Down;
         }
-        assert_eq!(redundancy(&map), (5, None));
+        assert_eq!(missing_count_and_tolerance(&map), (5, None));
     }
 
     #[test]
     fn tolerance_depends_on_usable_nodes() {
         let tolerances = |node_counts: std::ops::RangeInclusive<usize>| {
             node_counts
-                .map(|nodes| tolerance_with_even_spread(nodes, Shape::FULL))
+                .map(|node_count| tolerance_with_even_spread(node_count, Shape::FULL))
                 .collect::<Vec<_>>()
         };
         assert_eq!(tolerances(0..=3), [0; 4]);
@@ -193,7 +200,7 @@ mod tests {
 
     #[test]
     fn lost_shard_is_missing_until_slot_is_repaired() {
-        let mut map = cluster(14);
+        let mut map = make_map(14);
         map.disks.get_mut(&DiskId(5)).unwrap().state = DiskState::Poisoned;
         let replacement_disk = Disk {
             node: NodeId(5),
@@ -202,32 +209,32 @@ mod tests {
         };
         map.disks.insert(DiskId(15), replacement_disk);
         map.groups = rebalance(&map.groups, &map);
-        assert_eq!(redundancy(&map), (1, Some(3)));
+        assert_eq!(missing_count_and_tolerance(&map), (1, Some(3)));
         map.groups
             .iter_mut()
             .flat_map(|group| &mut group.slots)
             .for_each(|slot| slot.sources.clear());
-        assert_eq!(redundancy(&map), (0, Some(4)));
-        assert!(map.redundancy(&stripe()).is_fully_redundant());
+        assert_eq!(missing_count_and_tolerance(&map), (0, Some(4)));
+        assert!(map.redundancy(&sample_stripe()).is_fully_redundant());
     }
 
     #[test]
     fn misplaced_shard_is_available_but_sharing_a_node_reduces_tolerance() {
-        let map = cluster(14);
+        let map = make_map(14);
         let home_disk = map
-            .home_disk_of(&stripe(), ShardIndex::new(3).unwrap())
+            .home_disk_of(&sample_stripe(), ShardIndex::new(3).unwrap())
             .unwrap();
         let neighbor_disk = map
-            .home_disk_of(&stripe(), ShardIndex::new(4).unwrap())
+            .home_disk_of(&sample_stripe(), ShardIndex::new(4).unwrap())
             .unwrap();
         assert_ne!(home_disk, neighbor_disk);
-        let overrides = vec![Override {
+        let overrides = vec![PlacementOverride {
             index: ShardIndex::new(3).unwrap(),
             disk: neighbor_disk,
         }];
         let redundancy = map.redundancy(&StripeRow {
             overrides,
-            ..stripe()
+            ..sample_stripe()
         });
         assert_eq!(
             (

@@ -9,24 +9,26 @@ use tenfour_types::Shape;
 use tenfour_types::limits::{PARITY_SHARDS, TOTAL_SHARDS};
 
 /// Default value of [`ClusterMap::target_node_tolerance`].
-pub const NODE_LOSSES_DEFAULT: u8 = 1;
+pub const NODE_TOLERANCE_DEFAULT: u8 = 1;
 /// Maximum value of [`ClusterMap::target_node_tolerance`]. A higher value could make a cluster
 /// write 1+4 stripes, which hold only 1 MiB each. A 5 GiB PUT would then have too many stripes to
 /// commit in one metadata command.
-pub const NODE_LOSSES_MAX: u8 = 2;
-/// With at least this many nodes, full 10+4 stripes survive [`NODE_LOSSES_MAX`] node losses.
-const NODES_FOR_FULL_SHAPE: usize = TOTAL_SHARDS.div_ceil(PARITY_SHARDS / NODE_LOSSES_MAX as usize);
+pub const NODE_TOLERANCE_MAX: u8 = 2;
+/// With at least this many nodes, full 10+4 stripes survive [`NODE_TOLERANCE_MAX`] node losses.
+const NODES_FOR_FULL_SHAPE: usize =
+    TOTAL_SHARDS.div_ceil(PARITY_SHARDS / NODE_TOLERANCE_MAX as usize);
 
-/// Returns the shape with the most data shards that survives `node_losses` node losses in a cluster
+/// Returns the shape with the most data shards that survives `target_node_tolerance` node losses in a cluster
 /// of `node_count` nodes. If the cluster is too small for that, the shape survives the loss of all
 /// but one node.
-pub fn widest_shape(node_count: usize, node_losses: u8) -> Shape {
-    let losses = usize::from(node_losses.min(NODE_LOSSES_MAX)).min(node_count.saturating_sub(1));
-    if losses == 0 || node_count >= NODES_FOR_FULL_SHAPE {
+pub fn widest_shape(node_count: usize, target_node_tolerance: u8) -> Shape {
+    let required_tolerance = usize::from(target_node_tolerance.min(NODE_TOLERANCE_MAX))
+        .min(node_count.saturating_sub(1));
+    if required_tolerance == 0 || node_count >= NODES_FOR_FULL_SHAPE {
         return Shape::FULL;
     }
     Shape::all()
-        .rfind(|shape| tolerance_with_even_spread(node_count, *shape) >= losses)
+        .rfind(|shape| tolerance_with_even_spread(node_count, *shape) >= required_tolerance)
         .unwrap_or(Shape::FULL)
 }
 
@@ -74,9 +76,9 @@ impl ClusterMap {
         tolerance_with_even_spread(working_nodes.len().min(TOTAL_SHARDS), self.shape())
     }
 
-    /// Counts the nodes that are meant to hold shards, up to `limit`. A node that is down, or whose
+    /// Counts the nodes that are meant to hold shards, up to `max_count`. A node that is down, or whose
     /// disks have all failed, still counts: a temporary failure must not change the shape.
-    fn count_member_nodes(&self, limit: usize) -> usize {
+    fn count_member_nodes(&self, max_count: usize) -> usize {
         let (mut member_nodes, mut nodes_with_failed_disk, mut nodes_with_inactive_disk) =
             (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
         for disk in self.disks.values() {
@@ -94,12 +96,12 @@ impl ClusterMap {
                     nodes_with_inactive_disk.insert(disk.node)
                 }
             };
-            if member_nodes.len() == limit {
-                return limit;
+            if member_nodes.len() == max_count {
+                return max_count;
             }
         }
         member_nodes.extend(nodes_with_failed_disk.difference(&nodes_with_inactive_disk));
-        member_nodes.len().min(limit)
+        member_nodes.len().min(max_count)
     }
 }
 
@@ -109,7 +111,7 @@ mod tests {
     use crate::map::{Disk, Node};
     use crate::{Tolerance, diff, plan, reassign_lost_slots, rebalance};
     use tenfour_types::{
-        Digest, DiskId, Epoch, LeaseId, MetaGroupId, NodeId, Override, PlacementGroupId,
+        Digest, DiskId, Epoch, LeaseId, MetaGroupId, NodeId, PlacementGroupId, PlacementOverride,
         ShardIndex, StripeId, StripeRow, Wire,
     };
 
@@ -133,9 +135,9 @@ mod tests {
         }
     }
 
-    fn cluster(node_count: u32, disks_per_node: u32, node_losses: u8) -> ClusterMap {
+    fn make_map(node_count: u32, disks_per_node: u32, target_node_tolerance: u8) -> ClusterMap {
         let mut map = ClusterMap {
-            target_node_tolerance: node_losses,
+            target_node_tolerance,
             ..ClusterMap::default()
         };
         (1..=node_count).for_each(|id| add_node(&mut map, id, disks_per_node));
@@ -157,20 +159,20 @@ mod tests {
     }
 
     #[test]
-    fn widest_shape_depends_on_node_count_and_node_losses() {
-        let data_shards = |losses| {
+    fn node_count_and_tolerance_determine_shape() {
+        let data_shard_counts = |target_tolerance| {
             (1..=8)
-                .map(|nodes| widest_shape(nodes, losses).data_shards())
+                .map(|node_count| widest_shape(node_count, target_tolerance).data_shards())
                 .collect::<Vec<_>>()
         };
-        assert_eq!(data_shards(0), [10; 8]);
-        assert_eq!(data_shards(1), [10, 4, 8, 10, 10, 10, 10, 10]);
-        assert_eq!(data_shards(2), [10, 4, 2, 4, 6, 8, 10, 10]);
+        assert_eq!(data_shard_counts(0), [10; 8]);
+        assert_eq!(data_shard_counts(1), [10, 4, 8, 10, 10, 10, 10, 10]);
+        assert_eq!(data_shard_counts(2), [10, 4, 2, 4, 6, 8, 10, 10]);
     }
 
     #[test]
     fn drain_changes_the_shape_but_failures_and_held_disks_do_not() {
-        let mut map = cluster(3, 1, 1);
+        let mut map = make_map(3, 1, 1);
         map.nodes.get_mut(&NodeId(1)).unwrap().state = NodeState::Down;
         map.disks.get_mut(&DiskId(200)).unwrap().state = DiskState::Poisoned;
         add_node(&mut map, 4, 1);
@@ -182,7 +184,7 @@ mod tests {
 
     #[test]
     fn groups_keep_node_tolerance_after_upgrade_disk_loss_and_growth() {
-        for (node_count, disks_per_node, losses) in [
+        for (node_count, disks_per_node, target_tolerance) in [
             (2, 1, 1),
             (2, 5, 1),
             (3, 1, 1),
@@ -193,8 +195,8 @@ mod tests {
             (5, 3, 2),
             (6, 2, 2),
         ] {
-            let map = cluster(node_count, disks_per_node, losses);
-            assert_eq!(map.intended_node_tolerance(), usize::from(losses));
+            let map = make_map(node_count, disks_per_node, target_tolerance);
+            assert_eq!(map.intended_node_tolerance(), usize::from(target_tolerance));
             assert_tolerant_and_balanced(&map);
             let layout = vec![disks_per_node as usize; node_count as usize];
             let predicted_tolerance = Tolerance::for_disks_per_node(&layout, map.shape());
@@ -204,8 +206,8 @@ mod tests {
                 "{layout:?}"
             );
 
-            let mut map = cluster(node_count, disks_per_node, 0);
-            map.target_node_tolerance = losses;
+            let mut map = make_map(node_count, disks_per_node, 0);
+            map.target_node_tolerance = target_tolerance;
             assert_eq!(
                 reassign_lost_slots(&map.groups, &map),
                 map.groups,
@@ -217,40 +219,42 @@ mod tests {
                 map.disks.get_mut(&DiskId(100)).unwrap().state = DiskState::Poisoned;
                 map.groups = reassign_lost_slots(&map.groups, &map);
                 let tolerance = map.planned_tolerance(map.shape()).unwrap();
-                assert_eq!(tolerance.nodes, usize::from(losses), "{layout:?}");
+                assert_eq!(tolerance.nodes, usize::from(target_tolerance), "{layout:?}");
             }
             let old_shape = map.shape();
             add_node(&mut map, 9, disks_per_node);
             map.groups = rebalance(&map.groups, &map);
             assert!(map.shape() > old_shape);
             for shape in [old_shape, map.shape()] {
-                assert!(map.planned_tolerance(shape).unwrap().nodes >= usize::from(losses));
+                assert!(
+                    map.planned_tolerance(shape).unwrap().nodes >= usize::from(target_tolerance)
+                );
             }
         }
     }
 
     #[test]
     fn omitted_shards_have_no_disk_and_misplaced_shards_of_narrow_stripes_return_home() {
-        let map = cluster(3, 1, 1);
-        let digest = |index| {
+        let map = make_map(3, 1, 1);
+        let digest_of_shard = |index| {
             if (1..10).contains(&index) {
                 StripeRow::OMITTED_DIGEST
             } else {
                 Digest([1; 16])
             }
         };
-        for group in (0..32).map(PlacementGroupId) {
+        for group_id in (0..32).map(PlacementGroupId) {
             let mut row = StripeRow {
                 id: StripeId {
                     meta_group: MetaGroupId(1),
                     lease: LeaseId(1),
                     counter: 1,
                 },
-                group,
+                group: group_id,
                 epoch: Epoch(1),
                 data_bytes: 1,
                 live_bytes: 1,
-                digests: std::array::from_fn(digest),
+                digests: std::array::from_fn(digest_of_shard),
                 overrides: Vec::new(),
             };
             assert_eq!(
@@ -262,7 +266,7 @@ mod tests {
             assert!(map.redundancy(&row).is_fully_redundant());
             assert!(map.stripe_tolerance(&row).unwrap().nodes >= 1);
             for (index, disk) in row.shards().zip([100, 200, 300, 100, 200]) {
-                row.overrides = vec![Override {
+                row.overrides = vec![PlacementOverride {
                     index,
                     disk: DiskId(disk),
                 }];
@@ -277,19 +281,19 @@ mod tests {
     /// would never finish.
     #[test]
     fn misplaced_shards_return_home_while_a_node_has_no_working_disk() {
-        let mut map = cluster(14, 1, 1);
+        let mut map = make_map(14, 1, 1);
         map.disks.get_mut(&DiskId(100)).unwrap().state = DiskState::Poisoned;
         map.groups = reassign_lost_slots(&map.groups, &map);
         let mut digests = [Digest([1; 16]); TOTAL_SHARDS];
         digests[9] = StripeRow::OMITTED_DIGEST;
-        for group in (0..32).map(PlacementGroupId) {
+        for group_id in (0..32).map(PlacementGroupId) {
             let mut row = StripeRow {
                 id: StripeId {
                     meta_group: MetaGroupId(1),
                     lease: LeaseId(1),
                     counter: 1,
                 },
-                group,
+                group: group_id,
                 epoch: Epoch(1),
                 data_bytes: 1,
                 live_bytes: 1,
@@ -299,7 +303,7 @@ mod tests {
             row.overrides = row
                 .shards()
                 .zip((2..=14).map(|node| DiskId(node * 100)))
-                .map(|(index, disk)| Override { index, disk })
+                .map(|(index, disk)| PlacementOverride { index, disk })
                 .collect();
             assert_eq!(map.redundancy(&row).node_tolerance, Some(4));
             assert!(
@@ -312,7 +316,7 @@ mod tests {
     #[test]
     fn map_keeps_its_encoding_until_stripes_are_shortened() {
         assert_eq!(ClusterMap::default().to_bytes(), [1, 0, 0, 0, 0]);
-        let mut map = cluster(3, 1, 0);
+        let mut map = make_map(3, 1, 0);
         let short_encoding = map.to_bytes();
         map.target_node_tolerance = 2;
         assert!(map.to_bytes().ends_with(&short_encoding[1..]));

@@ -21,8 +21,8 @@ pub(crate) struct FailureDomains {
 
 /// A node's rack and its open disks.
 struct DomainNode {
-    rack: usize,
-    open_disks: Vec<usize>,
+    rack_index: usize,
+    open_disk_indexes: Vec<usize>,
 }
 
 /// A disk, with the indexes of its node and rack.
@@ -32,8 +32,8 @@ pub(crate) struct DomainDisk {
     pub(crate) weight: u64,
     /// Whether the disk may get new slots.
     pub(crate) accepts_new_slots: bool,
-    node: usize,
-    rack: usize,
+    node_index: usize,
+    rack_index: usize,
 }
 
 impl FailureDomains {
@@ -81,27 +81,30 @@ impl FailureDomains {
                 .or_insert(next_rack_index);
             let node_index = *node_indexes.entry(disk.node).or_insert_with(|| {
                 nodes.push(DomainNode {
-                    rack: rack_index,
-                    open_disks: Vec::new(),
+                    rack_index,
+                    open_disk_indexes: Vec::new(),
                 });
                 nodes.len() - 1
             });
             let weight = u64::from(disk.weight.max(1));
-            let is_open = disk.state == DiskState::Up;
-            if is_open {
-                nodes[node_index].open_disks.push(disks.len());
+            let accepts_new_slots = disk.state == DiskState::Up;
+            if accepts_new_slots {
+                nodes[node_index].open_disk_indexes.push(disks.len());
             }
             disks.push(DomainDisk {
                 id,
                 weight,
-                accepts_new_slots: is_open,
-                node: node_index,
-                rack: rack_index,
+                accepts_new_slots,
+                node_index,
+                rack_index,
             });
         }
         let mut open_nodes_per_rack = vec![0; rack_indexes.len()];
-        for node in nodes.iter().filter(|node| !node.open_disks.is_empty()) {
-            open_nodes_per_rack[node.rack] += 1;
+        for node in nodes
+            .iter()
+            .filter(|node| !node.open_disk_indexes.is_empty())
+        {
+            open_nodes_per_rack[node.rack_index] += 1;
         }
         Self {
             disks,
@@ -113,16 +116,16 @@ impl FailureDomains {
     /// Returns each rack's index and its disks, in order.
     pub(crate) fn disks_by_rack(&self) -> Vec<(usize, Vec<usize>)> {
         let mut racks: Vec<_> = (0..self.open_nodes_per_rack.len())
-            .map(|rack| (rack, Vec::new()))
+            .map(|rack_index| (rack_index, Vec::new()))
             .collect();
         for (disk_index, disk) in self.disks.iter().enumerate() {
-            racks[disk.rack].1.push(disk_index);
+            racks[disk.rack_index].1.push(disk_index);
         }
         racks
     }
 
-    fn has_open_disk(&self, node: usize) -> bool {
-        !self.nodes[node].open_disks.is_empty()
+    fn has_open_disk(&self, node_index: usize) -> bool {
+        !self.nodes[node_index].open_disk_indexes.is_empty()
     }
 
     /// Returns a disk's index in `disks`, or `None` if the disk is not included.
@@ -158,31 +161,31 @@ impl<'a> ShardCounts<'a> {
         }
     }
 
-    pub(crate) fn add(&mut self, disk_index: usize) {
-        let location = &self.domains.disks[disk_index];
-        if self.per_node[location.node] == 0 && self.domains.has_open_disk(location.node) {
-            self.unused_nodes_per_rack[location.rack] -= 1;
+    pub(crate) fn add_shard(&mut self, disk_index: usize) {
+        let disk = &self.domains.disks[disk_index];
+        if self.per_node[disk.node_index] == 0 && self.domains.has_open_disk(disk.node_index) {
+            self.unused_nodes_per_rack[disk.rack_index] -= 1;
         }
         self.per_disk[disk_index] += 1;
-        self.per_node[location.node] += 1;
-        self.per_rack[location.rack] += 1;
+        self.per_node[disk.node_index] += 1;
+        self.per_rack[disk.rack_index] += 1;
     }
 
-    pub(crate) fn remove(&mut self, disk_index: usize) {
-        let location = &self.domains.disks[disk_index];
+    pub(crate) fn remove_shard(&mut self, disk_index: usize) {
+        let disk = &self.domains.disks[disk_index];
         self.per_disk[disk_index] -= 1;
-        self.per_node[location.node] -= 1;
-        self.per_rack[location.rack] -= 1;
-        if self.per_node[location.node] == 0 && self.domains.has_open_disk(location.node) {
-            self.unused_nodes_per_rack[location.rack] += 1;
+        self.per_node[disk.node_index] -= 1;
+        self.per_rack[disk.rack_index] -= 1;
+        if self.per_node[disk.node_index] == 0 && self.domains.has_open_disk(disk.node_index) {
+            self.unused_nodes_per_rack[disk.rack_index] += 1;
         }
     }
 
     pub(crate) fn crowding(&self, disk_index: usize) -> Crowding {
-        let location = &self.domains.disks[disk_index];
+        let disk = &self.domains.disks[disk_index];
         (
-            self.per_node[location.node],
-            self.per_rack[location.rack],
+            self.per_node[disk.node_index],
+            self.per_rack[disk.rack_index],
             self.per_disk[disk_index],
         )
     }
@@ -224,24 +227,32 @@ impl<'a> ShardCounts<'a> {
     /// has about ten times as many disks as nodes, and the disks of one node share the same node
     /// and rack counts.
     pub(crate) fn least_crowded(&self) -> Option<(Crowding, impl Iterator<Item = usize> + Clone)> {
-        let nodes = self
+        let open_nodes = self
             .domains
             .nodes
             .iter()
             .zip(&self.per_node)
-            .filter(|(node, _)| !node.open_disks.is_empty());
-        let node_crowding = nodes
-            .map(|(node, &node_shards)| (node_shards, self.per_rack[node.rack], &node.open_disks));
+            .filter(|(node, _)| !node.open_disk_indexes.is_empty());
+        let node_crowding = open_nodes.map(|(node, &node_shards)| {
+            (
+                node_shards,
+                self.per_rack[node.rack_index],
+                &node.open_disk_indexes,
+            )
+        });
         let (node_shards, rack_shards, _) = node_crowding
             .clone()
             .min_by_key(|&(node_shards, rack_shards, _)| (node_shards, rack_shards))?;
         let open_disks = node_crowding
             .filter(move |entry| (entry.0, entry.1) == (node_shards, rack_shards))
             .flat_map(|entry| entry.2);
-        let min_disk_shards = open_disks.clone().map(|&disk| self.per_disk[disk]).min()?;
+        let min_disk_shards = open_disks
+            .clone()
+            .map(|&disk_index| self.per_disk[disk_index])
+            .min()?;
         let least_crowded_disks = open_disks
             .copied()
-            .filter(move |&disk| self.per_disk[disk] == min_disk_shards);
+            .filter(move |&disk_index| self.per_disk[disk_index] == min_disk_shards);
         Some((
             (node_shards, rack_shards, min_disk_shards),
             least_crowded_disks,
@@ -296,12 +307,14 @@ mod tests {
                 for step in 0..28 {
                     let random_value = hash_numbers(&[seed, step]) as usize;
                     if step % 3 == 2 {
-                        counts.remove(shard_disks.swap_remove(random_value % shard_disks.len()));
+                        counts.remove_shard(
+                            shard_disks.swap_remove(random_value % shard_disks.len()),
+                        );
                     } else {
                         shard_disks.push(random_value % domains.disks.len());
-                        counts.add(random_value % domains.disks.len());
+                        counts.add_shard(random_value % domains.disks.len());
                     }
-                    let (min_crowding, disks) = counts.least_crowded().unwrap();
+                    let (min_crowding, least_crowded_disks) = counts.least_crowded().unwrap();
                     assert_eq!(
                         counts.min_crowding(),
                         Some(min_crowding),
@@ -318,7 +331,7 @@ mod tests {
                     let expected: BTreeSet<usize> =
                         (0..domains.disks.len()).filter(is_least_crowded).collect();
                     assert_eq!(
-                        disks.collect::<BTreeSet<_>>(),
+                        least_crowded_disks.collect::<BTreeSet<_>>(),
                         expected,
                         "{node_count} nodes in {rack_count} racks"
                     );

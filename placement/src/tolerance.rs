@@ -3,7 +3,7 @@
 use crate::map::{ClusterMap, PlacementGroup, Slot};
 use crate::redundancy::{MIN_TOLERANCE_WHEN_FULL, losses_survived};
 use tenfour_types::limits::{PARITY_SHARDS, TOTAL_SHARDS};
-use tenfour_types::{DiskId, NodeId, Override, Shape, StripeRow};
+use tenfour_types::{DiskId, NodeId, PlacementOverride, Shape, StripeRow};
 
 /// How many nodes, and how many disks, can fail in the worst case without making a stripe
 /// unreadable. The stripe survives either that many node losses or that many disk losses, not both
@@ -29,11 +29,12 @@ impl Tolerance {
 
     /// The tolerance of a stripe, given the location of each shard. `None` if too few shards are
     /// left to read the stripe.
-    pub fn for_shards(shards: &[(NodeId, DiskId)], shape: Shape) -> Option<Self> {
-        let nodes = losses_survived(shards.iter().map(|(node, _)| node), shape)?;
+    pub fn for_shards(shard_locations: &[(NodeId, DiskId)], shape: Shape) -> Option<Self> {
+        let survivable_node_losses =
+            losses_survived(shard_locations.iter().map(|(node, _)| node), shape)?;
         Some(Self {
-            nodes,
-            disks: losses_survived(shards.iter(), shape)?,
+            nodes: survivable_node_losses,
+            disks: losses_survived(shard_locations.iter(), shape)?,
         })
     }
 
@@ -56,10 +57,10 @@ impl Tolerance {
             *shard_count += 1;
             Some((NodeId(node_index as u32), DiskId(disk_index as u32)))
         };
-        let shards: Vec<_> = (0..shape.total_shards())
+        let shard_locations: Vec<_> = (0..shape.total_shards())
             .filter_map(&mut place_shard)
             .collect();
-        Self::for_shards(&shards, shape).unwrap_or_default()
+        Self::for_shards(&shard_locations, shape).unwrap_or_default()
     }
 
     /// Returns the lower node tolerance and the lower disk tolerance of `self` and `other`.
@@ -138,11 +139,11 @@ impl ClusterMap {
 
     fn min_over_groups(
         &self,
-        tolerance_fn: impl Fn(&PlacementGroup) -> Option<Tolerance>,
+        tolerance_of_group: impl Fn(&PlacementGroup) -> Option<Tolerance>,
     ) -> Option<Tolerance> {
         self.groups
             .iter()
-            .map(tolerance_fn)
+            .map(tolerance_of_group)
             .reduce(|a, b| Some(a?.min_with(b?)))?
     }
 
@@ -152,10 +153,10 @@ impl ClusterMap {
     fn group_tolerance(
         &self,
         group: &PlacementGroup,
-        overrides: &[Override],
+        overrides: &[PlacementOverride],
         shape: Shape,
     ) -> Option<Tolerance> {
-        let tolerance_for_holders = |disk_of_slot: &dyn Fn(&Slot) -> Option<DiskId>| {
+        let tolerance_with_slot_disks = |disk_of_slot: &dyn Fn(&Slot) -> Option<DiskId>| {
             self.tolerance_for_disks(
                 shape.shards().filter_map(|index| {
                     match overrides
@@ -171,12 +172,12 @@ impl ClusterMap {
                 shape,
             )
         };
-        let old_stripe_tolerance = tolerance_for_holders(&|slot| self.guaranteed_holder(slot))?;
+        let old_stripe_tolerance = tolerance_with_slot_disks(&|slot| self.guaranteed_holder(slot))?;
         if group.slots.iter().all(|slot| slot.sources.is_empty()) {
             return Some(old_stripe_tolerance);
         }
         Some(
-            old_stripe_tolerance.min_with(tolerance_for_holders(&|slot| {
+            old_stripe_tolerance.min_with(tolerance_with_slot_disks(&|slot| {
                 self.guaranteed_holder(slot).map(|_| slot.disk)
             })?),
         )
@@ -187,10 +188,10 @@ impl ClusterMap {
         disks: impl Iterator<Item = DiskId>,
         shape: Shape,
     ) -> Option<Tolerance> {
-        let shards: Vec<_> = disks
+        let shard_locations: Vec<_> = disks
             .filter_map(|disk| Some((self.node_of(disk)?, disk)))
             .collect();
-        Tolerance::for_shards(&shards, shape)
+        Tolerance::for_shards(&shard_locations, shape)
     }
 }
 
@@ -200,7 +201,7 @@ mod tests {
     use crate::map::{Disk, DiskState, Node, NodeState};
     use crate::{plan, rebalance};
 
-    fn cluster(disks_per_node: &[usize]) -> ClusterMap {
+    fn make_map(disks_per_node: &[usize]) -> ClusterMap {
         let mut map = ClusterMap::default();
         for (id, disk_count) in (1..).zip(disks_per_node) {
             let node = Node {
@@ -209,13 +210,13 @@ mod tests {
                 state: NodeState::Up,
             };
             map.nodes.insert(NodeId(id), node);
-            for disk in 0..*disk_count as u32 {
+            for disk_number in 0..*disk_count as u32 {
                 let new_disk = Disk {
                     node: NodeId(id),
                     weight: 1,
                     state: DiskState::Up,
                 };
-                map.disks.insert(DiskId(100 * id + disk), new_disk);
+                map.disks.insert(DiskId(100 * id + disk_number), new_disk);
             }
         }
         map.groups = plan(&map, 16);
@@ -235,21 +236,23 @@ mod tests {
             (&[2; 7], 2, 4),
             (&[1; 20], 4, 4),
         ];
-        for (layout, nodes, disks) in cases {
+        for (disks_per_node, nodes, disks) in cases {
             let expected = Tolerance { nodes, disks };
             assert_eq!(
-                Tolerance::for_disks_per_node(layout, Shape::FULL),
+                Tolerance::for_disks_per_node(disks_per_node, Shape::FULL),
                 expected,
-                "{layout:?}"
+                "{disks_per_node:?}"
             );
             assert_eq!(
-                cluster(layout).tolerance(Shape::FULL),
+                make_map(disks_per_node).tolerance(Shape::FULL),
                 Some(expected),
-                "{layout:?}"
+                "{disks_per_node:?}"
             );
             assert!(
-                expected.required_when_full().fits(layout, Shape::FULL),
-                "{layout:?}"
+                expected
+                    .required_when_full()
+                    .fits(disks_per_node, Shape::FULL),
+                "{disks_per_node:?}"
             );
         }
         assert_eq!(
@@ -285,7 +288,7 @@ mod tests {
 
     #[test]
     fn drain_lowers_tolerance_of_new_stripes() {
-        let mut map = cluster(&[1; 14]);
+        let mut map = make_map(&[1; 14]);
         map.disks.get_mut(&DiskId(100)).unwrap().state = DiskState::Draining;
         map.groups = rebalance(&map.groups, &map);
         assert_eq!(

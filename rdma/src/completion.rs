@@ -28,8 +28,8 @@ pub struct Completion<T> {
 }
 
 pub(crate) struct CompletionNotifier {
-    pub(crate) connection: Arc<OpenLink>,
-    pub(crate) sequence: u64,
+    pub(crate) open_link: Arc<OpenLink>,
+    pub(crate) sequence_number: u64,
 }
 
 impl<T> Completion<T> {
@@ -50,9 +50,9 @@ impl<T> Future for Completion<T> {
             && let Some(notifier) = self.notifier.take()
         {
             notifier
-                .connection
+                .open_link
                 .link
-                .request_completion(notifier.sequence);
+                .request_completion(notifier.sequence_number);
             poll_result = Pin::new(&mut self.receiver).poll(context);
         }
         poll_result.map(|result| {

@@ -138,7 +138,7 @@ pub fn set_process_busy_poll(microseconds: u16) {
 }
 
 impl Tunables {
-    pub(crate) fn scaled(self) -> Self {
+    pub(crate) fn with_scaled_timeouts(self) -> Self {
         Self {
             operation_timeout: self.operation_timeout.scaled(),
             receiver_not_ready_timer: self.receiver_not_ready_timer.scaled(),

@@ -53,12 +53,12 @@ impl Domain {
         }
         let total_timeout = options.timeout.scaled();
         let connect_future = timeout(total_timeout, async {
-            let endpoints = peer_endpoint.resolved().await?;
+            let resolved_endpoints = peer_endpoint.resolved().await?;
             // Split the timeout among the addresses, so that an unresponsive address cannot use all
             // of it.
-            let per_address_timeout = total_timeout / endpoints.len().max(1) as u32;
+            let per_address_timeout = total_timeout / resolved_endpoints.len().max(1) as u32;
             let mut result = Err(ConnectError::Timeout);
-            for endpoint in &endpoints {
+            for endpoint in &resolved_endpoints {
                 result = timeout(
                     per_address_timeout,
                     self.connect_to_address(endpoint, options.private_data.clone()),
@@ -79,7 +79,7 @@ impl Domain {
         peer_endpoint: &Endpoint,
         private_data: Vec<u8>,
     ) -> Result<Connection, ConnectError> {
-        let (reservation, local_end) = (self.reserve_connection()?, self.local_end());
+        let (connection_reservation, local_end) = (self.reserve_connection()?, self.local_end());
         let link = match peer_endpoint {
             Endpoint::Shm(path) => Link::Shm(shm::connect(local_end, path, private_data).await?),
             Endpoint::Tcp(address) => {
@@ -101,6 +101,6 @@ impl Domain {
                 return Err(ConnectError::Io(std::io::ErrorKind::InvalidInput.into()));
             }
         };
-        Ok(Connection::new(reservation.register_link(link)))
+        Ok(Connection::new(connection_reservation.register_link(link)))
     }
 }

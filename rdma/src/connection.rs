@@ -44,9 +44,9 @@ pub struct Connection {
 }
 
 impl Connection {
-    pub(crate) fn new(link: OpenLink) -> Self {
+    pub(crate) fn new(open_link: OpenLink) -> Self {
         Self {
-            open_link: Arc::new(link),
+            open_link: Arc::new(open_link),
         }
     }
 
@@ -64,7 +64,7 @@ impl Connection {
         ttl: Duration,
     ) -> Result<Grant<Open>, WriteGrantError> {
         let queue_pair = self.queue_pair();
-        if !queue_pair.pool.owns(&buffer) {
+        if !queue_pair.pool.owns_buffer(&buffer) {
             return Err(WriteGrantError {
                 error: GrantError::OtherDomain,
                 buffer,
@@ -113,7 +113,7 @@ impl Connection {
         range: Range<usize>,
         ttl: Duration,
     ) -> Result<DeviceGrant, GrantError> {
-        self.grant_device(region, &range, AccessRight::Read, ttl)
+        self.grant_device_access(region, &range, AccessRight::Read, ttl)
     }
 
     /// Like `grant_device_read`, but allows the peer to WRITE. Fails with
@@ -127,10 +127,10 @@ impl Connection {
         if !region.is_writable() {
             return Err(GrantError::OutOfRange);
         }
-        self.grant_device(region, &range, AccessRight::Write, ttl)
+        self.grant_device_access(region, &range, AccessRight::Write, ttl)
     }
 
-    fn grant_device(
+    fn grant_device_access(
         &self,
         region: &DeviceRegion,
         range: &Range<usize>,
@@ -161,14 +161,18 @@ impl Connection {
 
     /// Adds a grant to the zero-copy transfer counters. Only grants of adopted memory on `verbs`
     /// count, because there the RDMA device accesses that memory in place.
-    fn count_zero_copy_grant(&self, adopted_memory: Option<&Arc<AdoptedMemory>>, remote: Remote) {
+    fn count_zero_copy_grant(
+        &self,
+        adopted_memory: Option<&Arc<AdoptedMemory>>,
+        granted_range: Remote,
+    ) {
         if let Some(memory) = adopted_memory
             && self.provider() == Provider::Verbs
-            && remote.bytes > 0
+            && granted_range.bytes > 0
         {
             memory
                 .counters()
-                .record_zero_copy_transfer(remote.bytes as usize);
+                .record_zero_copy_transfer(granted_range.bytes as usize);
         }
     }
 
@@ -245,7 +249,7 @@ impl Connection {
         buffer: Buffer,
         source: Remote,
     ) -> Result<Completion<Buffer>, OperationError> {
-        if !self.queue_pair().pool.owns(&buffer) || buffer.len() < source.bytes as usize {
+        if !self.queue_pair().pool.owns_buffer(&buffer) || buffer.len() < source.bytes as usize {
             return Err(OperationError::LocalProtection);
         }
         if self.queue_pair().payload_cipher().is_some() {
@@ -259,10 +263,10 @@ impl Connection {
             Operation::Read { buffer, source },
             Completer::Buffer(sender),
         )];
-        let sequence = self.post(operations).await?;
+        let sequence_number = self.post_chain(operations).await?;
         Ok(Completion::new(
             receiver,
-            self.completion_notifier(sequence),
+            self.completion_notifier(sequence_number),
         ))
     }
 
@@ -374,7 +378,7 @@ impl Connection {
         self.queue_pair()
             .encryption_state
             .get()
-            .is_some_and(|protection| protection.prefers_encryption)
+            .is_some_and(|encryption_state| encryption_state.prefers_encryption)
     }
 
     /// Returns the file descriptor from which the peer detects that this process has exited: the
@@ -419,11 +423,11 @@ impl Connection {
         self.open_link.link.queue_pair()
     }
 
-    fn completion_notifier(&self, sequence: u64) -> Option<CompletionNotifier> {
+    fn completion_notifier(&self, sequence_number: u64) -> Option<CompletionNotifier> {
         match self.open_link.link {
             Link::Shm(_) => Some(CompletionNotifier {
-                connection: self.open_link.clone(),
-                sequence,
+                open_link: self.open_link.clone(),
+                sequence_number,
             }),
             Link::Tcp(_) => None,
             #[cfg(feature = "verbs")]
@@ -452,8 +456,8 @@ impl Connection {
         last_operation: Operation,
     ) -> Result<Completion<()>, OperationError> {
         let (sender, receiver) = oneshot::channel();
-        let sequence = self
-            .post(
+        let sequence_number = self
+            .post_chain(
                 leading_operations
                     .into_iter()
                     .chain([(last_operation, Completer::Unit(sender))]),
@@ -461,13 +465,13 @@ impl Connection {
             .await?;
         Ok(Completion::new(
             receiver,
-            self.completion_notifier(sequence),
+            self.completion_notifier(sequence_number),
         ))
     }
 
     /// Posts the operations in `chain` back to back, with no other operation in between, and
     /// notifies the peer once. Returns the sequence number that identifies the chain's completion.
-    async fn post(
+    async fn post_chain(
         &self,
         chain: impl IntoIterator<Item = (Operation, Completer), IntoIter: ExactSizeChain>,
     ) -> Result<u64, OperationError> {
@@ -483,10 +487,10 @@ impl Connection {
             // Hold the guard while posting, so that operations are posted in the order in which
             // they are encrypted.
             let mut encryption_guard = cipher.lock_for_encryption();
-            let sequence =
+            let sequence_number =
                 link.post(sealed::encrypt_chain(&mut encryption_guard, chain)?.into_iter())?;
             reservation.commit();
-            return Ok(sequence);
+            return Ok(sequence_number);
         }
         let queue_entry_count = chain.queue_entry_count();
         if !send_queue.try_reserve(queue_entry_count)? {
@@ -494,9 +498,9 @@ impl Connection {
             // completions of all posted operations (`u64::MAX`).
             link.request_completion(u64::MAX);
             let reservation = send_queue.reserve(queue_entry_count).await?;
-            let sequence = link.post(chain)?;
+            let sequence_number = link.post(chain)?;
             reservation.commit();
-            return Ok(sequence);
+            return Ok(sequence_number);
         }
         link.post(chain)
     }

@@ -27,16 +27,16 @@ const WATCHDOG_INTERVAL: Duration = Duration::from_secs(1);
 /// until all clones, listeners and connections are dropped.
 #[derive(Clone)]
 pub struct Domain {
-    shared: Arc<DomainState>,
+    state: Arc<DomainState>,
 }
 
 struct DomainState {
     /// Holds the pool's memory registrations, so it must be dropped before the pool. It is
     /// therefore declared before `local_end`, which owns the pool.
     #[cfg(feature = "verbs")]
-    devices: Option<Arc<verbs::Devices>>,
+    devices: Option<Arc<verbs::DeviceSet>>,
     local_end: LocalEnd,
-    links: Mutex<LinkRegistry>,
+    link_registry: Mutex<LinkRegistry>,
 }
 
 #[derive(Default)]
@@ -58,23 +58,23 @@ impl Domain {
             .providers
             .iter()
             .try_for_each(|provider| provider.check_available())?;
-        config.tunables = config.tunables.scaled();
+        config.tunables = config.tunables.with_scaled_timeouts();
         let pool = create_pool(&config).map_err(|source| OpenError::Memory {
             bytes: config.pool_bytes,
             source,
         })?;
-        let shared = Arc::new(DomainState {
+        let state = Arc::new(DomainState {
             #[cfg(feature = "verbs")]
             devices: open_devices(&config, &pool)?,
             local_end: LocalEnd { config, pool },
-            links: Mutex::default(),
+            link_registry: Mutex::default(),
         });
-        let weak_shared = Arc::downgrade(&shared);
-        shared.local_end.pool.set_reclaim_callback(move || {
-            let shared = weak_shared.upgrade();
-            let links = shared.map(|shared| {
-                shared
-                    .links
+        let weak_state = Arc::downgrade(&state);
+        state.local_end.pool.set_reclaim_callback(move || {
+            let state = weak_state.upgrade();
+            let links = state.map(|state| {
+                state
+                    .link_registry
                     .lock()
                     .entries
                     .iter()
@@ -86,7 +86,7 @@ impl Domain {
                 .iter()
                 .for_each(|link| link.request_completion(u64::MAX));
         });
-        Ok(Self { shared })
+        Ok(Self { state })
     }
 
     /// Like [`Domain::open`], but on failure logs a warning and retries without
@@ -114,11 +114,11 @@ impl Domain {
 
     /// The registered memory of this domain.
     pub fn pool(&self) -> &Pool {
-        &self.shared.local_end.pool
+        &self.state.local_end.pool
     }
 
     pub fn providers(&self) -> &[Provider] {
-        &self.shared.local_end.config.providers
+        &self.state.local_end.config.providers
     }
 
     /// Whether the domain can listen on and connect to endpoints of this provider.
@@ -128,13 +128,13 @@ impl Domain {
 
     /// Returns the configuration and the pool, which all of the domain's connections share.
     pub(crate) fn local_end(&self) -> &LocalEnd {
-        &self.shared.local_end
+        &self.state.local_end
     }
 
     /// Returns the domain's RDMA devices, or an error if it does not use `verbs`.
     #[cfg(feature = "verbs")]
-    pub(crate) fn devices(&self) -> std::io::Result<&Arc<verbs::Devices>> {
-        self.shared
+    pub(crate) fn devices(&self) -> std::io::Result<&Arc<verbs::DeviceSet>> {
+        self.state
             .devices
             .as_ref()
             .ok_or_else(|| std::io::ErrorKind::Unsupported.into())
@@ -142,14 +142,16 @@ impl Domain {
 
     /// Reserves capacity for one connection. Fails if the domain would exceed `CONNECTIONS_MAX`.
     pub(crate) fn reserve_connection(&self) -> Result<ConnectionReservation, ConnectError> {
-        let mut links = self.shared.links.lock();
-        if links.entries.len() + links.reserved_count >= CONNECTIONS_MAX {
-            links.entries.retain(|link| link.upgrade().is_some());
+        let mut link_registry = self.state.link_registry.lock();
+        if link_registry.entries.len() + link_registry.reserved_count >= CONNECTIONS_MAX {
+            link_registry
+                .entries
+                .retain(|link| link.upgrade().is_some());
         }
-        if links.entries.len() + links.reserved_count >= CONNECTIONS_MAX {
+        if link_registry.entries.len() + link_registry.reserved_count >= CONNECTIONS_MAX {
             return Err(ConnectError::TooMany);
         }
-        links.reserved_count += 1;
+        link_registry.reserved_count += 1;
         Ok(ConnectionReservation {
             domain: self.clone(),
         })
@@ -176,11 +178,11 @@ fn create_pool(config: &DomainConfig) -> std::io::Result<Pool> {
 fn open_devices(
     config: &DomainConfig,
     pool: &Pool,
-) -> Result<Option<Arc<verbs::Devices>>, OpenError> {
+) -> Result<Option<Arc<verbs::DeviceSet>>, OpenError> {
     if !config.providers.contains(&Provider::Verbs) {
         return Ok(None);
     }
-    let devices = verbs::Devices::open(pool, config.tunables.spin);
+    let devices = verbs::DeviceSet::open(pool, config.tunables.spin);
     devices.map(Some).map_err(|source| OpenError::Device {
         bytes: config.pool_bytes,
         source,
@@ -196,15 +198,15 @@ impl ConnectionReservation {
     /// Turns the reservation into an established connection: adds `link` to the domain's registry,
     /// and starts the watchdog if it is not running.
     pub(crate) fn register_link(self, link: Link) -> OpenLink {
-        let shared = &self.domain.shared;
-        let mut links = shared.links.lock();
-        links.entries.push(link.downgrade());
-        if !std::mem::replace(&mut links.is_watchdog_running, true) {
-            let interval =
-                WATCHDOG_INTERVAL.min(shared.local_end.config.tunables.operation_timeout / 2);
-            tokio::spawn(watchdog(
-                Arc::downgrade(shared),
-                interval.max(Duration::from_millis(10)),
+        let state = &self.domain.state;
+        let mut link_registry = state.link_registry.lock();
+        link_registry.entries.push(link.downgrade());
+        if !std::mem::replace(&mut link_registry.is_watchdog_running, true) {
+            let check_interval =
+                WATCHDOG_INTERVAL.min(state.local_end.config.tunables.operation_timeout / 2);
+            tokio::spawn(run_watchdog(
+                Arc::downgrade(state),
+                check_interval.max(Duration::from_millis(10)),
             ));
         }
         OpenLink::new(link, self.domain.clone())
@@ -213,7 +215,7 @@ impl ConnectionReservation {
 
 impl Drop for ConnectionReservation {
     fn drop(&mut self) {
-        self.domain.shared.links.lock().reserved_count -= 1;
+        self.domain.state.link_registry.lock().reserved_count -= 1;
     }
 }
 
@@ -243,16 +245,16 @@ impl Drop for OpenLink {
 
 /// Fails connections whose peer has stopped executing operations. Exits when no connections are
 /// left.
-async fn watchdog(shared: Weak<DomainState>, interval: Duration) {
+async fn run_watchdog(weak_state: Weak<DomainState>, check_interval: Duration) {
     loop {
-        tokio::time::sleep(interval).await;
-        let Some(shared) = shared.upgrade() else {
+        tokio::time::sleep(check_interval).await;
+        let Some(weak_state) = weak_state.upgrade() else {
             return;
         };
         let mut timed_out_links = Vec::new();
         {
-            let mut links = shared.links.lock();
-            links.entries.retain(|weak_link| {
+            let mut link_registry = weak_state.link_registry.lock();
+            link_registry.entries.retain(|weak_link| {
                 let Some(link) = weak_link.upgrade() else {
                     return false;
                 };
@@ -260,14 +262,14 @@ async fn watchdog(shared: Weak<DomainState>, interval: Duration) {
                 // completed does not time out.
                 link.request_completion(0);
                 if link.queue_pair().send_queue.oldest_operation_age()
-                    > Some(shared.local_end.config.tunables.operation_timeout)
+                    > Some(weak_state.local_end.config.tunables.operation_timeout)
                 {
                     timed_out_links.push(link);
                 }
                 true
             });
-            if links.entries.is_empty() {
-                links.is_watchdog_running = false;
+            if link_registry.entries.is_empty() {
+                link_registry.is_watchdog_running = false;
                 return;
             }
         }
@@ -283,7 +285,7 @@ impl fmt::Debug for Domain {
         write!(
             out,
             "Domain({}, {:?}, {:?})",
-            self.shared.local_end.config.name,
+            self.state.local_end.config.name,
             self.providers(),
             self.pool()
         )

@@ -134,23 +134,23 @@ impl Endpoint {
     /// Resolves a host name into the addresses to listen on. For `verbs`, the name must resolve to
     /// an IP address of the RDMA device.
     pub(crate) async fn resolve_for_listen(&self) -> io::Result<Vec<Self>> {
-        let endpoints = self.resolved().await?;
-        let addresses = endpoints.iter().filter_map(Self::ip).collect();
+        let resolved_endpoints = self.resolved().await?;
+        let resolved_ips = resolved_endpoints.iter().filter_map(Self::ip).collect();
         Ok(match self {
             Self::TcpHost(name) => {
                 let listen_addresses =
-                    listen_addresses_for_name(name.name(), addresses)?.into_iter();
+                    listen_addresses_for_name(name.name(), resolved_ips)?.into_iter();
                 listen_addresses
                     .map(|address| Self::Tcp(SocketAddr::new(address, name.port())))
                     .collect()
             }
             Self::VerbsHost(name) => {
-                let listen_addresses = reachable_addresses(name.name(), addresses)?.into_iter();
+                let listen_addresses = reachable_addresses(name.name(), resolved_ips)?.into_iter();
                 listen_addresses
                     .map(|address| Self::Verbs(SocketAddr::new(address, name.port())))
                     .collect()
             }
-            Self::Shm(_) | Self::Tcp(_) | Self::Verbs(_) => endpoints,
+            Self::Shm(_) | Self::Tcp(_) | Self::Verbs(_) => resolved_endpoints,
         })
     }
 
@@ -164,7 +164,7 @@ impl Endpoint {
 
     /// Returns the endpoint to advertise after binding. If `self` has a host name, the result is
     /// that name with the bound port; otherwise it is `bound_endpoint`.
-    pub(crate) fn with_bound_port(&self, bound_endpoint: Self) -> Self {
+    pub(crate) fn advertised_after_bind(&self, bound_endpoint: Self) -> Self {
         match (self, bound_endpoint) {
             (Self::TcpHost(name), Self::Tcp(address)) => {
                 Self::TcpHost(name.with_port(address.port()))

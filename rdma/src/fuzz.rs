@@ -22,7 +22,7 @@ mod message;
 /// Checks that every `verbs` message header and greeting (connection private data) that decodes is
 /// encoded back to the same bytes.
 pub fn message(bytes: &[u8]) -> bool {
-    let is_header = message::Header::decode(bytes).is_some_and(|(header, payload)| {
+    let is_valid_header = message::Header::decode(bytes).is_some_and(|(header, payload)| {
         assert_eq!(
             [&header.encode()[..], payload].concat(),
             bytes,
@@ -30,11 +30,11 @@ pub fn message(bytes: &[u8]) -> bool {
         );
         true
     });
-    let is_greeting = message::Greeting::decode(bytes).is_some_and(|greeting| {
+    let is_valid_greeting = message::Greeting::decode(bytes).is_some_and(|greeting| {
         assert!(bytes.starts_with(&greeting.encode()));
         true
     });
-    is_header | is_greeting
+    is_valid_header | is_valid_greeting
 }
 
 /// Checks that every TCP frame header that decodes is encoded back to the same bytes.
@@ -80,10 +80,10 @@ pub fn setup(bytes: &[u8]) -> bool {
         .first_chunk::<SETUP_BYTES>()
         .is_some_and(|message_bytes| check_setup_round_trip(message_bytes, &key));
     let mut message_with_valid_mac = [0; SETUP_BYTES];
-    let mac = mac(&key, Role::Initiator, signed_bytes);
+    let valid_mac = mac(&key, Role::Initiator, signed_bytes);
     message_with_valid_mac
         .iter_mut()
-        .zip(signed_bytes.iter().chain(mac.as_bytes()))
+        .zip(signed_bytes.iter().chain(valid_mac.as_bytes()))
         .for_each(|(output_byte, byte)| *output_byte = *byte);
     check_setup_round_trip(&message_with_valid_mac, &key) | is_raw_input_valid
 }
@@ -101,10 +101,10 @@ fn check_setup_round_trip(bytes: &[u8; SETUP_BYTES], key: &ClusterKey) -> bool {
     );
     results_by_role.into_iter().any(|(role, setup)| {
         let Some(setup) = setup else { return false };
-        let reencoded = setup
+        let round_tripped_setup = setup
             .encode(key, role)
             .and_then(|bytes| Setup::decode(&bytes, key, role));
-        assert_eq!(reencoded.as_ref(), Some(&setup));
+        assert_eq!(round_tripped_setup.as_ref(), Some(&setup));
         true
     })
 }
@@ -113,13 +113,13 @@ fn check_setup_round_trip(bytes: &[u8; SETUP_BYTES], key: &ClusterKey) -> bool {
 /// key is never authenticated.
 pub fn opening(bytes: &[u8]) -> bool {
     let key = ClusterKey::from_bytes([3; 32]);
-    let mut input = bytes;
+    let mut unread_input = bytes;
     let is_valid_first_message =
-        poll_once(read_first_message(&mut input)).is_some_and(|result| match result {
+        poll_once(read_first_message(&mut unread_input)).is_some_and(|result| match result {
             Ok((first_message, hello)) => {
                 assert!(hello.len() <= HELLO_BYTES_MAX && first_message.ends_with(&hello));
                 assert_eq!(
-                    [&first_message, input].concat(),
+                    [&first_message, unread_input].concat(),
                     bytes,
                     "the parser must consume exactly the bytes of the handshake's first message"
                 );
@@ -155,15 +155,15 @@ pub fn endpoint(bytes: &[u8]) -> bool {
     let Ok(text) = std::str::from_utf8(bytes) else {
         return false;
     };
-    let is_endpoint = text.parse::<Endpoint>().is_ok_and(|endpoint| {
+    let is_valid_endpoint = text.parse::<Endpoint>().is_ok_and(|endpoint| {
         assert_eq!(endpoint.to_string().parse().as_ref(), Ok(&endpoint));
         true
     });
-    let is_advertised = text.parse::<AdvertisedEndpoint>().is_ok_and(|advertised| {
+    let is_valid_advertised_endpoint = text.parse::<AdvertisedEndpoint>().is_ok_and(|advertised| {
         assert_eq!(advertised.to_string().parse().as_ref(), Ok(&advertised));
         true
     });
-    is_endpoint | is_advertised
+    is_valid_endpoint | is_valid_advertised_endpoint
 }
 
 #[cfg(test)]
@@ -227,24 +227,30 @@ mod tests {
     #[test]
     fn verbs_messages_are_canonical() {
         use super::message::{Bye, Greeting, Header, Kind};
-        let encode =
+        let encode_message =
             |kind, payload: &[u8]| [&Header { kind, credits: 300 }.encode()[..], payload].concat();
         let (sender_error, receiver_error) = (
             crate::OperationError::RemoteAccess,
             crate::OperationError::ReceiverNotReady,
         );
         let seeds = [
-            ("fragment", encode(Kind::Fragment { last: false }, b"part")),
-            ("last-fragment", encode(Kind::Fragment { last: true }, b"")),
-            ("credits", encode(Kind::Credits, b"")),
-            ("closed", encode(Kind::Bye(Bye::Closed), b"")),
+            (
+                "fragment",
+                encode_message(Kind::Fragment { is_last: false }, b"part"),
+            ),
+            (
+                "last-fragment",
+                encode_message(Kind::Fragment { is_last: true }, b""),
+            ),
+            ("credits", encode_message(Kind::Credits, b"")),
+            ("closed", encode_message(Kind::Bye(Bye::Closed), b"")),
             (
                 "mine",
-                encode(Kind::Bye(Bye::SenderError(sender_error)), b""),
+                encode_message(Kind::Bye(Bye::SenderError(sender_error)), b""),
             ),
             (
                 "yours",
-                encode(Kind::Bye(Bye::ReceiverError(receiver_error)), b""),
+                encode_message(Kind::Bye(Bye::ReceiverError(receiver_error)), b""),
             ),
             (
                 "greeting",
@@ -349,7 +355,7 @@ mod tests {
     fn opening_messages_parse_but_never_authenticate() {
         // Builds the handshake's first message, with a fixed nonce. `hello` is the message's
         // variable-length payload.
-        let encode = |hello: &[u8], trailing_bytes: &[u8]| {
+        let encode_first_message = |hello: &[u8], trailing_bytes: &[u8]| {
             let hello_length = u16::try_from(hello.len()).unwrap().to_le_bytes();
             [
                 b"10-4 v1\n",
@@ -361,9 +367,12 @@ mod tests {
             .concat()
         };
         let seeds = [
-            ("no-hello", encode(b"", b"")),
-            ("hello-and-proof", encode(b"hello", &[5; 32])),
-            ("longest", encode(&[7; HELLO_BYTES_MAX], &[5; 64])),
+            ("no-hello", encode_first_message(b"", b"")),
+            ("hello-and-proof", encode_first_message(b"hello", &[5; 32])),
+            (
+                "longest",
+                encode_first_message(&[7; HELLO_BYTES_MAX], &[5; 64]),
+            ),
         ];
         replay("rdma_opening", opening, &seeds);
     }

@@ -139,11 +139,11 @@ impl Session {
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
-        let StreamCiphers { sealer, opener, .. } = self.into_channel(stream).await?;
+        let StreamCiphers { sealer, opener, .. } = self.into_stream_ciphers(stream).await?;
         Ok((sealer, opener))
     }
 
-    pub(crate) async fn into_channel<S>(
+    pub(crate) async fn into_stream_ciphers<S>(
         self,
         stream: &mut S,
     ) -> Result<StreamCiphers, HandshakeError>
@@ -153,7 +153,7 @@ impl Session {
         let is_initiator = self.is_initiator;
         self.exchange_keys(stream)
             .await?
-            .into_channel(is_initiator)
+            .into_stream_ciphers(is_initiator)
             .map_err(|_| HandshakeError::Protocol)
     }
 
@@ -177,10 +177,10 @@ impl Session {
             });
         }
         let is_initiator = self.is_initiator;
-        let exchange = self.exchange_keys(stream).await?;
-        let payload_cipher = PayloadCipher::derive(exchange.secret(), is_initiator)
+        let exchange_result = self.exchange_keys(stream).await?;
+        let payload_cipher = PayloadCipher::derive(exchange_result.secret(), is_initiator)
             .map_err(|_| HandshakeError::Protocol)?;
-        let channel_binding = exchange
+        let channel_binding = exchange_result
             .secret()
             .derive_bytes("binding")
             .map_err(|_| HandshakeError::Protocol)?;
@@ -200,7 +200,7 @@ impl Session {
         if self.peer_nonce[NONCE_BYTES - 1] & SUPPORTS_TLS_FLAG == 0 {
             let secret = self
                 .ephemeral_key
-                .agree(&self.peer_nonce, self.key.expose());
+                .derive_shared_secret(&self.peer_nonce, self.key.expose());
             return Ok(KeyExchangeResult::Legacy(Box::new(
                 secret.map_err(|_| HandshakeError::Protocol)?,
             )));
@@ -212,11 +212,11 @@ impl Session {
             self.key.expose(),
             self.is_initiator,
         ));
-        let tls = timeout(TLS_HANDSHAKE_TIMEOUT.scaled(), tls_handshake)
+        let tls_session = timeout(TLS_HANDSHAKE_TIMEOUT.scaled(), tls_handshake)
             .await
             .map_err(io::Error::from)??;
         Ok(KeyExchangeResult::Tls(Box::new(
-            tls.ok_or(HandshakeError::WrongKey)?,
+            tls_session.ok_or(HandshakeError::WrongKey)?,
         )))
     }
 }
@@ -236,11 +236,11 @@ where
     let secrets = HandshakeSecrets::new(key, &local_message, &peer_message);
     let mut peer_proof = [0; 32];
     stream.read_exact(&mut peer_proof).await?;
-    if blake3::Hash::from_bytes(peer_proof) != secrets.derive("acceptor") {
+    if blake3::Hash::from_bytes(peer_proof) != secrets.mac_for_label("acceptor") {
         return Err(HandshakeError::WrongKey);
     }
     stream
-        .write_all(secrets.derive("initiator").as_bytes())
+        .write_all(secrets.mac_for_label("initiator").as_bytes())
         .await?;
     let peer_nonce = extract_nonce(&peer_message)?;
     Ok(Session {
@@ -276,11 +276,11 @@ where
     let (mut local_message, ephemeral_key) = build_first_message(hello)?;
     let (peer_message, peer_hello) = read_first_message(stream).await?;
     let secrets = HandshakeSecrets::new(&select_key(&peer_hello), &peer_message, &local_message);
-    local_message.extend_from_slice(secrets.derive("acceptor").as_bytes());
+    local_message.extend_from_slice(secrets.mac_for_label("acceptor").as_bytes());
     stream.write_all(&local_message).await?;
     let mut peer_proof = [0; 32];
     stream.read_exact(&mut peer_proof).await?;
-    if blake3::Hash::from_bytes(peer_proof) != secrets.derive("initiator") {
+    if blake3::Hash::from_bytes(peer_proof) != secrets.mac_for_label("initiator") {
         return Err(HandshakeError::WrongKey);
     }
     let peer_nonce = extract_nonce(&peer_message)?;
@@ -304,18 +304,18 @@ fn build_first_message(hello: &[u8]) -> Result<(Vec<u8>, EphemeralKeyPair), Hand
     if hello.len() > HELLO_BYTES_MAX {
         return Err(HandshakeError::HelloTooLong);
     }
-    let mut bytes = Vec::with_capacity(FIRST_MESSAGE_HEADER_BYTES + hello.len() + 32);
-    bytes.extend_from_slice(&MAGIC);
+    let mut first_message = Vec::with_capacity(FIRST_MESSAGE_HEADER_BYTES + hello.len() + 32);
+    first_message.extend_from_slice(&MAGIC);
     let rng_error =
         |_: Unspecified| io::Error::other("failed to get random bytes from the operating system");
     let ephemeral_key = EphemeralKeyPair::generate().map_err(rng_error)?;
-    bytes.extend_from_slice(&ephemeral_key.public_key);
+    first_message.extend_from_slice(&ephemeral_key.public_key);
     if !USES_LEGACY_ENCRYPTION.load(Ordering::Relaxed) {
-        bytes[MAGIC.len() + NONCE_BYTES - 1] |= SUPPORTS_TLS_FLAG;
+        first_message[MAGIC.len() + NONCE_BYTES - 1] |= SUPPORTS_TLS_FLAG;
     }
-    bytes.extend_from_slice(&(hello.len() as u16).to_le_bytes());
-    bytes.extend_from_slice(hello);
-    Ok((bytes, ephemeral_key))
+    first_message.extend_from_slice(&(hello.len() as u16).to_le_bytes());
+    first_message.extend_from_slice(hello);
+    Ok((first_message, ephemeral_key))
 }
 
 /// Reads the peer's first message. Returns all its bytes, and the hello within it.
@@ -338,32 +338,32 @@ pub(crate) async fn read_first_message<S: AsyncRead + Unpin>(
 }
 
 struct HandshakeSecrets {
-    key: ClusterKey,
+    cluster_key: ClusterKey,
     transcript_hash: blake3::Hash,
 }
 
 impl HandshakeSecrets {
-    fn new(key: &ClusterKey, initiator_message: &[u8], acceptor_message: &[u8]) -> Self {
+    fn new(cluster_key: &ClusterKey, initiator_message: &[u8], acceptor_message: &[u8]) -> Self {
         // Each message contains its own length, so the concatenation is unambiguous.
-        let transcript = blake3::Hasher::new_derive_key(KEY_DERIVATION_CONTEXT)
+        let transcript_hash = blake3::Hasher::new_derive_key(KEY_DERIVATION_CONTEXT)
             .update(initiator_message)
             .update(acceptor_message)
             .finalize();
         Self {
-            key: key.clone(),
-            transcript_hash: transcript,
+            cluster_key: cluster_key.clone(),
+            transcript_hash,
         }
     }
 
-    fn derive(&self, label: &str) -> blake3::Hash {
-        blake3::Hasher::new_keyed(self.key.expose())
+    fn mac_for_label(&self, label: &str) -> blake3::Hash {
+        blake3::Hasher::new_keyed(self.cluster_key.expose())
             .update(self.transcript_hash.as_bytes())
             .update(label.as_bytes())
             .finalize()
     }
 
     fn session_key(&self) -> ClusterKey {
-        ClusterKey::from_bytes(*self.derive("session").as_bytes())
+        ClusterKey::from_bytes(*self.mac_for_label("session").as_bytes())
     }
 }
 
@@ -377,9 +377,9 @@ mod tests {
     /// place of the cluster key when they connect to a gateway.
     #[test]
     fn handshake_matches_documented_vectors() {
-        let first_message_with_nonce = |nonce: u8| {
+        let first_message_with_nonce = |nonce_byte: u8| {
             let (mut first_message, _) = build_first_message(b"fabric").unwrap();
-            first_message[MAGIC.len()..MAGIC.len() + NONCE_BYTES].fill(nonce);
+            first_message[MAGIC.len()..MAGIC.len() + NONCE_BYTES].fill(nonce_byte);
             first_message
         };
         let (initiator_message, acceptor_message) =
@@ -390,8 +390,8 @@ mod tests {
             ("initiator's opening", &initiator_message),
             ("acceptor's opening", &acceptor_message),
             ("transcript", secrets.transcript_hash.as_bytes()),
-            ("acceptor", secrets.derive("acceptor").as_bytes()),
-            ("initiator", secrets.derive("initiator").as_bytes()),
+            ("acceptor", secrets.mac_for_label("acceptor").as_bytes()),
+            ("initiator", secrets.mac_for_label("initiator").as_bytes()),
             ("session", secrets.session_key().expose()),
         ]);
     }
@@ -399,10 +399,10 @@ mod tests {
     #[tokio::test]
     async fn both_ends_get_hello_and_same_session_key() {
         let key = ClusterKey::generate();
-        let (mut left, mut right) = duplex(4096);
+        let (mut initiator_stream, mut acceptor_stream) = duplex(4096);
         let (initiator, acceptor) = tokio::join!(
-            initiate_session(&mut left, &key, b"from the left"),
-            accept_session(&mut right, &key, &[9; HELLO_BYTES_MAX]),
+            initiate_session(&mut initiator_stream, &key, b"from the left"),
+            accept_session(&mut acceptor_stream, &key, &[9; HELLO_BYTES_MAX]),
         );
         let (initiator, acceptor) = (initiator.unwrap(), acceptor.unwrap());
         assert_eq!(initiator.peer_hello, [9; HELLO_BYTES_MAX]);
@@ -410,8 +410,8 @@ mod tests {
         assert_eq!(initiator.key.expose(), acceptor.key.expose());
         assert_ne!(initiator.key.expose(), key.expose());
         let (initiator, acceptor) = tokio::try_join!(
-            initiator.into_channel(&mut left),
-            acceptor.into_channel(&mut right)
+            initiator.into_stream_ciphers(&mut initiator_stream),
+            acceptor.into_stream_ciphers(&mut acceptor_stream)
         )
         .unwrap();
         assert_eq!(initiator.channel_binding, acceptor.channel_binding);
@@ -453,18 +453,18 @@ mod tests {
             ),
         };
         stream
-            .write_all(secrets.derive(role).as_bytes())
+            .write_all(secrets.mac_for_label(role).as_bytes())
             .await
             .unwrap();
         stream.read_exact(&mut [0; 32]).await.unwrap();
         let secret = ephemeral_key
-            .agree(
+            .derive_shared_secret(
                 &extract_nonce(&peer_message).unwrap(),
                 secrets.session_key().expose(),
             )
             .unwrap();
         KeyExchangeResult::Legacy(Box::new(secret))
-            .into_channel(is_initiator)
+            .into_stream_ciphers(is_initiator)
             .unwrap()
     }
 
@@ -472,25 +472,29 @@ mod tests {
     async fn peer_without_tls_gets_legacy_encryption_in_either_role() {
         let key = ClusterKey::generate();
         for is_initiator in [true, false] {
-            let (mut left, mut right) = duplex(4096);
+            let (mut current_release_stream, mut legacy_stream) = duplex(4096);
             let current_release_handshake = async {
                 let session = match is_initiator {
-                    true => initiate_session(&mut left, &key, b"").await,
-                    false => accept_session(&mut left, &key, b"").await,
+                    true => initiate_session(&mut current_release_stream, &key, b"").await,
+                    false => accept_session(&mut current_release_stream, &key, b"").await,
                 };
-                session.unwrap().into_channel(&mut left).await.unwrap()
+                session
+                    .unwrap()
+                    .into_stream_ciphers(&mut current_release_stream)
+                    .await
+                    .unwrap()
             };
-            let (current_release_channel, legacy_channel) = tokio::join!(
+            let (current_release_ciphers, legacy_ciphers) = tokio::join!(
                 current_release_handshake,
-                run_legacy_handshake(&mut right, &key, !is_initiator)
+                run_legacy_handshake(&mut legacy_stream, &key, !is_initiator)
             );
             assert_eq!(
-                current_release_channel.channel_binding,
-                legacy_channel.channel_binding
+                current_release_ciphers.channel_binding,
+                legacy_ciphers.channel_binding
             );
             for (mut sealer, mut opener) in [
-                (current_release_channel.sealer, legacy_channel.opener),
-                (legacy_channel.sealer, current_release_channel.opener),
+                (current_release_ciphers.sealer, legacy_ciphers.opener),
+                (legacy_ciphers.sealer, current_release_ciphers.opener),
             ] {
                 let (mut record, mut plaintext) = (Vec::new(), [0; 4]);
                 sealer.seal([&b"10-4"[..]], usize::MAX, &mut record);
@@ -554,7 +558,7 @@ mod tests {
             };
             session
                 .unwrap()
-                .into_channel(&mut stream)
+                .into_stream_ciphers(&mut stream)
                 .await
                 .unwrap()
                 .channel_binding
@@ -571,14 +575,14 @@ mod tests {
     #[tokio::test]
     async fn wrong_key_fails_on_both_ends() {
         let (mut left, mut right) = duplex(4096);
-        let initiator = async {
+        let initiator_future = async {
             let result = initiate(&mut left, &ClusterKey::generate(), b"").await;
             drop(left);
             result
         };
         let acceptor_key = ClusterKey::generate();
         let (initiator_result, acceptor_result) =
-            tokio::join!(initiator, accept(&mut right, &acceptor_key, b""));
+            tokio::join!(initiator_future, accept(&mut right, &acceptor_key, b""));
         assert!(matches!(initiator_result, Err(HandshakeError::WrongKey)));
         assert!(acceptor_result.is_err());
     }
@@ -600,10 +604,13 @@ mod tests {
         let (result, ()) = tokio::join!(initiate(&mut left, &key, b""), attack);
         assert!(matches!(result, Err(HandshakeError::WrongKey)));
         let secrets = HandshakeSecrets::new(&key, b"a", b"b");
-        assert_ne!(secrets.derive("initiator"), secrets.derive("acceptor"));
         assert_ne!(
-            secrets.derive("initiator"),
-            HandshakeSecrets::new(&key, b"a", b"c").derive("initiator")
+            secrets.mac_for_label("initiator"),
+            secrets.mac_for_label("acceptor")
+        );
+        assert_ne!(
+            secrets.mac_for_label("initiator"),
+            HandshakeSecrets::new(&key, b"a", b"c").mac_for_label("initiator")
         );
     }
 

@@ -54,9 +54,9 @@ impl Link {
 
     /// Tells the provider that a task is waiting for the operation with this sequence number, so
     /// that the provider reports its completion promptly. `u64::MAX` selects all posted operations.
-    pub(crate) fn request_completion(&self, sequence: u64) {
+    pub(crate) fn request_completion(&self, sequence_number: u64) {
         match self {
-            Self::Shm(link) => link.request_completion(sequence),
+            Self::Shm(link) => link.request_completion(sequence_number),
             // TCP delivers completions without being asked.
             Self::Tcp(_) => {}
             // An RDMA device also delivers completions without being asked.
@@ -67,13 +67,13 @@ impl Link {
 
     pub(crate) fn post(
         &self,
-        chain: impl Iterator<Item = (Operation, Completer)>,
+        operations: impl Iterator<Item = (Operation, Completer)>,
     ) -> Result<u64, OperationError> {
         match self {
-            Self::Shm(link) => link.post(chain),
-            Self::Tcp(link) => link.post(chain),
+            Self::Shm(link) => link.post(operations),
+            Self::Tcp(link) => link.post(operations),
             #[cfg(feature = "verbs")]
-            Self::Verbs(link) => link.post(chain),
+            Self::Verbs(link) => link.post(operations),
         }
     }
 
@@ -100,10 +100,10 @@ impl Link {
         &self,
         adopted_memory: Option<Arc<AdoptedMemory>>,
     ) -> impl FnOnce(u64, u32, AccessRight) -> Result<GrantKey, GrantError> {
-        move |address, bytes, right| match self {
+        move |address, bytes, access_right| match self {
             #[cfg(feature = "verbs")]
-            Self::Verbs(link) => link.open_window(address, bytes, right, adopted_memory),
-            _ => random_key(address, bytes, right),
+            Self::Verbs(link) => link.open_window(address, bytes, access_right, adopted_memory),
+            _ => random_key(address, bytes, access_right),
         }
     }
 

@@ -66,7 +66,7 @@ impl Domain {
         for (endpoint, error) in unavailable_endpoints {
             if !listeners
                 .iter()
-                .any(|listener| listener.endpoint.provider() == endpoint.provider())
+                .any(|listener| listener.bound_endpoint.provider() == endpoint.provider())
             {
                 return Err((endpoint, error));
             }
@@ -82,9 +82,9 @@ impl Domain {
 
 /// A fabric listener, which stops listening when dropped.
 pub struct Listener {
-    endpoint: Endpoint,
+    bound_endpoint: Endpoint,
     incoming_rx: mpsc::Receiver<IncomingConnection>,
-    task: JoinHandle<()>,
+    accept_task: JoinHandle<()>,
 }
 
 impl Listener {
@@ -118,7 +118,7 @@ impl Listener {
             }
         }
         let socket = socket.ok_or_else(|| to_listen_error(last_error))?;
-        let endpoint = listen_endpoint.with_bound_port(match &socket {
+        let bound_endpoint = listen_endpoint.advertised_after_bind(match &socket {
             ListenSocket::Tcp(listener) => {
                 Endpoint::Tcp(listener.local_addr().map_err(to_listen_error)?)
             }
@@ -129,9 +129,9 @@ impl Listener {
         let (incoming_tx, incoming_rx) = mpsc::channel(PENDING_CONNECTIONS_MAX);
         let accept_task = tokio::spawn(accept_loop(domain, socket, incoming_tx));
         Ok(Self {
-            endpoint,
+            bound_endpoint,
             incoming_rx,
-            task: accept_task,
+            accept_task,
         })
     }
 
@@ -142,19 +142,19 @@ impl Listener {
 
     /// Returns the bound endpoint, including the assigned port.
     pub fn local_endpoint(&self) -> Endpoint {
-        self.endpoint.clone()
+        self.bound_endpoint.clone()
     }
 }
 
 impl Drop for Listener {
     fn drop(&mut self) {
-        self.task.abort();
+        self.accept_task.abort();
     }
 }
 
 impl fmt::Debug for Listener {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(out, "Listener({})", self.endpoint)
+        write!(out, "Listener({})", self.bound_endpoint)
     }
 }
 
@@ -199,14 +199,14 @@ impl Drop for ListenSocket {
     }
 }
 
-enum Stream {
+enum UnauthenticatedStream {
     Shm(UnixStream),
     Tcp(TcpStream),
     #[cfg(feature = "verbs")]
     Verbs(verbs::ConnectRequest),
 }
 
-impl Stream {
+impl UnauthenticatedStream {
     fn provider(&self) -> Provider {
         match self {
             Self::Shm(_) => Provider::Shm,
@@ -217,7 +217,7 @@ impl Stream {
     }
 }
 
-impl Stream {
+impl UnauthenticatedStream {
     /// Waits for the peer's first byte. Returns true if the peer disconnects without sending any,
     /// as the health checks of load balancers and supervisors do. Only TCP connections can be
     /// probes.
@@ -243,13 +243,15 @@ async fn accept_loop(
             ListenSocket::Shm(listener, _) => listener
                 .accept()
                 .await
-                .map(|(stream, _)| Stream::Shm(stream)),
+                .map(|(stream, _)| UnauthenticatedStream::Shm(stream)),
             ListenSocket::Tcp(listener) => listener
                 .accept()
                 .await
-                .map(|(stream, _)| Stream::Tcp(stream)),
+                .map(|(stream, _)| UnauthenticatedStream::Tcp(stream)),
             #[cfg(feature = "verbs")]
-            ListenSocket::Verbs(listener) => listener.accept().await.map(Stream::Verbs),
+            ListenSocket::Verbs(listener) => {
+                listener.accept().await.map(UnauthenticatedStream::Verbs)
+            }
         };
         let stream = match accept_result {
             Ok(stream) => stream,
@@ -270,10 +272,12 @@ async fn accept_loop(
                 if stream.is_port_probe().await {
                     Ok(None)
                 } else {
-                    handshake(domain, stream).await.map(Some)
+                    authenticate_and_read_request(domain, stream)
+                        .await
+                        .map(Some)
                 }
             });
-            let authentication_future = unauthenticated_peer.unless_evicted(async {
+            let failure_reason_future = unauthenticated_peer.unless_evicted(async {
                 match handshake_future.await {
                     Ok(Ok(Some(incoming_connection))) => {
                         drop(incoming_tx.send(incoming_connection).await);
@@ -289,9 +293,10 @@ async fn accept_loop(
             });
             let eviction_reason =
                 || Some("evicted: too many unauthenticated connections".to_owned());
-            if let Some(reason) = authentication_future.await.unwrap_or_else(eviction_reason)
-                && let Some(suppressed_count) =
-                    log_limiter.lock().should_log(&reason, Instant::now())
+            if let Some(reason) = failure_reason_future.await.unwrap_or_else(eviction_reason)
+                && let Some(suppressed_count) = log_limiter
+                    .lock()
+                    .record_occurrence(&reason, Instant::now())
             {
                 tracing::warn!(
                     reason,
@@ -304,35 +309,44 @@ async fn accept_loop(
 }
 
 /// Authenticates the peer and reads its connection request.
-async fn handshake(domain: Domain, stream: Stream) -> Result<IncomingConnection, ConnectError> {
-    let key = domain.local_end().config.cluster_key.clone();
+async fn authenticate_and_read_request(
+    domain: Domain,
+    stream: UnauthenticatedStream,
+) -> Result<IncomingConnection, ConnectError> {
+    let cluster_key = domain.local_end().config.cluster_key.clone();
     let provider = stream.provider();
     let (session, request, stream) = match stream {
-        Stream::Tcp(stream) => {
+        UnauthenticatedStream::Tcp(stream) => {
             let (session, request, pending_connection) =
-                tcp::handshake(domain.local_end(), stream, &key).await?;
+                tcp::authenticate_and_read_request(domain.local_end(), stream, &cluster_key)
+                    .await?;
             (
                 session,
                 request,
                 AuthenticatedStream::Tcp(pending_connection),
             )
         }
-        Stream::Shm(mut stream) => {
-            let session = accept_session(&mut stream, &key, b"fabric").await?;
-            let (request, exported_fds) = shm::read_request(&stream, &session.key).await?;
+        UnauthenticatedStream::Shm(mut stream) => {
+            let session = accept_session(&mut stream, &cluster_key, b"fabric").await?;
+            let (request, setup_fds) = shm::read_request(&stream, &session.key).await?;
             (
                 session,
                 request,
-                AuthenticatedStream::Shm(stream, exported_fds),
+                AuthenticatedStream::Shm(stream, setup_fds),
             )
         }
         #[cfg(feature = "verbs")]
-        Stream::Verbs(request) => {
-            let (session, request, pending_connection) =
-                verbs::handshake(domain.local_end(), domain.devices()?, request, &key).await?;
+        UnauthenticatedStream::Verbs(connect_request) => {
+            let (session, connect_request, pending_connection) = verbs::handshake(
+                domain.local_end(),
+                domain.devices()?,
+                connect_request,
+                &cluster_key,
+            )
+            .await?;
             (
                 session,
-                request,
+                connect_request,
                 AuthenticatedStream::Verbs(pending_connection),
             )
         }
@@ -443,7 +457,7 @@ impl IncomingConnection {
         } = self;
         let accept_future = timeout(HANDSHAKE_TIMEOUT.scaled(), async move {
             let local_end = domain.local_end();
-            let reservation = match domain.reserve_connection() {
+            let connection_reservation = match domain.reserve_connection() {
                 Ok(reservation) => reservation,
                 Err(error) => {
                     stream.reject(local_end, &session.key).await?;
@@ -456,16 +470,9 @@ impl IncomingConnection {
                         .accept(local_end, session, request, private_data)
                         .await?,
                 ),
-                AuthenticatedStream::Shm(stream, exported_fds) => Link::Shm(
-                    shm::accept(
-                        local_end,
-                        stream,
-                        exported_fds,
-                        session,
-                        request,
-                        private_data,
-                    )
-                    .await?,
+                AuthenticatedStream::Shm(stream, setup_fds) => Link::Shm(
+                    shm::accept(local_end, stream, setup_fds, session, request, private_data)
+                        .await?,
                 ),
                 #[cfg(feature = "verbs")]
                 AuthenticatedStream::Verbs(pending_connection) => Link::Verbs(
@@ -479,7 +486,7 @@ impl IncomingConnection {
                     .await?,
                 ),
             };
-            Ok(Connection::new(reservation.register_link(link)))
+            Ok(Connection::new(connection_reservation.register_link(link)))
         });
         accept_future.await.map_err(|_| ConnectError::Timeout)?
     }
@@ -522,7 +529,7 @@ mod tests {
             client.write_all(payload).await.unwrap();
             drop(client);
             assert_eq!(
-                Stream::Tcp(server).is_port_probe().await,
+                UnauthenticatedStream::Tcp(server).is_port_probe().await,
                 payload.is_empty()
             );
         }
@@ -548,7 +555,7 @@ mod tests {
             .unwrap();
         let bound_addresses: Vec<_> = listeners
             .iter()
-            .map(|listener| listener.endpoint.ip().unwrap().to_string())
+            .map(|listener| listener.bound_endpoint.ip().unwrap().to_string())
             .collect();
         assert_eq!(bound_addresses, ["127.0.0.2", "127.0.0.3"]);
         assert!(domain.listen_all(&[unavailable_endpoint]).await.is_err());

@@ -95,13 +95,13 @@ impl LocalEnd {
     pub(crate) fn new_queue_pair(
         &self,
         peer_private_data: Vec<u8>,
-        protection: ConnectionEncryption,
+        encryption_state: ConnectionEncryption,
     ) -> QueuePair {
         let queue_pair = self.unconnected_queue_pair();
         // Neither `set` can fail, because the queue pair is new.
         let _ = (
             queue_pair.peer_private_data.set(peer_private_data),
-            queue_pair.encryption_state.set(protection),
+            queue_pair.encryption_state.set(encryption_state),
         );
         queue_pair
     }

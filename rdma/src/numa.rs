@@ -24,7 +24,7 @@ pub(crate) struct NumaTopology {
 struct NumaNode {
     id: usize,
     /// The node's CPUs that the process may use.
-    cpus: Vec<usize>,
+    allowed_cpus: Vec<usize>,
     /// Pairs of (node id, distance from this node), one for each online NUMA node.
     distances: Vec<(usize, u32)>,
 }
@@ -46,37 +46,45 @@ impl NumaTopology {
         })
     }
 
-    /// Reads the topology under `root`, restricted to the CPUs that `is_cpu_allowed` accepts.
-    pub(crate) fn read(root: &Path, is_cpu_allowed: impl Fn(usize) -> bool) -> Self {
-        let dir = root.join("sys/devices/system/node");
-        let read_file = |name: &str| read_to_string(dir.join(name)).unwrap_or_default();
-        let online_nodes = parse_id_list(&read_file("online"));
+    /// Reads the topology under `root_dir`, restricted to the CPUs that `is_cpu_allowed` accepts.
+    pub(crate) fn read(root_dir: &Path, is_cpu_allowed: impl Fn(usize) -> bool) -> Self {
+        let nodes_dir = root_dir.join("sys/devices/system/node");
+        let read_file = |name: &str| read_to_string(nodes_dir.join(name)).unwrap_or_default();
+        let online_node_ids = parse_id_list(&read_file("online"));
         let read_node = |node_id: usize| {
-            let mut cpus = parse_id_list(&read_file(&format!("node{node_id}/cpulist")));
-            cpus.retain(|cpu| is_cpu_allowed(*cpu));
+            let mut allowed_cpus = parse_id_list(&read_file(&format!("node{node_id}/cpulist")));
+            allowed_cpus.retain(|cpu| is_cpu_allowed(*cpu));
             let distance_text = read_file(&format!("node{node_id}/distance"));
             let distance_values = distance_text
                 .split_whitespace()
                 .filter_map(|distance| distance.parse().ok());
-            let distances = online_nodes.iter().copied().zip(distance_values).collect();
-            (!cpus.is_empty()).then_some(NumaNode {
+            let distances = online_node_ids
+                .iter()
+                .copied()
+                .zip(distance_values)
+                .collect();
+            (!allowed_cpus.is_empty()).then_some(NumaNode {
                 id: node_id,
-                cpus,
+                allowed_cpus,
                 distances,
             })
         };
         Self {
-            nodes: online_nodes.iter().copied().filter_map(read_node).collect(),
+            nodes: online_node_ids
+                .iter()
+                .copied()
+                .filter_map(read_node)
+                .collect(),
         }
     }
 
     /// Returns the NUMA distance from the process's nearest CPU to a device, or `LOCAL_DISTANCE` if
     /// the device's node is unknown.
-    pub(crate) fn distance_to(&self, device_node: Option<usize>) -> u32 {
+    pub(crate) fn distance_to(&self, device_node_id: Option<usize>) -> u32 {
         let distance_from = |node: &NumaNode| {
             node.distances
                 .iter()
-                .find(|(other_node, _)| Some(*other_node) == device_node)
+                .find(|(other_node_id, _)| Some(*other_node_id) == device_node_id)
                 .map(|(_, distance)| *distance)
         };
         self.nodes
@@ -92,10 +100,10 @@ impl NumaTopology {
         if self.nodes.len() < 2 {
             return None;
         }
-        let cpu = sched_getcpu();
+        let current_cpu = sched_getcpu();
         self.nodes
             .iter()
-            .find(|node| node.cpus.contains(&cpu))
+            .find(|node| node.allowed_cpus.contains(&current_cpu))
             .map(|node| node.id)
     }
 
@@ -106,18 +114,21 @@ impl NumaTopology {
         let matching_node = self.nodes.iter().find(|node| node.id == node_id);
         matching_node
             .filter(|_| self.nodes.len() > 1)
-            .map(|node| &*node.cpus)
+            .map(|node| &*node.allowed_cpus)
     }
 }
 
 /// Parses a kernel list of CPU or node ids, such as `0-3,8`.
-fn parse_id_list(list: &str) -> Vec<usize> {
-    let parse_range = |part: &str| {
-        let (first, last) = part.split_once('-').unwrap_or((part, part));
+fn parse_id_list(list_text: &str) -> Vec<usize> {
+    let parse_range = |range_text: &str| {
+        let (first, last) = range_text
+            .split_once('-')
+            .unwrap_or((range_text, range_text));
         let (first, last) = (first.parse::<usize>().ok()?, last.parse::<usize>().ok()?);
         (last < CPU_OR_NODE_ID_MAX).then_some(first..=last)
     };
-    list.trim()
+    list_text
+        .trim()
         .split(',')
         .filter_map(parse_range)
         .flatten()
@@ -131,9 +142,9 @@ mod tests {
 
     #[test]
     fn distance_is_that_of_nearest_cpu() {
-        let root = mock_sysfs(TWO_NIC_SYSFS);
+        let root_dir = mock_sysfs(TWO_NIC_SYSFS);
         let topology_for_cpus = |cpus: &'static [usize]| {
-            NumaTopology::read(root.path(), move |cpu| cpus.contains(&cpu))
+            NumaTopology::read(root_dir.path(), move |cpu| cpus.contains(&cpu))
         };
         let two_node_topology = topology_for_cpus(&[0, 1, 2, 3]);
         assert_eq!(

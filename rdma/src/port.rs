@@ -23,7 +23,7 @@ pub enum PortKind {
 pub struct RdmaPort {
     /// Name of the RDMA device, such as `mlx5_0`.
     pub device: String,
-    number: String,
+    port_number: String,
     pub kind: PortKind,
     /// Whether the device is emulated, such as Soft-RoCE.
     pub is_software: bool,
@@ -38,18 +38,19 @@ pub struct RdmaPort {
 }
 
 impl RdmaPort {
-    fn read(root: &Path, device: &str, number: &str) -> Self {
-        let device_dir = root.join("sys/class/infiniband").join(device);
+    fn read(root_dir: &Path, device_name: &str, port_number: &str) -> Self {
+        let device_dir = root_dir.join("sys/class/infiniband").join(device_name);
         let read_device_attribute = |name: &str| read_trimmed(&device_dir.join(name));
         let read_port_attribute =
-            |name: &str| read_device_attribute(&format!("ports/{number}/{name}"));
+            |name: &str| read_device_attribute(&format!("ports/{port_number}/{name}"));
         let kind = match () {
             // Node type 4 is RDMA_NODE_RNIC, an iWARP device.
             () if read_device_attribute("node_type").starts_with('4') => PortKind::Iwarp,
             () if read_port_attribute("link_layer") == "InfiniBand" => PortKind::InfiniBand,
             () => PortKind::Roce,
         };
-        let gid_indexes = sorted_dir_entries(&device_dir.join("ports").join(number).join("gids"));
+        let gid_indexes =
+            sorted_dir_entries(&device_dir.join("ports").join(port_number).join("gids"));
         let gids = gid_indexes.iter().filter_map(|index| {
             let gid: Ipv6Addr = read_port_attribute(&format!("gids/{index}")).parse().ok()?;
             (!gid.is_unspecified()).then(|| {
@@ -65,24 +66,24 @@ impl RdmaPort {
         };
         // A multi-port device has one interface per port. An interface's `dev_port` attribute is
         // its port's index, counted from 0.
-        let belongs_to_port = |interface: &&String| {
-            let dev_port =
-                read_device_attribute(&format!("device/net/{interface}/dev_port")).parse::<u32>();
-            dev_port.is_ok_and(|dev_port| number.parse() == Ok(dev_port + 1))
+        let belongs_to_port = |interface_name: &&String| {
+            let dev_port = read_device_attribute(&format!("device/net/{interface_name}/dev_port"))
+                .parse::<u32>();
+            dev_port.is_ok_and(|dev_port| port_number.parse() == Ok(dev_port + 1))
         };
         let find_device_interface = || {
-            let interfaces = sorted_dir_entries(&device_dir.join("device/net"));
-            interfaces
+            let interface_names = sorted_dir_entries(&device_dir.join("device/net"));
+            interface_names
                 .iter()
                 .find(belongs_to_port)
-                .or(interfaces.first())
+                .or(interface_names.first())
                 .cloned()
         };
         Self {
-            device: device.to_owned(),
-            number: number.to_owned(),
+            device: device_name.to_owned(),
+            port_number: port_number.to_owned(),
             kind,
-            // An emulated device's sysfs directory has no `device` symlink to a physical device.
+            // An emulated device's sysfs directory has no `device_name` symlink to a physical device.
             // verbs/device.rs uses the same check.
             is_software: !device_dir.join("device").exists(),
             is_active: read_port_attribute("state").ends_with("ACTIVE"),
@@ -99,14 +100,14 @@ impl RdmaPort {
 
     /// Returns the port number on its device, starting at 1.
     pub fn number(&self) -> &str {
-        &self.number
+        &self.port_number
     }
 
     /// Returns the sysfs path of the port attribute `name`, without the leading `/`.
     pub fn sysfs_path(&self, name: &str) -> String {
         format!(
             "sys/class/infiniband/{}/ports/{}/{name}",
-            self.device, self.number
+            self.device, self.port_number
         )
     }
 
@@ -119,7 +120,7 @@ impl RdmaPort {
     pub fn name(&self) -> String {
         match &self.interface {
             Some(interface) => format!("{} ({interface})", self.device),
-            None => format!("port {} of {}", self.number, self.device),
+            None => format!("port {} of {}", self.port_number, self.device),
         }
     }
 
@@ -136,12 +137,12 @@ impl RdmaPort {
 /// Returns all RDMA ports in the sysfs tree under `root`.
 pub fn list_ports(root: &Path) -> Vec<RdmaPort> {
     let (devices_dir, mut ports) = (root.join("sys/class/infiniband"), Vec::new());
-    for device in sorted_dir_entries(&devices_dir) {
-        let port_numbers = sorted_dir_entries(&devices_dir.join(&device).join("ports"));
+    for device_name in sorted_dir_entries(&devices_dir) {
+        let port_numbers = sorted_dir_entries(&devices_dir.join(&device_name).join("ports"));
         ports.extend(
             port_numbers
                 .iter()
-                .map(|number| RdmaPort::read(root, &device, number)),
+                .map(|port_number| RdmaPort::read(root, &device_name, port_number)),
         );
     }
     ports
@@ -166,13 +167,13 @@ fn sorted_dir_entries(dir: &Path) -> Vec<String> {
 /// Creates a temporary sysfs tree with these files.
 #[cfg(test)]
 pub(crate) fn mock_sysfs(files: &[(&str, &str)]) -> tempfile::TempDir {
-    let root = tempfile::tempdir().unwrap();
+    let root_dir = tempfile::tempdir().unwrap();
     for (path, contents) in files {
-        let path = root.path().join(path);
+        let path = root_dir.path().join(path);
         fs::create_dir_all(path.parent().unwrap()).unwrap();
         fs::write(path, contents).unwrap();
     }
-    root
+    root_dir
 }
 
 /// A mock sysfs tree of two NUMA nodes with one RDMA device each. The first device has two ports,
@@ -235,8 +236,8 @@ mod tests {
 
     #[test]
     fn reads_port_state_interface_and_numa_node() {
-        let root = mock_sysfs(TWO_NIC_SYSFS);
-        let port_list = list_ports(root.path());
+        let root_dir = mock_sysfs(TWO_NIC_SYSFS);
+        let port_list = list_ports(root_dir.path());
         let actual: Vec<_> = port_list
             .iter()
             .map(|port| {

@@ -65,7 +65,7 @@ impl Rails {
     }
 
     /// Like `discover`, but cached for `CACHE_TTL`.
-    fn cached() -> Arc<Self> {
+    fn discover_cached() -> Arc<Self> {
         static CACHE: Mutex<Option<(Instant, Arc<Rails>)>> = Mutex::new(None);
         let mut cache = CACHE.lock();
         if let Some((read_at, rails)) = &*cache
@@ -79,7 +79,7 @@ impl Rails {
     }
 
     fn read(
-        root: &Path,
+        root_dir: &Path,
         interface_addresses: impl Fn(&str) -> Vec<IpAddr>,
         source_address_for: fn(IpAddr) -> Option<IpAddr>,
         numa_topology: &NumaTopology,
@@ -105,7 +105,7 @@ impl Rails {
             }
         };
         Self {
-            rails: list_ports(root).into_iter().map(to_rail).collect(),
+            rails: list_ports(root_dir).into_iter().map(to_rail).collect(),
             source_address_for,
         }
     }
@@ -170,7 +170,7 @@ pub(crate) fn order_endpoints_for_connect(
     if !has_alternative_routes(&endpoints) {
         return endpoints;
     }
-    let rails = Rails::cached();
+    let rails = Rails::discover_cached();
     sort_by_route(endpoints, start_index, |endpoint| rails.route_to(endpoint))
 }
 
@@ -199,23 +199,27 @@ fn sort_by_route(
     start_index: usize,
     route_to: impl Fn(&Endpoint) -> Route,
 ) -> Vec<Endpoint> {
-    let mut routes: Vec<_> = endpoints
+    let mut routed_endpoints: Vec<_> = endpoints
         .into_iter()
         .map(|endpoint| (route_to(&endpoint), endpoint))
         .collect();
-    for alternatives in routes.chunk_by_mut(|(_, a), (_, b)| a.provider() == b.provider()) {
+    for alternatives in routed_endpoints.chunk_by_mut(|(_, a), (_, b)| a.provider() == b.provider())
+    {
         alternatives.sort_by_key(|(route, _)| *route);
         for equal_routes in alternatives.chunk_by_mut(|(a, _), (b, _)| a == b) {
             equal_routes.rotate_left(start_index % equal_routes.len());
         }
     }
-    routes.into_iter().map(|(_, endpoint)| endpoint).collect()
+    routed_endpoints
+        .into_iter()
+        .map(|(_, endpoint)| endpoint)
+        .collect()
 }
 
-fn interface_addresses(interface: &str) -> Vec<IpAddr> {
+fn interface_addresses(interface_name: &str) -> Vec<IpAddr> {
     let interfaces = get_if_addrs().unwrap_or_default().into_iter();
     let matching_entries =
-        interfaces.filter(|entry| entry.name == interface && !entry.is_link_local());
+        interfaces.filter(|entry| entry.name == interface_name && !entry.is_link_local());
     matching_entries.map(|entry| entry.ip()).collect()
 }
 
@@ -237,9 +241,9 @@ mod tests {
 
     /// The mock ports are on the subnets 10.0.1.0/24, 10.0.3.0/24 (down) and 10.0.2.0/24. The
     /// subnet 10.0.9.0/24 is on an interface without RDMA.
-    fn mock_rails(cpus: &[usize]) -> Rails {
-        let root = mock_sysfs(TWO_NIC_SYSFS);
-        let numa_topology = NumaTopology::read(root.path(), |cpu| cpus.contains(&cpu));
+    fn mock_rails(allowed_cpus: &[usize]) -> Rails {
+        let root_dir = mock_sysfs(TWO_NIC_SYSFS);
+        let numa_topology = NumaTopology::read(root_dir.path(), |cpu| allowed_cpus.contains(&cpu));
         let interface_addresses = |interface: &str| match interface {
             "ib0" => vec!["2001:db8::4".parse().unwrap(), "10.0.1.4".parse().unwrap()],
             "ib1" => vec!["10.0.3.4".parse().unwrap()],
@@ -254,7 +258,7 @@ mod tests {
             IpAddr::V6(_) => None,
         };
         Rails::read(
-            root.path(),
+            root_dir.path(),
             interface_addresses,
             source_address_for,
             &numa_topology,

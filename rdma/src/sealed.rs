@@ -27,7 +27,7 @@ pub(crate) fn encrypt_chain(
     // The latest WRITE's notice, which has not been sent yet. It is added to the next SEND if
     // possible, and otherwise gets a SEND of its own.
     let mut pending_notice: Option<(WriteNotice, MessageBody, Completer)> = None;
-    for (operation, completer) in chain {
+    for (operation, completion_sender) in chain {
         match operation {
             Operation::Write {
                 source,
@@ -56,7 +56,7 @@ pub(crate) fn encrypt_chain(
                 pending_notice = Some((
                     write_notice,
                     immediate.map_or(MessageBody::Empty, MessageBody::Immediate),
-                    completer,
+                    completion_sender,
                 ));
             }
             Operation::Send { message } => {
@@ -75,7 +75,7 @@ pub(crate) fn encrypt_chain(
                         &MessageBody::Message(message.to_vec()),
                     )
                     .into();
-                encrypted_chain.push((Operation::Send { message }, completer));
+                encrypted_chain.push((Operation::Send { message }, completion_sender));
             }
             Operation::Read { .. } => return Err(OperationError::LocalProtection),
         }
@@ -89,11 +89,11 @@ fn push_write_notice(
     encrypted_chain: &mut Vec<(Operation, Completer)>,
     pending_notice: Option<(WriteNotice, MessageBody, Completer)>,
 ) {
-    if let Some((write_notice, body, completer)) = pending_notice {
+    if let Some((write_notice, body, completion_sender)) = pending_notice {
         let message = encryption_guard
             .encrypt_message(Some(&write_notice), &body)
             .into();
-        encrypted_chain.push((Operation::Send { message }, completer));
+        encrypted_chain.push((Operation::Send { message }, completion_sender));
     }
 }
 
@@ -114,10 +114,10 @@ pub(crate) fn open(
     let written_bytes = write_notice
         .as_ref()
         .map_or(0, |(write_notice, _)| write_notice.bytes);
-    if let Some((write_notice, write_key)) = write_notice {
+    if let Some((write_notice, decryption_key)) = write_notice {
         queue_pair
             .grants
-            .record_encrypted_write(&write_notice, write_key)?;
+            .record_encrypted_write(&write_notice, decryption_key)?;
     }
     Ok(match body {
         MessageBody::Message(message) => Some(Received::Message(message.into())),

@@ -160,12 +160,12 @@ impl Fabric {
     fn expand_listen_addresses(
         self,
         addresses: &[String],
-        get_rail_addresses: impl Fn() -> Vec<IpAddr>,
+        get_rdma_port_addresses: impl Fn() -> Vec<IpAddr>,
     ) -> Result<Vec<ListenEndpoint>, SelectionError> {
         let providers = self.providers()?;
         let mut endpoints = Vec::new();
         for address in addresses {
-            match ListenSpec::parse(address, &get_rail_addresses)? {
+            match ListenSpec::parse(address, &get_rdma_port_addresses)? {
                 ListenSpec::Endpoint(endpoint) => {
                     let provider = endpoint.provider();
                     if let Self::Only(fabric) = self
@@ -199,10 +199,10 @@ impl Fabric {
                 ),
             }
         }
-        endpoints.sort_by_key(|candidate| {
+        endpoints.sort_by_key(|listen_endpoint| {
             PROVIDER_PREFERENCE
                 .iter()
-                .position(|provider| *provider == candidate.endpoint.provider())
+                .position(|provider| *provider == listen_endpoint.endpoint.provider())
         });
         if endpoints.is_empty() {
             let hint = match self {
@@ -238,13 +238,13 @@ enum ListenSpec {
 impl ListenSpec {
     fn parse(
         text: &str,
-        get_rail_addresses: impl Fn() -> Vec<IpAddr>,
+        get_rdma_port_addresses: impl Fn() -> Vec<IpAddr>,
     ) -> Result<Self, SelectionError> {
         if text.starts_with('/') {
             return Ok(Self::Candidates(vec![Endpoint::Shm(PathBuf::from(text))]));
         }
         if let Some(Ok(port)) = text.strip_prefix("auto:").map(str::parse::<u16>) {
-            let addresses = get_rail_addresses()
+            let addresses = get_rdma_port_addresses()
                 .into_iter()
                 .map(|address| SocketAddr::new(address, port));
             return Ok(Self::Candidates(
@@ -300,12 +300,17 @@ impl fmt::Display for Fabric {
 mod tests {
     use super::*;
 
-    fn listen_endpoints(fabric: &str, addresses: &[&str]) -> Result<Vec<String>, SelectionError> {
+    fn non_verbs_listen_endpoints(
+        fabric_setting: &str,
+        addresses: &[&str],
+    ) -> Result<Vec<String>, SelectionError> {
         let addresses: Vec<String> = addresses
             .iter()
             .map(|address| (*address).to_owned())
             .collect();
-        let endpoints = fabric.parse::<Fabric>()?.listen_endpoints(&addresses)?;
+        let endpoints = fabric_setting
+            .parse::<Fabric>()?
+            .listen_endpoints(&addresses)?;
         Ok(endpoints
             .iter()
             .map(|listen_endpoint| listen_endpoint.endpoint.to_string())
@@ -317,44 +322,44 @@ mod tests {
     fn explicit_provider_excludes_others() {
         let addresses = ["127.0.0.1:7001", "/run/a.sock"];
         assert_eq!(
-            listen_endpoints("tcp", &addresses).unwrap(),
+            non_verbs_listen_endpoints("tcp", &addresses).unwrap(),
             ["tcp:127.0.0.1:7001"]
         );
         assert_eq!(
-            listen_endpoints("shm", &addresses).unwrap(),
+            non_verbs_listen_endpoints("shm", &addresses).unwrap(),
             ["shm:/run/a.sock"]
         );
         assert_eq!(
-            listen_endpoints("auto", &addresses).unwrap(),
+            non_verbs_listen_endpoints("auto", &addresses).unwrap(),
             ["shm:/run/a.sock", "tcp:127.0.0.1:7001"]
         );
         assert!(matches!(
-            listen_endpoints("shm", &addresses[..1]),
+            non_verbs_listen_endpoints("shm", &addresses[..1]),
             Err(SelectionError::NoListenAddress { .. })
         ));
         assert!(matches!(
-            listen_endpoints("auto", &[]),
+            non_verbs_listen_endpoints("auto", &[]),
             Err(SelectionError::NoListenAddress { .. })
         ));
         assert!(matches!(
-            listen_endpoints("tcp", &["shm:/run/a.sock"]),
+            non_verbs_listen_endpoints("tcp", &["shm:/run/a.sock"]),
             Err(SelectionError::ProviderMismatch { .. })
         ));
         assert_eq!(
-            listen_endpoints("auto", &["node-4.lan:7001"]).unwrap(),
+            non_verbs_listen_endpoints("auto", &["node-4.lan:7001"]).unwrap(),
             ["tcp:node-4.lan:7001"]
         );
         for invalid_address in ["run/a.sock", "tcp:7001", "10.0.0:7001"] {
             assert!(
                 matches!(
-                    listen_endpoints("auto", &[invalid_address]),
+                    non_verbs_listen_endpoints("auto", &[invalid_address]),
                     Err(SelectionError::Malformed(_))
                 ),
                 "{invalid_address}"
             );
         }
         assert!(matches!(
-            listen_endpoints("rdma", &addresses),
+            non_verbs_listen_endpoints("rdma", &addresses),
             Err(SelectionError::Unknown(_))
         ));
     }
@@ -362,9 +367,9 @@ mod tests {
     #[test]
     fn auto_address_expands_to_all_active_rdma_ports() {
         let addresses = ["/run/a.sock".to_owned(), "auto:7001".to_owned()];
-        let rail_addresses = || vec!["10.0.1.4".parse().unwrap(), "10.0.2.4".parse().unwrap()];
+        let rdma_port_addresses = || vec!["10.0.1.4".parse().unwrap(), "10.0.2.4".parse().unwrap()];
         let endpoints = Fabric::Only(Provider::Tcp)
-            .expand_listen_addresses(&addresses, rail_addresses)
+            .expand_listen_addresses(&addresses, rdma_port_addresses)
             .unwrap();
         let endpoints: Vec<_> = endpoints
             .iter()
@@ -394,7 +399,7 @@ mod tests {
             endpoint: endpoint.parse().unwrap(),
             required,
         };
-        let addresses = [
+        let listen_endpoints = [
             listen_endpoint_for("verbs:10.0.0.1:7001", false),
             listen_endpoint_for("tcp:10.0.0.1:7001", false),
             listen_endpoint_for("verbs:10.0.0.2:7001", false),
@@ -403,7 +408,7 @@ mod tests {
         let (all_providers, optional_providers) =
             (vec![Provider::Verbs, Provider::Tcp], vec![Provider::Verbs]);
         assert_eq!(
-            all_and_optional_providers(&addresses),
+            all_and_optional_providers(&listen_endpoints),
             (all_providers, optional_providers)
         );
     }
@@ -413,7 +418,7 @@ mod tests {
         let Err(reason) = Provider::Verbs.check_available() else {
             return;
         };
-        let error = listen_endpoints("verbs", &["127.0.0.1:7001"])
+        let error = non_verbs_listen_endpoints("verbs", &["127.0.0.1:7001"])
             .unwrap_err()
             .to_string();
         assert!(
@@ -422,11 +427,11 @@ mod tests {
             "{error}"
         );
         assert!(
-            listen_endpoints("auto", &["verbs:127.0.0.1:7001"]).is_err(),
+            non_verbs_listen_endpoints("auto", &["verbs:127.0.0.1:7001"]).is_err(),
             "an explicit endpoint must not be skipped"
         );
         assert_eq!(
-            listen_endpoints("auto", &["127.0.0.1:7001"]).unwrap(),
+            non_verbs_listen_endpoints("auto", &["127.0.0.1:7001"]).unwrap(),
             ["tcp:127.0.0.1:7001"]
         );
     }

@@ -47,10 +47,13 @@ pub(crate) struct Setup {
 }
 
 impl Setup {
-    /// Checks the peer's response (`self`) against this end's encryption `offer`. Returns whether
+    /// Checks the peer's response (`self`) against this end's encryption `local_offer`. Returns whether
     /// the connection is encrypted. Fails if the peer rejected the connection, or if its choice
-    /// conflicts with `offer`.
-    pub(crate) fn check_response(&self, offer: EncryptionOffer) -> Result<bool, ConnectError> {
+    /// conflicts with `local_offer`.
+    pub(crate) fn check_response(
+        &self,
+        local_offer: EncryptionOffer,
+    ) -> Result<bool, ConnectError> {
         match self.kind {
             SetupKind::Accept => {}
             SetupKind::Reject if self.encryption == EncryptionOffer::Required => {
@@ -63,7 +66,7 @@ impl Setup {
                 ));
             }
         }
-        let is_encrypted = offer.negotiate(self.encryption)?;
+        let is_encrypted = local_offer.negotiate(self.encryption)?;
         if is_encrypted != (self.encryption > EncryptionOffer::PlainText) {
             return Err(ConnectError::Setup(
                 "the peer's encryption choice does not match this end's offer",
@@ -73,7 +76,11 @@ impl Setup {
     }
 
     /// Encodes the message and appends its MAC. Returns `None` if the private data is too long.
-    pub(crate) fn encode(&self, session_key: &ClusterKey, role: Role) -> Option<[u8; SETUP_BYTES]> {
+    pub(crate) fn encode(
+        &self,
+        session_key: &ClusterKey,
+        sender_role: Role,
+    ) -> Option<[u8; SETUP_BYTES]> {
         let mut bytes = [0; SETUP_BYTES];
         let private_data_len = self.private_data.len();
         if private_data_len > PRIVATE_DATA_BYTES_MAX {
@@ -93,7 +100,7 @@ impl Setup {
         bytes[3..3 + private_data_len].copy_from_slice(&self.private_data);
         bytes[ENCRYPTION_OFFSET] = self.encryption.code();
         bytes[64..72].copy_from_slice(&self.pool_bytes.to_le_bytes());
-        let mac = mac(session_key, role, bytes.first_chunk()?);
+        let mac = mac(session_key, sender_role, bytes.first_chunk()?);
         bytes[SIGNED_BYTES..].copy_from_slice(mac.as_bytes());
         Some(bytes)
     }
@@ -102,11 +109,13 @@ impl Setup {
     /// fails authentication.
     pub(crate) fn decode(
         bytes: &[u8; SETUP_BYTES],
-        key: &ClusterKey,
+        session_key: &ClusterKey,
         sender_role: Role,
     ) -> Option<Self> {
         let signed_bytes = bytes.first_chunk::<SIGNED_BYTES>()?;
-        if mac(key, sender_role, signed_bytes) != blake3::Hash::from_bytes(*bytes.last_chunk()?) {
+        if mac(session_key, sender_role, signed_bytes)
+            != blake3::Hash::from_bytes(*bytes.last_chunk()?)
+        {
             return None;
         }
         let [kind_code, provider_code, private_data_len, ..] = *signed_bytes;
@@ -138,12 +147,16 @@ impl Setup {
     }
 }
 
-pub(crate) fn mac(key: &ClusterKey, role: Role, signed_bytes: &[u8; SIGNED_BYTES]) -> blake3::Hash {
-    let label: &[u8] = match role {
+pub(crate) fn mac(
+    session_key: &ClusterKey,
+    sender_role: Role,
+    signed_bytes: &[u8; SIGNED_BYTES],
+) -> blake3::Hash {
+    let label: &[u8] = match sender_role {
         Role::Initiator => b"fabric set-up, initiator",
         Role::Acceptor => b"fabric set-up, acceptor",
     };
-    blake3::Hasher::new_keyed(key.expose())
+    blake3::Hasher::new_keyed(session_key.expose())
         .update(label)
         .update(signed_bytes)
         .finalize()
@@ -158,9 +171,9 @@ mod tests {
 
     #[test]
     fn setup_matches_documented_vectors() {
-        let key = ClusterKey::from_hex(&documented_vector_hex("session")).unwrap();
-        let encode = |kind, nonce, pool_bytes, role| {
-            let private_data = Greeting::new([nonce; 32]).encode().to_vec();
+        let session_key = ClusterKey::from_hex(&documented_vector_hex("session")).unwrap();
+        let encode = |kind, nonce_byte, pool_bytes, role| {
+            let private_data = Greeting::new([nonce_byte; 32]).encode().to_vec();
             let encryption = EncryptionOffer::PlainText;
             let setup = Setup {
                 kind,
@@ -169,7 +182,7 @@ mod tests {
                 encryption,
                 pool_bytes,
             };
-            setup.encode(&key, role).unwrap()
+            setup.encode(&session_key, role).unwrap()
         };
         assert_documented(&[
             (

@@ -127,7 +127,7 @@ impl Endpoint {
 pub struct RemoteClient {
     endpoint: Endpoint,
     secret_key: Zeroizing<String>,
-    http: PooledClient<RequestBody>,
+    http_client: PooledClient<RequestBody>,
 }
 
 impl RemoteClient {
@@ -135,15 +135,15 @@ impl RemoteClient {
     pub fn new(endpoint: Endpoint, secret_key: &str) -> Result<Self, RemoteError> {
         let options = HttpClientOptions {
             ca_file: endpoint.ca_file.as_deref(),
-            addresses: None,
+            pinned_addresses: None,
             connect_timeout: Some(CONNECT_TIMEOUT),
         };
-        let http = PooledClient::new(options)
+        let http_client = PooledClient::new(options)
             .map_err(|error| RemoteError::Configuration(error.to_string()))?;
         Ok(Self {
             endpoint,
             secret_key: Zeroizing::new(secret_key.to_owned()),
-            http,
+            http_client,
         })
     }
 
@@ -223,7 +223,7 @@ impl Request<'_> {
 
     /// Sets a streamed body of exactly `size` bytes. The signature does not cover it. If the stream
     /// fails, the connection is closed, so the remote stores nothing.
-    pub fn stream<E: Into<BoxError>>(
+    pub fn streaming_body<E: Into<BoxError>>(
         mut self,
         size: u64,
         chunks: impl Stream<Item = Result<Bytes, E>> + Send + 'static,
@@ -248,7 +248,7 @@ impl Request<'_> {
         let response_timeout =
             IDLE_TIMEOUT + Duration::from_secs(self.body_bytes / UPLOAD_BYTES_PER_SECOND_MIN);
         let client = self.client;
-        let response = timeout(response_timeout, client.http.send(self.sign()?))
+        let response = timeout(response_timeout, client.http_client.send(self.sign()?))
             .await
             .map_err(|_| timeout_error())?
             .map_err(|error| RemoteError::Unreachable(error.to_string()))?;
@@ -306,7 +306,7 @@ impl Request<'_> {
             .uri(format!("{}{}{separator}{query}", self.origin, self.path))
             .header(
                 "authorization",
-                signer.authorization(&canonical_request, &timestamp),
+                signer.authorization_header(&canonical_request, &timestamp),
             );
         if matches!(self.method, Method::PUT | Method::POST) {
             builder = builder.header("content-length", HeaderValue::from(self.body_bytes));
@@ -363,8 +363,8 @@ impl Response {
     pub async fn into_error(self) -> RemoteError {
         let status = self.status;
         let xml = self.text().await.unwrap_or_default();
-        let [code, message] = ["Code", "Message"].map(|name| {
-            let text = element_text(&xml, name).unwrap_or_default();
+        let [code, message] = ["Code", "Message"].map(|element_name| {
+            let text = element_text(&xml, element_name).unwrap_or_default();
             text.chars()
                 .filter(|character| !character.is_control())
                 .take(ERROR_CHARS_MAX)

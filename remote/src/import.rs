@@ -71,18 +71,25 @@ pub struct ImportSettings {
 }
 
 impl ImportSettings {
-    pub fn for_bucket(config: &Config, bucket: BucketId) -> Option<Self> {
-        Self::from_document(config, bucket, IMPORT_DOCUMENT)
+    pub fn for_bucket(config: &Config, bucket_id: BucketId) -> Option<Self> {
+        Self::from_document(config, bucket_id, IMPORT_DOCUMENT)
     }
 
     /// Returns the settings of a cancelled import whose tombstones the bucket still keeps.
-    pub fn for_cancelled_import(config: &Config, bucket: BucketId) -> Option<Self> {
-        Self::from_document(config, bucket, TOMBSTONES_DOCUMENT)
-            .filter(|_| Self::for_bucket(config, bucket).is_none())
+    pub fn for_cancelled_import(config: &Config, bucket_id: BucketId) -> Option<Self> {
+        Self::from_document(config, bucket_id, TOMBSTONES_DOCUMENT)
+            .filter(|_| Self::for_bucket(config, bucket_id).is_none())
     }
 
-    fn from_document(config: &Config, bucket: BucketId, name: &str) -> Option<Self> {
-        serde_json::from_str(config.settings.get(&bucket)?.documents.get(name)?).ok()
+    fn from_document(config: &Config, bucket_id: BucketId, document_name: &str) -> Option<Self> {
+        serde_json::from_str(
+            config
+                .settings
+                .get(&bucket_id)?
+                .documents
+                .get(document_name)?,
+        )
+        .ok()
     }
 
     /// Returns `REMOTE/BUCKET`.
@@ -127,9 +134,9 @@ impl From<ImportError> for AccessError {
 /// Identifies a running copy operation, so that concurrent pulls copy each version only once.
 #[derive(Clone, PartialEq, Eq, Hash)]
 struct CopyId {
-    bucket: BucketId,
+    bucket_id: BucketId,
     key: ObjectKey,
-    version: VersionId,
+    version_id: VersionId,
     /// Part of the id, so that a client's request never waits for a copy that is subject to the
     /// job's rate limit.
     is_rate_limited: bool,
@@ -203,7 +210,7 @@ impl Import {
             .await
     }
 
-    async fn key_state(&self, key: &ObjectKey) -> Result<ImportedKey, ImportError> {
+    async fn query_key_state(&self, key: &ObjectKey) -> Result<ImportedKey, ImportError> {
         let state = self
             .query_import_state(std::slice::from_ref(key), &[])
             .await?;
@@ -217,49 +224,57 @@ impl Import {
         keys: &[ObjectKey],
         prefixes: &[String],
     ) -> Result<ImportState, ImportError> {
-        let (groups, bucket) = (self.metadata.index_groups(), self.bucket.id);
-        let mut key_indexes: BTreeMap<MetaGroupId, Vec<usize>> = BTreeMap::new();
-        for (index, key) in keys.iter().enumerate() {
-            key_indexes
-                .entry(self.metadata.group_of(bucket, key))
+        let (groups, bucket_id) = (self.metadata.index_groups(), self.bucket.id);
+        let mut key_positions_by_group: BTreeMap<MetaGroupId, Vec<usize>> = BTreeMap::new();
+        for (key_position, key) in keys.iter().enumerate() {
+            key_positions_by_group
+                .entry(self.metadata.group_of(bucket_id, key))
                 .or_default()
-                .push(index);
+                .push(key_position);
         }
         // Each entry is (group, query, positions of the query's keys in `keys`, position of its
         // first prefix in `prefixes`).
         let mut queries = Vec::new();
-        for (group, indexes) in &key_indexes {
-            for indexes in indexes.chunks(LIST_KEYS_MAX) {
-                let keys = indexes.iter().map(|index| keys[*index].clone()).collect();
+        for (group, group_key_positions) in &key_positions_by_group {
+            for group_key_positions in group_key_positions.chunks(LIST_KEYS_MAX) {
+                let keys = group_key_positions
+                    .iter()
+                    .map(|key_position| keys[*key_position].clone())
+                    .collect();
                 queries.push((
                     *group,
                     IndexQuery::ImportState {
-                        bucket,
+                        bucket: bucket_id,
                         keys,
                         prefixes: Vec::new(),
                     },
-                    indexes.to_vec(),
+                    group_key_positions.to_vec(),
                     0,
                 ));
             }
         }
-        for (number, prefixes) in prefixes.chunks(LIST_KEYS_MAX).enumerate() {
+        for (batch_index, prefix_batch) in prefixes.chunks(LIST_KEYS_MAX).enumerate() {
             let query = IndexQuery::ImportState {
-                bucket,
+                bucket: bucket_id,
                 keys: Vec::new(),
-                prefixes: prefixes.to_vec(),
+                prefixes: prefix_batch.to_vec(),
             };
-            queries.extend(
-                groups
-                    .iter()
-                    .map(|group| (*group, query.clone(), Vec::new(), number * LIST_KEYS_MAX)),
-            );
+            queries.extend(groups.iter().map(|group| {
+                (
+                    *group,
+                    query.clone(),
+                    Vec::new(),
+                    batch_index * LIST_KEYS_MAX,
+                )
+            }));
         }
-        let responses: Vec<_> = queries
+        let response_futures: Vec<_> = queries
             .iter()
-            .map(|(group, query, ..)| self.query(GroupSelector::Id(*group), query.clone()))
+            .map(|(group, query, ..)| {
+                self.query_metadata_group(GroupSelector::Id(*group), query.clone())
+            })
             .collect();
-        let responses = futures::future::try_join_all(responses).await?;
+        let response_futures = futures::future::try_join_all(response_futures).await?;
         if self.metadata.index_groups() != groups {
             return Err(MetadataError::GroupSplit.into());
         }
@@ -267,27 +282,29 @@ impl Import {
             keys: vec![ImportedKey::default(); keys.len()],
             has_deletions: vec![false; prefixes.len()],
         };
-        for ((_, _, indexes, first_prefix), response) in queries.into_iter().zip(responses) {
+        for ((_, _, key_positions, first_prefix_position), response) in
+            queries.into_iter().zip(response_futures)
+        {
             let IndexResponse::ImportState(group_state) = response else {
                 return Err(OpError::unexpected_response("ImportState").into());
             };
-            for (index, key_state) in indexes.into_iter().zip(group_state.keys) {
-                state.keys[index] = key_state;
+            for (key_position, key_state) in key_positions.into_iter().zip(group_state.keys) {
+                state.keys[key_position] = key_state;
             }
-            for (in_any_group, in_group) in state
+            for (any_group_has_deletions, group_has_deletions) in state
                 .has_deletions
                 .iter_mut()
-                .skip(first_prefix)
+                .skip(first_prefix_position)
                 .zip(group_state.has_deletions)
             {
-                *in_any_group |= in_group;
+                *any_group_has_deletions |= group_has_deletions;
             }
         }
         Ok(state)
     }
 
     /// Looks up a version or delete marker in the local bucket, without contacting the source.
-    async fn find_local(
+    async fn find_local_version(
         &self,
         key: &ObjectKey,
         version: VersionRef,
@@ -299,7 +316,10 @@ impl Import {
             range: None,
             part: None,
         };
-        match self.query(GroupSelector::ForKey(key), query).await? {
+        match self
+            .query_metadata_group(GroupSelector::ForKey(key), query)
+            .await?
+        {
             IndexResponse::Object(view) => Ok(view),
             _ => Err(OpError::unexpected_response("Version")),
         }
@@ -307,7 +327,7 @@ impl Import {
 
     /// Queries a metadata group. Fails if the import has ended, because the import's tombstones may
     /// then be gone.
-    async fn query(
+    async fn query_metadata_group(
         &self,
         group: GroupSelector<'_>,
         query: IndexQuery,

@@ -23,7 +23,7 @@ use zeroize::Zeroizing;
 const DOCUMENT_PREFIX: &str = "remote/";
 const NAME_BYTES_MAX: usize = 63;
 /// Maximum number of attempts to commit a change that conflicts with concurrent changes.
-const ATTEMPTS_MAX: usize = 10;
+const COMMIT_ATTEMPTS_MAX: usize = 10;
 /// The bucket settings that link a bucket to a remote. Each is a JSON object whose `remote` field
 /// holds the remote's name.
 const SETTINGS_WITH_REMOTE: [&str; 2] = [IMPORT_DOCUMENT, "replication"];
@@ -43,7 +43,7 @@ impl Remote {
         name: &str,
         endpoint: Endpoint,
         secret_key: &str,
-        keys: &KeyManager,
+        key_manager: &KeyManager,
         config: &Config,
     ) -> Result<Self, RemoteError> {
         let is_allowed_byte =
@@ -53,13 +53,13 @@ impl Remote {
                 "invalid remote name {name:?}: use 1 to {NAME_BYTES_MAX} characters from a-z, 0-9 and '-'"
             )));
         }
-        let (data_key, encryption) = keys
+        let (data_key, encryption) = key_manager
             .generate_data_key(config, &EncryptionRequest::S3)
             .await?;
         let mut encrypted_secret_key = secret_key.as_bytes().to_vec();
-        cipher(&data_key)?
+        create_cipher(&data_key)?
             .seal_in_place_append_tag(
-                nonce(),
+                zero_nonce(),
                 associated_data(&endpoint),
                 &mut encrypted_secret_key,
             )
@@ -91,17 +91,19 @@ impl Remote {
     pub fn linked_buckets(&self, config: &Config) -> Vec<BucketName> {
         let mut bucket_names = Vec::new();
         for document_name in SETTINGS_WITH_REMOTE {
-            for bucket in config.buckets_with_document(document_name).keys() {
-                let settings = config.bucket_settings(*bucket);
-                let link = settings
+            for bucket_id in config.buckets_with_document(document_name).keys() {
+                let settings = config.bucket_settings(*bucket_id);
+                let setting_json = settings
                     .documents
                     .get(document_name)
                     .and_then(|text| serde_json::from_str::<serde_json::Value>(text).ok());
-                if link.is_some_and(|link| link["remote"] == self.name.as_str()) {
+                if setting_json
+                    .is_some_and(|setting_json| setting_json["remote"] == self.name.as_str())
+                {
                     bucket_names.extend(
                         config
-                            .bucket_by_id(*bucket)
-                            .map(|bucket| bucket.name.clone()),
+                            .bucket_by_id(*bucket_id)
+                            .map(|bucket_id| bucket_id.name.clone()),
                     );
                 }
             }
@@ -126,13 +128,15 @@ impl Remote {
     /// Decrypts the secret key, and returns a new client.
     pub async fn connect(
         &self,
-        keys: &KeyManager,
+        key_manager: &KeyManager,
         config: &Config,
     ) -> Result<RemoteClient, RemoteError> {
-        let data_key = keys.unwrap_data_key(config, &self.encryption, None).await?;
+        let data_key = key_manager
+            .unwrap_data_key(config, &self.encryption, None)
+            .await?;
         let mut buffer = Zeroizing::new(self.encrypted_secret_key.clone());
-        let secret_key = cipher(&data_key)?
-            .open_in_place(nonce(), associated_data(&self.endpoint), &mut buffer)
+        let secret_key = create_cipher(&data_key)?
+            .open_in_place(zero_nonce(), associated_data(&self.endpoint), &mut buffer)
             .map_err(|_| KeyError::Damaged)?;
         RemoteClient::new(self.endpoint.clone(), &String::from_utf8_lossy(secret_key))
     }
@@ -148,7 +152,7 @@ impl RemoteClientCache {
     /// changes.
     pub async fn get(
         &self,
-        keys: &KeyManager,
+        key_manager: &KeyManager,
         config: &Config,
         name: &str,
     ) -> Result<Arc<RemoteClient>, RemoteError> {
@@ -157,37 +161,37 @@ impl RemoteClientCache {
                 "there is no remote named {name:?}; see `tenfour remote list`"
             ))
         };
-        let text = find_document(config, name).ok_or_else(no_such_remote_error)?;
-        if let Some((cached_text, client)) = self.0.lock().get(name)
-            && cached_text == text
+        let document = find_document(config, name).ok_or_else(no_such_remote_error)?;
+        if let Some((cached_document, client)) = self.0.lock().get(name)
+            && cached_document == document
         {
             return Ok(client.clone());
         }
         let remote = Remote::find(config, name).ok_or_else(no_such_remote_error)?;
-        let client = Arc::new(remote.connect(keys, config).await?);
+        let client = Arc::new(remote.connect(key_manager, config).await?);
         let mut clients = self.0.lock();
         clients.retain(|name, _| find_document(config, name).is_some());
-        clients.insert(name.to_owned(), (text.clone(), client.clone()));
+        clients.insert(name.to_owned(), (document.clone(), client.clone()));
         Ok(client)
     }
 }
 
-fn find_document<'a>(config: &'a Config, name: &str) -> Option<&'a String> {
+fn find_document<'a>(config: &'a Config, remote_name: &str) -> Option<&'a String> {
     config
         .identities
         .documents
-        .get(&format!("{DOCUMENT_PREFIX}{name}"))
+        .get(&format!("{DOCUMENT_PREFIX}{remote_name}"))
 }
 
 async fn set_document(
     metadata: &Metadata,
-    name: &str,
-    text: Option<String>,
+    remote_name: &str,
+    document: Option<String>,
 ) -> Result<(), OpError> {
-    for _ in 0..ATTEMPTS_MAX {
+    for _ in 0..COMMIT_ATTEMPTS_MAX {
         let change = IdentityChange {
             expected_revision: metadata.refresh_config().await?.identities.revision,
-            documents: vec![(format!("{DOCUMENT_PREFIX}{name}"), text.clone())],
+            documents: vec![(format!("{DOCUMENT_PREFIX}{remote_name}"), document.clone())],
             ..IdentityChange::default()
         };
         match metadata
@@ -201,13 +205,13 @@ async fn set_document(
     Err(ClusterRejection::IdentitiesChanged.into())
 }
 
-fn cipher(data_key: &DataKey) -> Result<LessSafeKey, KeyError> {
+fn create_cipher(data_key: &DataKey) -> Result<LessSafeKey, KeyError> {
     let key = UnboundKey::new(&AES_256_GCM, data_key.bytes());
     key.map(LessSafeKey::new).map_err(|_| KeyError::Damaged)
 }
 
 /// A constant nonce is safe, because each data key encrypts one message.
-fn nonce() -> Nonce {
+fn zero_nonce() -> Nonce {
     Nonce::assume_unique_for_key([0; 12])
 }
 
@@ -226,15 +230,15 @@ mod tests {
 
     #[tokio::test]
     async fn secret_key_is_encrypted_and_bound_to_the_address() {
-        let (keys, config) = (KeyManager::new(&DataKey::random()), Config::default());
+        let (key_manager, config) = (KeyManager::new(&DataKey::random()), Config::default());
         let endpoint = Endpoint::new("http://127.0.0.1:1", "us-east-1", "key").unwrap();
-        let mut remote = Remote::new("old", endpoint, "top-secret", &keys, &config)
+        let mut remote = Remote::new("old", endpoint, "top-secret", &key_manager, &config)
             .await
             .unwrap();
         assert!(!remote.encrypted_secret_key.starts_with(b"top"));
-        assert!(remote.connect(&keys, &config).await.is_ok());
+        assert!(remote.connect(&key_manager, &config).await.is_ok());
         remote.endpoint.url = "http://127.0.0.1:2".to_owned();
-        let result = remote.connect(&keys, &config).await;
+        let result = remote.connect(&key_manager, &config).await;
         assert!(matches!(result, Err(RemoteError::Key(KeyError::Damaged))));
     }
 }

@@ -30,7 +30,7 @@ use tenfour_metadata_client::api::index::replication::{
 };
 use tenfour_metadata_client::{Metadata, MetadataError};
 use tenfour_ops::replication::ReplicationConfig;
-use tenfour_types::level::REMOTES_LEVEL;
+use tenfour_types::level::REMOTE_STORES_LEVEL;
 use tenfour_types::{BucketId, MetaGroupId, Scaled as _};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
@@ -44,34 +44,34 @@ const ASSIGNMENT_TTL: Duration = Duration::from_secs(3);
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(60);
 
 /// A spawned tokio task that is aborted when this is dropped.
-pub struct TaskGuard(JoinHandle<()>);
+pub struct AbortOnDrop(JoinHandle<()>);
 
-impl Drop for TaskGuard {
+impl Drop for AbortOnDrop {
     fn drop(&mut self) {
         self.0.abort();
     }
 }
 
 /// Starts replicating, in cooperation with the cluster's other gateways.
-pub fn start(host: Arc<dyn Host>) -> TaskGuard {
+pub fn start(host: Arc<dyn Host>) -> AbortOnDrop {
     let shared = Arc::new(SharedReplicationState::new(host));
-    TaskGuard(tokio::spawn(async move {
+    AbortOnDrop(tokio::spawn(async move {
         tokio::join!(
-            run_lanes(&shared),
+            run_queue_workers(&shared),
             run_queue_cleanup(shared.host.metadata())
         );
     }))
 }
 
-async fn run_lanes(shared: &Arc<SharedReplicationState>) {
+async fn run_queue_workers(shared: &Arc<SharedReplicationState>) {
     let metadata = shared.host.metadata();
-    let mut lanes = HashMap::<(MetaGroupId, BucketId), TaskGuard>::new();
+    let mut workers = HashMap::<(MetaGroupId, BucketId), AbortOnDrop>::new();
     let (mut groups, mut assignment_expiry) = (Vec::new(), Instant::now());
     loop {
         sleep(POLL_INTERVAL.scaled()).await;
         let config = metadata.config();
         if config.buckets_with_document(DOCUMENT_NAME).is_empty() {
-            lanes.clear();
+            workers.clear();
             continue;
         }
         if Instant::now() >= assignment_expiry
@@ -80,19 +80,22 @@ async fn run_lanes(shared: &Arc<SharedReplicationState>) {
             (groups, assignment_expiry) =
                 (assigned_groups, Instant::now() + ASSIGNMENT_TTL.scaled());
         }
-        lanes.retain(|(group, _), lane| groups.contains(group) && !lane.0.is_finished());
-        let polls = groups
+        workers.retain(|(group, _), worker| groups.contains(group) && !worker.0.is_finished());
+        let backlog_queries = groups
             .iter()
             .map(|group| buckets_with_work(metadata, &config, *group));
-        for (&group, result) in groups.iter().zip(futures::future::join_all(polls).await) {
-            let buckets = result.unwrap_or_else(|error| {
+        for (&group, result) in groups
+            .iter()
+            .zip(futures::future::join_all(backlog_queries).await)
+        {
+            let bucket_backlogs = result.unwrap_or_else(|error| {
                 tracing::debug!(%error, %group, "failed to read the replication queues");
                 Vec::new()
             });
-            for (bucket, backlog) in buckets {
-                lanes.entry((group, bucket)).or_insert_with(|| {
-                    TaskGuard(tokio::spawn(
-                        QueueWorker::new(shared.clone(), group, bucket, backlog).run(),
+            for (bucket_id, backlog) in bucket_backlogs {
+                workers.entry((group, bucket_id)).or_insert_with(|| {
+                    AbortOnDrop(tokio::spawn(
+                        QueueWorker::new(shared.clone(), group, bucket_id, backlog).run(),
                     ))
                 });
             }
@@ -111,11 +114,12 @@ async fn buckets_with_work(
     let mut backlogs: HashMap<_, _> = backlog_views
         .map(|view| (view.bucket, view.backlog))
         .collect();
-    let backlog_with_work = |bucket: &BucketId| {
-        let replication = ReplicationConfig::for_bucket(&config.bucket_settings(*bucket))?;
-        let backlog = backlogs.remove(bucket).unwrap_or_default();
-        let has_work = backlog.pending.versions > 0 || !backlog.has_finished(replication.scan_id());
-        has_work.then_some((*bucket, backlog))
+    let backlog_with_work = |bucket_id: &BucketId| {
+        let replication = ReplicationConfig::from_settings(&config.bucket_settings(*bucket_id))?;
+        let backlog = backlogs.remove(bucket_id).unwrap_or_default();
+        let has_work =
+            backlog.pending.version_count > 0 || !backlog.has_finished_scan(replication.scan_id());
+        has_work.then_some((*bucket_id, backlog))
     };
     Ok(config
         .buckets_with_document(DOCUMENT_NAME)
@@ -135,7 +139,7 @@ async fn run_queue_cleanup(metadata: &Metadata) {
         let bucket_count = metadata.config().buckets_with_document(DOCUMENT_NAME).len();
         let is_due = bucket_count < previous_bucket_count || Instant::now() >= next_cleanup_at;
         previous_bucket_count = bucket_count;
-        if !is_due || metadata.level() < REMOTES_LEVEL {
+        if !is_due || metadata.level() < REMOTE_STORES_LEVEL {
             continue;
         }
         next_cleanup_at = Instant::now() + CLEANUP_INTERVAL.scaled();
@@ -159,8 +163,10 @@ async fn discard_orphaned_queues(
         // Read the configuration after the queues, so that it is at least as new as they are.
         let config = metadata.refresh_config().await?;
         let replicated_buckets = config.buckets_with_document(DOCUMENT_NAME);
-        let mut buckets = backlog_views.iter().map(|view| view.bucket);
-        let Some(bucket) = buckets.find(|bucket| !replicated_buckets.contains_key(bucket)) else {
+        let mut queued_bucket_ids = backlog_views.iter().map(|view| view.bucket);
+        let Some(bucket) =
+            queued_bucket_ids.find(|bucket| !replicated_buckets.contains_key(bucket))
+        else {
             return Ok(());
         };
         let discard =

@@ -3,19 +3,19 @@
 use crate::units::{ByteSize, format_age_since};
 use serde_json::{Value, json};
 use tenfour_metadata_client::Metadata;
-use tenfour_metadata_client::api::{Backups, ClusterQuery, ClusterResponse};
+use tenfour_metadata_client::api::{BackupCatalog, ClusterQuery, ClusterResponse};
 
 /// Returns the cluster's metadata backups, or an empty list if the query fails. The query is
 /// expected to fail during an upgrade from a release that did not support backups.
-pub async fn fetch(metadata: &Metadata) -> Backups {
+pub async fn fetch_or_default(metadata: &Metadata) -> BackupCatalog {
     match metadata.cluster_query(ClusterQuery::Backups).await {
         Ok(ClusterResponse::Backups(backups)) => backups,
-        _ => Backups::default(),
+        _ => BackupCatalog::default(),
     }
 }
 
 /// Formats the backup line of `tenfour status`.
-pub fn to_text(backups: &Backups) -> String {
+pub fn to_text(backups: &BackupCatalog) -> String {
     match backups.newest() {
         None => "metadata backup: NONE yet".to_owned(),
         Some(newest_backup) => {
@@ -33,7 +33,7 @@ pub fn to_text(backups: &Backups) -> String {
 }
 
 /// Returns the newest backup as JSON, or null if there is none.
-pub fn as_json(backups: &Backups) -> Value {
+pub fn as_json(backups: &BackupCatalog) -> Value {
     json!(backups.newest().map(|newest| json!({
         "number": newest.number, "taken_ms": newest.taken_ms, "bytes": newest.bytes, "kept": backups.retained.len(),
     })))

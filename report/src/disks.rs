@@ -14,7 +14,7 @@ const HANG_THRESHOLD: Duration = Duration::from_secs(30);
 ///
 /// A failed disk stays in the result until it is replaced or removed from its node's configuration,
 /// even after its shards were rebuilt.
-pub fn reconcile(mut status: ClusterStatus) -> ClusterStatus {
+pub fn reconcile_disk_health(mut status: ClusterStatus) -> ClusterStatus {
     let ClusterStatus {
         map,
         disks: disks_by_node,
@@ -24,15 +24,15 @@ pub fn reconcile(mut status: ClusterStatus) -> ClusterStatus {
     } = &mut status;
     // A node normally reports all of its disks or none. The exception is a replacement disk whose
     // directory is unreadable, which the node omits. Add such a disk to the report as unhealthy.
-    for (id, map_disk) in &map.disks {
+    for (disk_id, map_disk) in &map.disks {
         let holds_shards = matches!(map_disk.state, DiskState::Up | DiskState::Draining);
         if let Some(reported_disks) = disks_by_node.get_mut(&map_disk.node)
             && holds_shards
             && !reported_disks.is_empty()
-            && !reported_disks.iter().any(|disk| disk.disk == *id)
+            && !reported_disks.iter().any(|disk| disk.disk == *disk_id)
         {
             reported_disks.push(DiskStatus {
-                disk: *id,
+                disk: *disk_id,
                 healthy: false,
                 shards: 0,
                 used_bytes: 0,
@@ -41,14 +41,14 @@ pub fn reconcile(mut status: ClusterStatus) -> ClusterStatus {
             });
         }
     }
-    for (node, reported_disks) in disks_by_node {
-        let offline_reports = offline_disks.entry(*node).or_default();
+    for (node_id, reported_disks) in disks_by_node {
+        let offline_reports = offline_disks.entry(*node_id).or_default();
         // A node reports an empty directory name for a disk that is no longer in its configuration.
-        let is_decommissioned = |id: DiskId| {
+        let is_decommissioned = |disk_id: DiskId| {
             let is_unconfigured = offline_reports
                 .iter()
-                .any(|report| report.disk == id && report.dir.is_empty());
-            is_unconfigured && map.is_lost(id) && map.count_slots_referencing(&[id]) == 0
+                .any(|report| report.disk == disk_id && report.dir.is_empty());
+            is_unconfigured && map.is_lost(disk_id) && map.count_slots_referencing(&[disk_id]) == 0
         };
         reported_disks.retain(|disk| !is_decommissioned(disk.disk));
         offline_reports.retain(|report| reported_disks.iter().any(|disk| disk.disk == report.disk));
@@ -57,21 +57,21 @@ pub fn reconcile(mut status: ClusterStatus) -> ClusterStatus {
             // bytes that its shards occupy.
             disk.capacity_bytes = disk.capacity_bytes.max(disk.used_bytes);
             let disk_metrics = metrics_by_node
-                .get(node)
+                .get(node_id)
                 .into_iter()
                 .flatten()
                 .find(|entry| entry.disk == disk.disk);
-            let current_operation_time =
+            let current_operation_duration =
                 Duration::from_millis(disk_metrics.map_or(0, |disk_metrics| disk_metrics.busy_ms));
             let reason = match () {
                 () if !disk.healthy => continue,
                 () if map.is_lost(disk.disk) => {
                     "it was declared lost and must be replaced".to_owned()
                 }
-                () if current_operation_time > HANG_THRESHOLD.scaled() => {
+                () if current_operation_duration > HANG_THRESHOLD.scaled() => {
                     format!(
                         "a disk operation has hung for {} s",
-                        current_operation_time.as_secs()
+                        current_operation_duration.as_secs()
                     )
                 }
                 () => continue,
@@ -90,43 +90,47 @@ pub fn reconcile(mut status: ClusterStatus) -> ClusterStatus {
 /// Returns one line for each disk that is out of service. Skips the disks of nodes that are marked
 /// out, because those nodes are reported as a whole.
 pub fn describe_offline_disks(status: &ClusterStatus) -> Vec<String> {
-    let describe_node_disks = |(node, disks): (&NodeId, &Vec<DiskStatus>)| {
+    let describe_node_disks = |(node_id, disks): (&NodeId, &Vec<DiskStatus>)| {
         let offline_reports = status
             .offline_disks
-            .get(node)
+            .get(node_id)
             .map(Vec::as_slice)
             .unwrap_or_default();
         let is_node_not_out = status
             .map
             .nodes
-            .get(node)
-            .is_some_and(|node| node.state != NodeState::Out);
+            .get(node_id)
+            .is_some_and(|node_id| node_id.state != NodeState::Out);
         let unhealthy_disks = disks.iter().filter(|disk| is_node_not_out && !disk.healthy);
         unhealthy_disks
-            .map(|disk| describe_offline_disk(*node, disk.disk, offline_reports))
+            .map(|disk| describe_offline_disk(*node_id, disk.disk, offline_reports))
             .collect::<Vec<_>>()
     };
     status.disks.iter().flat_map(describe_node_disks).collect()
 }
 
 /// Describes one offline disk. Nodes that run an older release report no reason.
-fn describe_offline_disk(node: NodeId, disk_id: DiskId, offline_reports: &[OfflineDisk]) -> String {
+fn describe_offline_disk(
+    node_id: NodeId,
+    disk_id: DiskId,
+    offline_reports: &[OfflineDisk],
+) -> String {
     let Some(OfflineDisk {
         dir,
         is_opening,
         reason,
         ..
-    }) = offline_reports.iter().find(|disk| disk.disk == disk_id)
+    }) = offline_reports.iter().find(|report| report.disk == disk_id)
     else {
-        return format!("{disk_id} of {node}");
+        return format!("{disk_id} of {node_id}");
     };
-    let location = if dir.is_empty() {
+    let dir_suffix = if dir.is_empty() {
         String::new()
     } else {
         format!(" in {dir}")
     };
     format!(
-        "{disk_id} of {node}{location} ({}{reason})",
+        "{disk_id} of {node_id}{dir_suffix} ({}{reason})",
         if *is_opening { "not ready yet: " } else { "" }
     )
 }

@@ -11,36 +11,36 @@ use tenfour_metadata_client::api::{IndexQuery, IndexResponse};
 /// Returns each notification target's backlog, summed over the metadata groups that respond.
 /// Returns an empty map if the cluster's feature level does not support events.
 pub async fn fetch_backlogs(metadata: &Metadata) -> BTreeMap<String, EventBacklog> {
-    let query = IndexQuery::Events {
-        target: String::new(),
+    let backlogs_query = IndexQuery::Events {
+        notification_target: String::new(),
         limit: 0,
     };
     let queries = metadata
         .index_groups()
         .into_iter()
-        .map(|group| metadata.query(group, query.clone()));
-    let mut totals = BTreeMap::<String, EventBacklog>::new();
+        .map(|group| metadata.query(group, backlogs_query.clone()));
+    let mut totals_by_target = BTreeMap::<String, EventBacklog>::new();
     for response in join_all(queries).await.into_iter().flatten() {
         let IndexResponse::Events(page) = response.response else {
             continue;
         };
         for (target, backlog) in page.backlogs {
-            let total = totals.entry(target).or_default();
-            total.pending += backlog.pending;
-            total.dropped += backlog.dropped;
+            let total = totals_by_target.entry(target).or_default();
+            total.pending_count += backlog.pending_count;
+            total.dropped_count += backlog.dropped_count;
             if total.error.is_empty() {
                 total.error = backlog.error;
             }
         }
     }
-    totals
+    totals_by_target
 }
 
 /// Formats a line for each notification target that has pending or dropped events, or a delivery
 /// error.
 pub fn to_text(backlogs: &BTreeMap<String, EventBacklog>) -> Vec<String> {
     let needs_attention = |backlog: &&EventBacklog| {
-        backlog.pending > 0 || backlog.dropped > 0 || !backlog.error.is_empty()
+        backlog.pending_count > 0 || backlog.dropped_count > 0 || !backlog.error.is_empty()
     };
     let targets_to_report = backlogs
         .iter()
@@ -50,8 +50,8 @@ pub fn to_text(backlogs: &BTreeMap<String, EventBacklog>) -> Vec<String> {
             |(
                 target,
                 EventBacklog {
-                    pending: pending_count,
-                    dropped,
+                    pending_count,
+                    dropped_count,
                     error,
                     ..
                 },
@@ -62,7 +62,7 @@ pub fn to_text(backlogs: &BTreeMap<String, EventBacklog>) -> Vec<String> {
                     format!("; delivery is failing: {error}")
                 };
                 format!(
-                    "events for {target:?}: {pending_count} pending, {dropped} dropped{failure_suffix}"
+                    "events for {target:?}: {pending_count} pending, {dropped_count} dropped{failure_suffix}"
                 )
             },
         )
@@ -72,14 +72,14 @@ pub fn to_text(backlogs: &BTreeMap<String, EventBacklog>) -> Vec<String> {
 pub fn as_json(backlogs: &BTreeMap<String, EventBacklog>) -> Value {
     let backlog_to_json_entry = |(target, backlog): (&String, &EventBacklog)| {
         let EventBacklog {
-            pending: pending_count,
-            dropped,
+            pending_count,
+            dropped_count,
             error,
             ..
         } = backlog;
         (
             target.clone(),
-            json!({ "waiting": pending_count, "dropped": dropped, "error": error }),
+            json!({ "waiting": pending_count, "dropped": dropped_count, "error": error }),
         )
     };
     Value::Object(backlogs.iter().map(backlog_to_json_entry).collect())
@@ -92,7 +92,7 @@ mod tests {
     #[test]
     fn event_targets_without_backlog_are_omitted() {
         let lagging_backlog = EventBacklog {
-            pending: 3,
+            pending_count: 3,
             error: "connection refused".into(),
             ..EventBacklog::default()
         };

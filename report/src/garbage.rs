@@ -1,6 +1,6 @@
 //! Reports garbage collection progress.
 
-use crate::gateways::{GatewayLease, leases};
+use crate::gateways::{GatewayLease, gateway_leases};
 use serde_json::json;
 use tenfour_metadata_client::api::cluster::{ClusterStatus, GcProgress};
 
@@ -64,7 +64,7 @@ pub fn to_text(status: &ClusterStatus) -> String {
 /// whether reclamation waits for the next metadata backup. The list names the unresponsive
 /// gateways, whose leases still protect the data.
 fn reclamation_blockers(status: &ClusterStatus) -> (bool, Vec<&str>) {
-    let silent_leases = leases(status).filter(GatewayLease::is_silent);
+    let silent_leases = gateway_leases(status).filter(GatewayLease::is_silent);
     (
         status.backup_lease().is_some(),
         silent_leases.map(|lease| lease.name).collect(),

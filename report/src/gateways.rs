@@ -16,49 +16,49 @@ pub struct GatewayLease<'a> {
     pub id: LeaseId,
     pub name: &'a str,
     /// Time since the gateway's last heartbeat, if known.
-    pub since_last_heartbeat: Option<Duration>,
+    pub heartbeat_age: Option<Duration>,
 }
 
 impl GatewayLease<'_> {
     /// Returns whether the gateway appears to be down.
     pub fn is_silent(&self) -> bool {
-        self.since_last_heartbeat
+        self.heartbeat_age
             .is_some_and(|elapsed| elapsed > SILENCE_THRESHOLD.scaled())
     }
 }
 
-pub fn leases(status: &ClusterStatus) -> impl Iterator<Item = GatewayLease<'_>> {
-    status.gateways().map(|(id, name)| {
+pub fn gateway_leases(status: &ClusterStatus) -> impl Iterator<Item = GatewayLease<'_>> {
+    status.gateway_leases().map(|(id, name)| {
         let heartbeat_age = status
-            .holders_silent_ms
+            .holder_silence_ms
             .get(&id)
             .copied()
             .map(Duration::from_millis);
         GatewayLease {
             id,
             name,
-            since_last_heartbeat: heartbeat_age,
+            heartbeat_age,
         }
     })
 }
 
 /// Formats a line of `tenfour status` for each gateway that has stopped sending heartbeats.
 pub fn describe_silent_gateways(status: &ClusterStatus) -> Vec<String> {
-    let silent_leases = leases(status).filter(GatewayLease::is_silent);
+    let silent_leases = gateway_leases(status).filter(GatewayLease::is_silent);
     silent_leases.map(|lease| {
         format!(
             "gateway {0:?} has not responded for {1}: the space of deleted objects is not freed \
              until it returns, or until you run `tenfour admin gateway forget {0:?}`",
             lease.name,
-            format_elapsed(lease.since_last_heartbeat.unwrap_or_default().as_secs())
+            format_elapsed(lease.heartbeat_age.unwrap_or_default().as_secs())
         )
     })
     .collect()
 }
 
 pub fn as_json(status: &ClusterStatus) -> Value {
-    let lease_json = |(lease, gateway)| json!({ "gateway": gateway, "silent_ms": status.holders_silent_ms.get(&lease) });
-    status.gateways().map(lease_json).collect()
+    let lease_json = |(lease_id, gateway_name)| json!({ "gateway": gateway_name, "silent_ms": status.holder_silence_ms.get(&lease_id) });
+    status.gateway_leases().map(lease_json).collect()
 }
 
 #[cfg(test)]
@@ -71,7 +71,7 @@ mod tests {
         let gateway_names = ["alive", "gone", "new"].map(str::to_owned);
         let status = ClusterStatus {
             leases: (1..).map(LeaseId).zip(gateway_names).collect(),
-            holders_silent_ms: BTreeMap::from([(LeaseId(1), 11_000), (LeaseId(2), 7_200_000)]),
+            holder_silence_ms: BTreeMap::from([(LeaseId(1), 11_000), (LeaseId(2), 7_200_000)]),
             ..ClusterStatus::default()
         };
         let lines = describe_silent_gateways(&status);

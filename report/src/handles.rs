@@ -9,22 +9,22 @@ use tenfour_metadata_client::api::cluster::ClusterStatus;
 /// open.
 pub fn to_text(status: &ClusterStatus) -> Vec<String> {
     let mut lines = Vec::new();
-    for (gateway, usage) in &status.handles {
+    for (gateway_name, usage) in &status.handles {
         lines.push(format!(
-            "open objects on {gateway:?}: {} handles pin {} of data; {} (limit {}) held in memory \
+            "open objects on {gateway_name:?}: {} handles pin {} of data; {} (limit {}) held in memory \
              for one-sided RDMA reads",
             usage.handles,
             ByteSize(usage.pinned_bytes),
             ByteSize(usage.loaded_bytes),
             ByteSize(usage.loaded_bytes_max)
         ));
-        lines.extend(usage.top_users.iter().map(|user| {
+        lines.extend(usage.top_users.iter().map(|user_usage| {
             format!(
                 "  user {:?}: {} of {} handles, {} of {} pinned",
-                user.user,
-                user.handles,
+                user_usage.user,
+                user_usage.handles,
                 usage.handles_per_user_max,
-                ByteSize(user.pinned_bytes),
+                ByteSize(user_usage.pinned_bytes),
                 ByteSize(usage.pinned_bytes_per_user_max)
             )
         }));

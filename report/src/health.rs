@@ -22,16 +22,16 @@ pub fn effective_map(status: &ClusterStatus) -> ClusterMap {
 }
 
 /// Returns the node's disks that may hold shards.
-fn disks_with_shards(map: &ClusterMap, node: NodeId) -> impl Iterator<Item = DiskId> {
+fn disks_with_shards(map: &ClusterMap, node_id: NodeId) -> impl Iterator<Item = DiskId> {
     let holds_shards = |state| matches!(state, DiskState::Up | DiskState::Draining);
     let disks = map
         .disks
         .iter()
-        .filter(move |(_, disk)| disk.node == node && holds_shards(disk.state));
+        .filter(move |(_, disk)| disk.node == node_id && holds_shards(disk.state));
     disks.map(|(id, _)| *id)
 }
 
-/// Returns the *silent* nodes: those that have sent no heartbeat for longer than `max_age`,
+/// Returns the *silent* nodes: those that have sent no heartbeat for longer than `max_heartbeat_age`,
 /// although the map says that they are up. Nodes that cannot hold shards are ignored. Right after a
 /// metadata leader change, all nodes count as silent, because the new leader has received no
 /// heartbeats yet.
@@ -41,14 +41,14 @@ fn disks_with_shards(map: &ClusterMap, node: NodeId) -> impl Iterator<Item = Dis
 /// disks.
 pub fn silent_nodes(
     status: &ClusterStatus,
-    max_age: Duration,
+    max_heartbeat_age: Duration,
     requires_disk_report: bool,
 ) -> BTreeSet<NodeId> {
     let has_recent_heartbeat = |id: &NodeId| {
         status
-            .silent_ms
+            .node_silence_ms
             .get(id)
-            .is_some_and(|silent_ms| u128::from(*silent_ms) <= max_age.as_millis())
+            .is_some_and(|silent_ms| u128::from(*silent_ms) <= max_heartbeat_age.as_millis())
     };
     let up_nodes = status
         .map
@@ -65,10 +65,10 @@ pub fn silent_nodes(
         .collect()
 }
 
-/// Whether some placement group has too few disks in service to read its stripes. `widest` is the
+/// Whether some placement group has too few disks in service to read its stripes. `widest_shape` is the
 /// erasure code layout with the most data shards that any stored stripe uses.
-pub fn has_unreadable_placement_group(map: &ClusterMap, widest: Shape) -> bool {
-    !map.groups.is_empty() && map.tolerance(widest).is_none()
+pub fn has_unreadable_placement_group(map: &ClusterMap, widest_shape: Shape) -> bool {
+    !map.groups.is_empty() && map.tolerance(widest_shape).is_none()
 }
 
 /// Returns how many arbitrary node failures stripes of this shape will tolerate once rebalancing
@@ -79,7 +79,7 @@ pub fn planned_node_tolerance(map: &ClusterMap, shape: Shape) -> Option<usize> {
         node_tolerance(
             shape
                 .shards()
-                .filter_map(|index| map.node_of(group.slot(index).disk)),
+                .filter_map(|shard_index| map.node_of(group.slot(shard_index).disk)),
             shape,
         )
     };
@@ -91,19 +91,19 @@ pub fn planned_node_tolerance(map: &ClusterMap, shape: Shape) -> Option<usize> {
 }
 
 /// Returns a node's state as shown to operators.
-pub fn state_label(map: &ClusterMap, id: NodeId) -> &'static str {
-    let disks = || map.disks.iter().filter(|(_, disk)| disk.node == id);
+pub fn node_state_label(map: &ClusterMap, node_id: NodeId) -> &'static str {
+    let node_disks = || map.disks.iter().filter(|(_, disk)| disk.node == node_id);
     let are_all_disks_in_state = |state| {
-        let mut disks_not_lost = disks()
+        let mut disks_not_lost = node_disks()
             .filter(|(_, disk)| disk.state != DiskState::Poisoned)
             .peekable();
         disks_not_lost.peek().is_some() && disks_not_lost.all(|(_, disk)| disk.state == state)
     };
-    match map.nodes.get(&id).map(|node| node.state) {
+    match map.nodes.get(&node_id).map(|node| node.state) {
         Some(NodeState::Up) if are_all_disks_in_state(DiskState::Held) => "waiting",
         Some(NodeState::Up) if are_all_disks_in_state(DiskState::Draining) => {
-            let ids: Vec<_> = disks().map(|(id, _)| *id).collect();
-            if map.count_slots_referencing(&ids) == 0 {
+            let disk_ids: Vec<_> = node_disks().map(|(node_id, _)| *node_id).collect();
+            if map.count_slots_referencing(&disk_ids) == 0 {
                 "empty"
             } else {
                 "draining"
@@ -118,7 +118,7 @@ pub fn state_label(map: &ClusterMap, id: NodeId) -> &'static str {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::disks::{describe_offline_disks, reconcile};
+    use crate::disks::{describe_offline_disks, reconcile_disk_health};
     use std::sync::Arc;
     use tenfour_placement::{Disk, Node};
     use tenfour_types::shard_service::DiskStatus;
@@ -163,7 +163,7 @@ mod tests {
         };
         let status = ClusterStatus {
             map: Arc::new(map),
-            silent_ms: [(NodeId(1), 400), (NodeId(2), 900), (NodeId(3), 10)].into(),
+            node_silence_ms: [(NodeId(1), 400), (NodeId(2), 900), (NodeId(3), 10)].into(),
             disks: [
                 (NodeId(1), vec![disk_status(1)]),
                 (NodeId(2), vec![disk_status(2)]),
@@ -182,7 +182,7 @@ mod tests {
         assert_eq!(silent_node_ids(500, true), [2, 3, 4]);
         assert_eq!(silent_node_ids(500, false), [2, 4]);
         assert_eq!(silent_node_ids(1000, true), [3, 4]);
-        assert!(describe_offline_disks(&reconcile(status.clone())).is_empty());
+        assert!(describe_offline_disks(&reconcile_disk_health(status.clone())).is_empty());
     }
 
     #[test]
@@ -222,15 +222,15 @@ mod tests {
         };
         let status = ClusterStatus {
             map: Arc::new(map),
-            silent_ms: [(NodeId(1), 10)].into(),
+            node_silence_ms: [(NodeId(1), 10)].into(),
             disks: [(NodeId(1), vec![disk_status(1, true), disk_status(2, false)])].into(),
             ..ClusterStatus::default()
         };
-        let status = reconcile(status);
+        let status = reconcile_disk_health(status);
         assert_eq!(describe_offline_disks(&status), ["t2 of n1", "t4 of n1"]);
         assert!(
-            effective_map(&status).accepts_shards(DiskId(1))
-                && !effective_map(&status).accepts_shards(DiskId(4))
+            effective_map(&status).accepts_substitute_shards(DiskId(1))
+                && !effective_map(&status).accepts_substitute_shards(DiskId(4))
         );
         assert!(
             silent_nodes(&status, Duration::from_secs(1), true).is_empty(),

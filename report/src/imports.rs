@@ -11,7 +11,7 @@ use tenfour_types::BucketName;
 
 /// An unfinished import that has saved no checkpoint for this long is reported as interrupted. If
 /// the gateway that runs an import dies, another gateway takes over sooner than this.
-const STALLED_AFTER_MS: u64 = 90_000;
+const INTERRUPTED_AFTER_MS: u64 = 90_000;
 
 #[derive(Clone, Debug)]
 pub struct ImportStatus {
@@ -43,13 +43,13 @@ pub async fn fetch(metadata: &Metadata) -> Vec<ImportStatus> {
         let import_settings: Value = document
             .and_then(|text| serde_json::from_str(text).ok())
             .unwrap_or_default();
-        let source = ["remote", "bucket"]
+        let source_bucket = ["remote", "bucket"]
             .map(|field| import_settings[field].as_str().unwrap_or_default())
             .join("/");
         let pass_started_ms = import_settings["pass"].as_u64().unwrap_or_default();
         let progress = match response.map(|response| response.response) {
             Ok(IndexResponse::ImportProgress(Some(progress)))
-                if progress.pass == pass_started_ms =>
+                if progress.pass_number == pass_started_ms =>
             {
                 *progress
             }
@@ -64,7 +64,7 @@ pub async fn fetch(metadata: &Metadata) -> Vec<ImportStatus> {
         };
         ImportStatus {
             bucket: bucket.name,
-            source,
+            source: source_bucket,
             progress,
         }
     });
@@ -77,8 +77,10 @@ impl ImportStatus {
     /// Returns `copying`, `interrupted`, `copied` or `incomplete`. An import is `incomplete` if it
     /// has finished, but some keys failed or some versions vanished from the source.
     pub fn state(&self) -> &'static str {
-        match self.progress.copied.is_done {
-            true if self.progress.failed_keys > 0 || self.vanished_versions() > 0 => "incomplete",
+        match self.progress.copy_scan.is_done {
+            true if self.progress.failed_key_count > 0 || self.vanished_version_count() > 0 => {
+                "incomplete"
+            }
             true => "copied",
             false if self.interruption_reason().is_some() => "interrupted",
             false => "copying",
@@ -87,12 +89,14 @@ impl ImportStatus {
 
     /// Returns how many source versions were counted, but were gone by the time of the copy.
     /// Returns 0 until the copy has finished.
-    pub fn vanished_versions(&self) -> u64 {
+    pub fn vanished_version_count(&self) -> u64 {
         let ImportProgress {
-            counted, copied, ..
+            counted,
+            copy_scan: copied,
+            ..
         } = &self.progress;
         if copied.is_done {
-            counted.versions.saturating_sub(copied.versions)
+            counted.version_count.saturating_sub(copied.version_count)
         } else {
             0
         }
@@ -102,11 +106,13 @@ impl ImportStatus {
         let ImportProgress {
             error,
             updated_ms,
-            copied,
+            copy_scan: copied,
             ..
         } = &self.progress;
         match error.as_str() {
-            "" if !copied.is_done && now_ms().saturating_sub(*updated_ms) > STALLED_AFTER_MS => {
+            "" if !copied.is_done
+                && now_ms().saturating_sub(*updated_ms) > INTERRUPTED_AFTER_MS =>
+            {
                 Some("no gateway is running the import")
             }
             "" => None,
@@ -115,17 +121,17 @@ impl ImportStatus {
     }
 
     /// Describes the problem that needs an operator's attention, if there is one.
-    pub fn problem(&self) -> Option<String> {
-        let (bucket, failed_keys) = (&self.bucket, self.progress.failed_keys);
-        let vanished_versions = self.vanished_versions();
+    pub fn describe_problem(&self) -> Option<String> {
+        let (bucket, failed_key_count) = (&self.bucket, self.progress.failed_key_count);
+        let vanished_count = self.vanished_version_count();
         match self.interruption_reason() {
             Some(reason) => Some(format!("the import into {bucket} is interrupted: {reason}")),
-            None if failed_keys > 0 => Some(format!(
-                "the import into {bucket} failed for {failed_keys} of the keys; `tenfour import status` lists them"
+            None if failed_key_count > 0 => Some(format!(
+                "the import into {bucket} failed for {failed_key_count} of the keys; `tenfour import status` lists them"
             )),
-            None => (vanished_versions > 0).then(|| {
+            None => (vanished_count > 0).then(|| {
                 format!(
-                    "the source of the import into {bucket} has {vanished_versions} fewer versions \
+                    "the source of the import into {bucket} has {vanished_count} fewer versions \
                  than were counted when the import started; check the source, then run `tenfour \
                  import start` again"
                 )
@@ -134,7 +140,7 @@ impl ImportStatus {
     }
 
     fn done_bytes(&self) -> u64 {
-        self.progress.done_bytes.max(self.progress.copied.bytes)
+        self.progress.done_bytes.max(self.progress.copy_scan.bytes)
     }
 
     /// Estimates the remaining time from the byte rate or, if that is zero, from the version rate.
@@ -142,7 +148,7 @@ impl ImportStatus {
     pub fn seconds_left(&self) -> Option<u64> {
         let ImportProgress {
             counted,
-            copied,
+            copy_scan: copied,
             versions_per_second,
             bytes_per_second,
             ..
@@ -152,8 +158,8 @@ impl ImportStatus {
             .saturating_sub(self.done_bytes())
             .checked_div(*bytes_per_second);
         let estimate_from_versions = counted
-            .versions
-            .saturating_sub(copied.versions)
+            .version_count
+            .saturating_sub(copied.version_count)
             .checked_div(*versions_per_second);
         estimate_from_bytes
             .or(estimate_from_versions)
@@ -163,7 +169,9 @@ impl ImportStatus {
     /// Returns the percentage of bytes copied, or `None` until the source has been fully counted.
     pub fn percent_done(&self) -> Option<u64> {
         let ImportProgress {
-            counted, copied, ..
+            counted,
+            copy_scan: copied,
+            ..
         } = &self.progress;
         let percent =
             (u128::from(self.done_bytes()) * 100 / u128::from(counted.bytes.max(1))).min(99) as u64;
@@ -175,7 +183,7 @@ impl ImportStatus {
     pub fn to_text(&self) -> String {
         let ImportProgress {
             counted,
-            copied,
+            copy_scan: copied,
             bytes_per_second,
             ..
         } = &self.progress;
@@ -185,8 +193,8 @@ impl ImportStatus {
             self.source,
             self.bucket,
             self.state(),
-            copied.versions,
-            counted.versions.max(copied.versions),
+            copied.version_count,
+            counted.version_count.max(copied.version_count),
             ByteSize(self.done_bytes()),
             ByteSize(counted.bytes.max(self.done_bytes())),
         );
@@ -205,10 +213,10 @@ impl ImportStatus {
         let progress = &self.progress;
         json!({
             "bucket": self.bucket.as_str(), "source": self.source, "state": self.state(), "error": self.interruption_reason(),
-            "versions_done": progress.copied.versions, "bytes_done": self.done_bytes(),
-            "versions_total": progress.counted.versions, "bytes_total": progress.counted.bytes, "is_counted": progress.counted.is_done,
+            "versions_done": progress.copy_scan.version_count, "bytes_done": self.done_bytes(),
+            "versions_total": progress.counted.version_count, "bytes_total": progress.counted.bytes, "is_counted": progress.counted.is_done,
             "percent": self.percent_done(), "bytes_per_second": progress.bytes_per_second, "seconds_left": self.seconds_left(),
-            "failed_keys": progress.failed_keys,
+            "failed_keys": progress.failed_key_count,
             "failures": progress.failures.iter().map(|(key, reason)| json!({ "key": key, "reason": reason })).collect::<Vec<_>>(),
         })
     }
@@ -229,7 +237,7 @@ mod tests {
         let progress = ImportProgress {
             updated_ms: now_ms(),
             counted: scan(1000, true),
-            copied: scan(400, false),
+            copy_scan: scan(400, false),
             bytes_per_second: 20,
             ..ImportProgress::default()
         };
@@ -238,12 +246,12 @@ mod tests {
             source: "old/photos".to_owned(),
             progress,
         };
-        let running = import_status(progress.clone());
+        let running_import = import_status(progress.clone());
         assert_eq!(
             (
-                running.seconds_left(),
-                running.percent_done(),
-                running.problem()
+                running_import.seconds_left(),
+                running_import.percent_done(),
+                running_import.describe_problem()
             ),
             (Some(30), Some(40), None)
         );
@@ -255,27 +263,33 @@ mod tests {
             .seconds_left(),
             None
         );
-        let shrunk = import_status(ImportProgress {
+        let import_with_vanished_versions = import_status(ImportProgress {
             counted: ImportScan {
-                versions: 7,
+                version_count: 7,
                 ..scan(0, true)
             },
-            copied: scan(0, true),
+            copy_scan: scan(0, true),
             ..progress.clone()
         });
         assert_eq!(
-            (shrunk.state(), shrunk.vanished_versions()),
+            (
+                import_with_vanished_versions.state(),
+                import_with_vanished_versions.vanished_version_count()
+            ),
             ("incomplete", 7)
         );
-        assert!(shrunk.problem().is_some());
-        let stalled = import_status(ImportProgress {
+        assert!(import_with_vanished_versions.describe_problem().is_some());
+        let interrupted_import = import_status(ImportProgress {
             updated_ms: 1,
             ..progress
         });
         assert_eq!(
-            (stalled.state(), stalled.seconds_left()),
+            (
+                interrupted_import.state(),
+                interrupted_import.seconds_left()
+            ),
             ("interrupted", None)
         );
-        assert!(stalled.problem().is_some());
+        assert!(interrupted_import.describe_problem().is_some());
     }
 }

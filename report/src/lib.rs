@@ -50,11 +50,11 @@ pub enum ReportError {
     UnexpectedResponse(String),
 }
 
-/// Returns the metadata service's view of all nodes, disks and gateways, after [`disks::reconcile`]
+/// Returns the metadata service's view of all nodes, disks and gateways, after [`disks::reconcile_disk_health`]
 /// has corrected the disks' health flags.
-pub async fn cluster_status(metadata: &Metadata) -> Result<ClusterStatus, ReportError> {
+pub async fn fetch_cluster_status(metadata: &Metadata) -> Result<ClusterStatus, ReportError> {
     match metadata.cluster_query(ClusterQuery::Status).await? {
-        ClusterResponse::Status(status) => Ok(disks::reconcile(status)),
+        ClusterResponse::Status(status) => Ok(disks::reconcile_disk_health(status)),
         _ => Err(ReportError::UnexpectedResponse(
             "the metadata service".to_owned(),
         )),

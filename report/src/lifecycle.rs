@@ -57,7 +57,7 @@ impl LifecycleProgress {
             .count()
     }
 
-    fn sum_latest_scan(&self, get_field: impl Fn(&LifecycleScanProgress) -> u64) -> u64 {
+    fn sum_over_latest_scan(&self, get_field: impl Fn(&LifecycleScanProgress) -> u64) -> u64 {
         let latest_midnight_ms = self.latest_scan_start_ms();
         self.scans
             .iter()
@@ -70,24 +70,25 @@ impl LifecycleProgress {
     /// `format_date` formats milliseconds since the Unix epoch.
     pub fn to_text(&self, format_date: impl Fn(u64) -> String) -> Option<String> {
         let scan_date = format_date(self.latest_scan_start_ms()?);
-        let (done_group_count, total_group_count) = (self.finished_group_count(), self.group_count);
-        let progress = if done_group_count == total_group_count {
+        let (finished_group_count, total_group_count) =
+            (self.finished_group_count(), self.group_count);
+        let progress_text = if finished_group_count == total_group_count {
             "done".to_owned()
         } else {
-            format!("scanned {done_group_count} of {total_group_count} metadata groups")
+            format!("scanned {finished_group_count} of {total_group_count} metadata groups")
         };
         Some(format!(
-            "lifecycle: scan of {scan_date}: {progress}, {} versions and uploads scanned, {} \
+            "lifecycle: scan of {scan_date}: {progress_text}, {} versions and uploads scanned, {} \
              removed",
-            self.sum_latest_scan(|group_scan| group_scan.rows),
-            self.sum_latest_scan(|group_scan| group_scan.removed)
+            self.sum_over_latest_scan(|group_scan| group_scan.rows),
+            self.sum_over_latest_scan(|group_scan| group_scan.removed_count)
         ))
     }
 
     pub fn as_json(&self) -> Value {
         json!(self.latest_scan_start_ms().map(|midnight_ms| json!({
             "midnight_ms": midnight_ms, "groups": self.group_count, "groups_done": self.finished_group_count(),
-            "rows": self.sum_latest_scan(|group_scan| group_scan.rows), "removed": self.sum_latest_scan(|group_scan| group_scan.removed),
+            "rows": self.sum_over_latest_scan(|group_scan| group_scan.rows), "removed": self.sum_over_latest_scan(|group_scan| group_scan.removed_count),
         })))
     }
 }
@@ -102,21 +103,21 @@ mod tests {
             midnight_ms,
             is_done,
             rows,
-            removed,
+            removed_count: removed,
             ..LifecycleScanProgress::default()
         };
         let day_ms = 86_400_000;
         let format_date = |timestamp_ms: u64| format!("day {}", timestamp_ms / day_ms);
-        let render = |scans: &[LifecycleScanProgress]| {
+        let status_line_for = |scans: &[LifecycleScanProgress]| {
             LifecycleProgress {
                 scans: scans.to_vec(),
                 group_count: scans.len(),
             }
             .to_text(format_date)
         };
-        assert_eq!(render(&[]), None);
+        assert_eq!(status_line_for(&[]), None);
         assert_eq!(
-            render(&[
+            status_line_for(&[
                 scan(2 * day_ms, true, 7, 1),
                 scan(2 * day_ms, false, 5, 2),
                 scan(day_ms, true, 100, 100)
@@ -127,8 +128,8 @@ mod tests {
                  removed"
             )
         );
-        let line =
-            render(&[scan(day_ms, true, 7, 0)]).expect("a finished scan should have a status line");
+        let line = status_line_for(&[scan(day_ms, true, 7, 0)])
+            .expect("a finished scan should have a status line");
         assert!(line.contains("day 1: done, 7 "), "{line}");
         let one_group_unresponsive = LifecycleProgress {
             scans: vec![scan(day_ms, true, 7, 0)],

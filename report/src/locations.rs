@@ -3,32 +3,36 @@
 use crate::ReportError;
 use serde_json::{Value, json};
 use tenfour_metadata_client::Metadata;
-use tenfour_metadata_client::api::cluster::{GroupMove, Locations};
+use tenfour_metadata_client::api::cluster::{GroupLocations, GroupMove};
 
 /// Returns the replicas that host each metadata group, or `None` if every replica hosts all groups.
-pub async fn fetch(metadata: &Metadata) -> Result<Option<Locations>, ReportError> {
-    Ok(metadata.locations().await?)
+pub async fn fetch(metadata: &Metadata) -> Result<Option<GroupLocations>, ReportError> {
+    Ok(metadata.group_locations().await?)
 }
 
 /// Formats a line of `tenfour status` while a group is moving.
-pub fn to_text(locations: Option<&Locations>) -> Option<String> {
+pub fn to_text(locations: Option<&GroupLocations>) -> Option<String> {
     let GroupMove {
         group,
-        from,
-        to,
+        from: from_replica,
+        destination_replica: to_replica,
         is_cancelled,
     } = locations?.current_move.as_ref()?;
     Some(if *is_cancelled {
-        format!("the move of metadata group {group} was cancelled: removing replica {to} from it")
+        format!(
+            "the move of metadata group {group} was cancelled: removing replica {to_replica} from it"
+        )
     } else {
-        format!("metadata group {group} is moving from replica {from} to replica {to}")
+        format!(
+            "metadata group {group} is moving from replica {from_replica} to replica {to_replica}"
+        )
     })
 }
 
-pub fn as_json(locations: Option<&Locations>) -> Value {
+pub fn as_json(locations: Option<&GroupLocations>) -> Value {
     let current_move = locations.and_then(|locations| locations.current_move.as_ref());
     current_move.map_or(Value::Null, |current_move| {
-        json!({ "group": current_move.group.0, "from": current_move.from, "to": current_move.to, "given_up": current_move.is_cancelled })
+        json!({ "group": current_move.group.0, "from": current_move.from, "to": current_move.destination_replica, "given_up": current_move.is_cancelled })
     })
 }
 
@@ -44,12 +48,12 @@ mod tests {
             let current_move = GroupMove {
                 group: MetaGroupId(2),
                 from: 1,
-                to: 4,
+                destination_replica: 4,
                 is_cancelled,
             };
-            Locations {
+            GroupLocations {
                 current_move: Some(current_move),
-                ..Locations::default()
+                ..GroupLocations::default()
             }
         };
         let text = to_text(Some(&locations_with_move(false))).unwrap();

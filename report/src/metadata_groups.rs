@@ -8,12 +8,12 @@ use tenfour_types::MetaGroupId;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MetadataGroupHealth {
     pub group: MetaGroupId,
-    pub leader: Option<u64>,
+    pub leader_id: Option<u64>,
     /// The leader's term.
     pub term: u64,
     /// Index of the last applied log entry.
     pub applied_index: u64,
-    pub voters: usize,
+    pub voter_count: usize,
     /// Number of voters that are reachable and up to date.
     pub voters_up_to_date: usize,
     /// Number of voters that are reachable but still catching up.
@@ -21,15 +21,15 @@ pub struct MetadataGroupHealth {
 }
 
 impl MetadataGroupHealth {
-    fn new(status: &MetadataStatus, group: &GroupStatus) -> Self {
+    fn new(status: &MetadataStatus, group_status: &GroupStatus) -> Self {
         let (voters_up_to_date, voters_catching_up) =
-            status.count_current_and_lagging_voters(group);
+            status.count_current_and_lagging_voters(group_status);
         Self {
-            group: group.group,
-            leader: status.leader(group.group),
-            term: group.term,
-            applied_index: group.applied_index,
-            voters: group.voters.len(),
+            group: group_status.group,
+            leader_id: status.leader(group_status.group),
+            term: group_status.term,
+            applied_index: group_status.applied_index,
+            voter_count: group_status.voters.len(),
             voters_up_to_date,
             voters_catching_up,
         }
@@ -37,22 +37,26 @@ impl MetadataGroupHealth {
 
     /// Returns how many more replica failures the group can tolerate without losing its quorum.
     pub fn tolerated_failures(&self) -> usize {
-        self.voters_up_to_date.saturating_sub(self.voters / 2 + 1)
+        self.voters_up_to_date
+            .saturating_sub(self.voter_count / 2 + 1)
     }
 
     /// Returns the leader's process name, or `NONE`.
     pub fn leader_text(&self) -> String {
-        self.leader
-            .map_or("NONE".to_owned(), |leader| format!("meta-{leader}"))
+        self.leader_id
+            .map_or("NONE".to_owned(), |leader_id| format!("meta-{leader_id}"))
     }
 
     /// Formats the number of up-to-date voters, such as `2 of 3, 1 catching up`.
     pub fn voters_text(&self) -> String {
-        let suffix = match self.voters_catching_up {
+        let catching_up_suffix = match self.voters_catching_up {
             0 => String::new(),
             catching_up_count => format!(", {catching_up_count} catching up"),
         };
-        format!("{} of {}{suffix}", self.voters_up_to_date, self.voters)
+        format!(
+            "{} of {}{catching_up_suffix}",
+            self.voters_up_to_date, self.voter_count
+        )
     }
 
     pub fn as_json(&self) -> Value {
@@ -60,16 +64,16 @@ impl MetadataGroupHealth {
             "group": self.group.to_string(), "leader": self.leader_text(), "term": self.term, "applied": self.applied_index,
             "voters": self.voters_text(), "may_lose": self.tolerated_failures(),
             // Numeric equivalents of the text fields above.
-            "group_id": self.group.0, "leader_id": self.leader, "voters_total": self.voters, "voters_there": self.voters_up_to_date,
+            "group_id": self.group.0, "leader_id": self.leader_id, "voters_total": self.voter_count, "voters_there": self.voters_up_to_date,
             "voters_behind": self.voters_catching_up,
         })
     }
 }
 
-pub fn groups(status: &MetadataStatus) -> impl Iterator<Item = MetadataGroupHealth> {
+pub fn health_per_group(status: &MetadataStatus) -> impl Iterator<Item = MetadataGroupHealth> {
     status
-        .groups()
-        .map(|group| MetadataGroupHealth::new(status, group))
+        .group_statuses()
+        .map(|group_status| MetadataGroupHealth::new(status, group_status))
 }
 
 #[cfg(test)]
@@ -79,9 +83,9 @@ mod tests {
 
     #[test]
     fn deposed_leader_is_not_shown_as_leader() {
-        let group_status = |leader, term| GroupStatus {
+        let group_status = |leader_id, term| GroupStatus {
             group: MetaGroupId(0),
-            leader: Some(leader),
+            leader_id: Some(leader_id),
             term,
             voters: vec![1, 2, 3],
             learners: Vec::new(),
@@ -89,24 +93,24 @@ mod tests {
             applied_index: 9,
             purged_index: 0,
         };
-        let replica = |(replica, leader, term)| {
+        let replica_status = |(replica, leader_id, term)| {
             (
                 ([127, 0, 0, 1], 9).into(),
                 ReplicaStatus {
-                    replica,
-                    groups: vec![group_status(leader, term)],
+                    replica_id: replica,
+                    groups: vec![group_status(leader_id, term)],
                 },
             )
         };
         let leader_lines = |replicas: &[(u64, u64, u64)]| {
-            let replicas = replicas.iter().copied().map(replica).collect();
+            let replicas = replicas.iter().copied().map(replica_status).collect();
             let status = MetadataStatus {
                 replicas,
-                unreachable: Vec::new(),
+                unreachable_addresses: Vec::new(),
             };
             let format_leader_and_term =
                 |group: MetadataGroupHealth| format!("{} {}", group.leader_text(), group.term);
-            groups(&status)
+            health_per_group(&status)
                 .map(format_leader_and_term)
                 .collect::<Vec<_>>()
         };
@@ -125,10 +129,10 @@ mod tests {
     fn json_has_numbers_alongside_text() {
         let group = MetadataGroupHealth {
             group: MetaGroupId(2),
-            leader: Some(3),
+            leader_id: Some(3),
             term: 7,
             applied_index: 9,
-            voters: 3,
+            voter_count: 3,
             voters_up_to_date: 2,
             voters_catching_up: 1,
         };
@@ -138,7 +142,7 @@ mod tests {
         });
         assert_eq!(group.as_json(), expected);
         let leaderless_json = MetadataGroupHealth {
-            leader: None,
+            leader_id: None,
             ..group
         }
         .as_json();

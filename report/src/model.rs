@@ -10,7 +10,7 @@ use crate::imports::{self, ImportStatus};
 use crate::replication::{self, ReplicationByBucket};
 use crate::shapes::Shapes;
 use crate::stripes::{StripeRedundancy, is_responsive};
-use crate::{ReportError, cluster_status, events};
+use crate::{ReportError, events, fetch_cluster_status};
 use futures::future::join_all;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -26,7 +26,7 @@ const HEARTBEAT_POLL_INTERVAL: Duration = Duration::from_millis(NODE_HEARTBEAT_M
 
 /// Time limits for collecting a [`Health`].
 #[derive(Clone, Copy, Debug)]
-pub struct TimeBudget {
+pub struct HealthTimeLimits {
     /// A node counts as silent (probably down) if its last heartbeat is older than this when the
     /// collection starts, and it sends no new one during the collection.
     pub max_heartbeat_age: Duration,
@@ -41,19 +41,19 @@ pub struct TimeBudget {
     pub full_scan_timeout: Duration,
 }
 
-impl TimeBudget {
+impl HealthTimeLimits {
     /// Limits for an operator who is willing to wait for exact numbers.
     pub fn thorough() -> Self {
         let scan_timeout = Duration::from_secs(20).scaled();
         Self {
             misplaced_scan_timeout: scan_timeout,
             full_scan_timeout: scan_timeout,
-            ..Self::for_check()
+            ..Self::for_monitoring_check()
         }
     }
 
     /// Limits for a monitoring system that needs the current fault tolerance within ten seconds.
-    pub fn for_check() -> Self {
+    pub fn for_monitoring_check() -> Self {
         Self {
             max_heartbeat_age: Duration::ZERO,
             response_timeout: Duration::from_secs(3).scaled(),
@@ -69,7 +69,7 @@ impl TimeBudget {
             max_heartbeat_age: Duration::from_millis(2 * NODE_HEARTBEAT_MS).scaled(),
             misplaced_scan_timeout: Duration::from_secs(2).scaled(),
             full_scan_timeout: Duration::from_millis(250).scaled(),
-            ..Self::for_check()
+            ..Self::for_monitoring_check()
         }
     }
 }
@@ -93,7 +93,7 @@ pub struct Health {
     /// be read, or if there are no placement groups.
     pub tolerance: Option<Tolerance>,
     /// Status of the metadata replicas.
-    pub metadata: MetadataStatus,
+    pub metadata_status: MetadataStatus,
     /// Metadata groups that did not serve a read before the timeout.
     pub unavailable_groups: Vec<MetaGroupId>,
     /// Undelivered events, by notification target.
@@ -105,28 +105,31 @@ pub struct Health {
 
 impl Health {
     /// Queries the cluster. Fails if metadata group 0 is unavailable.
-    pub async fn collect(metadata: &Metadata, budget: TimeBudget) -> Result<Self, ReportError> {
+    pub async fn collect(
+        metadata: &Metadata,
+        limits: HealthTimeLimits,
+    ) -> Result<Self, ReportError> {
         let groups = metadata.index_groups();
         let (
             heartbeats_result,
             replica_status_result,
-            responsiveness_per_group,
+            is_responsive_by_group,
             backlogs_result,
             replication_result,
         ) = futures::join!(
-            wait_for_heartbeats(metadata, budget),
+            wait_for_heartbeats(metadata, limits),
             metadata.status(),
             join_all(groups.iter().map(|group| is_responsive(
                 metadata,
                 *group,
-                budget.response_timeout
+                limits.response_timeout
             ))),
-            timeout(budget.response_timeout, events::fetch_backlogs(metadata)),
-            timeout(budget.response_timeout, replication::fetch(metadata)),
+            timeout(limits.response_timeout, events::fetch_backlogs(metadata)),
+            timeout(limits.response_timeout, replication::fetch(metadata)),
         );
         let (status, silent_nodes) = heartbeats_result?;
         let shapes = timeout(
-            budget.response_timeout,
+            limits.response_timeout,
             Shapes::fetch(metadata, &status.map),
         )
         .await;
@@ -135,11 +138,11 @@ impl Health {
             Self::new(status, silent_nodes, replica_status_result?).with_shapes(shapes);
         health.event_backlogs = backlogs_result.unwrap_or_default();
         health.replication = replication_result.ok().and_then(Result::ok);
-        health.imports = timeout(budget.response_timeout, imports::fetch(metadata))
+        health.imports = timeout(limits.response_timeout, imports::fetch(metadata))
             .await
             .unwrap_or_default();
         let mut available_groups = Vec::new();
-        for (group, has_responded) in groups.into_iter().zip(responsiveness_per_group) {
+        for (group, has_responded) in groups.into_iter().zip(is_responsive_by_group) {
             let group_list = if has_responded {
                 &mut available_groups
             } else {
@@ -148,8 +151,8 @@ impl Health {
             group_list.push(group);
         }
         let (misplaced_scan_timeout, full_scan_timeout) =
-            (budget.misplaced_scan_timeout, budget.full_scan_timeout);
-        let mut stripes = StripeRedundancy::scan(
+            (limits.misplaced_scan_timeout, limits.full_scan_timeout);
+        let mut stripe_redundancy = StripeRedundancy::scan(
             metadata,
             &health.effective_map,
             &available_groups,
@@ -158,9 +161,12 @@ impl Health {
         )
         .await;
         if !health.unavailable_groups.is_empty() {
-            (stripes.has_scanned_all_misplaced, stripes.has_exact_counts) = (false, false);
+            (
+                stripe_redundancy.has_scanned_all_misplaced,
+                stripe_redundancy.has_exact_counts,
+            ) = (false, false);
         }
-        Ok(health.with_stripes(stripes))
+        Ok(health.with_stripe_redundancy(stripe_redundancy))
     }
 
     /// Returns the health of a cluster, assuming that no shard is misplaced and that no stored
@@ -192,12 +198,12 @@ impl Health {
             status,
             silent_nodes,
             effective_map: map,
-            metadata: metadata_status,
+            metadata_status,
         }
     }
 
     /// Sets the shapes, and recomputes the tolerance for the widest one. Call this before
-    /// [`Self::with_stripes`].
+    /// [`Self::with_stripe_redundancy`].
     pub fn with_shapes(self, shapes: Shapes) -> Self {
         Self {
             tolerance: self.effective_map.tolerance(shapes.widest),
@@ -207,37 +213,44 @@ impl Health {
     }
 
     /// Adds the result of a stripe scan, which can only lower the fault tolerance.
-    pub fn with_stripes(self, stripes: StripeRedundancy) -> Self {
-        let map_tolerance = self.tolerance.filter(|_| stripes.unreadable_count == 0);
-        let tolerance = map_tolerance.map(|group_tolerance| {
-            group_tolerance.min_with(stripes.worst_tolerance.unwrap_or(group_tolerance))
+    pub fn with_stripe_redundancy(self, stripe_redundancy: StripeRedundancy) -> Self {
+        let map_tolerance = self
+            .tolerance
+            .filter(|_| stripe_redundancy.unreadable_count == 0);
+        let tolerance = map_tolerance.map(|map_tolerance| {
+            map_tolerance.min_with(stripe_redundancy.worst_tolerance.unwrap_or(map_tolerance))
         });
         Self {
-            stripes,
+            stripes: stripe_redundancy,
             tolerance,
             ..self
         }
     }
 
     /// Whether a node is suspected to be down: it is up in the map, but its heartbeats are overdue.
-    pub fn is_suspected(&self, node: NodeId) -> bool {
-        self.silent_nodes.contains(&node) || self.status.suspected_nodes.contains(&node)
+    pub fn is_suspected(&self, node_id: NodeId) -> bool {
+        self.silent_nodes.contains(&node_id) || self.status.suspected_nodes.contains(&node_id)
     }
 
     /// How many more metadata replica failures the cluster can tolerate; `None` if a group is
     /// unavailable.
     pub fn tolerated_replica_failures(&self) -> Option<usize> {
-        self.metadata
+        self.metadata_status
             .tolerated_failures()
             .filter(|_| self.unavailable_groups.is_empty())
     }
 
     /// Whether every voter of every metadata group responds and has caught up.
     pub fn are_all_replicas_up_to_date(&self) -> bool {
-        let Self { metadata, .. } = self;
-        metadata.unreachable.is_empty()
-            && metadata.groups().all(|group| {
-                metadata.count_current_and_lagging_voters(group).0 == group.voters.len()
+        let Self {
+            metadata_status, ..
+        } = self;
+        metadata_status.unreachable_addresses.is_empty()
+            && metadata_status.group_statuses().all(|group_status| {
+                metadata_status
+                    .count_current_and_lagging_voters(group_status)
+                    .0
+                    == group_status.voters.len()
             })
     }
 }
@@ -246,20 +259,20 @@ impl Health {
 /// the nodes that have no recent heartbeat.
 async fn wait_for_heartbeats(
     metadata: &Metadata,
-    budget: TimeBudget,
+    limits: HealthTimeLimits,
 ) -> Result<(ClusterStatus, BTreeSet<NodeId>), ReportError> {
     let start_time = Instant::now();
     loop {
         // Read the clock before the query, so that a slow response cannot make an old heartbeat
         // count as recent.
         let elapsed = start_time.elapsed();
-        let status = cluster_status(metadata).await?;
+        let status = fetch_cluster_status(metadata).await?;
         let silent_node_ids = silent_nodes(
             &status,
-            elapsed + budget.max_heartbeat_age,
+            elapsed + limits.max_heartbeat_age,
             metadata.level() > Level::FIRST,
         );
-        if silent_node_ids.is_empty() || elapsed > budget.response_timeout {
+        if silent_node_ids.is_empty() || elapsed > limits.response_timeout {
             return Ok((status, silent_node_ids));
         }
         sleep(HEARTBEAT_POLL_INTERVAL.scaled()).await;

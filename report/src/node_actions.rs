@@ -94,7 +94,10 @@ async fn commit_cluster_command(
 }
 
 /// Admits nodes that are waiting to join, or cancels the drain of nodes that are draining.
-pub async fn add(metadata: &Metadata, node_ids: Vec<NodeId>) -> Result<String, NodeActionError> {
+pub async fn admit_nodes(
+    metadata: &Metadata,
+    node_ids: Vec<NodeId>,
+) -> Result<String, NodeActionError> {
     let node_list = describe_nodes(&node_ids);
     commit_cluster_command(metadata, ClusterCommand::AdmitNodes { nodes: node_ids }).await?;
     let map = metadata.refresh_map().await?;
@@ -109,21 +112,21 @@ pub async fn add(metadata: &Metadata, node_ids: Vec<NodeId>) -> Result<String, N
 /// Starts draining a node, which keeps serving its shards until they have moved.
 pub async fn drain(
     metadata: &Metadata,
-    node: NodeId,
+    node_id: NodeId,
     force: bool,
 ) -> Result<String, NodeActionError> {
-    let node_number = node.0;
+    let node_number = node_id.0;
     let needs_force_error = |reason: String| NodeActionError::NeedsOverride {
         reason,
         flag: OverrideFlag::Force,
     };
     let map = metadata.refresh_map().await?;
-    node_state(&map, node)?;
+    node_state(&map, node_id)?;
     let mut map_after_drain = (*map).clone();
     let disks = map_after_drain
         .disks
         .values_mut()
-        .filter(|disk| disk.node == node);
+        .filter(|disk| disk.node == node_id);
     disks.for_each(|disk| disk.state = DiskState::Draining);
     // Check the tolerance for the stripe shape with the most data shards. New stripes may get fewer
     // data shards after the drain, but stored stripes keep their shape until they are rewritten.
@@ -151,8 +154,8 @@ pub async fn drain(
             ByteSize(used_bytes)
         )));
     }
-    commit_cluster_command(metadata, ClusterCommand::DrainNode { node }).await?;
-    let slot_count = map.count_slots_referencing(&node_disks(&map, node)) as u64;
+    commit_cluster_command(metadata, ClusterCommand::DrainNode { node: node_id }).await?;
+    let slot_count = map.count_slots_referencing(&node_disk_ids(&map, node_id)) as u64;
     Ok(format!(
         "draining node {node_number}: {slot_count} of {} placement group slots (about {}) will \
          move; the node keeps serving its shards until they have been copied to other nodes",
@@ -161,48 +164,48 @@ pub async fn drain(
     ))
 }
 
-/// Replaces `old_node` with `new_node`, which must be waiting for admission.
+/// Replaces `old_node_id` with `new_node_id`, which must be waiting for admission.
 pub async fn replace(
     metadata: &Metadata,
-    old_node: NodeId,
-    new_node: NodeId,
+    old_node_id: NodeId,
+    new_node_id: NodeId,
 ) -> Result<String, NodeActionError> {
     let map = metadata.refresh_map().await?;
-    node_state(&map, old_node)?;
-    if node_state(&map, new_node)? != NodeState::Up {
+    node_state(&map, old_node_id)?;
+    if node_state(&map, new_node_id)? != NodeState::Up {
         return Err(NodeActionError::Impossible(format!(
             "node {} is not responding: start it first",
-            new_node.0
+            new_node_id.0
         )));
     }
-    let slot_count = map.count_slots_referencing(&node_disks(&map, old_node)) as u64;
+    let slot_count = map.count_slots_referencing(&node_disk_ids(&map, old_node_id)) as u64;
     let bytes_to_move =
         stored_bytes(metadata).await? / (total_slot_count(&map) as u64).max(1) * slot_count;
-    let new_disks = map.disks.values().filter(|disk| disk.node == new_node);
+    let new_disks = map.disks.values().filter(|disk| disk.node == new_node_id);
     let capacity_bytes = new_disks
         .map(|disk| u64::from(disk.weight) << 30)
         .sum::<u64>();
     if bytes_to_move > capacity_bytes / 100 * FILL_PERCENT_MAX {
         return Err(NodeActionError::Impossible(format!(
             "node {} is too small: it has a capacity of {}, and node {} holds {}",
-            new_node.0,
+            new_node_id.0,
             ByteSize(capacity_bytes),
-            old_node.0,
+            old_node_id.0,
             ByteSize(bytes_to_move)
         )));
     }
     commit_cluster_command(
         metadata,
         ClusterCommand::ReplaceNode {
-            from: old_node,
-            to: new_node,
+            from: old_node_id,
+            to: new_node_id,
         },
     )
     .await?;
     Ok(format!(
         "node {} is replacing node {}: {slot_count} placement group slots (about {}) will move",
-        new_node.0,
-        old_node.0,
+        new_node_id.0,
+        old_node_id.0,
         ByteSize(bytes_to_move)
     ))
 }
@@ -210,31 +213,31 @@ pub async fn replace(
 /// Returns a node that was marked out to service. Its disks must still be intact.
 pub async fn return_to_service(
     metadata: &Metadata,
-    node: NodeId,
+    node_id: NodeId,
 ) -> Result<String, NodeActionError> {
     commit_cluster_command(
         metadata,
         ClusterCommand::SetNodeState {
-            node,
+            node: node_id,
             state: NodeState::Up,
         },
     )
     .await?;
     Ok(format!(
         "node {} has been returned to service: start it now",
-        node.0
+        node_id.0
     ))
 }
 
 /// Declares a node and its disks lost, so that its shards are rebuilt elsewhere.
 pub async fn declare_lost(
     metadata: &Metadata,
-    node: NodeId,
+    node_id: NodeId,
     accept_loss: bool,
 ) -> Result<String, NodeActionError> {
-    let node_number = node.0;
+    let node_number = node_id.0;
     let map = metadata.refresh_map().await?;
-    if node_state(&map, node)? == NodeState::Up {
+    if node_state(&map, node_id)? == NodeState::Up {
         return Err(NodeActionError::Impossible(format!(
             "node {node_number} is up: drain it instead (`tenfour admin node drain {node_number}`); --force \
              is only for a node that is lost with its disks"
@@ -257,13 +260,13 @@ pub async fn declare_lost(
     commit_cluster_command(
         metadata,
         ClusterCommand::SetNodeState {
-            node,
+            node: node_id,
             state: NodeState::Out,
         },
     )
     .await?;
-    for disk in node_disks(&map, node) {
-        commit_cluster_command(metadata, ClusterCommand::PoisonDisk { disk }).await?;
+    for disk_id in node_disk_ids(&map, node_id) {
+        commit_cluster_command(metadata, ClusterCommand::PoisonDisk { disk: disk_id }).await?;
     }
     Ok(format!(
         "node {node_number} has been declared lost: its shards are being rebuilt on the other nodes"
@@ -272,16 +275,19 @@ pub async fn declare_lost(
 
 /// Stops a node from accepting new shards, in preparation for its removal. Fails if a placement
 /// group still uses the node. Returns the node's disks.
-pub async fn close(metadata: &Metadata, node: NodeId) -> Result<Vec<DiskId>, NodeActionError> {
-    let node_number = node.0;
+pub async fn close_to_writes(
+    metadata: &Metadata,
+    node_id: NodeId,
+) -> Result<Vec<DiskId>, NodeActionError> {
+    let node_number = node_id.0;
     let map = metadata.refresh_map().await?;
-    let state = node_state(&map, node)?;
-    let disks = node_disks(&map, node);
-    let slot_count = map.count_slots_referencing(&disks);
+    let state = node_state(&map, node_id)?;
+    let disk_ids = node_disk_ids(&map, node_id);
+    let slot_count = map.count_slots_referencing(&disk_ids);
     if slot_count > 0 {
         let still_used_text =
             format!("node {node_number} still holds {slot_count} placement group slots");
-        return Err(if is_leaving(&map, node) {
+        return Err(if is_leaving(&map, node_id) {
             NodeActionError::NotYet {
                 reason: format!("{still_used_text}: these slots are being moved to other nodes"),
                 retry_hint: "try again later",
@@ -297,24 +303,28 @@ pub async fn close(metadata: &Metadata, node: NodeId) -> Result<Vec<DiskId>, Nod
             ))
         });
     }
-    commit_cluster_command(metadata, ClusterCommand::CloseNodeToWrites { node }).await?;
-    Ok(disks)
+    commit_cluster_command(
+        metadata,
+        ClusterCommand::CloseNodeToWrites { node: node_id },
+    )
+    .await?;
+    Ok(disk_ids)
 }
 
 /// Fails if these disks hold misplaced shards. A shard is misplaced if it was written to a
 /// substitute disk because the node of its assigned disk was briefly down.
 pub async fn ensure_no_misplaced_shards(
     metadata: &Metadata,
-    node: NodeId,
-    disks: &[DiskId],
+    node_id: NodeId,
+    disk_ids: &[DiskId],
 ) -> Result<(), NodeActionError> {
-    match count_misplaced_shards(metadata, disks).await? {
+    match count_misplaced_shards(metadata, disk_ids).await? {
         0 => Ok(()),
         shard_count => {
             let reason = format!(
                 "node {} still holds {shard_count} misplaced shards, which are being moved to their \
                  assigned disks",
-                node.0
+                node_id.0
             );
             Err(NodeActionError::NotYet {
                 reason,
@@ -324,50 +334,56 @@ pub async fn ensure_no_misplaced_shards(
     }
 }
 
-/// Permanently removes a node. Call [`close`] first. The node must hold no data that is still
+/// Permanently removes a node. Call [`close_to_writes`] first. The node must hold no data that is still
 /// needed.
-pub async fn remove_closed(metadata: &Metadata, node: NodeId) -> Result<String, NodeActionError> {
-    commit_cluster_command(metadata, ClusterCommand::RemoveNode { node }).await?;
+pub async fn remove_closed(
+    metadata: &Metadata,
+    node_id: NodeId,
+) -> Result<String, NodeActionError> {
+    commit_cluster_command(metadata, ClusterCommand::RemoveNode { node: node_id }).await?;
     Ok(format!(
         "node {} has been removed; it held no data that is still needed",
-        node.0
+        node_id.0
     ))
 }
 
 /// Fails instead of waiting if data is still moving off the node.
-pub async fn remove(metadata: &Metadata, node: NodeId) -> Result<String, NodeActionError> {
-    let disks = close(metadata, node).await?;
-    ensure_no_misplaced_shards(metadata, node, &disks).await?;
-    remove_closed(metadata, node).await
+pub async fn close_and_remove(
+    metadata: &Metadata,
+    node_id: NodeId,
+) -> Result<String, NodeActionError> {
+    let disk_ids = close_to_writes(metadata, node_id).await?;
+    ensure_no_misplaced_shards(metadata, node_id, &disk_ids).await?;
+    remove_closed(metadata, node_id).await
 }
 
 /// Whether a node's placement group slots are being reassigned to other nodes. False for a node
 /// that is merely down, since it is expected to return.
-pub fn is_leaving(map: &ClusterMap, node: NodeId) -> bool {
+pub fn is_leaving(map: &ClusterMap, node_id: NodeId) -> bool {
     map.nodes
-        .get(&node)
-        .is_none_or(|node| node.state == NodeState::Out)
+        .get(&node_id)
+        .is_none_or(|node_id| node_id.state == NodeState::Out)
         || map
             .disks
             .values()
-            .all(|disk| disk.node != node || disk.state != DiskState::Up)
+            .all(|disk| disk.node != node_id || disk.state != DiskState::Up)
 }
 
 /// Returns a node's state, or an error if the node is unknown.
-pub fn node_state(map: &ClusterMap, node: NodeId) -> Result<NodeState, NodeActionError> {
-    let state = map.nodes.get(&node).map(|node| node.state);
+pub fn node_state(map: &ClusterMap, node_id: NodeId) -> Result<NodeState, NodeActionError> {
+    let state = map.nodes.get(&node_id).map(|node_id| node_id.state);
     state.ok_or_else(|| {
         NodeActionError::Impossible(format!(
             "the cluster has no node {}; `tenfour status` lists the nodes",
-            node.0
+            node_id.0
         ))
     })
 }
 
-pub fn node_disks(map: &ClusterMap, node: NodeId) -> Vec<DiskId> {
+pub fn node_disk_ids(map: &ClusterMap, node_id: NodeId) -> Vec<DiskId> {
     map.disks
         .iter()
-        .filter(|(_, disk)| disk.node == node)
+        .filter(|(_, disk)| disk.node == node_id)
         .map(|(id, _)| *id)
         .collect()
 }
@@ -379,11 +395,11 @@ pub fn pending_slot_move_count(map: &ClusterMap) -> usize {
 }
 
 /// Formats node numbers as `node 3` or `nodes 3, 4`.
-pub fn describe_nodes(nodes: &[NodeId]) -> String {
-    let numbers: Vec<String> = nodes.iter().map(|node| node.0.to_string()).collect();
+pub fn describe_nodes(node_ids: &[NodeId]) -> String {
+    let numbers: Vec<String> = node_ids.iter().map(|node| node.0.to_string()).collect();
     format!(
         "{} {}",
-        if nodes.len() == 1 { "node" } else { "nodes" },
+        if node_ids.len() == 1 { "node" } else { "nodes" },
         numbers.join(", ")
     )
 }
@@ -396,7 +412,11 @@ fn total_slot_count(map: &ClusterMap) -> usize {
 /// size in GiB.
 fn usable_capacity(map: &ClusterMap) -> u64 {
     let mut bytes_per_node: BTreeMap<NodeId, u64> = BTreeMap::new();
-    for (_, disk) in map.disks.iter().filter(|(id, _)| map.accepts_shards(**id)) {
+    for (_, disk) in map
+        .disks
+        .iter()
+        .filter(|(id, _)| map.accepts_substitute_shards(**id))
+    {
         *bytes_per_node.entry(disk.node).or_default() += u64::from(disk.weight) << 30;
     }
     free_capacity(
@@ -413,7 +433,7 @@ mod tests {
 
     #[test]
     fn down_node_is_not_leaving() {
-        let is_leaving_given = |node_state, disk_state| {
+        let is_leaving_with_states = |node_state, disk_state| {
             let node = Node {
                 endpoints: Vec::new(),
                 rack: "rack-1".to_owned(),
@@ -432,12 +452,12 @@ mod tests {
             is_leaving(&map, NodeId(1))
         };
         assert!(
-            !is_leaving_given(NodeState::Up, DiskState::Up)
-                && !is_leaving_given(NodeState::Down, DiskState::Up)
+            !is_leaving_with_states(NodeState::Up, DiskState::Up)
+                && !is_leaving_with_states(NodeState::Down, DiskState::Up)
         );
         assert!(
-            is_leaving_given(NodeState::Out, DiskState::Up)
-                && is_leaving_given(NodeState::Down, DiskState::Draining)
+            is_leaving_with_states(NodeState::Out, DiskState::Up)
+                && is_leaving_with_states(NodeState::Down, DiskState::Draining)
         );
     }
 

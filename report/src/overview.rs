@@ -1,11 +1,11 @@
 //! The cluster overview shown by `tenfour status` and the console's first page.
 
 use crate::disks::describe_offline_disks;
-use crate::health::state_label;
+use crate::health::node_state_label;
 use crate::imports::ImportStatus;
 use crate::lifecycle::LifecycleProgress;
-use crate::metadata_groups::groups;
-use crate::model::{Health, TimeBudget};
+use crate::metadata_groups::health_per_group;
+use crate::model::{Health, HealthTimeLimits};
 use crate::rebalancing::{RemainingMoves, nodes_awaiting_admission};
 use crate::space::SpaceUsage;
 use crate::verdict::Verdict;
@@ -16,17 +16,17 @@ use crate::{
 use futures::future::BoxFuture;
 use serde_json::{Value, json};
 use tenfour_metadata_client::Metadata;
-use tenfour_metadata_client::api::cluster::{Locations, Splits};
-use tenfour_metadata_client::api::{Backups, LevelStatus};
+use tenfour_metadata_client::api::cluster::{GroupLocations, SplitStatus};
+use tenfour_metadata_client::api::{BackupCatalog, LevelStatus};
 use tenfour_placement::{Disk, DiskState, Node};
 use tenfour_types::{DiskId, NodeId};
 
 /// How much time to spend scanning the stripe metadata for degraded stripes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ScanDepth {
-    /// Scans with the limits of [`TimeBudget::thorough`].
+    /// Scans with the limits of [`HealthTimeLimits::thorough`].
     Thorough,
-    /// Scans with the limits of [`TimeBudget::polling`].
+    /// Scans with the limits of [`HealthTimeLimits::polling`].
     Quick,
 }
 
@@ -36,16 +36,16 @@ pub struct Overview {
     pub health: Health,
     /// The feature levels of the cluster and its processes.
     pub feature_level: LevelStatus,
-    pub backups: Backups,
+    pub backups: BackupCatalog,
     /// Progress of lifecycle expiration.
     pub lifecycle: LifecycleProgress,
     /// Progress of rebalancing.
     pub remaining_moves: RemainingMoves,
     /// Metadata group splits, including the one in progress, if any.
-    pub splits: Splits,
+    pub splits: SplitStatus,
     /// The replicas that host each metadata group. `None` means that every replica hosts every
     /// group.
-    pub locations: Option<Locations>,
+    pub group_locations: Option<GroupLocations>,
 }
 
 impl Overview {
@@ -54,21 +54,21 @@ impl Overview {
         depth: ScanDepth,
     ) -> BoxFuture<'_, Result<Self, ReportError>> {
         Box::pin(async move {
-            let budget = if depth == ScanDepth::Thorough {
-                TimeBudget::thorough()
+            let limits = if depth == ScanDepth::Thorough {
+                HealthTimeLimits::thorough()
             } else {
-                TimeBudget::polling()
+                HealthTimeLimits::polling()
             };
-            let (health, feature_level, backups, lifecycle, splits, locations) = futures::join!(
-                Health::collect(metadata, budget),
+            let (health, feature_level, backups, lifecycle, splits, group_locations) = futures::join!(
+                Health::collect(metadata, limits),
                 metadata.refresh_level(),
-                backups::fetch(metadata),
+                backups::fetch_or_default(metadata),
                 LifecycleProgress::fetch(metadata),
                 splitting::fetch(metadata),
                 locations::fetch(metadata),
             );
-            let (health, feature_level, splits, locations) =
-                (health?, feature_level?, splits?, locations?);
+            let (health, feature_level, splits, group_locations) =
+                (health?, feature_level?, splits?, group_locations?);
             let status = &health.status;
             let remaining_moves =
                 if depth == ScanDepth::Thorough && health.unavailable_groups.is_empty() {
@@ -91,7 +91,7 @@ impl Overview {
                 lifecycle,
                 remaining_moves,
                 splits,
-                locations,
+                group_locations,
             })
         })
     }
@@ -100,7 +100,7 @@ impl Overview {
         let Health {
             status,
             effective_map,
-            stripes,
+            stripes: stripe_redundancy,
             tolerance,
             ..
         } = &self.health;
@@ -111,8 +111,8 @@ impl Overview {
                 .details
                 .push("there is no backup of the metadata yet".to_owned());
         }
-        let mut repair = repair::as_json(&repair::sum(status));
-        repair["seconds_left"] = json!(repair::seconds_left(status));
+        let mut repair_json = repair::as_json(&repair::sum(status));
+        repair_json["seconds_left"] = json!(repair::seconds_left(status));
         json!({
             "health": verdict.as_json(),
             "cluster": status.cluster.to_string(),
@@ -123,14 +123,14 @@ impl Overview {
             "nodes_that_may_be_lost": tolerance.map(|tolerance| tolerance.nodes),
             "disks_that_may_be_lost": tolerance.map(|tolerance| tolerance.disks),
             "metadata_replicas_that_may_be_lost": self.health.tolerated_replica_failures(),
-            "stripes_below_full_width": stripes.degraded_count,
-            "stripes_unreadable": stripes.unreadable_count,
-            "worst_stripe_survives": stripes.worst_tolerance.map(|worst| worst.nodes),
-            "stripes_counted_all": stripes.has_scanned_all_misplaced,
-            "stripe_counts_exact": stripes.has_exact_counts,
+            "stripes_below_full_width": stripe_redundancy.degraded_count,
+            "stripes_unreadable": stripe_redundancy.unreadable_count,
+            "worst_stripe_survives": stripe_redundancy.worst_tolerance.map(|worst| worst.nodes),
+            "stripes_counted_all": stripe_redundancy.has_scanned_all_misplaced,
+            "stripe_counts_exact": stripe_redundancy.has_exact_counts,
             "stripe_shape": self.health.shapes.as_json(map),
             "space": space::as_json(status),
-            "repair": repair,
+            "repair": repair_json,
             "garbage": garbage::as_json(status),
             "scrub": scrub::as_json(&scrub::sum(status)),
             "rebalancing": self.remaining_moves.as_json(),
@@ -144,28 +144,28 @@ impl Overview {
             "events": events::as_json(&self.health.event_backlogs),
             "replication": self.health.replication.as_ref().map(replication::as_json),
             "metadata_split": splitting::as_json(&self.splits),
-            "metadata_move": locations::as_json(self.locations.as_ref()),
-            "metadata_groups": groups(&self.health.metadata).map(|group| group.as_json()).collect::<Vec<_>>(),
+            "metadata_move": locations::as_json(self.group_locations.as_ref()),
+            "metadata_groups": health_per_group(&self.health.metadata_status).map(|group| group.as_json()).collect::<Vec<_>>(),
             "disks_out": describe_offline_disks(status),
             "nodes": map.nodes.iter().map(|(id, node)| self.node_json(*id, node)).collect::<Vec<_>>(),
         })
     }
 
     /// Returns one node and its disks as JSON.
-    pub fn node_json(&self, id: NodeId, node: &Node) -> Value {
+    pub fn node_json(&self, node_id: NodeId, node: &Node) -> Value {
         let (status, map) = (&self.health.status, &self.health.status.map);
-        let disks = map.disks.iter().filter(|(_, disk)| disk.node == id);
+        let disks = map.disks.iter().filter(|(_, disk)| disk.node == node_id);
         json!({
-            "id": id.0, "state": state_label(map, id), "suspected": self.health.is_suspected(id), "rack": node.rack,
-            "silent_ms": status.silent_ms.get(&id), "used_percent": SpaceUsage::for_node(status, id).used_percent(),
-            "endpoints": node.endpoints, "shards_left": status.repair.get(&id).map_or(0, |repair| repair.shards_left),
-            "targets": disks.map(|(id, disk)| self.disk_json(*id, disk)).collect::<Vec<_>>(),
+            "id": node_id.0, "state": node_state_label(map, node_id), "suspected": self.health.is_suspected(node_id), "rack": node.rack,
+            "silent_ms": status.node_silence_ms.get(&node_id), "used_percent": SpaceUsage::for_node(status, node_id).used_percent(),
+            "endpoints": node.endpoints, "shards_left": status.repair.get(&node_id).map_or(0, |repair| repair.shards_left),
+            "targets": disks.map(|(node_id, disk)| self.disk_json(*node_id, disk)).collect::<Vec<_>>(),
         })
     }
 
     /// Returns a disk as JSON. The fields that come from the disk's node are null until the node's
     /// first heartbeat.
-    fn disk_json(&self, id: DiskId, disk: &Disk) -> Value {
+    fn disk_json(&self, disk_id: DiskId, disk: &Disk) -> Value {
         let disk_status = self
             .health
             .status
@@ -173,7 +173,7 @@ impl Overview {
             .get(&disk.node)
             .into_iter()
             .flatten()
-            .find(|disk_status| disk_status.disk == id);
+            .find(|disk_status| disk_status.disk == disk_id);
         let offline_disk = self
             .health
             .status
@@ -181,7 +181,7 @@ impl Overview {
             .get(&disk.node)
             .into_iter()
             .flatten()
-            .find(|offline_disk| offline_disk.disk == id);
+            .find(|offline_disk| offline_disk.disk == disk_id);
         let state = match disk.state {
             DiskState::Up => "up",
             DiskState::Held => "waiting",
@@ -190,7 +190,7 @@ impl Overview {
             DiskState::Poisoned => "lost",
         };
         json!({
-            "id": id.0, "state": state, "healthy": disk_status.map(|reported_status| reported_status.healthy), "late": offline_disk.is_some_and(|offline_disk| offline_disk.is_opening),
+            "id": disk_id.0, "state": state, "healthy": disk_status.map(|reported_status| reported_status.healthy), "late": offline_disk.is_some_and(|offline_disk| offline_disk.is_opening),
             "folder": offline_disk.map(|offline_disk| &offline_disk.dir).filter(|dir| !dir.is_empty()), "why": offline_disk.map(|offline_disk| &offline_disk.reason),
             "used_bytes": disk_status.map(|reported_status| reported_status.used_bytes), "capacity_bytes": disk_status.map(|reported_status| reported_status.capacity_bytes),
             "shards": disk_status.map(|reported_status| reported_status.shards),

@@ -8,7 +8,7 @@ use crate::stripes::stored_bytes;
 use crate::units::{ByteSize, format_remaining};
 use serde_json::json;
 use std::collections::BTreeSet;
-use tenfour_metadata_client::api::cluster::Rebalancing;
+use tenfour_metadata_client::api::cluster::RebalanceStatus;
 use tenfour_metadata_client::api::{ClusterQuery, ClusterResponse};
 use tenfour_metadata_client::{Metadata, MetadataError};
 use tenfour_placement::{ClusterMap, DiskState, next_moves};
@@ -19,20 +19,20 @@ use tenfour_types::limits::TOTAL_SHARDS;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RemainingMoves {
     /// Slots whose shards are being moved.
-    pub moving_slots: usize,
+    pub moving_slot_count: usize,
     /// Slots that have not started moving.
-    pub waiting_slots: usize,
+    pub waiting_slot_count: usize,
     /// Estimate of the bytes left to move, based on the average slot size. It errs on the high
     /// side, because a slot that is partly moved counts in full.
     pub bytes: u64,
     /// The configured rate limit and the measured rate.
-    pub rates: Rebalancing,
+    pub rates: RebalanceStatus,
 }
 
 impl RemainingMoves {
     /// Queries the cluster. Scans the stripes only if there are slots to move.
     pub async fn fetch(metadata: &Metadata, map: &ClusterMap) -> Result<Self, ReportError> {
-        Self::fetch_with_total_bytes(metadata, map, None).await
+        Self::fetch_with_stored_bytes(metadata, map, None).await
     }
 
     /// Like `fetch`, but the caller supplies the cluster's stored bytes, which saves scanning the
@@ -40,32 +40,33 @@ impl RemainingMoves {
     pub async fn estimate(
         metadata: &Metadata,
         map: &ClusterMap,
-        total_bytes: u64,
+        cluster_stored_bytes: u64,
     ) -> Result<Self, ReportError> {
-        Self::fetch_with_total_bytes(metadata, map, Some(total_bytes)).await
+        Self::fetch_with_stored_bytes(metadata, map, Some(cluster_stored_bytes)).await
     }
 
-    async fn fetch_with_total_bytes(
+    async fn fetch_with_stored_bytes(
         metadata: &Metadata,
         map: &ClusterMap,
-        total_bytes: Option<u64>,
+        cluster_stored_bytes: Option<u64>,
     ) -> Result<Self, ReportError> {
-        let (moving_slots, waiting_slots) =
+        let (moving_slot_count, waiting_slot_count) =
             (map.moving_slot_count(), next_moves(map, 0).unstarted_count);
-        if moving_slots + waiting_slots == 0 {
+        if moving_slot_count + waiting_slot_count == 0 {
             return Ok(Self::default());
         }
         let rates = fetch_rates(metadata).await?;
         let total_slot_count = (map.groups.len() * TOTAL_SHARDS).max(1) as u64;
-        let total_bytes = match total_bytes {
-            Some(total_bytes) => total_bytes,
+        let cluster_stored_bytes = match cluster_stored_bytes {
+            Some(cluster_stored_bytes) => cluster_stored_bytes,
             None => stored_bytes(metadata).await?,
         };
-        let bytes = total_bytes / total_slot_count * (moving_slots + waiting_slots) as u64;
+        let bytes_left = cluster_stored_bytes / total_slot_count
+            * (moving_slot_count + waiting_slot_count) as u64;
         Ok(Self {
-            moving_slots,
-            waiting_slots,
-            bytes,
+            moving_slot_count,
+            waiting_slot_count,
+            bytes: bytes_left,
             rates,
         })
     }
@@ -77,11 +78,11 @@ impl RemainingMoves {
 
     /// Returns the line for `tenfour status`.
     pub fn to_text(&self) -> String {
-        if self.moving_slots + self.waiting_slots == 0 {
+        if self.moving_slot_count + self.waiting_slot_count == 0 {
             return "rebalancing: nothing to move".to_owned();
         }
-        let time_left_text = match (self.rates.limits.slots, self.seconds_left()) {
-            (Some(0), _) if self.waiting_slots > 0 => {
+        let time_left_text = match (self.rates.limits.max_moving_slots, self.seconds_left()) {
+            (Some(0), _) if self.waiting_slot_count > 0 => {
                 "PAUSED: run `tenfour admin rebalance --resume` to continue".to_owned()
             }
             (_, None) => "time left unknown".to_owned(),
@@ -94,37 +95,37 @@ impl RemainingMoves {
         format!(
             "rebalancing: {} placement group slots moving, {} queued, about {}{rate_text}; \
              {time_left_text}",
-            self.moving_slots,
-            self.waiting_slots,
+            self.moving_slot_count,
+            self.waiting_slot_count,
             ByteSize(self.bytes)
         )
     }
 
     pub fn as_json(&self) -> serde_json::Value {
         json!({
-            "slots_moving": self.moving_slots, "slots_waiting": self.waiting_slots, "bytes_left": self.bytes,
-            "bytes_per_second": self.rates.bytes_per_second, "seconds_left": self.seconds_left(), "paused": self.rates.limits.slots == Some(0),
+            "slots_moving": self.moving_slot_count, "slots_waiting": self.waiting_slot_count, "bytes_left": self.bytes,
+            "bytes_per_second": self.rates.bytes_per_second, "seconds_left": self.seconds_left(), "paused": self.rates.limits.max_moving_slots == Some(0),
         })
     }
 }
 
 /// Returns the configured rate limit and the measured rate, or defaults if the cluster's feature
 /// level does not support them.
-pub async fn fetch_rates(metadata: &Metadata) -> Result<Rebalancing, ReportError> {
+pub async fn fetch_rates(metadata: &Metadata) -> Result<RebalanceStatus, ReportError> {
     match metadata.cluster_query(ClusterQuery::Rebalancing).await {
         Ok(ClusterResponse::Rebalancing(rebalancing)) => Ok(rebalancing),
-        Ok(_) | Err(MetadataError::FeatureLevelTooLow { .. }) => Ok(Rebalancing::default()),
+        Ok(_) | Err(MetadataError::FeatureLevelTooLow { .. }) => Ok(RebalanceStatus::default()),
         Err(error) => Err(error.into()),
     }
 }
 
 /// Returns the nodes with new disks that an operator has not yet admitted to the cluster.
 pub fn nodes_awaiting_admission(map: &ClusterMap) -> Vec<NodeId> {
-    let pending_disks = map
+    let waiting_disks = map
         .disks
         .values()
         .filter(|disk| disk.state == DiskState::Held);
-    pending_disks
+    waiting_disks
         .map(|disk| disk.node)
         .collect::<BTreeSet<_>>()
         .into_iter()
@@ -155,10 +156,10 @@ mod tests {
             "rebalancing: nothing to move"
         );
         let mut remaining_moves = RemainingMoves {
-            moving_slots: 3,
-            waiting_slots: 4,
+            moving_slot_count: 3,
+            waiting_slot_count: 4,
             bytes: 600 << 20,
-            rates: Rebalancing::default(),
+            rates: RebalanceStatus::default(),
         };
         let text = "rebalancing: 3 placement group slots moving, 4 queued, about 600MiB";
         assert_eq!(
@@ -171,11 +172,11 @@ mod tests {
             format!("{text} at 2MiB/s; about 5 min left")
         );
         remaining_moves.rates.limits = RebalanceRate {
-            slots: Some(0),
-            bytes_per_second: None,
+            max_moving_slots: Some(0),
+            max_bytes_per_second: None,
         };
         assert!(remaining_moves.to_text().contains("PAUSED"));
-        remaining_moves.waiting_slots = 0;
+        remaining_moves.waiting_slot_count = 0;
         assert!(
             remaining_moves.to_text().ends_with("about 5 min left"),
             "moves in progress continue while paused"

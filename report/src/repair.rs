@@ -67,7 +67,7 @@ pub fn to_text(status: &ClusterStatus) -> String {
         .filter(|(_, node)| node.state == NodeState::Down)
         .map(|(id, _)| id.to_string())
         .collect();
-    let activity = match total.shards_left {
+    let activity_text = match total.shards_left {
         0 if down_nodes.is_empty() => "nothing to do".to_owned(),
         // A node that is down keeps its place in its placement groups, so its shards are not
         // rebuilt until it is marked out.
@@ -81,7 +81,7 @@ pub fn to_text(status: &ClusterStatus) -> String {
         ),
     };
     format!(
-        "repair: {activity}; rebuilt since the nodes started: {} shards, {:.1} MiB",
+        "repair: {activity_text}; rebuilt since the nodes started: {} shards, {:.1} MiB",
         total.shards_rebuilt,
         to_mib(total.bytes_rebuilt)
     )
@@ -127,29 +127,36 @@ mod tests {
             bytes_read: 0,
             bytes_per_second,
         };
-        let estimate = |nodes: &[RepairProgress]| {
-            let repair = (1..).map(NodeId).zip(nodes.iter().copied()).collect();
+        let seconds_left_for = |progress_by_node: &[RepairProgress]| {
+            let repair = (1..)
+                .map(NodeId)
+                .zip(progress_by_node.iter().copied())
+                .collect();
             seconds_left(&ClusterStatus {
                 repair,
                 ..ClusterStatus::default()
             })
         };
-        assert_eq!(estimate(&[]), Some(0));
+        assert_eq!(seconds_left_for(&[]), Some(0));
         assert_eq!(
-            estimate(&[progress(100, 1000), progress(100, 500), progress(0, 0)]),
+            seconds_left_for(&[progress(100, 1000), progress(100, 500), progress(0, 0)]),
             Some(200)
         );
         assert_eq!(
-            estimate(&[progress(100, 1000), progress(300, 0)]),
+            seconds_left_for(&[progress(100, 1000), progress(300, 0)]),
             Some(300),
             "an idle node is assumed to have the average rate"
         );
-        assert_eq!(estimate(&[progress(100, 0)]), None, "no node is rebuilding");
+        assert_eq!(
+            seconds_left_for(&[progress(100, 0)]),
+            None,
+            "no node is rebuilding"
+        );
         let progress_before_first_shard = RepairProgress {
             shards_rebuilt: 0,
             bytes_rebuilt: 0,
             ..progress(100, 1000)
         };
-        assert_eq!(estimate(&[progress_before_first_shard]), None);
+        assert_eq!(seconds_left_for(&[progress_before_first_shard]), None);
     }
 }

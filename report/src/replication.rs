@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::cluster::BucketSettings;
-use tenfour_metadata_client::api::index::replication::{BacklogView, DOCUMENT_NAME, TaskCount};
+use tenfour_metadata_client::api::index::replication::{BacklogView, DOCUMENT_NAME, TaskTotals};
 use tenfour_types::BucketId;
 
 /// `tenfour status` warns when a pending change is older than this. The alert
@@ -17,8 +17,8 @@ const LAG_WARNING_SECONDS: u64 = 900;
 /// A bucket's replication queue, summed over the metadata groups.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct BucketReplication {
-    pub pending: TaskCount,
-    pub failed: TaskCount,
+    pub pending: TaskTotals,
+    pub failed: TaskTotals,
     /// Age of the oldest pending change; 0 if there is none.
     pub oldest_pending_seconds: u64,
     /// Whether a scan is still adding the bucket's existing object versions to the queue. If so,
@@ -81,15 +81,16 @@ impl BucketReplication {
     fn from_group_backlogs(
         group_backlogs: &[BacklogView],
         group_count: usize,
-        requested_id: u64,
+        requested_scan_id: u64,
         now_ms: u64,
     ) -> Self {
-        let oldest_ms = group_backlogs
+        let oldest_pending_ms = group_backlogs
             .iter()
-            .filter_map(|view| view.oldest_pending_ms)
+            .filter_map(|group_backlog| group_backlog.oldest_pending_ms)
             .min();
         let mut total = Self {
-            oldest_pending_seconds: now_ms.saturating_sub(oldest_ms.unwrap_or(now_ms)) / 1000,
+            oldest_pending_seconds: now_ms.saturating_sub(oldest_pending_ms.unwrap_or(now_ms))
+                / 1000,
             // A metadata group without a backlog for the bucket has not started scanning: the first
             // step of a scan creates the backlog if it is missing.
             is_scanning: group_backlogs.len() < group_count,
@@ -100,10 +101,10 @@ impl BucketReplication {
                 (&mut total.pending, backlog.pending),
                 (&mut total.failed, backlog.failed),
             ] {
-                total_count.versions += count.versions;
+                total_count.version_count += count.version_count;
                 total_count.bytes = total_count.bytes.saturating_add(count.bytes);
             }
-            total.is_scanning |= !backlog.has_finished(requested_id);
+            total.is_scanning |= !backlog.has_finished_scan(requested_scan_id);
             if total.error.is_empty() {
                 total.error.clone_from(&backlog.error);
             }
@@ -113,12 +114,12 @@ impl BucketReplication {
 
     pub fn needs_attention(&self) -> bool {
         !self.error.is_empty()
-            || self.failed.versions > 0
+            || self.failed.version_count > 0
             || self.oldest_pending_seconds > LAG_WARNING_SECONDS
     }
 
     pub fn is_up_to_date(&self) -> bool {
-        self.pending.versions == 0 && self.failed.versions == 0 && !self.is_scanning
+        self.pending.version_count == 0 && self.failed.version_count == 0 && !self.is_scanning
     }
 
     pub fn describe(&self) -> String {
@@ -129,20 +130,20 @@ impl BucketReplication {
             pending, failed, ..
         } = self;
         let mut clauses = Vec::new();
-        if pending.versions > 0 {
+        if pending.version_count > 0 {
             let (size, age) = (
                 ByteSize(pending.bytes),
                 format_elapsed(self.oldest_pending_seconds),
             );
             clauses.push(format!(
                 "{} pending ({size}), the oldest for {age}",
-                pending.versions
+                pending.version_count
             ));
         }
-        if failed.versions > 0 {
+        if failed.version_count > 0 {
             clauses.push(format!(
                 "{} failed ({})",
-                failed.versions,
+                failed.version_count,
                 ByteSize(failed.bytes)
             ));
         }
@@ -157,8 +158,8 @@ impl BucketReplication {
 
     pub fn as_json(&self) -> Value {
         json!({
-            "pending_versions": self.pending.versions, "pending_bytes": self.pending.bytes,
-            "failed_versions": self.failed.versions, "failed_bytes": self.failed.bytes,
+            "pending_versions": self.pending.version_count, "pending_bytes": self.pending.bytes,
+            "failed_versions": self.failed.version_count, "failed_bytes": self.failed.bytes,
             "oldest_pending_seconds": self.oldest_pending_seconds,
             "scanning": self.is_scanning, "error": self.error,
         })
@@ -189,8 +190,8 @@ mod tests {
 
     fn group_backlog_pending_since(oldest_pending_ms: u64) -> BacklogView {
         let backlog = ReplicationBacklog {
-            pending: TaskCount {
-                versions: 2,
+            pending: TaskTotals {
+                version_count: 2,
                 bytes: 10,
             },
             scan_id: 1,
@@ -205,17 +206,20 @@ mod tests {
 
     #[test]
     fn oldest_change_of_any_group_decides_whether_replication_is_late() {
-        let views = [
+        let group_backlogs = [
             group_backlog_pending_since(500_000),
             group_backlog_pending_since(100_000),
         ];
-        let total = BucketReplication::from_group_backlogs(&views, 2, 1, 1_000_000);
+        let total = BucketReplication::from_group_backlogs(&group_backlogs, 2, 1, 1_000_000);
         assert_eq!(
-            (total.pending.versions, total.oldest_pending_seconds),
+            (total.pending.version_count, total.oldest_pending_seconds),
             (4, 900)
         );
         assert!(!total.needs_attention() && !total.is_scanning);
-        assert!(BucketReplication::from_group_backlogs(&views, 2, 1, 1_001_000).needs_attention());
+        assert!(
+            BucketReplication::from_group_backlogs(&group_backlogs, 2, 1, 1_001_000)
+                .needs_attention()
+        );
     }
 
     #[test]

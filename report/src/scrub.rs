@@ -7,7 +7,7 @@ use tenfour_metadata_client::api::cluster::{ClusterStatus, ScrubProgress};
 pub fn sum(status: &ClusterStatus) -> ScrubProgress {
     let mut total = ScrubProgress {
         completed_request: u64::MAX,
-        ended_seconds_ago: (!status.scrub.is_empty()).then_some(0),
+        oldest_cycle_age_seconds: (!status.scrub.is_empty()).then_some(0),
         ..ScrubProgress::default()
     };
     for progress in status.scrub.values() {
@@ -15,14 +15,14 @@ pub fn sum(status: &ClusterStatus) -> ScrubProgress {
         total.disks_in_progress += progress.disks_in_progress;
         total.bytes_read += progress.bytes_read;
         total.bytes_to_read += progress.bytes_to_read;
-        total.ended_seconds_ago = total
-            .ended_seconds_ago
-            .zip(progress.ended_seconds_ago)
+        total.oldest_cycle_age_seconds = total
+            .oldest_cycle_age_seconds
+            .zip(progress.oldest_cycle_age_seconds)
             .map(|(max_age, age)| max_age.max(age));
-        total.intact += progress.intact;
-        total.damaged += progress.damaged;
-        total.unreadable += progress.unreadable;
-        total.missing += progress.missing;
+        total.intact_shards += progress.intact_shards;
+        total.damaged_shards += progress.damaged_shards;
+        total.unreadable_shards += progress.unreadable_shards;
+        total.missing_shards += progress.missing_shards;
         total.pending_rebuilds += progress.pending_rebuilds;
     }
     total
@@ -30,33 +30,33 @@ pub fn sum(status: &ClusterStatus) -> ScrubProgress {
 
 /// Returns the number of shards found damaged, unreadable or missing since the nodes started.
 pub fn bad_shards(total: &ScrubProgress) -> u64 {
-    total.damaged + total.unreadable + total.missing
+    total.damaged_shards + total.unreadable_shards + total.missing_shards
 }
 
 /// Returns the line for `tenfour status`.
 pub fn to_text(total: &ScrubProgress) -> String {
-    let activity = match total.disks_in_progress {
+    let activity_text = match total.disks_in_progress {
         0 => "idle".to_owned(),
         disk_count => {
             let percent = 100 * total.bytes_read / total.bytes_to_read.max(1);
             format!("scanning {disk_count} disks, {percent} % done")
         }
     };
-    let last_cycle_text = match total.ended_seconds_ago {
+    let last_cycle_text = match total.oldest_cycle_age_seconds {
         None => "not every disk has been scanned yet".to_owned(),
         Some(age) => format!(
             "every disk was fully scanned within the last {}",
-            format_age(age)
+            format_age_rounded_up(age)
         ),
     };
     format!(
-        "scrub: {activity}; {last_cycle_text}; bad shards since the nodes started: {}, awaiting repair: {}",
+        "scrub: {activity_text}; {last_cycle_text}; bad shards since the nodes started: {}, awaiting repair: {}",
         bad_shards(total),
         total.pending_rebuilds
     )
 }
 
-fn format_age(seconds: u64) -> String {
+fn format_age_rounded_up(seconds: u64) -> String {
     match seconds {
         0..=119 => format!("{} s", seconds.max(1)),
         120..=7_199 => format!("{} minutes", seconds.div_ceil(60)),
@@ -68,8 +68,8 @@ fn format_age(seconds: u64) -> String {
 pub fn as_json(total: &ScrubProgress) -> Value {
     json!({
         "disks_reading": total.disks_in_progress, "bytes_read": total.bytes_read, "bytes_to_read": total.bytes_to_read,
-        "ended_seconds_ago": total.ended_seconds_ago, "shards_whole": total.intact, "shards_damaged": total.damaged,
-        "shards_unreadable": total.unreadable, "shards_missing": total.missing, "shards_left": total.pending_rebuilds,
+        "ended_seconds_ago": total.oldest_cycle_age_seconds, "shards_whole": total.intact_shards, "shards_damaged": total.damaged_shards,
+        "shards_unreadable": total.unreadable_shards, "shards_missing": total.missing_shards, "shards_left": total.pending_rebuilds,
     })
 }
 
@@ -79,13 +79,16 @@ mod tests {
 
     #[test]
     fn last_scrub_time_is_unknown_until_a_node_reports() {
-        assert_eq!(sum(&ClusterStatus::default()).ended_seconds_ago, None);
+        assert_eq!(
+            sum(&ClusterStatus::default()).oldest_cycle_age_seconds,
+            None
+        );
     }
 
     #[test]
     fn line_shows_progress_last_cycle_and_bad_shards() {
         let idle_progress = ScrubProgress {
-            ended_seconds_ago: Some(200_000),
+            oldest_cycle_age_seconds: Some(200_000),
             ..ScrubProgress::default()
         };
         assert_eq!(
@@ -98,13 +101,13 @@ mod tests {
             disks_in_progress: 2,
             bytes_read,
             bytes_to_read,
-            damaged: 2,
-            missing: 1,
+            damaged_shards: 2,
+            missing_shards: 1,
             pending_rebuilds: 1,
             ..idle_progress
         };
         let text = to_text(&ScrubProgress {
-            ended_seconds_ago: None,
+            oldest_cycle_age_seconds: None,
             ..busy_progress
         });
         assert_eq!(

@@ -16,7 +16,7 @@ pub struct Shapes {
     /// The widest shape that any stripe may have. It determines the cluster's fault tolerance.
     pub widest: Shape,
     /// Number of stripes that are wider than `current`; `None` if that is not known.
-    pub wider_stripes: Option<u64>,
+    pub wider_stripe_count: Option<u64>,
 }
 
 impl Shapes {
@@ -26,7 +26,7 @@ impl Shapes {
         Self {
             current,
             widest: current,
-            wider_stripes: Some(0),
+            wider_stripe_count: Some(0),
         }
     }
 
@@ -37,7 +37,7 @@ impl Shapes {
         Self {
             current,
             widest: Shape::FULL,
-            wider_stripes: (current == Shape::FULL).then_some(0),
+            wider_stripe_count: (current == Shape::FULL).then_some(0),
         }
     }
 
@@ -52,13 +52,15 @@ impl Shapes {
             return Self::assume_worst_case(map);
         };
         for (_, response) in responses {
-            let IndexResponse::Shapes(Some(counts)) = response.response else {
+            let IndexResponse::Shapes(Some(stripe_counts_by_shape)) = response.response else {
                 return Self::assume_worst_case(map);
             };
-            shapes.widest = shapes.widest.max(counts.widest().unwrap_or(shapes.widest));
-            shapes.wider_stripes = shapes
-                .wider_stripes
-                .map(|count| count + counts.wider_than(shapes.current));
+            shapes.widest = shapes
+                .widest
+                .max(stripe_counts_by_shape.widest().unwrap_or(shapes.widest));
+            shapes.wider_stripe_count = shapes
+                .wider_stripe_count
+                .map(|count| count + stripe_counts_by_shape.count_wider_than(shapes.current));
         }
         shapes
     }
@@ -67,7 +69,7 @@ impl Shapes {
     pub fn to_text(&self, map: &ClusterMap) -> String {
         let (shape, tolerance) = (self.current, map.intended_node_tolerance());
         let plural_suffix = if tolerance == 1 { "" } else { "s" };
-        let older_stripes_text = match self.wider_stripes {
+        let older_stripes_text = match self.wider_stripe_count {
             Some(0) => String::new(),
             Some(count) => {
                 format!("; {count} older stripes are wider, and are waiting to be restriped")
@@ -84,7 +86,7 @@ impl Shapes {
         json!({
             "data_shards": self.current.data_shards(),
             "survives_nodes": map.intended_node_tolerance(),
-            "wider_stripes": self.wider_stripes,
+            "wider_stripes": self.wider_stripe_count,
         })
     }
 }

@@ -4,7 +4,7 @@ use tenfour_placement::Tolerance;
 
 /// Returns one warning for each kind of failure (host, metadata replica) that the cluster cannot
 /// survive. `replica_count` is the number of metadata replicas, if known.
-pub fn warnings(tolerance: Tolerance, replica_count: Option<usize>) -> Vec<String> {
+pub fn fault_tolerance_warnings(tolerance: Tolerance, replica_count: Option<usize>) -> Vec<String> {
     let mut warnings = Vec::new();
     if tolerance.nodes == 0 {
         let disk_tolerance_text = match tolerance.disks {

@@ -31,16 +31,19 @@ impl<'a> SpaceUsage<'a> {
     /// Sums the usage of the disks that accept shards. Excludes disks that are draining, marked out
     /// or waiting for admission.
     pub fn for_cluster(status: &'a ClusterStatus) -> Self {
-        Self::sum(status, |node, disk| accepts_shards(&status.map, node, disk))
+        Self::sum_included_disks(status, |node, disk| accepts_shards(&status.map, node, disk))
     }
 
     /// Sums the usage of one node's disks.
-    pub fn for_node(status: &'a ClusterStatus, node: NodeId) -> Self {
-        Self::sum(status, |reporting_node, _| reporting_node == node)
+    pub fn for_node(status: &'a ClusterStatus, node_id: NodeId) -> Self {
+        Self::sum_included_disks(status, |reporting_node, _| reporting_node == node_id)
     }
 
     /// Sums the disks that `is_included` selects, from the nodes' latest reports.
-    fn sum(status: &'a ClusterStatus, is_included: impl Fn(NodeId, DiskId) -> bool) -> Self {
+    fn sum_included_disks(
+        status: &'a ClusterStatus,
+        is_included: impl Fn(NodeId, DiskId) -> bool,
+    ) -> Self {
         let reports = status.disks.iter();
         let disks = reports.flat_map(|(node, disks)| disks.iter().map(|disk| (*node, disk)));
         let mut usage = Self::default();
@@ -66,14 +69,14 @@ impl<'a> SpaceUsage<'a> {
     }
 }
 
-fn accepts_shards(map: &ClusterMap, node: NodeId, disk: DiskId) -> bool {
+fn accepts_shards(map: &ClusterMap, node_id: NodeId, disk_id: DiskId) -> bool {
     map.nodes
-        .get(&node)
-        .is_some_and(|node| node.state != NodeState::Out)
+        .get(&node_id)
+        .is_some_and(|node_id| node_id.state != NodeState::Out)
         && map
             .disks
-            .get(&disk)
-            .is_some_and(|disk| disk.state == DiskState::Up)
+            .get(&disk_id)
+            .is_some_and(|disk_id| disk_id.state == DiskState::Up)
 }
 
 /// The remaining capacity for object data.
@@ -87,7 +90,7 @@ pub struct FreeObjectCapacity {
 }
 
 /// Estimates how many object bytes can still be stored, from each disk's free space.
-pub fn object_bytes_left(status: &ClusterStatus) -> FreeObjectCapacity {
+pub fn free_object_capacity(status: &ClusterStatus) -> FreeObjectCapacity {
     let free_bytes_of_node_disks = |(node, disks): (&NodeId, &Vec<DiskStatus>)| {
         let writable_disks = disks
             .iter()
@@ -135,28 +138,29 @@ fn used_fraction(used_bytes: u64, capacity_bytes: u64) -> f64 {
 /// Returns the line for `tenfour status`.
 pub fn to_text(status: &ClusterStatus) -> String {
     let usage = SpaceUsage::for_cluster(status);
-    let (Some(percent), Some((node, disk))) = (usage.used_percent(), usage.fullest_disk) else {
+    let (Some(used_percent), Some((node, disk))) = (usage.used_percent(), usage.fullest_disk)
+    else {
         return "space: no disk in service has reported yet".to_owned();
     };
-    let free_capacity = object_bytes_left(status);
+    let free_capacity = free_object_capacity(status);
     let capacity_text = match (
         free_capacity.total_bytes,
         free_capacity.full_tolerance_bytes_left,
     ) {
         (0, _) => "NO space for objects: too few nodes or disks have free space".to_owned(),
-        (total_bytes, full_width_bytes) if full_width_bytes == total_bytes => {
+        (total_bytes, full_tolerance_bytes) if full_tolerance_bytes == total_bytes => {
             format!("room for about {} of objects", ByteSize(total_bytes))
         }
-        (total_bytes, full_width_bytes) => {
+        (total_bytes, full_tolerance_bytes) => {
             format!(
                 "room for about {} of objects, {} of it at full width",
                 ByteSize(total_bytes),
-                ByteSize(full_width_bytes)
+                ByteSize(full_tolerance_bytes)
             )
         }
     };
     format!(
-        "space: {percent:.1} % of {} used, {capacity_text}; the fullest disk, {} of {node}: {:.1} %",
+        "space: {used_percent:.1} % of {} used, {capacity_text}; the fullest disk, {} of {node}: {:.1} %",
         ByteSize(usage.capacity_bytes),
         disk.disk,
         fill_ratio(disk) * 100.0
@@ -164,10 +168,13 @@ pub fn to_text(status: &ClusterStatus) -> String {
 }
 
 pub fn as_json(status: &ClusterStatus) -> Value {
-    let (usage, object_space) = (SpaceUsage::for_cluster(status), object_bytes_left(status));
+    let (usage, free_capacity) = (
+        SpaceUsage::for_cluster(status),
+        free_object_capacity(status),
+    );
     json!({
         "used_bytes": usage.used_bytes, "capacity_bytes": usage.capacity_bytes,
-        "object_bytes_left": object_space.total_bytes, "object_bytes_left_at_full_width": object_space.full_tolerance_bytes_left,
+        "object_bytes_left": free_capacity.total_bytes, "object_bytes_left_at_full_width": free_capacity.full_tolerance_bytes_left,
         "fullest": usage.fullest_disk.map(|(node, disk)| json!({
             "node": node.0, "target": disk.disk.0, "used_percent": fill_ratio(disk) * 100.0,
         })),
@@ -286,7 +293,7 @@ mod tests {
                 },
             );
         }
-        let space_of_empty_cluster = object_bytes_left(&status_with_usage(&map, [0; 14]));
+        let space_of_empty_cluster = free_object_capacity(&status_with_usage(&map, [0; 14]));
         assert_eq!(
             (
                 space_of_empty_cluster.total_bytes >> 20,
@@ -297,7 +304,7 @@ mod tests {
         );
         let full_status = status_with_usage(&map, [635; 14]);
         assert_eq!(
-            object_bytes_left(&full_status),
+            free_object_capacity(&full_status),
             FreeObjectCapacity {
                 total_bytes: 0,
                 full_tolerance_bytes_left: 0

@@ -4,7 +4,7 @@
 use crate::ReportError;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
-use tenfour_metadata_client::api::cluster::{Split, SplitPhase, Splits};
+use tenfour_metadata_client::api::cluster::{Split, SplitPhase, SplitStatus};
 use tenfour_metadata_client::api::index::USAGE_BUCKETS_MAX;
 use tenfour_metadata_client::api::{ClusterQuery, ClusterResponse, IndexQuery, IndexResponse};
 use tenfour_metadata_client::{Metadata, MetadataError};
@@ -12,24 +12,27 @@ use tenfour_types::{BucketId, MetaGroupId};
 
 /// Returns the split in progress, and the object count above which a group is split. Returns
 /// defaults if the cluster's feature level does not support splits.
-pub async fn fetch(metadata: &Metadata) -> Result<Splits, ReportError> {
+pub async fn fetch(metadata: &Metadata) -> Result<SplitStatus, ReportError> {
     match metadata.cluster_query(ClusterQuery::Splits).await {
         Ok(ClusterResponse::Splits(splits)) => Ok(splits),
-        Ok(_) | Err(MetadataError::FeatureLevelTooLow { .. }) => Ok(Splits::default()),
+        Ok(_) | Err(MetadataError::FeatureLevelTooLow { .. }) => Ok(SplitStatus::default()),
         Err(error) => Err(error.into()),
     }
 }
 
 /// Returns the line for `tenfour status`, if a split is in progress.
-pub fn to_text(splits: &Splits) -> Option<String> {
+pub fn to_text(splits: &SplitStatus) -> Option<String> {
     let Split {
         parent,
         child,
         phase,
         replicas_with_copy,
     } = splits.current.as_ref()?;
-    let progress = match phase {
-        SplitPhase::Copying => format!("{} replicas have copied its tables", replicas_with_copy.len()),
+    let progress_text = match phase {
+        SplitPhase::Copying => format!(
+            "{} replicas have copied its tables",
+            replicas_with_copy.len()
+        ),
         SplitPhase::Bootstrapping => {
             format!("the new metadata group {child} owns half of the keys and is starting")
         }
@@ -41,12 +44,12 @@ pub fn to_text(splits: &Splits) -> Option<String> {
         }
     };
     Some(format!(
-        "metadata group {parent} is being split: {progress}"
+        "metadata group {parent} is being split: {progress_text}"
     ))
 }
 
 /// Returns the split in progress and the split threshold as JSON.
-pub fn as_json(splits: &Splits) -> Value {
+pub fn as_json(splits: &SplitStatus) -> Value {
     let split_json = splits.current.as_ref().map(|split| {
         let phase = match split.phase {
             SplitPhase::Copying => "copying",
@@ -62,13 +65,13 @@ pub fn as_json(splits: &Splits) -> Value {
 /// counting its existing objects for the first time.
 pub async fn object_counts(metadata: &Metadata) -> Result<BTreeMap<MetaGroupId, u64>, ReportError> {
     let config = metadata.refresh_config().await?;
-    let buckets: Vec<BucketId> = config.buckets.values().map(|bucket| bucket.id).collect();
+    let bucket_ids: Vec<BucketId> = config.buckets.values().map(|bucket| bucket.id).collect();
     let mut object_counts: BTreeMap<MetaGroupId, u64> = metadata
         .index_groups()
         .into_iter()
         .map(|group| (group, 0))
         .collect();
-    for bucket_batch in buckets.chunks(USAGE_BUCKETS_MAX) {
+    for bucket_batch in bucket_ids.chunks(USAGE_BUCKETS_MAX) {
         for (group, response) in metadata
             .query_all(&IndexQuery::Usage {
                 buckets: bucket_batch.to_vec(),
@@ -91,7 +94,7 @@ mod tests {
 
     #[test]
     fn split_is_reported_while_in_progress() {
-        assert_eq!(to_text(&Splits::default()), None);
+        assert_eq!(to_text(&SplitStatus::default()), None);
         let (parent, child, replicas_with_copy) = (MetaGroupId(2), MetaGroupId(3), [1, 3].into());
         let current_split = Some(Split {
             parent,
@@ -99,7 +102,7 @@ mod tests {
             phase: SplitPhase::Copying,
             replicas_with_copy,
         });
-        let splits = Splits {
+        let splits = SplitStatus {
             current: current_split,
             objects_max: Some(5),
         };

@@ -18,7 +18,7 @@ const STORED_BYTES_SCAN_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Returns all stripes in id order. After a metadata group split, a stripe may have a row in both
 /// the parent and the child group; such rows are merged by adding their `live_bytes`.
-pub async fn all_stripes(metadata: &Metadata) -> Result<Vec<StripeRow>, ReportError> {
+pub async fn fetch_all_stripes(metadata: &Metadata) -> Result<Vec<StripeRow>, ReportError> {
     let mut rows = Vec::new();
     for group in metadata.index_groups() {
         let mut cursor = None;
@@ -49,7 +49,7 @@ pub async fn all_stripes(metadata: &Metadata) -> Result<Vec<StripeRow>, ReportEr
 
 /// Returns the bytes that all stripes take on disk, or a partial sum on timeout.
 pub async fn stored_bytes(metadata: &Metadata) -> Result<u64, ReportError> {
-    let mut bytes = 0;
+    let mut total_bytes = 0;
     let deadline = Instant::now() + STORED_BYTES_SCAN_TIMEOUT.scaled();
     for group in metadata.index_groups() {
         let mut cursor = None;
@@ -64,19 +64,19 @@ pub async fn stored_bytes(metadata: &Metadata) -> Result<u64, ReportError> {
         .await?
         {
             cursor = rows.last().map(|row| row.id);
-            bytes += rows.iter().map(|row| row.disk_bytes() as u64).sum::<u64>();
+            total_bytes += rows.iter().map(|row| row.disk_bytes() as u64).sum::<u64>();
             if Instant::now() > deadline {
-                return Ok(bytes);
+                return Ok(total_bytes);
             }
         }
     }
-    Ok(bytes)
+    Ok(total_bytes)
 }
 
-/// Counts the misplaced shards on `disks`. A shard is misplaced if it is not on its assigned disk.
+/// Counts the misplaced shards on `disk_ids`. A shard is misplaced if it is not on its assigned disk.
 pub async fn count_misplaced_shards(
     metadata: &Metadata,
-    disks: &[DiskId],
+    disk_ids: &[DiskId],
 ) -> Result<usize, ReportError> {
     loop {
         let (mut count, groups) = (0, metadata.index_groups());
@@ -93,9 +93,9 @@ pub async fn count_misplaced_shards(
             .await?
             {
                 cursor = rows.last().map(|row| row.id);
-                let overrides = rows.iter().flat_map(|row| &row.overrides);
-                count += overrides
-                    .filter(|entry| disks.contains(&entry.disk))
+                let misplaced_shards = rows.iter().flat_map(|row| &row.overrides);
+                count += misplaced_shards
+                    .filter(|entry| disk_ids.contains(&entry.disk))
                     .count();
             }
         }
@@ -188,7 +188,7 @@ impl StripeRedundancy {
                 ..misplaced_scan
             };
         }
-        let misplaced_query = |cursor| IndexQuery::Stripes {
+        let all_stripes_query = |cursor| IndexQuery::Stripes {
             after: cursor,
             limit: ROWS_PER_QUERY,
         };
@@ -196,7 +196,7 @@ impl StripeRedundancy {
             metadata,
             map,
             metadata_groups,
-            misplaced_query,
+            all_stripes_query,
             full_scan_timeout,
         )
         .await;
@@ -231,7 +231,7 @@ impl StripeRedundancy {
         build_query: fn(Option<StripeId>) -> IndexQuery,
         timeout: Duration,
     ) -> Self {
-        let mut totals = Self::default();
+        let mut redundancy = Self::default();
         let deadline = Instant::now() + timeout;
         for group in metadata_groups {
             let mut cursor = None;
@@ -239,16 +239,17 @@ impl StripeRedundancy {
                 let Ok(Ok(rows)) =
                     timeout_at(deadline, fetch_page(metadata, *group, build_query(cursor))).await
                 else {
-                    return totals;
+                    return redundancy;
                 };
                 let Some(rows) = rows else { break };
                 cursor = rows.last().map(|row| row.id);
-                rows.iter().for_each(|row| totals.count_stripe(map, row));
+                rows.iter()
+                    .for_each(|row| redundancy.count_stripe(map, row));
             }
         }
         Self {
             has_scanned_all_misplaced: true,
-            ..totals
+            ..redundancy
         }
     }
 

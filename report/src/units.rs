@@ -5,7 +5,7 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::{Duration, SystemTime};
 
-const UNITS: [(&str, u64); 5] = [
+const SIZE_UNITS: [(&str, u64); 5] = [
     ("TiB", 1 << 40),
     ("GiB", 1 << 30),
     ("MiB", 1 << 20),
@@ -39,11 +39,11 @@ impl ByteSize {
 }
 
 /// Splits a quantity into its number and its unit. The unit is returned in lower case.
-fn split_unit(text: &str) -> (&str, String) {
+fn split_number_and_unit(text: &str) -> (&str, String) {
     let text = text.trim();
-    let number = text.trim_end_matches(|character: char| character.is_ascii_alphabetic());
-    let unit = text.strip_prefix(number).unwrap_or_default();
-    (number.trim_end(), unit.to_ascii_lowercase())
+    let number_text = text.trim_end_matches(|character: char| character.is_ascii_alphabetic());
+    let unit = text.strip_prefix(number_text).unwrap_or_default();
+    (number_text.trim_end(), unit.to_ascii_lowercase())
 }
 
 /// Returns the number of bytes in a unit. Units such as `g` and `gb` are powers of 1000, and units
@@ -64,13 +64,13 @@ impl FromStr for ByteSize {
     type Err = UnitError;
     fn from_str(text: &str) -> Result<Self, UnitError> {
         let parse_error = || UnitError::Size(text.to_owned());
-        let (number, unit) = split_unit(text);
-        let factor = bytes_per_unit(&unit).ok_or_else(parse_error)?;
-        let number: f64 = number.parse().map_err(|_| parse_error())?;
-        let bytes = number * factor as f64;
+        let (number_text, unit) = split_number_and_unit(text);
+        let unit_bytes = bytes_per_unit(&unit).ok_or_else(parse_error)?;
+        let number_text: f64 = number_text.parse().map_err(|_| parse_error())?;
+        let bytes = number_text * unit_bytes as f64;
         // Round to the nearest byte if the unit is a power of 1000. For example, 8.2 has no exact
         // floating-point value, so truncating `8.2MB` would lose a byte.
-        let bytes = if factor.is_power_of_two() {
+        let bytes = if unit_bytes.is_power_of_two() {
             bytes
         } else {
             bytes.round()
@@ -85,25 +85,25 @@ impl FromStr for ByteSize {
 
 impl fmt::Display for ByteSize {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (unit, factor) = UNITS
+        let (unit, unit_bytes) = SIZE_UNITS
             .iter()
             .find(|(_, factor)| self.0 >= *factor)
             .unwrap_or(&("B", 1));
-        if self.0.is_multiple_of(*factor) {
-            write!(f, "{}{unit}", self.0 / factor)
+        if self.0.is_multiple_of(*unit_bytes) {
+            write!(f, "{}{unit}", self.0 / unit_bytes)
         } else {
-            write!(f, "{:.1}{unit}", self.0 as f64 / *factor as f64)
+            write!(f, "{:.1}{unit}", self.0 as f64 / *unit_bytes as f64)
         }
     }
 }
 
 impl Serialize for ByteSize {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let exact_unit = UNITS
+        let exact_unit = SIZE_UNITS
             .iter()
-            .find(|(_, factor)| self.0 >= *factor && self.0.is_multiple_of(*factor));
-        let (unit, factor) = exact_unit.unwrap_or(&("B", 1));
-        serializer.collect_str(&format_args!("{}{unit}", self.0 / factor))
+            .find(|(_, unit_bytes)| self.0 >= *unit_bytes && self.0.is_multiple_of(*unit_bytes));
+        let (unit, unit_bytes) = exact_unit.unwrap_or(&("B", 1));
+        serializer.collect_str(&format_args!("{}{unit}", self.0 / unit_bytes))
     }
 }
 
@@ -148,9 +148,9 @@ impl FromStr for Period {
     type Err = UnitError;
     fn from_str(text: &str) -> Result<Self, UnitError> {
         let parse_error = || UnitError::Period(text.to_owned());
-        let (number, unit) = split_unit(text);
-        let factor: u64 = match unit.as_str() {
-            "" if number == "0" => 0,
+        let (number_text, unit) = split_number_and_unit(text);
+        let unit_ms: u64 = match unit.as_str() {
+            "" if number_text == "0" => 0,
             "ms" => 1,
             "s" | "sec" | "second" | "seconds" => 1000,
             // Reject a capital `M`, because it could mean months.
@@ -161,10 +161,10 @@ impl FromStr for Period {
             "w" | "week" | "weeks" => 7 * 86_400_000,
             _ => return Err(parse_error()),
         };
-        let duration_ms = number
+        let duration_ms = number_text
             .parse::<u64>()
             .ok()
-            .and_then(|number| number.checked_mul(factor));
+            .and_then(|number_text| number_text.checked_mul(unit_ms));
         duration_ms
             .map(|duration_ms| Self(Duration::from_millis(duration_ms)))
             .ok_or_else(parse_error)
@@ -173,14 +173,14 @@ impl FromStr for Period {
 
 impl fmt::Display for Period {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let ms = self.0.as_millis() as u64;
+        let duration_ms = self.0.as_millis() as u64;
         match PERIOD_UNITS
             .iter()
-            .find(|(_, factor)| ms.is_multiple_of(*factor))
+            .find(|(_, unit_ms)| duration_ms.is_multiple_of(*unit_ms))
         {
-            _ if ms == 0 => f.write_str("0"),
-            Some((unit, factor)) => write!(f, "{}{unit}", ms / factor),
-            None => write!(f, "{ms}ms"),
+            _ if duration_ms == 0 => f.write_str("0"),
+            Some((unit, unit_ms)) => write!(f, "{}{unit}", duration_ms / unit_ms),
+            None => write!(f, "{duration_ms}ms"),
         }
     }
 }
@@ -239,7 +239,7 @@ mod tests {
 
     #[test]
     fn valid_durations_round_trip_and_invalid_ones_are_rejected() {
-        for (text, ms) in [
+        for (text, expected_ms) in [
             ("0", 0),
             ("10min", 600_000),
             ("90s", 90_000),
@@ -250,7 +250,7 @@ mod tests {
             ("10m", 600_000),
         ] {
             let period: Period = text.parse().unwrap();
-            assert_eq!(period.0.as_millis(), ms, "{text}");
+            assert_eq!(period.0.as_millis(), expected_ms, "{text}");
             assert_eq!(period.to_string().parse(), Ok(period));
         }
         for text in [

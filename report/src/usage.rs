@@ -52,7 +52,7 @@ async fn fetch_for_buckets(
     config: &Config,
     buckets: Vec<&Bucket>,
 ) -> Result<Option<Vec<BucketUsageReport>>, ReportError> {
-    let ids: Vec<BucketId> = buckets.iter().map(|bucket| bucket.id).collect();
+    let bucket_ids: Vec<BucketId> = buckets.iter().map(|bucket| bucket.id).collect();
     let to_report = |(bucket, usage): (&Bucket, Usage)| {
         let quota = Quota::from_settings(&config.bucket_settings(bucket.id));
         BucketUsageReport {
@@ -61,6 +61,6 @@ async fn fetch_for_buckets(
             quota,
         }
     };
-    let usages = metadata.usage(&ids).await?;
+    let usages = metadata.bucket_usages(&bucket_ids).await?;
     Ok(usages.map(|usages| buckets.into_iter().zip(usages).map(to_report).collect()))
 }

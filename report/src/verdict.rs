@@ -2,12 +2,12 @@
 //! and a list of other findings.
 
 use crate::disks::describe_offline_disks;
-use crate::gateways::{GatewayLease, describe_silent_gateways, leases};
-use crate::health::state_label;
+use crate::gateways::{GatewayLease, describe_silent_gateways, gateway_leases};
+use crate::health::node_state_label;
 use crate::imports::ImportStatus;
 use crate::model::Health;
 use crate::rebalancing::describe_nodes_awaiting_admission;
-use crate::space::{SpaceUsage, object_bytes_left};
+use crate::space::{SpaceUsage, free_object_capacity};
 use crate::units::format_remaining;
 use crate::{events, repair, replication};
 use serde_json::{Value, json};
@@ -64,15 +64,18 @@ impl Verdict {
             check_metadata,
             check_space,
             check_gateways,
-            check_stripes,
-            check_shapes,
-            check_garbage,
+            check_stripe_redundancy,
+            check_stripe_shapes,
+            check_garbage_collection,
             check_events,
             check_replication,
         ];
         let mut findings: Vec<Finding> = vec![check_nodes(health)];
         findings.extend(checks.iter().filter_map(|check| check(health)));
-        let import_problems = health.imports.iter().filter_map(ImportStatus::problem);
+        let import_problems = health
+            .imports
+            .iter()
+            .filter_map(ImportStatus::describe_problem);
         findings.extend(
             import_problems.map(|problem| (State::Warning, format!("{}.", capitalize(&problem)))),
         );
@@ -163,22 +166,22 @@ fn check_nodes(health: &Health) -> Finding {
         return (State::Warning, text.to_owned());
     }
     let is_active_node =
-        |id: &NodeId| !matches!(state_label(map, *id), "waiting" | "empty" | "out");
-    let active_nodes: Vec<NodeId> = map.nodes.keys().copied().filter(is_active_node).collect();
+        |id: &NodeId| !matches!(node_state_label(map, *id), "waiting" | "empty" | "out");
+    let active_node_ids: Vec<NodeId> = map.nodes.keys().copied().filter(is_active_node).collect();
     let is_down = |id: &NodeId| {
         effective_map
             .nodes
             .get(id)
             .is_some_and(|node| node.state == NodeState::Down)
     };
-    let down_nodes: Vec<NodeId> = active_nodes.iter().copied().filter(is_down).collect();
+    let down_node_ids: Vec<NodeId> = active_node_ids.iter().copied().filter(is_down).collect();
     let (offline_disk_count, out_node_ids) =
         (describe_offline_disks(status).len(), nodes_marked_out(map));
     let planned_tolerance = map
         .planned_tolerance(health.shapes.widest)
         .unwrap_or_default();
     let are_all_in_service =
-        down_nodes.is_empty() && offline_disk_count == 0 && out_node_ids.is_empty();
+        down_node_ids.is_empty() && offline_disk_count == 0 && out_node_ids.is_empty();
     let severity = match tolerance {
         None => State::Critical,
         Some(Tolerance { nodes: 0, .. }) if planned_tolerance.nodes > 0 => State::Critical,
@@ -192,26 +195,26 @@ fn check_nodes(health: &Health) -> Finding {
         }
         Some(_) => State::Ok,
     };
-    let active_node_count = active_nodes.len();
-    let availability_text = match (&down_nodes[..], offline_disk_count, &out_node_ids[..]) {
+    let active_node_count = active_node_ids.len();
+    let availability_text = match (&down_node_ids[..], offline_disk_count, &out_node_ids[..]) {
         ([], 0, []) if active_node_count == 1 => "The only node is up".to_owned(),
         ([], 0, []) => format!("All {active_node_count} nodes are up"),
-        ([], 0, [node]) => format!("{active_node_count} nodes are up, and {node} is out"),
-        ([], 0, nodes) => {
+        ([], 0, [node_id]) => format!("{active_node_count} nodes are up, and {node_id} is out"),
+        ([], 0, node_ids) => {
             format!(
                 "{active_node_count} nodes are up, and {} are out ({})",
-                nodes.len(),
-                join_with_commas(nodes)
+                node_ids.len(),
+                join_with_commas(node_ids)
             )
         }
         ([], 1, _) => "A disk is out of service".to_owned(),
         ([], disk_count, _) => format!("{disk_count} disks are out of service"),
-        ([node], ..) => format!("Of {active_node_count} nodes, {node} is not responding"),
-        (nodes, ..) => {
+        ([node_id], ..) => format!("Of {active_node_count} nodes, {node_id} is not responding"),
+        (node_ids, ..) => {
             format!(
                 "Of {active_node_count} nodes, {} are not responding ({})",
-                nodes.len(),
-                join_with_commas(nodes)
+                node_ids.len(),
+                join_with_commas(node_ids)
             )
         }
     };
@@ -248,7 +251,7 @@ fn describe_tolerance(
     are_all_in_service: bool,
 ) -> String {
     let more_suffix = if are_all_in_service { "" } else { " more" };
-    let format_count = |count, unit| {
+    let format_any_count = |count, unit| {
         format!(
             "any {count}{more_suffix} {unit}{}",
             if count == 1 { "" } else { "s" }
@@ -261,25 +264,25 @@ fn describe_tolerance(
         (0, 0) => "the cluster cannot tolerate another node or disk failure".to_owned(),
         (0, disk_count) => format!(
             "the cluster can tolerate losing {}, but not a whole node",
-            format_count(disk_count, "disk")
+            format_any_count(disk_count, "disk")
         ),
         (node_count, disk_count) if node_count == disk_count => {
             format!("the cluster can tolerate losing any {node_count}{more_suffix}")
         }
         (node_count, disk_count) => format!(
             "the cluster can tolerate losing {} or {}",
-            format_count(node_count, "node"),
-            format_count(disk_count, "disk")
+            format_any_count(node_count, "node"),
+            format_any_count(disk_count, "disk")
         ),
     }
 }
 
 fn check_metadata(health: &Health) -> Option<Finding> {
-    let unreachable_replicas = join_with_commas(&health.metadata.unreachable);
+    let unreachable_replicas_text = join_with_commas(&health.metadata_status.unreachable_addresses);
     Some(
         match (
-            health.metadata.tolerated_failures(),
-            unreachable_replicas.is_empty(),
+            health.metadata_status.tolerated_failures(),
+            unreachable_replicas_text.is_empty(),
         ) {
             (None, _) => {
                 let text =
@@ -287,11 +290,11 @@ fn check_metadata(health: &Health) -> Option<Finding> {
                 (State::Critical, text.to_owned())
             }
             _ if !health.unavailable_groups.is_empty() => {
-                let groups = join_with_commas(&health.unavailable_groups);
+                let groups_text = join_with_commas(&health.unavailable_groups);
                 (
                     State::Critical,
                     format!(
-                        "Metadata groups are not responding ({groups}): requests for their \
+                        "Metadata groups are not responding ({groups_text}): requests for their \
                          objects fail."
                     ),
                 )
@@ -300,7 +303,7 @@ fn check_metadata(health: &Health) -> Option<Finding> {
                 State::Critical,
                 format!(
                     "The cluster cannot tolerate another metadata replica failure: \
-                     {unreachable_replicas} is not responding."
+                     {unreachable_replicas_text} is not responding."
                 ),
             ),
             (Some(0), true) if health.are_all_replicas_up_to_date() => (
@@ -317,7 +320,7 @@ fn check_metadata(health: &Health) -> Option<Finding> {
             ),
             (Some(_), false) => (
                 State::Warning,
-                format!("A metadata replica is not responding: {unreachable_replicas}."),
+                format!("A metadata replica is not responding: {unreachable_replicas_text}."),
             ),
             (Some(_), true) if health.are_all_replicas_up_to_date() => return None,
             (Some(_), true) => (
@@ -331,19 +334,20 @@ fn check_metadata(health: &Health) -> Option<Finding> {
 fn check_space(Health { status, .. }: &Health) -> Option<Finding> {
     let usage = SpaceUsage::for_cluster(status);
     usage.fullest_disk?;
-    let object_space = object_bytes_left(status);
+    let free_capacity = free_object_capacity(status);
     let stored_bytes = status.map.shape().bytes_excluding_parity(usage.used_bytes);
-    let free_percent = (u128::from(object_space.total_bytes) * 100
-        / u128::from(object_space.total_bytes + stored_bytes).max(1)) as u64;
+    let free_percent = (u128::from(free_capacity.total_bytes) * 100
+        / u128::from(free_capacity.total_bytes + stored_bytes).max(1))
+        as u64;
     let free_percent_text = || format!("{free_percent} % of the capacity for objects is free");
     let (severity, text) = match free_percent {
-        _ if object_space.total_bytes == 0 => (
+        _ if free_capacity.total_bytes == 0 => (
             State::Critical,
             "There is no space for objects, so PUTs are rejected".to_owned(),
         ),
         ..CRITICAL_SPACE_PERCENT => (State::Critical, free_percent_text()),
         CRITICAL_SPACE_PERCENT..LOW_SPACE_PERCENT => (State::Warning, free_percent_text()),
-        _ if object_space.full_tolerance_bytes_left == 0 => (
+        _ if free_capacity.full_tolerance_bytes_left == 0 => (
             State::Warning,
             "Some disks are full, so new objects survive fewer node or disk failures".to_owned(),
         ),
@@ -357,7 +361,7 @@ fn check_space(Health { status, .. }: &Health) -> Option<Finding> {
 
 fn check_gateways(health: &Health) -> Option<Finding> {
     let (silent_leases, live_leases): (Vec<_>, Vec<_>) =
-        leases(&health.status).partition(GatewayLease::is_silent);
+        gateway_leases(&health.status).partition(GatewayLease::is_silent);
     let (severity, text) = match (silent_leases.len(), live_leases.len()) {
         (0, 0) => (
             State::Warning,
@@ -380,7 +384,7 @@ fn check_gateways(health: &Health) -> Option<Finding> {
 }
 
 /// Reports conditions under which the reported fault tolerance may be too high.
-fn check_stripes(health: &Health) -> Option<Finding> {
+fn check_stripe_redundancy(health: &Health) -> Option<Finding> {
     if !health.stripes.has_scanned_all_misplaced {
         let text = "Not all stripes could be checked in time, so the cluster may tolerate fewer failures \
              than reported.";
@@ -401,9 +405,9 @@ fn check_stripes(health: &Health) -> Option<Finding> {
 
 /// Reports stored stripes that are wider (have more data shards) than new stripes. They may not
 /// survive the intended number of node losses.
-fn check_shapes(Health { shapes, .. }: &Health) -> Option<Finding> {
+fn check_stripe_shapes(Health { shapes, .. }: &Health) -> Option<Finding> {
     let shape = shapes.current;
-    let text = match shapes.wider_stripes {
+    let text = match shapes.wider_stripe_count {
         Some(0) => return None,
         Some(count) => format!(
             "{count} stripes are wider than {shape}, and survive fewer node losses until they are \
@@ -417,7 +421,7 @@ fn check_shapes(Health { shapes, .. }: &Health) -> Option<Finding> {
     Some((State::Warning, text))
 }
 
-fn check_garbage(health: &Health) -> Option<Finding> {
+fn check_garbage_collection(health: &Health) -> Option<Finding> {
     let text = "Garbage collection is suspended: if the metadata's current state is correct, run \
          `tenfour admin collect resume`.";
     health
@@ -460,7 +464,7 @@ fn check_replication(health: &Health) -> Option<Finding> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::disks::reconcile;
+    use crate::disks::reconcile_disk_health;
     use crate::stripes::StripeRedundancy;
     use std::collections::BTreeSet;
     use std::sync::Arc;
@@ -478,16 +482,20 @@ mod tests {
 
     /// Returns the status of a test cluster. Each disk has 100 GiB. The disks are assigned to the
     /// nodes round-robin, so disk 1 is the first disk of node 1.
-    fn cluster_status_with(node_count: u32, disk_count: u32, used_bytes: u64) -> ClusterStatus {
+    fn cluster_status_with(
+        node_count: u32,
+        disk_count: u32,
+        used_bytes_per_disk: u64,
+    ) -> ClusterStatus {
         let mut status = ClusterStatus {
             leases: vec![(LeaseId(1), "gateway".to_owned())],
             ..ClusterStatus::default()
         };
         let map = Arc::make_mut(&mut status.map);
         for id in 1..=disk_count {
-            let (node, disk_id) = (NodeId((id - 1) % node_count + 1), DiskId(id));
+            let (node_id, disk_id) = (NodeId((id - 1) % node_count + 1), DiskId(id));
             map.nodes.insert(
-                node,
+                node_id,
                 Node {
                     endpoints: Vec::new(),
                     rack: "r".to_owned(),
@@ -497,20 +505,20 @@ mod tests {
             map.disks.insert(
                 disk_id,
                 Disk {
-                    node,
+                    node: node_id,
                     weight: 1,
                     state: DiskState::Up,
                 },
             );
-            let disk = DiskStatus {
+            let disk_status = DiskStatus {
                 disk: disk_id,
                 healthy: true,
                 shards: 1,
-                used_bytes,
+                used_bytes: used_bytes_per_disk,
                 capacity_bytes: 100 * GIB,
                 flushes: 0,
             };
-            status.disks.entry(node).or_default().push(disk);
+            status.disks.entry(node_id).or_default().push(disk_status);
         }
         map.groups = plan(map, 4);
         status
@@ -533,9 +541,9 @@ mod tests {
     }
 
     fn metadata_status_with(reachable_count: u64) -> MetadataStatus {
-        let group = GroupStatus {
+        let group_status = GroupStatus {
             group: MetaGroupId(0),
-            leader: Some(1),
+            leader_id: Some(1),
             term: 1,
             voters: vec![1, 2, 3],
             learners: Vec::new(),
@@ -543,31 +551,35 @@ mod tests {
             applied_index: 9,
             purged_index: 0,
         };
-        let replica_status = |replica: u64| {
-            let address = ([127, 0, 0, 1], replica as u16).into();
+        let replica_status = |replica_id: u64| {
+            let address = ([127, 0, 0, 1], replica_id as u16).into();
             (
                 address,
                 ReplicaStatus {
-                    replica,
-                    groups: vec![group.clone()],
+                    replica_id,
+                    groups: vec![group_status.clone()],
                 },
             )
         };
         let unreachable_addresses = (reachable_count + 1..=3)
-            .map(|replica| ([127, 0, 0, 1], replica as u16).into())
+            .map(|replica_id| ([127, 0, 0, 1], replica_id as u16).into())
             .collect();
         MetadataStatus {
             replicas: (1..=reachable_count).map(replica_status).collect(),
-            unreachable: unreachable_addresses,
+            unreachable_addresses,
         }
     }
 
-    fn health(status: ClusterStatus) -> Health {
-        Health::new(reconcile(status), BTreeSet::new(), metadata_status_with(3))
+    fn health_from_status(status: ClusterStatus) -> Health {
+        Health::new(
+            reconcile_disk_health(status),
+            BTreeSet::new(),
+            metadata_status_with(3),
+        )
     }
 
     fn severity_and_summary(status: ClusterStatus) -> (State, String) {
-        let verdict = Verdict::new(&health(status));
+        let verdict = Verdict::new(&health_from_status(status));
         (verdict.worst_severity, verdict.summary)
     }
 
@@ -579,7 +591,7 @@ mod tests {
         map.groups = plan(map, 4);
         let shapes_not_counted = crate::shapes::Shapes::assume_worst_case(map);
         let shapes_with_wider_stripes = crate::shapes::Shapes {
-            wider_stripes: Some(7),
+            wider_stripe_count: Some(7),
             ..shapes_not_counted
         };
         let severity_and_node_tolerance = |health: Health| {
@@ -590,21 +602,21 @@ mod tests {
         };
         let status_with_one_node_down = with_nodes_in_state(status.clone(), 1, NodeState::Down);
         assert_eq!(
-            severity_and_node_tolerance(health(status.clone())),
+            severity_and_node_tolerance(health_from_status(status.clone())),
             (State::Ok, Some(1))
         );
         assert_eq!(
-            severity_and_node_tolerance(health(status_with_one_node_down.clone())),
+            severity_and_node_tolerance(health_from_status(status_with_one_node_down.clone())),
             (State::Critical, Some(0))
         );
         for shapes in [shapes_not_counted, shapes_with_wider_stripes] {
             assert_eq!(
-                severity_and_node_tolerance(health(status.clone()).with_shapes(shapes)),
+                severity_and_node_tolerance(health_from_status(status.clone()).with_shapes(shapes)),
                 (State::Warning, Some(0))
             );
             assert_eq!(
                 severity_and_node_tolerance(
-                    health(status_with_one_node_down.clone()).with_shapes(shapes)
+                    health_from_status(status_with_one_node_down.clone()).with_shapes(shapes)
                 ),
                 (State::Critical, None)
             );
@@ -693,7 +705,7 @@ mod tests {
                 dir: dir.to_owned(),
                 ..OfflineDisk::default()
             };
-            health(ClusterStatus {
+            health_from_status(ClusterStatus {
                 offline_disks: [(NodeId(1), vec![offline_report])].into(),
                 ..status.clone()
             })
@@ -726,7 +738,7 @@ mod tests {
         };
         status.disk_metrics.insert(NodeId(1), vec![disk_metrics]);
         assert_eq!(
-            health(status).tolerance,
+            health_from_status(status).tolerance,
             Some(Tolerance { nodes: 3, disks: 3 })
         );
     }
@@ -735,8 +747,11 @@ mod tests {
     fn disk_filled_by_other_files_is_100_percent_used_and_leaves_a_small_cluster_no_space() {
         let mut status = cluster_status_with(1, 4, GIB);
         first_disk(&mut status).capacity_bytes = GIB / 2;
-        let full_disk_health = health(status.clone());
-        assert_eq!(object_bytes_left(&full_disk_health.status).total_bytes, 0);
+        let full_disk_health = health_from_status(status.clone());
+        assert_eq!(
+            free_object_capacity(&full_disk_health.status).total_bytes,
+            0
+        );
         assert_eq!(
             Verdict::new(&full_disk_health).worst_severity,
             State::Critical
@@ -747,23 +762,23 @@ mod tests {
             .flatten()
             .for_each(|disk| disk.capacity_bytes = GIB / 2);
         assert_eq!(
-            SpaceUsage::for_node(&health(status).status, NodeId(1)).used_percent(),
+            SpaceUsage::for_node(&health_from_status(status).status, NodeId(1)).used_percent(),
             Some(100.0)
         );
     }
 
     #[test]
     fn every_fault_raises_the_severity() {
-        type Fault = fn(&mut Health);
-        let faults: [(State, Fault); 8] = [
+        type FaultInjector = fn(&mut Health);
+        let faults: [(State, FaultInjector); 8] = [
             (State::Critical, |health| {
                 health.unavailable_groups.push(MetaGroupId(1));
             }),
             (State::Critical, |health| {
-                health.metadata = metadata_status_with(2);
+                health.metadata_status = metadata_status_with(2);
             }),
             (State::Critical, |health| {
-                health.status.holders_silent_ms = [(LeaseId(1), 3_600_000)].into();
+                health.status.holder_silence_ms = [(LeaseId(1), 3_600_000)].into();
             }),
             (State::Warning, |health| health.status.leases.clear()),
             (State::Warning, |health| {
@@ -797,9 +812,9 @@ mod tests {
                 );
             }),
         ];
-        for (fault_index, (expected_severity, fault)) in faults.into_iter().enumerate() {
-            let mut health = health(cluster_status_with(14, 14, GIB));
-            fault(&mut health);
+        for (fault_index, (expected_severity, inject_fault)) in faults.into_iter().enumerate() {
+            let mut health = health_from_status(cluster_status_with(14, 14, GIB));
+            inject_fault(&mut health);
             assert_eq!(
                 Verdict::new(&health).worst_severity,
                 expected_severity,
@@ -819,7 +834,7 @@ mod tests {
 
     #[test]
     fn node_marked_out_is_reported_with_operator_instructions() {
-        let verdict = Verdict::new(&health(with_nodes_in_state(
+        let verdict = Verdict::new(&health_from_status(with_nodes_in_state(
             cluster_status_with(14, 14, GIB),
             1,
             NodeState::Out,
@@ -857,7 +872,7 @@ mod tests {
 
     #[test]
     fn worst_finding_comes_first() {
-        let verdict = Verdict::new(&health(cluster_status_with(14, 14, 99 * GIB)));
+        let verdict = Verdict::new(&health_from_status(cluster_status_with(14, 14, 99 * GIB)));
         assert_eq!(verdict.worst_severity, State::Critical);
         assert!(verdict.summary.contains(" for objects"), "{verdict:?}");
         assert_eq!(

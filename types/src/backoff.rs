@@ -10,7 +10,7 @@ use std::time::Duration;
 pub struct Backoff {
     initial_delay: Duration,
     max_delay: Duration,
-    next_delay_max: Duration,
+    upper_bound: Duration,
 }
 
 impl Backoff {
@@ -20,21 +20,21 @@ impl Backoff {
         Self {
             initial_delay,
             max_delay,
-            next_delay_max: initial_delay,
+            upper_bound: initial_delay,
         }
     }
 
     /// Returns a delay between 50 % and 100 % of the current upper bound, and then doubles the
     /// bound. `random` must be uniformly distributed.
     pub fn next_delay(&mut self, random: u32) -> Duration {
-        let limit: Duration = self.next_delay_max;
-        self.next_delay_max = (limit * 2).min(self.max_delay);
-        limit / 2 + jitter(limit / 2, random)
+        let upper_bound: Duration = self.upper_bound;
+        self.upper_bound = (upper_bound * 2).min(self.max_delay);
+        upper_bound / 2 + jitter(upper_bound / 2, random)
     }
 
     /// Restarts from the initial delay. Call after a success.
     pub fn reset(&mut self) {
-        self.next_delay_max = self.initial_delay;
+        self.upper_bound = self.initial_delay;
     }
 }
 

@@ -172,7 +172,7 @@ mod planted {
     use super::{Bug, ENV_VAR};
     use std::sync::atomic::{AtomicU8, Ordering};
 
-    const NONE: u8 = 0;
+    const NO_BUG_CODE: u8 = 0;
     const UNINITIALIZED: u8 = u8::MAX;
     static PLANTED_BUG_CODE: AtomicU8 = AtomicU8::new(UNINITIALIZED);
 
@@ -184,13 +184,13 @@ mod planted {
                 .ok()
                 .and_then(|name| Bug::from_name(&name).ok());
             plant(selected_bug);
-            planted_code = selected_bug.map_or(NONE, |bug| bug as u8);
+            planted_code = selected_bug.map_or(NO_BUG_CODE, |bug| bug as u8);
         }
         planted_code == bug as u8
     }
 
     /// Selects the planted bug for this process.
     pub fn plant(bug: Option<Bug>) {
-        PLANTED_BUG_CODE.store(bug.map_or(NONE, |bug| bug as u8), Ordering::Relaxed);
+        PLANTED_BUG_CODE.store(bug.map_or(NO_BUG_CODE, |bug| bug as u8), Ordering::Relaxed);
     }
 }

@@ -27,7 +27,7 @@ const TICKET_KEY_DERIVATION_CONTEXT: &str = "tenfour direct read ticket v1";
 /// requests on such a connection. It only receives the chunks that a gateway requests for the
 /// ticket's session.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Ticket {
+pub struct DirectReadTicket {
     /// Random id of the client's session with its gateway.
     pub session: u64,
     /// Expiry time, in seconds since the Unix epoch.
@@ -35,21 +35,21 @@ pub struct Ticket {
     mac: [u8; 32],
 }
 
-impl Wire for Ticket {
+impl Wire for DirectReadTicket {
     const NAME: &'static str = "direct read ticket";
 }
 
-impl Ticket {
-    pub fn issue(cluster_key: &[u8; 32], session: u64, expires_s: u64) -> Self {
+impl DirectReadTicket {
+    pub fn issue(cluster_key: &[u8; 32], session_id: u64, expires_s: u64) -> Self {
         let mac = blake3::Hasher::new_keyed(&blake3::derive_key(
             TICKET_KEY_DERIVATION_CONTEXT,
             cluster_key,
         ))
-        .update(&session.to_le_bytes())
+        .update(&session_id.to_le_bytes())
         .update(&expires_s.to_le_bytes())
         .finalize();
         Self {
-            session,
+            session: session_id,
             expires_s,
             mac: *mac.as_bytes(),
         }
@@ -63,23 +63,23 @@ impl Ticket {
     }
 }
 
-/// A node's response to a valid [`Ticket`].
+/// A node's response to a valid [`DirectReadTicket`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Admission {
+pub struct NodeAdmission {
     pub node: NodeId,
     /// Random id of the connection. The client sends this id to the gateway in an authenticated
     /// message, so an attacker who merely replays the ticket receives no data.
-    pub connection: u64,
+    pub connection_id: u64,
 }
 
-impl Wire for Admission {
+impl Wire for NodeAdmission {
     const NAME: &'static str = "direct read admission";
 }
 
 /// Tells a client that its session may use direct reads. Sent by the gateway.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Offer {
-    pub ticket: Ticket,
+pub struct DirectReadOffer {
+    pub ticket: DirectReadTicket,
     /// Minimum length of a direct read. Shorter ranges always pass through the gateway.
     pub min_bytes: u64,
 }
@@ -109,7 +109,7 @@ pub enum ChunkGrant {
     /// Grants write access to the gateway.
     Gateway(Remote),
     /// Grants write access to the node that holds the chunk, on one connection.
-    Node { connection: u64, remote: Remote },
+    Node { connection_id: u64, remote: Remote },
 }
 
 /// The algorithm of the digest that a node reports for a chunk.
@@ -122,7 +122,7 @@ pub enum DigestKind {
 
 /// A gateway's request that a node verify one chunk of a shard and write it to a client.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Delivery {
+pub struct ChunkDelivery {
     pub shard: ShardRef,
     /// Length of the shard's whole payload.
     pub shard_bytes: u32,
@@ -141,7 +141,7 @@ pub enum Destination {
     /// node's write access if the node is too slow.
     Connection {
         session: u64,
-        connection: u64,
+        connection_id: u64,
         remote: Remote,
     },
     /// Memory that is reached through a DC target. Its remote key cannot be revoked, so the node
@@ -183,14 +183,14 @@ mod tests {
 
     #[test]
     fn ticket_is_valid_only_unchanged_unexpired_and_in_its_cluster() {
-        let ticket = Ticket::issue(&[1; 32], 7, 100);
+        let ticket = DirectReadTicket::issue(&[1; 32], 7, 100);
         assert!(ticket.is_valid(&[1; 32], 99));
         assert!(!ticket.is_valid(&[1; 32], 100));
         assert!(!ticket.is_valid(&[2; 32], 99));
         let (session, expires_s) = (8, 101);
-        assert!(!Ticket { session, ..ticket }.is_valid(&[1; 32], 99));
+        assert!(!DirectReadTicket { session, ..ticket }.is_valid(&[1; 32], 99));
         assert!(
-            !Ticket {
+            !DirectReadTicket {
                 expires_s,
                 ..ticket
             }
@@ -200,7 +200,7 @@ mod tests {
 
     #[test]
     fn largest_ticket_fits_in_rdma_connect_private_data() {
-        let ticket = Ticket::issue(&[1; 32], u64::MAX, u64::MAX);
+        let ticket = DirectReadTicket::issue(&[1; 32], u64::MAX, u64::MAX);
         assert!(ticket.to_bytes().len() <= 56);
     }
 }

@@ -16,7 +16,9 @@ use std::fmt::Debug;
 
 /// Fuzzes the messages between a gateway and a node.
 pub fn messages(bytes: &[u8]) -> bool {
-    round_trips::<Hello>(bytes) | round_trips::<ToNode>(bytes) | round_trips::<FromNode>(bytes)
+    decodes_and_round_trips::<Hello>(bytes)
+        | decodes_and_round_trips::<ToNode>(bytes)
+        | decodes_and_round_trips::<FromNode>(bytes)
 }
 
 /// Fuzzes the native (S3 over RDMA) protocol: greetings, logins, frames, requests and responses.
@@ -24,33 +26,37 @@ pub fn messages(bytes: &[u8]) -> bool {
 pub fn native(bytes: &[u8]) -> bool {
     let is_greeting = Greeting::decode(bytes).is_ok_and(|greeting| greeting.encode() == bytes);
     let is_login = Login::from_bytes(bytes).is_ok_and(|login| {
-        let day = parse_date_to_epoch_days(&login.date).filter(|_| login.is_well_formed());
-        assert!(day.is_none_or(|day| parse_date_to_epoch_days(&format_date(day)) == Some(day)));
-        round_trips::<Login>(bytes)
+        let epoch_day = parse_date_to_epoch_days(&login.date).filter(|_| login.is_well_formed());
+        assert!(
+            epoch_day.is_none_or(
+                |epoch_day| parse_date_to_epoch_days(&format_date(epoch_day)) == Some(epoch_day)
+            )
+        );
+        decodes_and_round_trips::<Login>(bytes)
     });
-    let is_login_response = round_trips::<LoginResponse>(bytes);
+    let is_login_response = decodes_and_round_trips::<LoginResponse>(bytes);
     is_greeting
         | is_login
         | is_login_response
         | check_frame(bytes)
-        | round_trips::<ToGateway>(bytes)
-        | round_trips::<ToClient>(bytes)
+        | decodes_and_round_trips::<ToGateway>(bytes)
+        | decodes_and_round_trips::<ToClient>(bytes)
 }
 
 /// Checks that a frame is accepted only once, in sequence, and with the right key.
 fn check_frame(bytes: &[u8]) -> bool {
     const KEYS: [[u8; 32]; 2] = [[3; 32], [4; 32]];
     let [key, other_key] = KEYS;
-    let (mut sealer, mut opener) = (FrameSigner::new(key), FrameVerifier::new(key));
-    sealer.advance();
+    let (mut signer, mut verifier) = (FrameSigner::new(key), FrameVerifier::new(key));
+    signer.advance_sequence();
     assert!(
-        opener.open(&seal_frame(&sealer, bytes)).is_err(),
+        verifier.open(&sign_frame(&signer, bytes)).is_err(),
         "an out-of-order frame was accepted"
     );
-    let sealed_frame = seal_frame(&FrameSigner::new(key), bytes);
-    assert_eq!(opener.open(&sealed_frame), Ok((bytes, &[][..])));
+    let signed_frame = sign_frame(&FrameSigner::new(key), bytes);
+    assert_eq!(verifier.open(&signed_frame), Ok((bytes, &[][..])));
     assert!(
-        opener.open(&sealed_frame).is_err() && frame::open(&other_key, 0, &sealed_frame).is_err()
+        verifier.open(&signed_frame).is_err() && frame::open(&other_key, 0, &signed_frame).is_err()
     );
     frame::open(&key, 0, bytes).is_ok_and(|(message, trailing)| {
         assert_eq!(bytes.len(), HEADER_BYTES + message.len() + trailing.len());
@@ -58,8 +64,8 @@ fn check_frame(bytes: &[u8]) -> bool {
     })
 }
 
-fn seal_frame(sealer: &FrameSigner, message: &[u8]) -> Vec<u8> {
-    sealer
+fn sign_frame(signer: &FrameSigner, message: &[u8]) -> Vec<u8> {
+    signer
         .header(message)
         .map(|header| [&header[..], message].concat())
         .unwrap_or_default()
@@ -113,7 +119,7 @@ pub fn rdma_token(bytes: &[u8]) -> bool {
 
 /// Fuzzes the decoders of manifests and stripe rows.
 pub fn rows(bytes: &[u8]) -> bool {
-    round_trips::<Manifest>(bytes) | round_trips::<StripeRow>(bytes)
+    decodes_and_round_trips::<Manifest>(bytes) | decodes_and_round_trips::<StripeRow>(bytes)
 }
 
 /// Fuzzes the parsers of bucket names, object keys and upload ids, and the binary encoding of
@@ -137,7 +143,7 @@ pub fn names(bytes: &[u8]) -> bool {
 /// Returns whether `bytes` decode as `T`. If so, checks that the value survives a round trip and
 /// that its encoding is no longer than `bytes`. The encoding may differ from `bytes`, because
 /// postcard accepts overlong varints.
-fn round_trips<T: Wire + PartialEq + Debug>(bytes: &[u8]) -> bool {
+fn decodes_and_round_trips<T: Wire + PartialEq + Debug>(bytes: &[u8]) -> bool {
     let Ok(value) = T::from_bytes(bytes) else {
         return false;
     };
@@ -164,11 +170,11 @@ mod tests {
     };
     use crate::{
         Body, Checksum, ChecksumKind, ClusterId, CommandId, Digest, DiskId, ETag, Epoch, Extent,
-        Headers, LeaseId, MetaGroupId, NodeId, Override, PartRef, PlacementGroupId, Remote,
-        ShardIndex,
+        Headers, LeaseId, MetaGroupId, NodeId, PartRef, PlacementGroupId, PlacementOverride,
+        Remote, ShardIndex,
     };
 
-    fn stripe() -> StripeId {
+    fn sample_stripe_id() -> StripeId {
         StripeId {
             meta_group: MetaGroupId(3),
             lease: LeaseId(70_000),
@@ -176,10 +182,10 @@ mod tests {
         }
     }
 
-    fn shard(index: usize) -> ShardRef {
+    fn sample_shard(index: usize) -> ShardRef {
         let index = ShardIndex::new(index).unwrap();
         ShardRef {
-            stripe: stripe(),
+            stripe: sample_stripe_id(),
             index,
             disk: DiskId(7),
             digest: Digest([5; 16]),
@@ -193,7 +199,7 @@ mod tests {
             bytes: 1 << 20,
             key: u64::MAX,
         };
-        let status = DiskStatus {
+        let disk_status = DiskStatus {
             disk: DiskId(7),
             healthy: true,
             shards: 300,
@@ -214,18 +220,18 @@ mod tests {
             will_store: false,
             ..hello.clone()
         };
-        let (request, shards) = (4, vec![shard(0), shard(13)]);
+        let (request, shards) = (4, vec![sample_shard(0), sample_shard(13)]);
         let fetch = ToNode::Fetch {
-            request,
-            shard: shard(2),
+            request_id: request,
+            shard: sample_shard(2),
             offset: 16 << 10,
             bytes: 5000,
             destination: remote_buffer,
         };
         let fetch_at_epoch = ToNode::FetchAtEpoch {
             epoch: Epoch(9),
-            request,
-            shard: shard(2),
+            request_id: request,
+            shard: sample_shard(2),
             offset: 0,
             bytes: 64,
             destination: remote_buffer,
@@ -233,27 +239,27 @@ mod tests {
         let (epoch, offset, bytes) = (Epoch(9), 0, 64);
         let fetch_unverified = ToNode::FetchUnverified {
             epoch,
-            request,
-            shard: shard(2),
+            request_id: request,
+            shard: sample_shard(2),
             offset,
             bytes,
             destination: remote_buffer,
         };
         let row = StripeRow {
-            id: stripe(),
+            id: sample_stripe_id(),
             group: PlacementGroupId(300),
             epoch,
             data_bytes: 640,
             live_bytes: 640,
             digests: [Digest([5; 16]); 14],
-            overrides: vec![Override {
+            overrides: vec![PlacementOverride {
                 index: ShardIndex::new(3).unwrap(),
                 disk: DiskId(7),
             }],
         };
         let (row, index) = (Box::new(row), ShardIndex::new(2).unwrap());
         let reconstruct = ToNode::Reconstruct {
-            request,
+            request_id: request,
             row,
             index,
             destination: remote_buffer,
@@ -264,13 +270,13 @@ mod tests {
             index,
             digest,
             ..
-        } = shard(13);
+        } = sample_shard(13);
         let copy_key = CopyKey {
             stripe,
             index,
             digest,
         };
-        let copies = ShardCopyPage {
+        let copy_page = ShardCopyPage {
             entries: vec![(copy_key, 4096); 2],
             next: Some(copy_key),
         };
@@ -281,12 +287,25 @@ mod tests {
             ("fetch-by", fetch_at_epoch.to_bytes()),
             ("fetch-unverified", fetch_unverified.to_bytes()),
             ("compute", reconstruct.to_bytes()),
-            ("verify", ToNode::Verify { request, shards }.to_bytes()),
-            ("ask-status", ToNode::Status { request }.to_bytes()),
+            (
+                "verify",
+                ToNode::Verify {
+                    request_id: request,
+                    shards,
+                }
+                .to_bytes(),
+            ),
+            (
+                "ask-status",
+                ToNode::Status {
+                    request_id: request,
+                }
+                .to_bytes(),
+            ),
             (
                 "ask-copies",
                 ToNode::ListCopies {
-                    request,
+                    request_id: request,
                     disk: DiskId(7),
                     after: Some(copy_key),
                     limit: 9,
@@ -296,8 +315,8 @@ mod tests {
             (
                 "copies",
                 FromNode::Copies {
-                    request,
-                    result: Ok(copies),
+                    request_id: request,
+                    result: Ok(copy_page),
                 }
                 .to_bytes(),
             ),
@@ -312,7 +331,7 @@ mod tests {
             (
                 "stored",
                 FromNode::Stored {
-                    slot: 2,
+                    slot_index: 2,
                     result: Ok(()),
                     next_grant: remote_buffer,
                 }
@@ -321,7 +340,7 @@ mod tests {
             (
                 "refused",
                 FromNode::Stored {
-                    slot: 300,
+                    slot_index: 300,
                     result: stale_epoch_error,
                     next_grant: remote_buffer,
                 }
@@ -330,7 +349,7 @@ mod tests {
             (
                 "fetched",
                 FromNode::Fetched {
-                    request,
+                    request_id: request,
                     result: Ok(checksum_table),
                 }
                 .to_bytes(),
@@ -338,7 +357,7 @@ mod tests {
             (
                 "not-fetched",
                 FromNode::Fetched {
-                    request,
+                    request_id: request,
                     result: Err(ShardError::NotFound),
                 }
                 .to_bytes(),
@@ -346,7 +365,7 @@ mod tests {
             (
                 "verified",
                 FromNode::Verified {
-                    request,
+                    request_id: request,
                     results: vec![Ok(()), stale_epoch_error],
                 }
                 .to_bytes(),
@@ -354,8 +373,8 @@ mod tests {
             (
                 "status",
                 FromNode::Status {
-                    request,
-                    disks: vec![status],
+                    request_id: request,
+                    disks: vec![disk_status],
                 }
                 .to_bytes(),
             ),
@@ -416,7 +435,7 @@ mod tests {
         };
         let staging_slots = vec![RequestSlot { index: 1, remote }];
         let entries = vec![Entry::CommonPrefix("photos/".into())];
-        let sealer = FrameSigner::new([3; 32]);
+        let signer = FrameSigner::new([3; 32]);
         let reply = ToClient::Reply {
             id: 7,
             slot: None,
@@ -433,7 +452,7 @@ mod tests {
             ),
             (
                 "frame",
-                seal_frame(&sealer, &encode_request(Operation::Head(Read::default()))),
+                sign_frame(&signer, &encode_request(Operation::Head(Read::default()))),
             ),
             (
                 "get",
@@ -445,7 +464,11 @@ mod tests {
             ("put", encode_request(put_operation)),
             (
                 "written",
-                ToGateway::Written { id: 7, chunk: 300 }.to_bytes(),
+                ToGateway::Written {
+                    id: 7,
+                    chunk_number: 300,
+                }
+                .to_bytes(),
             ),
             (
                 "welcome",
@@ -460,7 +483,7 @@ mod tests {
                 "write-here",
                 ToClient::WriteHere {
                     id: 7,
-                    chunk: 1,
+                    chunk_number: 1,
                     remote,
                 }
                 .to_bytes(),
@@ -557,12 +580,12 @@ mod tests {
         replay("types_native", native, &seeds);
 
         let range = BlockRange {
-            shard: shard(2),
+            shard: sample_shard(2),
             offset: 16 << 10,
             bytes: 5000,
         };
         let fetch_many = ToNode::FetchMany {
-            request: 4,
+            request_id: 4,
             ranges: vec![range; 2],
             destination,
         };
@@ -571,7 +594,7 @@ mod tests {
             block_sums: vec![1, u64::MAX],
         };
         let fetched_many = FromNode::FetchedMany {
-            request: 4,
+            request_id: 4,
             results: vec![Ok(checksum_table), Err(ShardError::NotFound)],
         };
         let seeds = [
@@ -601,11 +624,11 @@ mod tests {
             bytes,
             key,
             lid: 0,
-            target: 0x12ab,
+            dc_target_number: 0x12ab,
             gid: Some(gid),
             appended_buffer: None,
         };
-        let dc_with_buffer = DcDescriptor {
+        let descriptor_with_buffer = DcDescriptor {
             appended_buffer: Some((address, 1 << 20)),
             ..dc_descriptor
         };
@@ -626,18 +649,21 @@ mod tests {
             TransferDirection::Put,
             "/bucket/a%20key".to_owned(),
         );
-        let prepare = PrepareRequest {
+        let prepare_request = PrepareRequest {
             queue_pair: queue_pair_token,
             psn,
             cookie,
             op,
-            target,
+            object_path: target,
             bytes: 4096,
             offset: 0,
         };
         let seeds = [
             ("dc", dc_descriptor.to_string().into_bytes()),
-            ("dc-with-buffer", format!("{dc_with_buffer};").into_bytes()),
+            (
+                "dc-with-buffer",
+                format!("{descriptor_with_buffer};").into_bytes(),
+            ),
             ("rc", rc_token.to_string().into_bytes()),
             ("queue-pair", queue_pair_token.to_string().into_bytes()),
             (
@@ -665,7 +691,7 @@ mod tests {
                     .to_headers(),
                 ),
             ),
-            ("prepare", format_headers(prepare.to_headers())),
+            ("prepare", format_headers(prepare_request.to_headers())),
             (
                 "prepared",
                 format_headers(
@@ -721,7 +747,7 @@ mod tests {
         };
         let extents = vec![
             Extent {
-                stripe: stripe(),
+                stripe: sample_stripe_id(),
                 offset: 64,
                 bytes: 10 << 20
             };
@@ -733,13 +759,13 @@ mod tests {
             bytes: 20 << 20,
         }];
         let row = StripeRow {
-            id: stripe(),
+            id: sample_stripe_id(),
             group: PlacementGroupId(77),
             epoch: Epoch(8),
             data_bytes: 10 << 20,
             live_bytes: 5000,
             digests: std::array::from_fn(|index| Digest([index as u8; 16])),
-            overrides: vec![Override {
+            overrides: vec![PlacementOverride {
                 index: ShardIndex::new(13).unwrap(),
                 disk: DiskId(1 << 30),
             }],

@@ -140,7 +140,7 @@ pub struct StripeId {
 impl MetaGroupId {
     /// Reserved group id that marks the stripes of metadata backups. These stripes have no rows in
     /// the stripe table.
-    pub const BACKUPS: Self = Self(u16::MAX);
+    pub const BACKUP_STRIPES: Self = Self(u16::MAX);
 }
 
 impl StripeId {
@@ -151,33 +151,33 @@ impl StripeId {
     /// table, so it can be found only by scanning the disks. It is deleted only when its backup
     /// expires; garbage collection, repair and stripe table checks ignore it.
     pub fn is_backup(self) -> bool {
-        self.meta_group == MetaGroupId::BACKUPS
+        self.meta_group == MetaGroupId::BACKUP_STRIPES
     }
 
     /// Encodes the id in big-endian order, so that encoded ids sort like the ids themselves.
     /// Layout: metadata group (2 bytes), lease id (6), counter (8).
     pub fn to_bytes(self) -> [u8; Self::BYTES] {
-        let high_bits = (u64::from(self.meta_group.0) << 48) | (self.lease.0 & LEASE_MASK);
+        let high_bits = (u64::from(self.meta_group.0) << 48) | (self.lease.0 & LEASE_ID_MASK);
         let mut out = [0; Self::BYTES];
-        let (group_and_lease, counter) = out.split_at_mut(8);
-        group_and_lease.copy_from_slice(&high_bits.to_be_bytes());
-        counter.copy_from_slice(&self.counter.to_be_bytes());
+        let (group_and_lease_bytes, counter_bytes) = out.split_at_mut(8);
+        group_and_lease_bytes.copy_from_slice(&high_bits.to_be_bytes());
+        counter_bytes.copy_from_slice(&self.counter.to_be_bytes());
         out
     }
 
     /// The inverse of [`StripeId::to_bytes`].
     pub fn from_bytes(bytes: [u8; Self::BYTES]) -> Self {
         let value = u128::from_be_bytes(bytes);
-        let high_bits = (value >> 64) as u64;
+        let group_and_lease = (value >> 64) as u64;
         Self {
-            meta_group: MetaGroupId((high_bits >> 48) as u16),
-            lease: LeaseId(high_bits & LEASE_MASK),
+            meta_group: MetaGroupId((group_and_lease >> 48) as u16),
+            lease: LeaseId(group_and_lease & LEASE_ID_MASK),
             counter: value as u64,
         }
     }
 }
 
-const LEASE_MASK: u64 = (1 << 48) - 1;
+const LEASE_ID_MASK: u64 = (1 << 48) - 1;
 
 impl fmt::Display for StripeId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -237,11 +237,11 @@ impl std::str::FromStr for UploadId {
         {
             return Err(INVALID_ID_MESSAGE);
         }
-        let (lease, sequence) = text.split_at(12);
+        let (lease_hex, sequence_hex) = text.split_at(12);
         let parse_hex = |digits| u64::from_str_radix(digits, 16).map_err(|_| INVALID_ID_MESSAGE);
         Ok(Self(CommandId {
-            lease: LeaseId(parse_hex(lease)?),
-            sequence: parse_hex(sequence)?,
+            lease: LeaseId(parse_hex(lease_hex)?),
+            sequence: parse_hex(sequence_hex)?,
         }))
     }
 }
@@ -292,7 +292,7 @@ mod tests {
         #[test]
         fn stripe_ids_round_trip_and_preserve_order(a in any::<(u16, u64, u64)>(), b in any::<(u16, u64, u64)>()) {
             let make_id = |(group, lease, counter): (u16, u64, u64)| StripeId {
-                meta_group: MetaGroupId(group), lease: LeaseId(lease & LEASE_MASK), counter,
+                meta_group: MetaGroupId(group), lease: LeaseId(lease & LEASE_ID_MASK), counter,
             };
             let (a, b) = (make_id(a), make_id(b));
             prop_assert_eq!(StripeId::from_bytes(a.to_bytes()), a);
@@ -300,7 +300,7 @@ mod tests {
         }
 
         #[test]
-        fn upload_ids_round_trip_as_text(lease in 0..=LEASE_MASK, sequence: u64) {
+        fn upload_ids_round_trip_as_text(lease in 0..=LEASE_ID_MASK, sequence: u64) {
             let id = UploadId(CommandId { lease: LeaseId(lease), sequence });
             prop_assert_eq!(id.to_string().parse::<UploadId>(), Ok(id));
         }

@@ -104,7 +104,7 @@ pub const MANY_PLACEMENT_GROUPS_LEVEL: Level = LARGE_RESPONSES_LEVEL;
 
 /// From this level on, a metadata group may run on a subset of the metadata servers, and may move
 /// to other servers.
-pub const MOVABLE_GROUPS_LEVEL: Level = Level(3);
+pub const MOVABLE_METADATA_GROUPS_LEVEL: Level = Level(3);
 
 /// From this level on, nodes store the cluster's [`Topology`](crate::shard_service::Topology) on
 /// their disks.
@@ -128,7 +128,7 @@ pub const BATCHED_READS_LEVEL: Level = Level(4);
 
 /// From this level on, buckets may be replicated to or imported from other S3 stores, and object
 /// versions may keep the ids that such a store assigned ([`ForeignId`](crate::ForeignId)).
-pub const REMOTES_LEVEL: Level = Level(4);
+pub const REMOTE_STORES_LEVEL: Level = Level(4);
 
 /// From this level on, gateways may instruct nodes to write directly to clients
 /// ([`crate::direct`]).
@@ -155,8 +155,12 @@ pub const INDEX_QUERY_COUNTS: VariantCounts = VariantCounts(&[9, 13, 22]);
 impl VariantCounts {
     /// Returns the feature level that introduced the enum variant of `value`.
     pub fn level_of(self, value: &impl Serialize) -> Level {
-        let variant = variant_index(value);
-        let earlier_level_count = self.0.iter().filter(|count| variant >= **count).count();
+        let value_variant_index = variant_index(value);
+        let earlier_level_count = self
+            .0
+            .iter()
+            .filter(|count| value_variant_index >= **count)
+            .count();
         Level(Level::FIRST.0 + earlier_level_count as u16)
     }
 }
@@ -175,8 +179,8 @@ mod tests {
     use super::*;
 
     #[derive(Serialize)]
-    enum Sample {
-        Old { long: [u64; 8] },
+    enum GrowingEnum {
+        Old { large_payload: [u64; 8] },
         Newer(Vec<u8>),
         Newest,
     }
@@ -184,11 +188,11 @@ mod tests {
     #[test]
     fn appended_variants_belong_to_later_levels() {
         let samples = [
-            Sample::Old {
-                long: [u64::MAX; 8],
+            GrowingEnum::Old {
+                large_payload: [u64::MAX; 8],
             },
-            Sample::Newer(vec![9; 99]),
-            Sample::Newest,
+            GrowingEnum::Newer(vec![9; 99]),
+            GrowingEnum::Newest,
         ];
         let sample_levels =
             |counts: VariantCounts| samples.each_ref().map(|value| counts.level_of(value).0);

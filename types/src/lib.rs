@@ -52,7 +52,7 @@ pub use object::{BucketName, Checksum, ChecksumKind, ETag, Headers, NameError, O
 pub use remote::Remote;
 pub use shape::Shape;
 pub use shared_map::SharedMap;
-pub use stripe::{Override, StripeRow, shard_bytes};
+pub use stripe::{PlacementOverride, StripeRow, shard_bytes};
 pub use time_scale::{Scaled, TimeScale, TimeScaleError};
 pub use version::{
     Attributes, Encryption, EncryptionKind, ForeignId, Retention, RetentionMode, VersionAccess,

@@ -25,26 +25,26 @@ struct LastLogged {
 impl LogLimiter {
     /// Records one occurrence of `line`. Returns `None` if the line should be suppressed. Otherwise
     /// returns the number of repeats suppressed since the line was last logged.
-    pub fn should_log(&mut self, line: &str, now: Instant) -> Option<u64> {
+    pub fn record_occurrence(&mut self, line: &str, now: Instant) -> Option<u64> {
         let has_interval_elapsed =
             |entry: &LastLogged| now.saturating_duration_since(entry.time) >= REPEAT_INTERVAL;
         if !self.0.contains_key(line) && self.0.len() >= TRACKED_LINES_MAX {
             self.0.retain(|_, entry| !has_interval_elapsed(entry));
         }
-        let line = if self.0.contains_key(line) || self.0.len() < TRACKED_LINES_MAX {
+        let tracking_key = if self.0.contains_key(line) || self.0.len() < TRACKED_LINES_MAX {
             line
         } else {
             ""
         };
-        match self.0.get_mut(line) {
+        match self.0.get_mut(tracking_key) {
             Some(entry) if !has_interval_elapsed(entry) => {
                 entry.suppressed_count += 1;
                 None
             }
-            expired_entry => {
-                let suppressed_count = expired_entry.map_or(0, |entry| entry.suppressed_count);
+            expired_or_missing => {
+                let suppressed_count = expired_or_missing.map_or(0, |entry| entry.suppressed_count);
                 self.0.insert(
-                    line.to_owned(),
+                    tracking_key.to_owned(),
                     LastLogged {
                         time: now,
                         suppressed_count: 0,
@@ -66,11 +66,11 @@ mod tests {
         // Try to log the line twenty times a second for three minutes.
         let times = (0..3_600u64).map(|i| started_at + Duration::from_millis(50 * i));
         let suppressed_counts: Vec<u64> = times
-            .filter_map(|now| limiter.should_log("wrong key", now))
+            .filter_map(|now| limiter.record_occurrence("wrong key", now))
             .collect();
         assert_eq!(suppressed_counts, [0, 1_199, 1_199]);
         assert_eq!(
-            limiter.should_log("another", started_at),
+            limiter.record_occurrence("another", started_at),
             Some(0),
             "lines are limited independently"
         );
@@ -80,15 +80,19 @@ mod tests {
     fn distinct_lines_are_also_limited() {
         let (mut limiter, started_at) = (LogLimiter::default(), Instant::now());
         let logged_count = (0..10_000)
-            .filter(|line| limiter.should_log(&format!("{line}"), started_at).is_some())
+            .filter(|line_number| {
+                limiter
+                    .record_occurrence(&format!("{line_number}"), started_at)
+                    .is_some()
+            })
             .count();
         assert_eq!(logged_count, TRACKED_LINES_MAX + 1);
         assert_eq!(
-            limiter.should_log("0", started_at + REPEAT_INTERVAL),
+            limiter.record_occurrence("0", started_at + REPEAT_INTERVAL),
             Some(0)
         );
         assert_eq!(
-            limiter.should_log("new", started_at + REPEAT_INTERVAL),
+            limiter.record_occurrence("new", started_at + REPEAT_INTERVAL),
             Some(0),
             "old lines are evicted"
         );

@@ -27,8 +27,8 @@ impl Histogram {
     /// Records one sample.
     pub fn record(&self, duration: Duration) {
         let nanos = u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
-        let bucket = BOUNDS_MICROS.partition_point(|bound| bound * 1000 < nanos);
-        if let Some(count) = self.counts.get(bucket) {
+        let bucket_index = BOUNDS_MICROS.partition_point(|bound| bound * 1000 < nanos);
+        if let Some(count) = self.counts.get(bucket_index) {
             count.fetch_add(1, Ordering::Relaxed);
         }
         self.total_nanos.fetch_add(nanos, Ordering::Relaxed);
@@ -60,30 +60,31 @@ impl HistogramSnapshot {
     }
 
     /// Returns the sum of all samples, in seconds.
-    pub fn seconds(&self) -> f64 {
+    pub fn total_seconds(&self) -> f64 {
         self.nanos as f64 / 1e9
     }
 
     /// Returns the mean in seconds, or `None` if there are no samples.
-    pub fn mean(&self) -> Option<f64> {
+    pub fn mean_seconds(&self) -> Option<f64> {
         let count = self.count();
-        (count > 0).then(|| self.seconds() / count as f64)
+        (count > 0).then(|| self.total_seconds() / count as f64)
     }
 
     /// Estimates a quantile (0.99 for p99) in seconds, by interpolating within the bucket that
     /// contains it. The result is at most the highest bucket bound.
-    pub fn quantile(&self, fraction: f64) -> Option<f64> {
-        let rank = self.count() as f64 * fraction;
+    pub fn quantile_seconds(&self, fraction: f64) -> Option<f64> {
+        let target_rank = self.count() as f64 * fraction;
         let (mut cumulative_count, mut lower_bound) = (0.0, 0);
-        for (count, bound) in self.counts.iter().zip(BOUNDS_MICROS) {
+        for (count, upper_bound) in self.counts.iter().zip(BOUNDS_MICROS) {
             let samples_in_bucket = *count as f64;
-            if samples_in_bucket > 0.0 && cumulative_count + samples_in_bucket >= rank {
-                let bucket_fraction = (rank - cumulative_count) / samples_in_bucket;
+            if samples_in_bucket > 0.0 && cumulative_count + samples_in_bucket >= target_rank {
+                let bucket_fraction = (target_rank - cumulative_count) / samples_in_bucket;
                 return Some(
-                    (lower_bound as f64 + (bound - lower_bound) as f64 * bucket_fraction) / 1e6,
+                    (lower_bound as f64 + (upper_bound - lower_bound) as f64 * bucket_fraction)
+                        / 1e6,
                 );
             }
-            (cumulative_count, lower_bound) = (cumulative_count + samples_in_bucket, bound);
+            (cumulative_count, lower_bound) = (cumulative_count + samples_in_bucket, upper_bound);
         }
         (self.count() > 0).then_some(lower_bound as f64 / 1e6)
     }
@@ -105,7 +106,7 @@ impl HistogramSnapshot {
     }
 
     /// Adds the samples of `other` to this snapshot.
-    pub fn add(&mut self, other: &Self) {
+    pub fn merge(&mut self, other: &Self) {
         for (count, other_count) in self.counts.iter_mut().zip(other.counts) {
             *count = count.saturating_add(other_count);
         }
@@ -171,8 +172,8 @@ mod tests {
         let histogram = Histogram::default();
         assert_eq!(
             (
-                histogram.snapshot().mean(),
-                histogram.snapshot().quantile(0.5)
+                histogram.snapshot().mean_seconds(),
+                histogram.snapshot().quantile_seconds(0.5)
             ),
             (None, None)
         );
@@ -182,17 +183,17 @@ mod tests {
         histogram.record(Duration::from_millis(400));
         let snapshot = histogram.snapshot();
         let (p50, p999) = (
-            snapshot.quantile(0.5).unwrap(),
-            snapshot.quantile(0.999).unwrap(),
+            snapshot.quantile_seconds(0.5).unwrap(),
+            snapshot.quantile_seconds(0.999).unwrap(),
         );
         assert!(
             p50 > 0.001 && p50 < 0.0025 && p999 > 0.25 && p999 <= 0.5,
             "{p50} {p999}"
         );
-        assert!((snapshot.mean().unwrap() - 0.00598).abs() < 1e-9);
+        assert!((snapshot.mean_seconds().unwrap() - 0.00598).abs() < 1e-9);
         histogram.record(Duration::from_secs(3600));
         assert_eq!(
-            histogram.snapshot().since(&snapshot).quantile(0.5),
+            histogram.snapshot().since(&snapshot).quantile_seconds(0.5),
             Some(30.0)
         );
     }
@@ -207,8 +208,8 @@ mod tests {
             new_histogram.snapshot()
         );
         let mut merged = new_histogram.snapshot();
-        merged.add(&old_histogram.snapshot());
-        assert_eq!((merged.count(), merged.seconds()), (6, 7.0));
+        merged.merge(&old_histogram.snapshot());
+        assert_eq!((merged.count(), merged.total_seconds()), (6, 7.0));
         assert_eq!(
             merged.since(&old_histogram.snapshot()),
             new_histogram.snapshot()

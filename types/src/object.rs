@@ -114,7 +114,8 @@ impl fmt::Display for ETag {
         self.md5
             .iter()
             .try_for_each(|byte| write!(f, "{byte:02x}"))?;
-        self.parts.map_or(Ok(()), |parts| write!(f, "-{parts}"))
+        self.parts
+            .map_or(Ok(()), |part_count| write!(f, "-{part_count}"))
     }
 }
 impl fmt::Debug for ETag {

@@ -30,22 +30,23 @@ use crate::limits::{
 };
 use crate::{Digest, DiskId, Epoch, ShardIndex, StripeId};
 
-/// Length of the [`Stamp`], which the storing node writes at the start of a record.
+/// Length of the [`RecordStamp`], which the storing node writes at the start of a record.
 pub const STAMP_BYTES: usize = 64;
 /// Offset of the block table.
-pub const TABLE_OFFSET: usize = 128;
+pub const BLOCK_TABLE_OFFSET: usize = 128;
 /// Maximum size of a record.
 pub const RECORD_BYTES_MAX: usize = record_bytes(SHARD_BYTES_MAX);
 
 const STAMP_MAGIC: [u8; 4] = *b"10-4";
-const VERSION: u8 = 1;
+const FORMAT_VERSION: u8 = 1;
 const CRC_OFFSET: usize = 56;
 const DIGEST_KEY_DERIVATION_CONTEXT: &str = "tenfour 2026 shard digest v1";
 
 /// Returns the size of everything that precedes the payload in a record: stamp, header, block table
 /// and padding. This is also the payload's offset.
 pub const fn payload_offset_bytes(payload_bytes: usize) -> usize {
-    (TABLE_OFFSET + 8 * payload_bytes.div_ceil(CRC_BLOCK_BYTES)).next_multiple_of(SHARD_ALIGN_BYTES)
+    (BLOCK_TABLE_OFFSET + 8 * payload_bytes.div_ceil(CRC_BLOCK_BYTES))
+        .next_multiple_of(SHARD_ALIGN_BYTES)
 }
 
 /// Returns the size of a whole record on disk.
@@ -71,12 +72,12 @@ pub struct ShardHeader {
 /// The first 64 bytes of a shard record, which hold its position on disk. The node fills them in
 /// when it appends the record to a segment.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Stamp {
+pub struct RecordStamp {
     /// The generation of the segment that holds the record. A segment gets a new generation each
     /// time it is reused.
-    pub segment: u64,
+    pub segment_generation: u64,
     /// Increases with each record written to the disk, across all segments.
-    pub sequence: u64,
+    pub sequence_number: u64,
     /// Length of the whole record.
     pub record_bytes: u32,
     /// Offset of the record in its segment.
@@ -119,14 +120,14 @@ impl ShardHeader {
         out.fill(0);
         let mut header = [0; 64];
         copy_at(&mut header, 0, &self.stripe.to_bytes());
-        copy_at(&mut header, 16, &[u8::from(self.index), VERSION]);
+        copy_at(&mut header, 16, &[u8::from(self.index), FORMAT_VERSION]);
         copy_at(&mut header, 20, &self.payload_bytes.to_le_bytes());
         copy_at(&mut header, 24, &self.epoch.0.to_le_bytes());
         copy_at(&mut header, 32, &self.disk.0.to_le_bytes());
         copy_at(&mut header, 40, &self.digest.0);
         write_crc(&mut header, crc64);
         copy_at(out, STAMP_BYTES, &header);
-        let (_, table) = out.split_at_mut(TABLE_OFFSET);
+        let (_, table) = out.split_at_mut(BLOCK_TABLE_OFFSET);
         for (entry, crc) in table.as_chunks_mut::<8>().0.iter_mut().zip(block_crcs) {
             *entry = crc.to_le_bytes();
         }
@@ -137,10 +138,10 @@ impl ShardHeader {
     pub fn read(record: &[u8], crc64: impl Fn(&[u8]) -> u64) -> Result<Self, DecodeError> {
         const NAME: &str = "shard header";
         let malformed_error = DecodeError::Malformed { name: NAME };
-        let header = verify_crc(record.get(STAMP_BYTES..TABLE_OFFSET), crc64)
+        let header_bytes = verify_and_strip_crc(record.get(STAMP_BYTES..BLOCK_TABLE_OFFSET), crc64)
             .ok_or(malformed_error.clone())?;
-        let mut fields = FieldReader(header);
-        let mut parse = || {
+        let mut fields = FieldReader(header_bytes);
+        let mut parse_fields = || {
             let stripe = StripeId::from_bytes(fields.take()?);
             let index = ShardIndex::new(usize::from(fields.u8()?))?;
             let version = fields.u8()?;
@@ -162,19 +163,19 @@ impl ShardHeader {
                 },
             ))
         };
-        let (version, header) = parse().ok_or(malformed_error.clone())?;
-        if version != VERSION {
+        let (version, header_bytes) = parse_fields().ok_or(malformed_error.clone())?;
+        if version != FORMAT_VERSION {
             return Err(DecodeError::Version {
                 name: NAME,
                 found: version,
-                newest: VERSION,
+                newest: FORMAT_VERSION,
             });
         }
-        let payload_len = header.payload_bytes as usize;
+        let payload_len = header_bytes.payload_bytes as usize;
         let is_valid = (1..=SHARD_BYTES_MAX).contains(&payload_len)
             && payload_len.is_multiple_of(SHARD_ALIGN_BYTES);
         if is_valid {
-            Ok(header)
+            Ok(header_bytes)
         } else {
             Err(malformed_error)
         }
@@ -188,7 +189,7 @@ impl ShardHeader {
         };
         let block_count = (self.payload_bytes as usize).div_ceil(CRC_BLOCK_BYTES);
         let table = record
-            .get(TABLE_OFFSET..TABLE_OFFSET + 8 * block_count)
+            .get(BLOCK_TABLE_OFFSET..BLOCK_TABLE_OFFSET + 8 * block_count)
             .ok_or(malformed_error.clone())?;
         let block_crcs: Vec<u64> = table
             .as_chunks::<8>()
@@ -212,7 +213,7 @@ impl ShardHeader {
     }
 }
 
-impl Stamp {
+impl RecordStamp {
     /// Writes the stamp at the start of a record. Returns `false` if `record` is shorter than
     /// [`STAMP_BYTES`].
     #[must_use]
@@ -222,9 +223,9 @@ impl Stamp {
         };
         let mut stamp = [0; STAMP_BYTES];
         copy_at(&mut stamp, 0, &STAMP_MAGIC);
-        copy_at(&mut stamp, 4, &u16::from(VERSION).to_le_bytes());
-        copy_at(&mut stamp, 8, &self.segment.to_le_bytes());
-        copy_at(&mut stamp, 16, &self.sequence.to_le_bytes());
+        copy_at(&mut stamp, 4, &u16::from(FORMAT_VERSION).to_le_bytes());
+        copy_at(&mut stamp, 8, &self.segment_generation.to_le_bytes());
+        copy_at(&mut stamp, 16, &self.sequence_number.to_le_bytes());
         copy_at(&mut stamp, 24, &self.record_bytes.to_le_bytes());
         copy_at(&mut stamp, 28, &self.offset.to_le_bytes());
         write_crc(&mut stamp, crc64);
@@ -236,27 +237,30 @@ impl Stamp {
     pub fn read(record: &[u8], crc64: impl Fn(&[u8]) -> u64) -> Result<Self, DecodeError> {
         const NAME: &str = "shard stamp";
         let malformed_error = DecodeError::Malformed { name: NAME };
-        let stamp = verify_crc(record.get(..STAMP_BYTES), crc64).ok_or(malformed_error.clone())?;
-        let mut fields = FieldReader(stamp);
-        let mut parse = || {
+        let stamp_bytes = verify_and_strip_crc(record.get(..STAMP_BYTES), crc64)
+            .ok_or(malformed_error.clone())?;
+        let mut fields = FieldReader(stamp_bytes);
+        let mut parse_fields = || {
             let magic: [u8; 4] = fields.take()?;
             let version = fields.u16()?;
             fields.u16()?;
-            let (segment, sequence) = (fields.u64()?, fields.u64()?);
-            let stamp = Self {
-                segment,
-                sequence,
+            let (segment_generation, sequence_number) = (fields.u64()?, fields.u64()?);
+            let stamp_bytes = Self {
+                segment_generation,
+                sequence_number,
                 record_bytes: fields.u32()?,
                 offset: fields.u32()?,
             };
-            Some((magic, version, stamp))
+            Some((magic, version, stamp_bytes))
         };
-        match parse() {
-            Some((STAMP_MAGIC, version, stamp)) if version == u16::from(VERSION) => Ok(stamp),
+        match parse_fields() {
+            Some((STAMP_MAGIC, version, stamp_bytes)) if version == u16::from(FORMAT_VERSION) => {
+                Ok(stamp_bytes)
+            }
             Some((STAMP_MAGIC, version, _)) => Err(DecodeError::Version {
                 name: NAME,
                 found: version.min(255) as u8,
-                newest: VERSION,
+                newest: FORMAT_VERSION,
             }),
             _ => Err(malformed_error),
         }
@@ -280,12 +284,15 @@ fn copy_at(out: &mut [u8], offset: usize, bytes: &[u8]) {
     }
 }
 
-fn write_crc(block: &mut [u8; 64], crc64: impl Fn(&[u8]) -> u64) {
-    let (body, crc) = block.split_at_mut(CRC_OFFSET);
+fn write_crc(stamp_or_header: &mut [u8; 64], crc64: impl Fn(&[u8]) -> u64) {
+    let (body, crc) = stamp_or_header.split_at_mut(CRC_OFFSET);
     crc.copy_from_slice(&crc64(body).to_le_bytes());
 }
 
-fn verify_crc(block: Option<&[u8]>, crc64: impl Fn(&[u8]) -> u64) -> Option<&[u8]> {
-    let (body, crc) = block?.split_at_checked(CRC_OFFSET)?;
+fn verify_and_strip_crc(
+    stamp_or_header: Option<&[u8]>,
+    crc64: impl Fn(&[u8]) -> u64,
+) -> Option<&[u8]> {
+    let (body, crc) = stamp_or_header?.split_at_checked(CRC_OFFSET)?;
     (crc64(body).to_le_bytes() == crc).then_some(body)
 }

@@ -93,10 +93,10 @@ impl Shape {
 
     /// Returns the allowed shape that stores `data_bytes` at the lowest cost in writes and disk
     /// space. The result never takes more space than the widest allowed shape.
-    pub fn cheapest(shapes: &RangeInclusive<Self>, data_bytes: usize) -> Self {
-        let widest_shape = *shapes.end();
+    pub fn cheapest(allowed_shapes: &RangeInclusive<Self>, data_bytes: usize) -> Self {
+        let widest_shape = *allowed_shapes.end();
         let is_candidate = |shape: &Self| {
-            shapes.contains(shape)
+            allowed_shapes.contains(shape)
                 && data_bytes <= shape.data_bytes_max()
                 && shape.disk_bytes(data_bytes) <= widest_shape.disk_bytes(data_bytes)
         };
@@ -140,7 +140,7 @@ mod tests {
     #[test]
     fn cheapest_shape_uses_fewer_shards_for_small_stripes() {
         let any_shape = Shape::NARROWEST..=Shape::FULL;
-        for (data_bytes, data_shards, disk_kib) in [
+        for (data_bytes, data_shards, expected_disk_kib) in [
             (1, 1, 20),
             (3904, 1, 20),
             (3905, 2, 24),
@@ -153,7 +153,7 @@ mod tests {
             let shape = Shape::cheapest(&any_shape, data_bytes);
             assert_eq!(
                 (shape.data_shards(), shape.disk_bytes(data_bytes) >> 10),
-                (data_shards, disk_kib),
+                (data_shards, expected_disk_kib),
                 "{data_bytes} bytes"
             );
         }

@@ -29,7 +29,7 @@
 
 pub use crate::shard::{ShardError, ShardRef};
 
-use crate::direct::{Delivery, DeliveryError, DirectReadSupport};
+use crate::direct::{ChunkDelivery, DeliveryError, DirectReadSupport};
 use crate::{
     ClusterId, Digest, DiskId, Epoch, HostPort, NodeId, Remote, ShardIndex, StripeId, StripeRow,
     Wire,
@@ -115,7 +115,7 @@ pub enum ToNode {
     /// Fetches blocks of a shard.
     Fetch {
         /// Echoed in the response.
-        request: u32,
+        request_id: u32,
         shard: ShardRef,
         /// Offset in the payload; a multiple of `CRC_BLOCK_BYTES`.
         offset: u32,
@@ -127,21 +127,21 @@ pub enum ToNode {
     /// Asks the node to read these shards from disk and verify them.
     Verify {
         /// Echoed in the response.
-        request: u32,
+        request_id: u32,
         /// At most 256.
         shards: Vec<ShardRef>,
     },
     /// Requests the status of the node's disks.
     Status {
         /// Echoed in the response.
-        request: u32,
+        request_id: u32,
     },
     /// Like `Fetch`, but includes the epoch of the sender's cluster map, so that the node can
     /// distinguish a moved shard from a missing one.
     FetchAtEpoch {
         epoch: Epoch,
         /// Echoed in the response.
-        request: u32,
+        request_id: u32,
         shard: ShardRef,
         /// Offset in the payload; a multiple of `CRC_BLOCK_BYTES`.
         offset: u32,
@@ -157,7 +157,7 @@ pub enum ToNode {
         /// Epoch of the sender's cluster map.
         epoch: Epoch,
         /// Echoed in the response.
-        request: u32,
+        request_id: u32,
         shard: ShardRef,
         /// Offset in the payload; a multiple of `CRC_BLOCK_BYTES`.
         offset: u32,
@@ -171,7 +171,7 @@ pub enum ToNode {
     /// support this request.
     ListCopies {
         /// Echoed in the response.
-        request: u32,
+        request_id: u32,
         disk: DiskId,
         /// Start after this key, or at the first copy if `None`.
         after: Option<CopyKey>,
@@ -183,7 +183,7 @@ pub enum ToNode {
     /// enough free memory responds with `Overloaded`, and the request can be retried later.
     Reconstruct {
         /// Echoed in the response.
-        request: u32,
+        request_id: u32,
         /// The stripe's metadata, which locates its other shards.
         row: Box<StripeRow>,
         index: ShardIndex,
@@ -194,7 +194,7 @@ pub enum ToNode {
     /// not know this request, and closes the connection.
     Topology {
         /// Echoed in the response.
-        request: u32,
+        request_id: u32,
         /// Offset of the chunk, in bytes.
         offset: u32,
     },
@@ -203,7 +203,7 @@ pub enum ToNode {
     /// of waiting. Requires feature level 4.
     FetchMany {
         /// Echoed in the response.
-        request: u32,
+        request_id: u32,
         /// The sender must limit the ranges so that the block tables of their shards fit in one
         /// response.
         ranges: Vec<BlockRange>,
@@ -213,13 +213,16 @@ pub enum ToNode {
     },
     /// Asks for the node's endpoints and capabilities for direct reads. This request, `Deliver` and
     /// `StartWrite` need feature level 4.
-    ClientAccess { request: u32 },
+    ClientAccess { request_id: u32 },
     /// Instructs the node to write a range of a shard (a chunk) to an external S3 client.
-    Deliver { request: u32, delivery: Delivery },
+    Deliver {
+        request_id: u32,
+        delivery: ChunkDelivery,
+    },
     /// Tells the node to start writing a chunk to a client's dynamically connected (DC) target. The
     /// node must have reported the chunk as ready in its response to `Deliver`.
     StartWrite {
-        request: u32,
+        request_id: u32,
         /// Id of the `Deliver` request.
         deliver_request_id: u32,
     },
@@ -241,7 +244,7 @@ pub enum FromNode {
     },
     /// The outcome of storing the record that was written to a slot.
     Stored {
-        slot: u16,
+        slot_index: u16,
         /// `Ok` means that the shard is durable. On an error, nothing was stored.
         result: Result<(), ShardError>,
         /// New write access to the staging slot. The previous access has been revoked, so the
@@ -250,29 +253,29 @@ pub enum FromNode {
     },
     /// Response to a fetch. On success, the blocks are already in the client's memory.
     Fetched {
-        request: u32,
+        request_id: u32,
         /// On success, the shard's payload length and block table.
         result: Result<ShardChecksums, ShardError>,
     },
     /// Response to `Verify`. `Ok` means that the shard is present, intact and has the right digest.
     Verified {
-        request: u32,
+        request_id: u32,
         /// In request order.
         results: Vec<Result<(), ShardError>>,
     },
     /// Response to `Status`.
     Status {
-        request: u32,
+        request_id: u32,
         disks: Vec<DiskStatus>,
     },
     /// Response to `ListCopies`.
     Copies {
-        request: u32,
+        request_id: u32,
         result: Result<ShardCopyPage, ShardError>,
     },
     /// A chunk of the node's encoded [`Topology`].
     Topology {
-        request: u32,
+        request_id: u32,
         /// Only the last chunk is shorter than [`TOPOLOGY_CHUNK_BYTES`]. An empty chunk at offset 0
         /// means that the node has no topology.
         chunk: Vec<u8>,
@@ -280,20 +283,20 @@ pub enum FromNode {
     /// Response to `FetchMany`. If a range failed, its part of the destination has unspecified
     /// contents.
     FetchedMany {
-        request: u32,
+        request_id: u32,
         /// In request order.
         results: Vec<Result<ShardChecksums, ShardError>>,
     },
     /// Response to `ClientAccess`.
     ClientAccess {
-        request: u32,
+        request_id: u32,
         access: DirectReadSupport,
     },
     /// Response to `Deliver` and `StartWrite`, with the chunk's digest. On success, the chunk is in
     /// the client's memory. The exception is a `Deliver` to a dynamically connected (DC) target:
     /// success then means only that the node is ready to write the chunk on `StartWrite`.
     Delivered {
-        request: u32,
+        request_id: u32,
         result: Result<[u8; 32], DeliveryError>,
     },
 }
@@ -306,38 +309,14 @@ impl FromNode {
     /// Returns the id of the request, if this message is a response to one.
     pub fn request_id(&self) -> Option<u32> {
         match self {
-            Self::Fetched {
-                request: request_id,
-                ..
-            }
-            | Self::FetchedMany {
-                request: request_id,
-                ..
-            }
-            | Self::Verified {
-                request: request_id,
-                ..
-            }
-            | Self::Status {
-                request: request_id,
-                ..
-            }
-            | Self::Copies {
-                request: request_id,
-                ..
-            }
-            | Self::Topology {
-                request: request_id,
-                ..
-            }
-            | Self::ClientAccess {
-                request: request_id,
-                ..
-            }
-            | Self::Delivered {
-                request: request_id,
-                ..
-            } => Some(*request_id),
+            Self::Fetched { request_id, .. }
+            | Self::FetchedMany { request_id, .. }
+            | Self::Verified { request_id, .. }
+            | Self::Status { request_id, .. }
+            | Self::Copies { request_id, .. }
+            | Self::Topology { request_id, .. }
+            | Self::ClientAccess { request_id, .. }
+            | Self::Delivered { request_id, .. } => Some(*request_id),
             Self::Slots { .. } | Self::Stored { .. } => None,
         }
     }
@@ -350,7 +329,7 @@ pub struct Topology {
     /// When the node first saw this topology, in milliseconds since the Unix epoch. Used to find
     /// the newest topology. Cluster map epochs cannot serve that purpose, because a restore rewinds
     /// them.
-    pub changed_ms: u64,
+    pub first_seen_ms: u64,
     /// The advertised endpoints of each node.
     pub nodes: BTreeMap<NodeId, Vec<String>>,
     /// The Raft members of metadata group 0, by replica id.
@@ -425,7 +404,7 @@ mod tests {
         };
         let entries = vec![(copy_key, u32::MAX); usize::from(COPIES_PER_PAGE_MAX)];
         let response = FromNode::Copies {
-            request: u32::MAX,
+            request_id: u32::MAX,
             result: Ok(ShardCopyPage {
                 entries,
                 next: Some(copy_key),

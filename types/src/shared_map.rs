@@ -15,9 +15,9 @@ use std::sync::Arc;
 
 /// A tree node is split when it has more than this many slots. A slot is a key together with its
 /// value or child node.
-const SLOTS_MAX: usize = 32;
+const NODE_SLOTS_MAX: usize = 32;
 /// A node with fewer than this many slots is merged with a sibling.
-const SLOTS_MIN: usize = SLOTS_MAX / 4;
+const NODE_SLOTS_MIN: usize = NODE_SLOTS_MAX / 4;
 
 /// An ordered map that is cheap to clone and to compare with its clones.
 pub struct SharedMap<K, V> {
@@ -57,7 +57,7 @@ impl<K, V> Slot<K, V> {
     /// Packs `slots` into tree nodes, and returns the parent's slot for each node. Builds one node,
     /// or two if `slots` is too long for one, or none if `slots` is empty.
     fn into_parent_slots(mut slots: Vec<Self>) -> impl Iterator<Item = Self> {
-        let upper_half = if slots.len() > SLOTS_MAX {
+        let upper_half = if slots.len() > NODE_SLOTS_MAX {
             slots.split_off(slots.len() / 2)
         } else {
             Vec::new()
@@ -84,29 +84,31 @@ impl<K, V> Slot<K, V> {
 }
 
 /// Returns the index of the only slot whose value or subtree can contain `key`.
-fn slot_position<K: Borrow<Q>, V, Q: Ord + ?Sized>(slots: &[Slot<K, V>], key: &Q) -> usize {
+fn find_slot_index<K: Borrow<Q>, V, Q: Ord + ?Sized>(slots: &[Slot<K, V>], key: &Q) -> usize {
     slots
         .partition_point(|slot| K::borrow(&slot.key) <= key)
         .saturating_sub(1)
 }
 
-/// Restores the B-tree invariants after the child at `index` has changed. Updates the child's key
+/// Restores the B-tree invariants after the child at `child_index` has changed. Updates the child's key
 /// in `slots`, splits an oversized child, or merges an undersized child with a sibling.
-fn rebalance<K, V>(slots: &mut Vec<Slot<K, V>>, index: usize) {
+fn rebalance_child<K, V>(slots: &mut Vec<Slot<K, V>>, child_index: usize) {
     let Slot {
         key,
         content: Content::Node(child),
-    } = &mut slots[index]
+    } = &mut slots[child_index]
     else {
         return;
     };
     let children_to_repack = match child.len() {
-        SLOTS_MIN..=SLOTS_MAX => {
+        NODE_SLOTS_MIN..=NODE_SLOTS_MAX => {
             *key = Arc::clone(&child[0].key);
             return;
         }
-        0..SLOTS_MIN => index.saturating_sub(1)..(index.saturating_sub(1) + 2).min(slots.len()),
-        _ => index..index + 1,
+        0..NODE_SLOTS_MIN => {
+            child_index.saturating_sub(1)..(child_index.saturating_sub(1) + 2).min(slots.len())
+        }
+        _ => child_index..child_index + 1,
     };
     let (start, mut merged_slots) = (children_to_repack.start, Vec::new());
     for slot in slots.drain(children_to_repack) {
@@ -117,7 +119,7 @@ fn rebalance<K, V>(slots: &mut Vec<Slot<K, V>>, index: usize) {
     slots.splice(start..start, Slot::into_parent_slots(merged_slots));
 }
 
-fn insert<K: Ord, V>(node: &mut Node<K, V>, key: K, value: V) -> Option<Arc<V>> {
+fn insert_into_subtree<K: Ord, V>(node: &mut Node<K, V>, key: K, value: V) -> Option<Arc<V>> {
     let slots = Arc::make_mut(node);
     let insert_index = slots.partition_point(|slot| *slot.key <= key);
     let index = insert_index.saturating_sub(1);
@@ -126,8 +128,8 @@ fn insert<K: Ord, V>(node: &mut Node<K, V>, key: K, value: V) -> Option<Arc<V>> 
             content: Content::Node(child),
             ..
         }) => {
-            let old_value = insert(child, key, value);
-            rebalance(slots, index);
+            let old_value = insert_into_subtree(child, key, value);
+            rebalance_child(slots, index);
             old_value
         }
         Some(Slot {
@@ -148,13 +150,13 @@ fn insert<K: Ord, V>(node: &mut Node<K, V>, key: K, value: V) -> Option<Arc<V>> 
 }
 
 /// Removes `key`, which must be in the subtree, and returns its value.
-fn remove<K: Borrow<Q>, V, Q: Ord + ?Sized>(node: &mut Node<K, V>, key: &Q) -> Arc<V> {
+fn remove_from_subtree<K: Borrow<Q>, V, Q: Ord + ?Sized>(node: &mut Node<K, V>, key: &Q) -> Arc<V> {
     let slots = Arc::make_mut(node);
-    let index = slot_position(slots, key);
+    let index = find_slot_index(slots, key);
     match &mut slots[index].content {
         Content::Node(child) => {
-            let old_value = remove(child, key);
-            rebalance(slots, index);
+            let old_value = remove_from_subtree(child, key);
+            rebalance_child(slots, index);
             old_value
         }
         Content::Value(stored_value) => {
@@ -199,7 +201,7 @@ impl<K: Ord, V> SharedMap<K, V> {
     {
         let mut slots = &self.root[..];
         loop {
-            let slot = slots.get(slot_position(slots, key))?;
+            let slot = slots.get(find_slot_index(slots, key))?;
             match &slot.content {
                 Content::Node(child) => slots = child,
                 Content::Value(value) => return (K::borrow(&slot.key) == key).then_some(&**value),
@@ -218,7 +220,7 @@ impl<K: Ord, V> SharedMap<K, V> {
         let mut node = &mut self.root;
         loop {
             let slots = Arc::make_mut(node);
-            let index = slot_position(slots, key);
+            let index = find_slot_index(slots, key);
             match &mut slots[index].content {
                 Content::Node(child) => node = child,
                 Content::Value(value) => return Some(Arc::make_mut(value)),
@@ -235,9 +237,9 @@ impl<K: Ord, V> SharedMap<K, V> {
 
     /// Inserts `value`, and returns the previous value of `key`.
     pub fn insert(&mut self, key: K, value: V) -> Option<Arc<V>> {
-        let old_value = insert(&mut self.root, key, value);
+        let old_value = insert_into_subtree(&mut self.root, key, value);
         self.len += usize::from(old_value.is_none());
-        if self.root.len() > SLOTS_MAX {
+        if self.root.len() > NODE_SLOTS_MAX {
             let slots = Arc::unwrap_or_clone(std::mem::take(&mut self.root));
             self.root = Arc::new(Slot::into_parent_slots(slots).collect());
         }
@@ -250,7 +252,7 @@ impl<K: Ord, V> SharedMap<K, V> {
         K: Borrow<Q>,
     {
         self.get(key)?;
-        let old_value = remove(&mut self.root, key);
+        let old_value = remove_from_subtree(&mut self.root, key);
         self.len -= 1;
         while let [
             Slot {
@@ -265,7 +267,7 @@ impl<K: Ord, V> SharedMap<K, V> {
     }
 
     /// Inserts `value`, or removes `key` if `value` is `None`.
-    pub fn set(&mut self, key: K, value: Option<V>) {
+    pub fn insert_or_remove(&mut self, key: K, value: Option<V>) {
         match value {
             Some(value) => self.insert(key, value),
             None => self.remove(&key),
@@ -292,9 +294,9 @@ impl<K: Ord, V> SharedMap<K, V> {
         let mut iter = self.iter();
         if let Bound::Included(start) | Bound::Excluded(start) = range.start_bound() {
             while let Some(slots) = iter.unvisited_stack.pop() {
-                let rest = &slots[slot_position(slots, start)..];
-                iter.unvisited_stack.push(rest);
-                match rest.first() {
+                let remaining_slots = &slots[find_slot_index(slots, start)..];
+                iter.unvisited_stack.push(remaining_slots);
+                match remaining_slots.first() {
                     Some(Slot {
                         content: Content::Node(_),
                         ..
@@ -356,17 +358,17 @@ impl<K: Ord, V> SharedMap<K, V> {
                 if holds_child_node(left_slot) || holds_child_node(right_slot) {
                     continue;
                 }
-                let (old_entry, new_entry) = (
+                let (left_entry, right_entry) = (
                     left_slot.and_then(|_| left.next()),
                     right_slot.and_then(|_| right.next()),
                 );
-                let (key, _) = old_entry.or(new_entry)?;
-                let (old_value, new_value) = (
-                    old_entry.map(|(_, value)| value),
-                    new_entry.map(|(_, value)| value),
+                let (key, _) = left_entry.or(right_entry)?;
+                let (left_value, right_value) = (
+                    left_entry.map(|(_, value)| value),
+                    right_entry.map(|(_, value)| value),
                 );
-                if old_value != new_value {
-                    return Some((key, old_value, new_value));
+                if left_value != right_value {
+                    return Some((key, left_value, right_value));
                 }
             }
         })
@@ -531,11 +533,11 @@ mod tests {
     use std::cell::Cell;
     use std::collections::BTreeSet;
 
-    type Model = BTreeMap<u16, u8>;
+    type ReferenceMap = BTreeMap<u16, u8>;
 
     fn expected_diff<'a>(
-        old: &'a Model,
-        new: &'a Model,
+        old: &'a ReferenceMap,
+        new: &'a ReferenceMap,
     ) -> Vec<(&'a u16, Option<&'a u8>, Option<&'a u8>)> {
         let keys: BTreeSet<&u16> = old.keys().chain(new.keys()).collect();
         keys.into_iter()
@@ -553,7 +555,7 @@ mod tests {
         fn all_versions_match_a_btree_map(
             steps in prop::collection::vec((0..2500u16, prop_oneof![1..4u16, 1..2500u16], 0..5u8), 1..10),
         ) {
-            let mut versions = vec![(SharedMap::default(), Model::new())];
+            let mut versions = vec![(SharedMap::default(), ReferenceMap::new())];
             for (first_key, count, action) in steps {
                 let (mut map, mut model) = versions[versions.len() - 1].clone();
                 for key in first_key..first_key + count {

@@ -4,7 +4,7 @@
 //! (IAM and STS calls, browser POST uploads, streamed chunks, the S3 over RDMA login). See
 //! <https://docs.aws.amazon.com/AmazonS3/latest/API/sig-v4-header-based-auth.html>.
 
-use crate::rdma_token::Hexadecimal;
+use crate::rdma_token::HexDisplay;
 use aws_lc_rs::{constant_time, digest, hmac};
 use std::fmt::{self, Write as _};
 use zeroize::Zeroizing;
@@ -20,12 +20,12 @@ pub struct SigningKey(pub(crate) Zeroizing<[u8; 32]>);
 
 impl SigningKey {
     /// Derives the key for the service `s3`. `date` is `YYYYMMDD`.
-    pub fn derive(secret_key: &str, date: &str, region: &str) -> Self {
+    pub fn derive_for_s3(secret_key: &str, date: &str, region: &str) -> Self {
         Self::from_scope_parts(secret_key, [date, region, "s3", "aws4_request"].into_iter())
     }
 
     /// Derives the key for a credential scope: `date/region/service/aws4_request`.
-    pub fn for_scope(secret_key: &str, scope: &str) -> Self {
+    pub fn derive_for_scope(secret_key: &str, scope: &str) -> Self {
         Self::from_scope_parts(secret_key, scope.split('/'))
     }
 
@@ -124,7 +124,7 @@ pub struct Signer<'a> {
 
 impl Signer<'_> {
     /// Returns the `Authorization` header of a request whose `x-amz-date` is `timestamp`.
-    pub fn authorization(&self, request: &CanonicalRequest<'_>, timestamp: &str) -> String {
+    pub fn authorization_header(&self, request: &CanonicalRequest<'_>, timestamp: &str) -> String {
         let Self {
             access_key,
             secret_key,
@@ -141,7 +141,7 @@ impl Signer<'_> {
         format!(
             "{ALGORITHM} Credential={access_key}/{scope}, SignedHeaders={}, Signature={}",
             request.signed_header_names(),
-            Hexadecimal(&signature),
+            HexDisplay(&signature),
         )
     }
 }
@@ -154,9 +154,9 @@ pub fn chunk_string_to_sign(
     previous_signature: &str,
     chunk_sha256: &[u8],
 ) -> String {
-    let data_hash = Hexadecimal(chunk_sha256);
+    let chunk_hash_hex = HexDisplay(chunk_sha256);
     format!(
-        "{ALGORITHM}-PAYLOAD\n{timestamp}\n{scope}\n{previous_signature}\n{EMPTY_SHA256}\n{data_hash}"
+        "{ALGORITHM}-PAYLOAD\n{timestamp}\n{scope}\n{previous_signature}\n{EMPTY_SHA256}\n{chunk_hash_hex}"
     )
 }
 
@@ -215,7 +215,7 @@ fn percent_encode(text: &str, unescaped_bytes: &[u8]) -> String {
 
 /// SHA-256 in lower-case hexadecimal.
 pub fn sha256_hex(bytes: &[u8]) -> String {
-    Hexadecimal(digest::digest(&digest::SHA256, bytes).as_ref()).to_string()
+    HexDisplay(digest::digest(&digest::SHA256, bytes).as_ref()).to_string()
 }
 
 /// The expected signatures are those of the examples in AWS's documentation.
@@ -248,7 +248,7 @@ mod tests {
             service: "s3",
         };
         assert_eq!(
-            signer.authorization(&request, S3_TIMESTAMP),
+            signer.authorization_header(&request, S3_TIMESTAMP),
             "AWS4-HMAC-SHA256 Credential=AKIAIOSFODNN7EXAMPLE/20130524/us-east-1/s3/aws4_request, \
              SignedHeaders=host;range;x-amz-content-sha256;x-amz-date, \
              Signature=f0e8bdb87c964420e857bd35b5d6ed310bd44f0170aba48dd91039c6036bdb41"
@@ -278,7 +278,7 @@ mod tests {
             service: "iam",
         };
         assert_eq!(
-            signer.authorization(&request, "20150830T123600Z"),
+            signer.authorization_header(&request, "20150830T123600Z"),
             "AWS4-HMAC-SHA256 Credential=AKIDEXAMPLE/20150830/us-east-1/iam/aws4_request, \
              SignedHeaders=content-type;host;x-amz-date, \
              Signature=5d672d79c15b13162d9279b0855cfba6789a8edb4c82c400e06b5924a6f2b5d7"
@@ -289,13 +289,13 @@ mod tests {
     fn chunk_matches_the_published_signature() {
         let scope = "20130524/us-east-1/s3/aws4_request";
         let seed_signature = "4f232c4386841ef735655705268965c44a0e4690baa4adea153f7db9fa80a0a9";
-        let sha256 = digest::digest(&digest::SHA256, &vec![b'a'; 65_536]);
+        let chunk_sha256 = digest::digest(&digest::SHA256, &vec![b'a'; 65_536]);
         let string_to_sign =
-            chunk_string_to_sign(S3_TIMESTAMP, scope, seed_signature, sha256.as_ref());
-        let key = SigningKey::for_scope(S3_SECRET, scope);
+            chunk_string_to_sign(S3_TIMESTAMP, scope, seed_signature, chunk_sha256.as_ref());
+        let key = SigningKey::derive_for_scope(S3_SECRET, scope);
         let signature = key.sign(string_to_sign.as_bytes());
         assert_eq!(
-            Hexadecimal(&signature).to_string(),
+            HexDisplay(&signature).to_string(),
             "ad80c730a21e5b8d04586a2213dd63b9a0e99e0e2307b0ade35a65485a288648"
         );
         assert!(key.verify(string_to_sign.as_bytes(), &signature));

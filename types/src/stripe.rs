@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 /// Records the location of a shard that is not on its home disk. The home disk is the one that the
 /// stripe's placement group assigns to the shard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Override {
+pub struct PlacementOverride {
     pub index: ShardIndex,
     /// The disk that holds the shard.
     pub disk: DiskId,
@@ -30,7 +30,7 @@ pub struct StripeRow {
     /// The digest of each shard, or [`StripeRow::OMITTED_DIGEST`].
     pub digests: [Digest; TOTAL_SHARDS],
     /// The shards that are not on their home disks.
-    pub overrides: Vec<Override>,
+    pub overrides: Vec<PlacementOverride>,
 }
 
 impl StripeRow {

@@ -18,7 +18,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use thiserror::Error;
 
-static FACTOR_BITS: AtomicU64 = AtomicU64::new(1f64.to_bits());
+static PROCESS_FACTOR_BITS: AtomicU64 = AtomicU64::new(1f64.to_bits());
 
 /// A multiplier for timeouts and intervals, between 0.1 and 1000.
 #[derive(Clone, Copy, PartialEq, Debug, serde::Serialize, serde::Deserialize)]
@@ -37,12 +37,12 @@ pub struct TimeScaleError {
 impl TimeScale {
     /// Sets the factor that [`Scaled::scaled`] applies throughout this process.
     pub fn set_for_process(self) {
-        FACTOR_BITS.store(self.0.to_bits(), Ordering::Relaxed);
+        PROCESS_FACTOR_BITS.store(self.0.to_bits(), Ordering::Relaxed);
     }
 
     /// Returns this process's factor.
     pub fn current() -> Self {
-        Self(f64::from_bits(FACTOR_BITS.load(Ordering::Relaxed)))
+        Self(f64::from_bits(PROCESS_FACTOR_BITS.load(Ordering::Relaxed)))
     }
 
     /// Multiplies `duration` by this factor.

@@ -24,7 +24,7 @@ pub enum Versioning {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Attributes {
     /// The version id. An object that was stored before tenfour supported versioning counts as the
-    /// null version, with the lowest `VersionId::order`.
+    /// null version, with the lowest `VersionId::sequence`.
     pub id: VersionId,
     /// Whether this is a delete marker, which has no data.
     pub is_marker: bool,
@@ -134,7 +134,10 @@ impl Attributes {
         now_ms: u64,
         bypass_governance: bool,
     ) -> bool {
-        let Some(current_retention) = self.retention.filter(|old| old.until_ms > now_ms) else {
+        let Some(current_retention) = self
+            .retention
+            .filter(|retention| retention.until_ms > now_ms)
+        else {
             return true;
         };
         let is_at_least_as_strict = new_retention.is_some_and(|requested| {
@@ -181,42 +184,42 @@ mod tests {
             .is_deletable(u64::MAX, true)
         );
 
-        let retention = |mode, until_ms| Some(Retention { mode, until_ms });
+        let make_retention = |mode, until_ms| Some(Retention { mode, until_ms });
         for (attributes, new_retention, bypass_governance, is_allowed) in [
             (
                 &compliance_locked,
-                retention(RetentionMode::Compliance, 11),
+                make_retention(RetentionMode::Compliance, 11),
                 false,
                 true,
             ),
             (
                 &compliance_locked,
-                retention(RetentionMode::Compliance, 9),
+                make_retention(RetentionMode::Compliance, 9),
                 true,
                 false,
             ),
             (
                 &compliance_locked,
-                retention(RetentionMode::Governance, 11),
+                make_retention(RetentionMode::Governance, 11),
                 true,
                 false,
             ),
             (&compliance_locked, None, true, false),
             (
                 &governance_locked,
-                retention(RetentionMode::Compliance, 10),
+                make_retention(RetentionMode::Compliance, 10),
                 false,
                 true,
             ),
             (
                 &governance_locked,
-                retention(RetentionMode::Governance, 9),
+                make_retention(RetentionMode::Governance, 9),
                 false,
                 false,
             ),
             (
                 &governance_locked,
-                retention(RetentionMode::Governance, 9),
+                make_retention(RetentionMode::Governance, 9),
                 true,
                 true,
             ),

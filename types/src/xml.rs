@@ -41,8 +41,11 @@ pub fn elements_with_any_name<'a, const N: usize>(
                     let Some(name) = names.into_iter().find(matches_tag) else {
                         continue;
                     };
-                    let span = reader.read_to_end(tag.name()).ok()?;
-                    return Some((name, xml.get(span.start as usize..span.end as usize)?));
+                    let content_span = reader.read_to_end(tag.name()).ok()?;
+                    return Some((
+                        name,
+                        xml.get(content_span.start as usize..content_span.end as usize)?,
+                    ));
                 }
                 Event::Eof => return None,
                 _ => {}

@@ -5,7 +5,7 @@
 //! on the source text: it resolves paths that start with `crate`, `self`, `super` or a child
 //! module's name, and follows re-exports (`pub use`).
 
-use crate::source::{files, split_code_and_comments};
+use crate::source::{read_workspace_files, split_code_and_comments};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Crates that are not checked. The chaos simulator's kernel is exempt because its modules depend
@@ -18,13 +18,13 @@ type ModulePath = Vec<String>;
 /// The modules of one crate, with the paths that each module imports and re-exports.
 #[derive(Default)]
 struct CrateImports {
-    imported_paths: BTreeMap<ModulePath, BTreeSet<Vec<String>>>,
+    imports_by_module: BTreeMap<ModulePath, BTreeSet<Vec<String>>>,
     reexports_by_module: BTreeMap<ModulePath, BTreeMap<String, Vec<String>>>,
 }
 
 impl CrateImports {
-    fn add_file(&mut self, file: &str, text: &str) {
-        let mut module: ModulePath = file
+    fn add_file(&mut self, file_path: &str, source: &str) {
+        let mut module: ModulePath = file_path
             .trim_end_matches(".rs")
             .split('/')
             .map(str::to_owned)
@@ -35,10 +35,10 @@ impl CrateImports {
         {
             module.pop();
         }
-        let (code, _) = split_code_and_comments(text);
+        let (code, _) = split_code_and_comments(source);
         let code = without_unit_tests(&code);
         let (imported_paths, reexports) = (
-            self.imported_paths.entry(module.clone()).or_default(),
+            self.imports_by_module.entry(module.clone()).or_default(),
             self.reexports_by_module.entry(module).or_default(),
         );
         let mut code_without_uses = String::new();
@@ -55,40 +55,40 @@ impl CrateImports {
                 .split_whitespace()
                 .collect::<Vec<_>>()
                 .join(" ");
-            for (path, name) in flatten_use_tree(&use_tree) {
+            for (path, bound_name) in flatten_use_tree(&use_tree) {
                 if is_public {
-                    reexports.insert(name, path.clone());
+                    reexports.insert(bound_name, path.clone());
                 }
                 imported_paths.insert(path);
             }
         }
-        imported_paths.extend(inline_paths(&code_without_uses));
+        imported_paths.extend(find_inline_paths(&code_without_uses));
     }
 
     fn is_module(&self, path: &[String]) -> bool {
-        self.imported_paths.contains_key(path)
+        self.imports_by_module.contains_key(path)
     }
 
-    /// Resolves `path`, as written in `module`, to the module that defines the item. Returns `None`
+    /// Resolves `path`, as written in `importing_module`, to the module that defines the item. Returns `None`
     /// if the path leads outside the crate.
-    fn resolve(
+    fn resolve_defining_module(
         &self,
-        module: &[String],
+        importing_module: &[String],
         path: &[String],
         reexport_depth: usize,
     ) -> Option<ModulePath> {
         let super_count = path.iter().take_while(|part| *part == "super").count();
         let (mut current_module, mut remaining_path) = match path.first()?.as_str() {
             "crate" => (Vec::new(), &path[1..]),
-            "self" => (module.to_vec(), &path[1..]),
+            "self" => (importing_module.to_vec(), &path[1..]),
             "super" => (
-                module[..module.len().checked_sub(super_count)?].to_vec(),
+                importing_module[..importing_module.len().checked_sub(super_count)?].to_vec(),
                 &path[super_count..],
             ),
             child => {
-                let child_module = [module, &[child.to_owned()]].concat();
+                let child_module = [importing_module, &[child.to_owned()]].concat();
                 self.is_module(&child_module)
-                    .then(|| (module.to_vec(), path))?
+                    .then(|| (importing_module.to_vec(), path))?
             }
         };
         while let Some((segment, tail)) = remaining_path.split_first() {
@@ -104,7 +104,9 @@ impl CrateImports {
             .and_then(|name| self.reexports_by_module.get(&current_module)?.get(name));
         reexported_path
             .filter(|_| reexport_depth < 8)
-            .and_then(|path| self.resolve(&current_module, path, reexport_depth + 1))
+            .and_then(|path| {
+                self.resolve_defining_module(&current_module, path, reexport_depth + 1)
+            })
             .or(Some(current_module))
     }
 
@@ -112,12 +114,12 @@ impl CrateImports {
     fn find_cycle_imports(&self) -> Vec<String> {
         // One import graph per parent module. A graph maps each child module to the siblings that
         // it imports, with one example import for each sibling.
-        let mut graphs: BTreeMap<ModulePath, BTreeMap<String, BTreeMap<String, String>>> =
+        let mut graphs_by_parent: BTreeMap<ModulePath, BTreeMap<String, BTreeMap<String, String>>> =
             BTreeMap::new();
-        for (importing_module, imported_paths) in &self.imported_paths {
+        for (importing_module, imported_paths) in &self.imports_by_module {
             for resolved_module in imported_paths
                 .iter()
-                .filter_map(|path| self.resolve(importing_module, path, 0))
+                .filter_map(|path| self.resolve_defining_module(importing_module, path, 0))
             {
                 let common_prefix_len = importing_module
                     .iter()
@@ -128,7 +130,7 @@ impl CrateImports {
                     importing_module.get(common_prefix_len),
                     resolved_module.get(common_prefix_len),
                 ) {
-                    let graph = graphs
+                    let graph = graphs_by_parent
                         .entry(importing_module[..common_prefix_len].to_vec())
                         .or_default();
                     let description = format!(
@@ -145,11 +147,11 @@ impl CrateImports {
             }
         }
         let mut cycle_edges = Vec::new();
-        for graph in graphs.values() {
+        for graph in graphs_by_parent.values() {
             for (importer, imports) in graph {
-                let edges_in_cycles = imports
-                    .iter()
-                    .filter(|(name, _)| is_reachable(graph, name, importer));
+                let edges_in_cycles = imports.iter().filter(|(imported_sibling, _)| {
+                    is_reachable(graph, imported_sibling, importer)
+                });
                 cycle_edges.extend(edges_in_cycles.map(|(_, description)| description.clone()));
             }
         }
@@ -244,7 +246,7 @@ fn flatten_use_tree(tree: &str) -> Vec<(Vec<String>, String)> {
 
 /// Returns the paths in `code` that start with `crate`, `self` or `super`. The caller has already
 /// removed the `use` statements.
-fn inline_paths(code: &str) -> Vec<Vec<String>> {
+fn find_inline_paths(code: &str) -> Vec<Vec<String>> {
     let words = code.split(|ch: char| !ch.is_alphanumeric() && ch != '_' && ch != ':');
     let paths = words.filter(|word| {
         ["crate::", "self::", "super::"]
@@ -259,7 +261,7 @@ fn inline_paths(code: &str) -> Vec<Vec<String>> {
 /// Returns the workspace's crates, keyed by directory.
 fn load_crates() -> BTreeMap<String, CrateImports> {
     let mut crates: BTreeMap<String, CrateImports> = BTreeMap::new();
-    for (path, text) in files("rs") {
+    for (path, text) in read_workspace_files("rs") {
         let Some((dir, file)) = path.split_once("/src/") else {
             continue;
         };
@@ -283,8 +285,8 @@ fn no_import_cycles() {
         crates.contains_key("gateway"),
         "the gateway crate's sources were not found"
     );
-    let cycles = crates.iter().flat_map(|(dir, modules)| {
-        modules
+    let cycles = crates.iter().flat_map(|(dir, crate_imports)| {
+        crate_imports
             .find_cycle_imports()
             .into_iter()
             .map(move |description| format!("{dir}/src: {description}"))
@@ -296,11 +298,11 @@ fn no_import_cycles() {
 #[test]
 fn cycles_are_detected_in_every_import_form() {
     let count_cycle_edges = |files: &[(&str, &str)]| {
-        let mut modules = CrateImports::default();
+        let mut crate_imports = CrateImports::default();
         files
             .iter()
-            .for_each(|(file, text)| modules.add_file(file, text));
-        modules.find_cycle_imports().len()
+            .for_each(|(file, text)| crate_imports.add_file(file, text));
+        crate_imports.find_cycle_imports().len()
     };
     assert_eq!(
         count_cycle_edges(&[("a.rs", "use crate::b::B;"), ("b.rs", "fn f() {}")]),

@@ -115,7 +115,7 @@ fn find_violations(edges: &[DependencyEdge]) -> Vec<String> {
             .iter()
             .any(|(crate_name, _)| *crate_name == name)
     };
-    let mut messages = Vec::new();
+    let mut violations = Vec::new();
     for DependencyEdge { from, to } in edges {
         let allowed_dependencies = ALLOWED_DEPENDENCIES
             .iter()
@@ -126,25 +126,26 @@ fn find_violations(edges: &[DependencyEdge]) -> Vec<String> {
             .find(|(name, _)| name == to)
             .map(|(_, allowed)| *allowed);
         match (allowed_dependencies, allowed_dependents) {
-            (None, _) => messages.push(format!("{from} is missing from ALLOWED_DEPENDENCIES")),
-            (Some(allowed_names), _)
-                if is_workspace_crate(to) && !allowed_names.split(' ').any(|name| name == to) =>
+            (None, _) => violations.push(format!("{from} is missing from ALLOWED_DEPENDENCIES")),
+            (Some(allowed_dependencies), _)
+                if is_workspace_crate(to)
+                    && !allowed_dependencies.split(' ').any(|name| name == to) =>
             {
-                messages.push(format!("{from} must not depend on {to}"));
+                violations.push(format!("{from} must not depend on {to}"));
             }
-            (_, Some(allowed_crates)) if !allowed_crates.contains(&from.as_str()) => {
-                messages.push(format!(
+            (_, Some(allowed_dependents)) if !allowed_dependents.contains(&from.as_str()) => {
+                violations.push(format!(
                     "{from} must not use {to}: it is allowed only in {}",
-                    allowed_crates.join(", ")
+                    allowed_dependents.join(", ")
                 ));
             }
             _ if to == "tokio" && CRATES_WITHOUT_TOKIO.contains(&from.as_str()) => {
-                messages.push(format!("{from} must not use tokio"));
+                violations.push(format!("{from} must not use tokio"));
             }
             _ => {}
         }
     }
-    messages
+    violations
 }
 
 /// Returns the normal and build dependencies that the workspace's manifests declare, including
@@ -194,11 +195,11 @@ fn workspace_has_only_allowed_dependencies() {
             .any(|edge| edge.from == "node" && edge.to == "types"),
         "failed to read the workspace's dependencies: node should depend on types"
     );
-    let messages = find_violations(&edges);
+    let violations = find_violations(&edges);
     assert!(
-        messages.is_empty(),
+        violations.is_empty(),
         "dependencies forbidden by docs/ARCHITECTURE.md:\n  {}",
-        messages.join("\n  ")
+        violations.join("\n  ")
     );
 }
 
@@ -208,7 +209,7 @@ fn forbidden_dependency_is_detected() {
         from: from.to_owned(),
         to: to.to_owned(),
     };
-    for (from, to, message) in [
+    for (from, to, expected_violation) in [
         ("erasure", "rdma", "erasure must not depend on rdma"),
         ("types", "erasure", "types must not depend on erasure"),
         ("metadata", "node", "metadata must not depend on node"),
@@ -233,7 +234,7 @@ fn forbidden_dependency_is_detected() {
     ] {
         assert_eq!(
             find_violations(&[edge("node", "erasure"), edge(from, to)]),
-            [message]
+            [expected_violation]
         );
     }
     assert!(
@@ -248,15 +249,15 @@ fn forbidden_dependency_is_detected() {
 
 #[test]
 fn allowed_dependencies_are_acyclic() {
-    for (position, (name, allowed_names)) in ALLOWED_DEPENDENCIES.iter().enumerate() {
-        for dependency in allowed_names.split_whitespace() {
+    for (position, (crate_name, allowed_dependencies)) in ALLOWED_DEPENDENCIES.iter().enumerate() {
+        for dependency in allowed_dependencies.split_whitespace() {
             let is_listed_earlier = ALLOWED_DEPENDENCIES
                 .iter()
                 .take(position)
                 .any(|(earlier_name, _)| *earlier_name == dependency);
             assert!(
                 is_listed_earlier,
-                "{dependency} must be listed before {name} in ALLOWED_DEPENDENCIES, because {name} may depend on it"
+                "{dependency} must be listed before {crate_name} in ALLOWED_DEPENDENCIES, because {crate_name} may depend on it"
             );
         }
     }

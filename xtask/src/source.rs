@@ -12,10 +12,10 @@ pub fn workspace_root() -> PathBuf {
 }
 
 /// Returns the root-relative path and the text of every workspace file with this extension.
-pub fn files(wanted_extension: &str) -> Vec<(String, String)> {
+pub fn read_workspace_files(wanted_extension: &str) -> Vec<(String, String)> {
     let mut matching_files = Vec::new();
-    let mut dirs = vec![workspace_root()];
-    while let Some(dir) = dirs.pop() {
+    let mut pending_dirs = vec![workspace_root()];
+    while let Some(dir) = pending_dirs.pop() {
         for entry_path in fs::read_dir(&dir)
             .expect("failed to list a workspace directory")
             .map(|entry| entry.expect("failed to read a directory entry").path())
@@ -34,7 +34,7 @@ pub fn files(wanted_extension: &str) -> Vec<(String, String)> {
                 && !name.starts_with('.')
                 && !name.starts_with("tenfour-data")
             {
-                dirs.push(entry_path);
+                pending_dirs.push(entry_path);
             } else if entry_path
                 .extension()
                 .is_some_and(|extension| extension == wanted_extension)
@@ -61,7 +61,7 @@ pub fn split_code_and_comments(text: &str) -> (String, String) {
     let (mut code, mut comments) = (String::new(), String::new());
     let mut rest = text;
     while let Some(ch) = rest.chars().next() {
-        let (length, is_comment) = if rest.starts_with("//") {
+        let (token_len, is_comment) = if rest.starts_with("//") {
             (rest.find('\n').unwrap_or(rest.len()), true)
         } else if rest.starts_with("/*") {
             (rest.find("*/").map_or(rest.len(), |end| end + 2), true)
@@ -72,7 +72,7 @@ pub fn split_code_and_comments(text: &str) -> (String, String) {
             rest = &rest[ch.len_utf8()..];
             continue;
         };
-        let (comment_or_literal, tail) = rest.split_at(length);
+        let (comment_or_literal, tail) = rest.split_at(token_len);
         if is_comment {
             comments.push_str(comment_or_literal);
         } else {

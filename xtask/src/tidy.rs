@@ -4,7 +4,7 @@
 //! without expanding macros. Rules that clippy can enforce (`unwrap`, undocumented `unsafe` blocks,
 //! `todo!`) are left to clippy.
 
-use crate::source::{files, split_code_and_comments, workspace_root};
+use crate::source::{read_workspace_files, split_code_and_comments, workspace_root};
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -38,23 +38,23 @@ fn has_word(text: &str, word: &str) -> bool {
 /// Returns a message for each rule that the file violates.
 fn lint_violations(path: &str, text: &str) -> Vec<String> {
     let (code, comments) = split_code_and_comments(text);
-    let mut messages = Vec::new();
+    let mut violations = Vec::new();
     let is_unsafe_allowed = UNSAFE_ALLOWED.iter().any(|(prefix, _)| {
         path.strip_prefix(prefix)
             .is_some_and(|rest| rest.starts_with('/') || rest == ".rs")
     });
     if !is_unsafe_allowed && (has_word(&code, "unsafe") || code.contains("allow(unsafe_code)")) {
-        messages.push(format!(
+        violations.push(format!(
             "{path}: unsafe code is allowed only in the paths listed in UNSAFE_ALLOWED"
         ));
     }
     if !text.starts_with("//!") {
-        messages.push(format!(
+        violations.push(format!(
             "{path}: the file must start with a `//!` comment that states the module's purpose and invariants"
         ));
     }
     if code.contains("todo!") || code.contains("unimplemented!") {
-        messages.push(format!(
+        violations.push(format!(
             "{path}: contains a todo or unimplemented macro call; implement the code, or return \
              an error"
         ));
@@ -63,11 +63,11 @@ fn lint_violations(path: &str, text: &str) -> Vec<String> {
         .iter()
         .filter(|marker| has_word(&comments, marker))
     {
-        messages.push(format!(
+        violations.push(format!(
             "{path}: a comment contains {marker}; record deferred work in the issue tracker instead"
         ));
     }
-    messages
+    violations
 }
 
 /// Returns the paths that a Markdown document references. A relative link is resolved from the
@@ -79,20 +79,21 @@ fn referenced_paths(document_path: &str, text: &str) -> Vec<PathBuf> {
         .parent()
         .map(Path::to_path_buf)
         .unwrap_or_default();
-    let links = text
+    let link_targets = text
         .split("](")
         .skip(1)
         .filter_map(|tail| tail.split([')', '#', ' ']).next());
-    let links = links
+    let link_targets = link_targets
         .filter(|link| !link.is_empty() && !link.contains(':'))
         .map(|link| dir.join(link));
-    let is_workspace_path = |span: &&str| {
-        span.chars()
+    let is_workspace_path = |code_span: &&str| {
+        code_span
+            .chars()
             .all(|ch| ch.is_ascii_alphanumeric() || "/_-.".contains(ch))
-            && span.starts_with(|ch: char| ch.is_ascii_lowercase())
-            && span.match_indices('/').any(|(offset, _)| {
+            && code_span.starts_with(|ch: char| ch.is_ascii_lowercase())
+            && code_span.match_indices('/').any(|(offset, _)| {
                 workspace_root()
-                    .join(&span[..offset])
+                    .join(&code_span[..offset])
                     .join("Cargo.toml")
                     .is_file()
             })
@@ -103,19 +104,19 @@ fn referenced_paths(document_path: &str, text: &str) -> Vec<PathBuf> {
         .step_by(2)
         .filter(is_workspace_path)
         .map(|path| workspace_root().join(path));
-    links.chain(quoted_paths).collect()
+    link_targets.chain(quoted_paths).collect()
 }
 
 #[test]
 fn paths_in_documents_exist() {
     let mut missing_paths = Vec::new();
-    for (document, text) in files("md") {
-        let broken_paths = referenced_paths(&document, &text)
+    for (document_path, text) in read_workspace_files("md") {
+        let broken_paths = referenced_paths(&document_path, &text)
             .into_iter()
             .filter(|path| !path.exists());
         missing_paths.extend(broken_paths.map(|path| {
             format!(
-                "{document} refers to {}, which does not exist",
+                "{document_path} refers to {}, which does not exist",
                 path.display()
             )
         }));
@@ -160,11 +161,11 @@ fn every_fuzz_target_has_program_corpus_and_replay_test() {
             .strip_suffix(".rs\"")
     });
     let fuzz_targets: BTreeSet<String> = fuzz_targets.map(str::to_owned).collect();
-    let sources = files("rs")
+    let replay_test_files = read_workspace_files("rs")
         .into_iter()
         .filter(|(path, _)| path.ends_with("/fuzz.rs"));
-    let text: String = sources.map(|(_, text)| text).collect();
-    let replay_arguments = text
+    let replay_test_code: String = replay_test_files.map(|(_, text)| text).collect();
+    let replay_arguments = replay_test_code
         .split("replay(")
         .skip(1)
         .filter_map(|tail| tail.trim_start().strip_prefix('"')?.split('"').next());
@@ -180,16 +181,16 @@ fn every_fuzz_target_has_program_corpus_and_replay_test() {
 
 #[test]
 fn every_file_follows_the_lint_rules() {
-    let files = files("rs");
+    let files = read_workspace_files("rs");
     assert!(
         files.iter().any(|(path, _)| path == "types/src/ids.rs"),
         "failed to find the workspace's Rust files: types/src/ids.rs is missing"
     );
-    let messages: Vec<String> = files
+    let violations: Vec<String> = files
         .iter()
         .flat_map(|(path, text)| lint_violations(path, text))
         .collect();
-    assert!(messages.is_empty(), "\n  {}", messages.join("\n  "));
+    assert!(violations.is_empty(), "\n  {}", violations.join("\n  "));
 }
 
 #[test]

@@ -68,12 +68,12 @@ fn provider_name_from_url(url: &str) -> Result<&str, IamError> {
 }
 
 impl Directory {
-    pub fn alias(&self) -> Option<&str> {
+    pub fn account_alias(&self) -> Option<&str> {
         self.account.alias.as_deref()
     }
 
     /// Sets or removes the account alias.
-    pub fn set_alias(&self, alias: Option<&str>) -> Result<Changes, IamError> {
+    pub fn set_account_alias(&self, alias: Option<&str>) -> Result<Changes, IamError> {
         let is_allowed_byte =
             |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
         if alias.is_some_and(|alias| {
@@ -103,7 +103,7 @@ impl Directory {
         client_ids: BTreeSet<String>,
         thumbprints: BTreeSet<String>,
         tags: BTreeMap<String, String>,
-        creation_info: &CreationInfo,
+        creation: &CreationInfo,
     ) -> Result<(Changes, OidcProvider), IamError> {
         let name = provider_name_from_url(url)?.to_owned();
         let provider = OidcProvider {
@@ -111,7 +111,7 @@ impl Directory {
             url: url.to_owned(),
             client_ids,
             thumbprints,
-            created_s: creation_info.now_s,
+            created_s: creation.now_s,
             tags,
         };
         validate_provider(&provider)?;

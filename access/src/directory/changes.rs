@@ -11,11 +11,11 @@ pub struct Changes {
     /// New document texts, by document key. `None` removes the document.
     pub documents: Vec<(String, Option<String>)>,
     /// Changes to access keys, by access key id.
-    pub access_keys: Vec<(String, KeyChange)>,
+    pub access_keys: Vec<(String, AccessKeyChange)>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum KeyChange {
+pub enum AccessKeyChange {
     /// Creates the access key. The string is the name of its user.
     Create(String),
     SetEnabled(bool),
@@ -33,7 +33,7 @@ pub struct CreationInfo {
     /// Seconds since the Unix epoch.
     pub now_s: u64,
     /// Random letters and digits.
-    pub id: String,
+    pub unique_id: String,
 }
 
 impl Changes {
@@ -60,7 +60,11 @@ impl Changes {
         self
     }
 
-    pub(super) fn and_change_key(mut self, access_key: &str, change: KeyChange) -> Self {
+    pub(super) fn and_change_access_key(
+        mut self,
+        access_key: &str,
+        change: AccessKeyChange,
+    ) -> Self {
         self.access_keys.push((access_key.to_owned(), change));
         self
     }

@@ -4,7 +4,7 @@
 //! The field names are the stored JSON keys, so they must not change. Later releases may add
 //! fields. Fields that are missing from an older document default to empty.
 
-use crate::ACCOUNT;
+use crate::ACCOUNT_ID;
 use crate::policy::PrincipalIds;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -31,7 +31,7 @@ pub trait Document: Serialize + DeserializeOwned {
 
     fn arn(&self) -> String {
         format!(
-            "arn:aws:iam::{ACCOUNT}:{}{}{}",
+            "arn:aws:iam::{ACCOUNT_ID}:{}{}{}",
             Self::resource_type(),
             self.path(),
             self.name()
@@ -211,7 +211,7 @@ impl Document for ManagedPolicy {
     }
 
     fn arn(&self) -> String {
-        let account = if self.is_builtin { "aws" } else { ACCOUNT };
+        let account = if self.is_builtin { "aws" } else { ACCOUNT_ID };
         format!(
             "arn:aws:iam::{account}:policy{}{}",
             self.path(),

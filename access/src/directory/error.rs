@@ -54,8 +54,8 @@ impl IamError {
         }
     }
 
-    pub(super) fn quota_exceeded(quota: &str, limit: usize) -> Self {
-        Self::LimitExceeded(format!("Cannot exceed quota for {quota}: {limit}"))
+    pub(super) fn quota_exceeded(quota_name: &str, limit: usize) -> Self {
+        Self::LimitExceeded(format!("Cannot exceed quota for {quota_name}: {limit}"))
     }
 }
 

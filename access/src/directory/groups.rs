@@ -17,12 +17,12 @@ impl Directory {
             .ok_or_else(not_found_error)
     }
 
-    pub fn members<'a>(&'a self, group: &Group) -> impl Iterator<Item = &'a User> {
-        let members = self
+    pub fn group_members<'a>(&'a self, group: &Group) -> impl Iterator<Item = &'a User> {
+        let member_names = self
             .indexes
             .members_by_group
             .get(&group.entity.name.to_ascii_lowercase());
-        members
+        member_names
             .filter_map(|name| self.users.get(name))
             .map(|entry| &entry.document)
     }
@@ -76,16 +76,16 @@ impl Directory {
             names::check_name("newGroupName", new_name, GROUP_OR_POLICY_NAME_CHARS_MAX)?;
             new_name.clone_into(&mut group.entity.name);
         }
-        let is_renamed =
+        let has_document_key_changed =
             document_key::<Group>(&old_name) != document_key::<Group>(&group.entity.name);
-        if !is_renamed {
+        if !has_document_key_changed {
             return Changes::put(&group);
         }
         self.check_group_name_free(&group.entity.name)?;
         let mut changes = Changes::default()
             .and_remove::<Group>(&old_name)
             .and_put(&group)?;
-        for member in self.members(self.group(name)?) {
+        for member in self.group_members(self.group(name)?) {
             let mut member = member.clone();
             member.groups.remove(&old_name.to_ascii_lowercase());
             member.groups.insert(group.entity.name.to_ascii_lowercase());
@@ -97,7 +97,7 @@ impl Directory {
     /// Deletes a group. Fails if it still has members or policies.
     pub fn delete_group(&self, name: &str) -> Result<Changes, IamError> {
         let group = self.group(name)?;
-        let required_step = if self.members(group).next().is_some() {
+        let required_step = if self.group_members(group).next().is_some() {
             "remove users from group"
         } else if !group.rights.inline.is_empty() {
             "delete policies"

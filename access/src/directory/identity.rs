@@ -7,7 +7,7 @@ use super::permissions::PolicyHolder;
 use super::principals::session_arn;
 use super::{Directory, DocumentEntry};
 use crate::session::SessionSubject;
-use crate::{ACCOUNT, NamedPolicy, Policy, Principal, PrincipalKind, Session};
+use crate::{ACCOUNT_ID, NamedPolicy, Policy, Principal, PrincipalKind, Session};
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -27,8 +27,8 @@ const NO_OP_POLICY: &str =
 pub struct Identity {
     pub principal: Principal,
     /// The identity policies, including those of the user's groups.
-    pub policies: Vec<Arc<NamedPolicy>>,
-    pub boundary: Option<Arc<NamedPolicy>>,
+    pub identity_policies: Vec<Arc<NamedPolicy>>,
+    pub permissions_boundary: Option<Arc<NamedPolicy>>,
     pub session_policies: Vec<Arc<NamedPolicy>>,
     /// The canonical id (an access key id) that is recorded as the owner of this identity's
     /// buckets. `None` for roles and for users created through the IAM API. Their buckets belong to
@@ -38,13 +38,13 @@ pub struct Identity {
 
 impl Identity {
     fn new(principal: Principal) -> Self {
-        let owner = principal.canonical_id.clone();
+        let bucket_owner_id = principal.canonical_id.clone();
         Self {
             principal,
-            policies: Vec::new(),
-            boundary: None,
+            identity_policies: Vec::new(),
+            permissions_boundary: None,
             session_policies: Vec::new(),
-            owner,
+            owner: bucket_owner_id,
         }
     }
 
@@ -52,8 +52,8 @@ impl Identity {
     pub(super) fn root(access_key: &str) -> Self {
         Self::new(Principal {
             kind: PrincipalKind::Root,
-            arn: format!("arn:aws:iam::{ACCOUNT}:root"),
-            role: None,
+            arn: format!("arn:aws:iam::{ACCOUNT_ID}:root"),
+            role_arn: None,
             issuer: None,
             id: access_key.to_owned(),
             name: None,
@@ -65,7 +65,7 @@ impl Identity {
         Self::new(Principal {
             kind: PrincipalKind::User,
             arn: user.arn(),
-            role: None,
+            role_arn: None,
             issuer: None,
             id: user.entity.id.clone(),
             name: Some(user.entity.name.clone()),
@@ -116,7 +116,7 @@ fn compile_identity_policy(name: String, text: &str) -> Option<Arc<NamedPolicy>>
 impl Directory {
     /// Returns the identity of a user or, for a role, the identity that a session of that role
     /// would have. Fails for groups, which are not principals.
-    pub fn identity(&self, holder: PolicyHolder<'_>) -> Result<Arc<Identity>, IamError> {
+    pub fn identity_for_holder(&self, holder: PolicyHolder<'_>) -> Result<Arc<Identity>, IamError> {
         let identity = match holder {
             PolicyHolder::User(name) => {
                 self.user(name)?;
@@ -158,8 +158,8 @@ impl Directory {
         }
         let boundary = self.compile_boundary(user.boundary.as_deref())?;
         Some(Identity {
-            policies,
-            boundary,
+            identity_policies: policies,
+            permissions_boundary: boundary,
             ..Identity::user(user)
         })
     }
@@ -169,7 +169,7 @@ impl Directory {
     pub fn principal_tags(&self, principal: &Principal) -> Option<&BTreeMap<String, String>> {
         let principal = principal.issuer.as_deref().unwrap_or(principal);
         let role_name = principal
-            .role
+            .role_arn
             .as_ref()
             .and_then(|arn| arn.rsplit('/').next());
         let entity = match (role_name, &principal.name) {
@@ -216,20 +216,20 @@ impl Directory {
 
     /// Returns the identity of a federated user. The federated user inherits the policies and
     /// buckets of its issuer (the user who requested the token).
-    fn federated_identity(&self, access_key: &str, name: &str) -> Option<Identity> {
-        let issuer = (*self.identity_for_key(access_key)?).clone();
+    fn federated_identity(&self, access_key: &str, federated_user_name: &str) -> Option<Identity> {
+        let issuer_identity = (*self.identity_for_key(access_key)?).clone();
         let principal = Principal {
             kind: PrincipalKind::FederatedUser,
-            arn: format!("arn:aws:sts::{ACCOUNT}:federated-user/{name}"),
-            role: None,
-            id: format!("{ACCOUNT}:{name}"),
+            arn: format!("arn:aws:sts::{ACCOUNT_ID}:federated-user/{federated_user_name}"),
+            role_arn: None,
+            id: format!("{ACCOUNT_ID}:{federated_user_name}"),
             name: None,
-            canonical_id: issuer.principal.canonical_id.clone(),
-            issuer: Some(Arc::new(issuer.principal.clone())),
+            canonical_id: issuer_identity.principal.canonical_id.clone(),
+            issuer: Some(Arc::new(issuer_identity.principal.clone())),
         };
         Some(Identity {
             principal,
-            ..issuer
+            ..issuer_identity
         })
     }
 
@@ -249,7 +249,7 @@ impl Directory {
             let principal = Principal {
                 kind: PrincipalKind::AssumedRole,
                 arn: String::new(),
-                role: Some(document.arn()),
+                role_arn: Some(document.arn()),
                 issuer: None,
                 id: String::new(),
                 name: None,
@@ -259,8 +259,8 @@ impl Directory {
                 self.compile_policies(&document.rights, &format!("role {}", document.entity.name))?;
             let boundary = self.compile_boundary(document.boundary.as_deref())?;
             Some(Arc::new(Identity {
-                policies,
-                boundary,
+                identity_policies: policies,
+                permissions_boundary: boundary,
                 ..Identity::new(principal)
             }))
         };
@@ -293,9 +293,9 @@ impl Directory {
         clippy::option_option,
         reason = "distinguishes an absent boundary from one that cannot be resolved"
     )]
-    fn compile_boundary(&self, arn: Option<&str>) -> Option<Option<Arc<NamedPolicy>>> {
-        match arn {
-            Some(arn) => self.compile_managed_policy(arn).map(Some),
+    fn compile_boundary(&self, boundary_arn: Option<&str>) -> Option<Option<Arc<NamedPolicy>>> {
+        match boundary_arn {
+            Some(boundary_arn) => self.compile_managed_policy(boundary_arn).map(Some),
             None => Some(None),
         }
     }

@@ -9,9 +9,9 @@ use tenfour_types::SharedMap;
 pub(super) struct MultiMap(SharedMap<(String, String), ()>);
 
 impl MultiMap {
-    pub(super) fn set(&mut self, key: &str, value: &str, is_present: bool) {
+    pub(super) fn set_pair_presence(&mut self, key: &str, value: &str, is_present: bool) {
         self.0
-            .set((key.to_owned(), value.to_owned()), is_present.then_some(()));
+            .insert_or_remove((key.to_owned(), value.to_owned()), is_present.then_some(()));
     }
 
     /// Returns the values related to `key`, in sorted order.
@@ -67,28 +67,36 @@ impl Indexes {
         })
     }
 
-    /// Whether `key` is a non-root access key that appears in no user's document.
-    pub(super) fn is_unlisted(&self, key: &Credential<'_>) -> bool {
-        !key.is_root && self.users_by_key.get(key.access_key).next().is_none()
+    /// Whether `credential` is a non-root access key that appears in no user's document.
+    pub(super) fn is_unlisted(&self, credential: &Credential<'_>) -> bool {
+        !credential.is_root
+            && self
+                .users_by_key
+                .get(credential.access_key)
+                .next()
+                .is_none()
     }
 
-    pub(super) fn update_user_indexes(&mut self, name: &str, user: &User, is_added: bool) {
-        user.all_access_keys()
-            .for_each(|access_key| self.users_by_key.set(access_key, name, is_added));
-        user.groups
-            .iter()
-            .for_each(|group| self.members_by_group.set(group, name, is_added));
+    pub(super) fn update_user_indexes(&mut self, user_name: &str, user: &User, is_added: bool) {
+        user.all_access_keys().for_each(|access_key| {
+            self.users_by_key
+                .set_pair_presence(access_key, user_name, is_added);
+        });
+        user.groups.iter().for_each(|group_name| {
+            self.members_by_group
+                .set_pair_presence(group_name, user_name, is_added);
+        });
         self.update_policy_usage(&user.rights, user.boundary.as_ref(), is_added);
     }
 
     pub(super) fn update_policy_usage(
         &mut self,
         policy_set: &PolicySet,
-        boundary: Option<&String>,
+        boundary_arn: Option<&String>,
         is_added: bool,
     ) {
         let attachments = policy_set.attached.iter().map(|arn| (arn, false));
-        for (arn, is_boundary) in attachments.chain(boundary.map(|arn| (arn, true))) {
+        for (arn, is_boundary) in attachments.chain(boundary_arn.map(|arn| (arn, true))) {
             let mut counts = self.policy_usage.get(arn).copied().unwrap_or_default();
             let count = if is_boundary {
                 &mut counts.1
@@ -101,7 +109,7 @@ impl Indexes {
                 count.saturating_sub(1)
             };
             self.policy_usage
-                .set(arn.clone(), (counts != (0, 0)).then_some(counts));
+                .insert_or_remove(arn.clone(), (counts != (0, 0)).then_some(counts));
         }
     }
 }

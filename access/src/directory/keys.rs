@@ -3,7 +3,7 @@
 //! `tenfour admin user add` can create a key that appears in no user's document. Such a key belongs
 //! to an *implicit user*, which has no stored document until the user is first modified.
 
-use super::changes::{Changes, CreationInfo, KeyChange};
+use super::changes::{AccessKeyChange, Changes, CreationInfo};
 use super::documents::{Entity, User};
 use super::error::IamError;
 use super::identity::Identity;
@@ -41,54 +41,67 @@ impl User {
 }
 
 impl Directory {
-    /// Assigns each access key to its user, creating implicit users where needed. `keys` must be
+    /// Assigns each access key to its user, creating implicit users where needed. `credentials` must be
     /// sorted.
     ///
     /// Name collisions are detected only within one call. Keys whose implicit users could get the
     /// same name must therefore be passed together.
-    pub(super) fn resolve_key_holders(&mut self, keys: &[Credential<'_>], indexes: &Indexes) {
+    pub(super) fn resolve_key_holders(
+        &mut self,
+        credentials: &[Credential<'_>],
+        indexes: &Indexes,
+    ) {
         let mut display_name_counts: BTreeMap<String, usize> = BTreeMap::new();
-        for key in keys.iter().filter(|key| indexes.is_unlisted(key)) {
+        for credential in credentials.iter().filter(|key| indexes.is_unlisted(key)) {
             *display_name_counts
-                .entry(key.display_name.to_ascii_lowercase())
+                .entry(credential.display_name.to_ascii_lowercase())
                 .or_default() += 1;
         }
-        for key in keys {
-            let name = key.display_name.to_ascii_lowercase();
-            let user_name = if key.is_root {
+        for credential in credentials {
+            let lowercase_display_name = credential.display_name.to_ascii_lowercase();
+            let user_name = if credential.is_root {
                 self.root_identities.insert(
-                    key.access_key.to_owned(),
-                    Arc::new(Identity::root(key.access_key)),
+                    credential.access_key.to_owned(),
+                    Arc::new(Identity::root(credential.access_key)),
                 );
                 None
-            } else if let Some(name) = indexes.users_by_key.get(key.access_key).last() {
-                Some(name.clone())
-            } else if indexes.unparsable_users.contains_key(&name) {
+            } else if let Some(lowercase_display_name) =
+                indexes.users_by_key.get(credential.access_key).last()
+            {
+                Some(lowercase_display_name.clone())
+            } else if indexes
+                .unparsable_users
+                .contains_key(&lowercase_display_name)
+            {
                 // The document of the user with this name is unparsable, so the key's permissions
                 // are unknown. Leave the key without a user, which makes it unusable.
                 continue;
             } else {
-                let is_name_unique =
-                    display_name_counts.get(&name) == Some(&1) && !self.users.contains_key(&name);
-                let can_use_display_name = is_name_unique && is_valid_user_name(key.display_name);
+                let is_name_unique = display_name_counts.get(&lowercase_display_name) == Some(&1)
+                    && !self.users.contains_key(&lowercase_display_name);
+                let can_use_display_name =
+                    is_name_unique && is_valid_user_name(credential.display_name);
                 Some(self.add_implicit_user(
                     if can_use_display_name {
-                        key.display_name
+                        credential.display_name
                     } else {
-                        key.access_key
+                        credential.access_key
                     },
-                    key.access_key,
+                    credential.access_key,
                 ))
             };
-            let user_entry = user_name.as_ref().and_then(|name| self.users.get(name));
-            let is_retired = user_entry
-                .is_some_and(|user_entry| user_entry.document.is_retired_key(key.access_key));
+            let user_entry = user_name
+                .as_ref()
+                .and_then(|lowercase_display_name| self.users.get(lowercase_display_name));
+            let is_retired = user_entry.is_some_and(|user_entry| {
+                user_entry.document.is_retired_key(credential.access_key)
+            });
             let key_holder = KeyHolder {
-                user: user_name,
-                is_enabled: key.is_enabled && !is_retired,
+                user_map_key: user_name,
+                is_enabled: credential.is_enabled && !is_retired,
             };
             self.key_holders
-                .insert(key.access_key.to_owned(), key_holder);
+                .insert(credential.access_key.to_owned(), key_holder);
         }
     }
 
@@ -125,13 +138,13 @@ impl Directory {
     pub fn user_for_key(&self, access_key: &str) -> Option<&User> {
         let key_holder = self.key_holders.get(access_key)?;
         self.users
-            .get(key_holder.user.as_ref()?)
+            .get(key_holder.user_map_key.as_ref()?)
             .map(|entry| &entry.document)
     }
 
     /// Returns the id that is recorded as the owner of buckets created with this key. Returns
     /// `None` for IAM users, whose buckets belong to root.
-    pub fn owner_id<'a>(&'a self, access_key: &'a str) -> Option<&'a str> {
+    pub fn bucket_owner_id<'a>(&'a self, access_key: &'a str) -> Option<&'a str> {
         self.user_for_key(access_key)
             .map_or(Some(access_key), |user| user.owner.as_deref())
     }
@@ -183,8 +196,10 @@ impl Directory {
             )));
         }
         user.keys.insert(access_key.to_owned(), creation.now_s);
-        Ok(Changes::put(&user)?
-            .and_change_key(access_key, KeyChange::Create(user.entity.name.clone())))
+        Ok(Changes::put(&user)?.and_change_access_key(
+            access_key,
+            AccessKeyChange::Create(user.entity.name.clone()),
+        ))
     }
 
     /// Enables or disables an access key.
@@ -195,7 +210,8 @@ impl Directory {
         is_enabled: bool,
     ) -> Result<Changes, IamError> {
         self.user_with_key(user_name, access_key)?;
-        Ok(Changes::default().and_change_key(access_key, KeyChange::SetEnabled(is_enabled)))
+        Ok(Changes::default()
+            .and_change_access_key(access_key, AccessKeyChange::SetEnabled(is_enabled)))
     }
 
     /// Removes an access key. If the key's id is the user's owner id, retires the key instead: the
@@ -221,11 +237,11 @@ impl Directory {
         }
         user.keys.remove(access_key);
         let change = if is_owner_id {
-            KeyChange::Retire
+            AccessKeyChange::Retire
         } else {
-            KeyChange::Remove
+            AccessKeyChange::Remove
         };
-        Ok(Changes::put(&user)?.and_change_key(access_key, change))
+        Ok(Changes::put(&user)?.and_change_access_key(access_key, change))
     }
 
     fn user_with_key(&self, user_name: &str, access_key: &str) -> Result<&User, IamError> {

@@ -22,7 +22,7 @@ mod tests;
 mod update;
 mod users;
 
-pub use changes::{Changes, CreationInfo, KeyChange};
+pub use changes::{AccessKeyChange, Changes, CreationInfo};
 pub use documents::{
     Account, Document, Entity, Group, ManagedPolicy, OidcProvider, PolicySet, PolicyVersion, Role,
     User, document_key,
@@ -70,15 +70,15 @@ type SnapshotToken = Arc<()>;
 struct CompiledCache<C>(RwLock<Option<(SnapshotToken, C)>>);
 
 impl<C: Clone> CompiledCache<C> {
-    fn get_or_init(&self, generation: &SnapshotToken, compile: impl FnOnce() -> C) -> C {
+    fn get_or_init(&self, snapshot_token: &SnapshotToken, compile: impl FnOnce() -> C) -> C {
         if let Some((cached_token, value)) = &*self.0.read().unwrap_or_else(PoisonError::into_inner)
-            && Arc::ptr_eq(cached_token, generation)
+            && Arc::ptr_eq(cached_token, snapshot_token)
         {
             return value.clone();
         }
         let value = compile();
         *self.0.write().unwrap_or_else(PoisonError::into_inner) =
-            Some((Arc::clone(generation), value.clone()));
+            Some((Arc::clone(snapshot_token), value.clone()));
         value
     }
 }
@@ -118,7 +118,7 @@ pub struct Directory {
 struct KeyHolder {
     /// Key of the user's entry in `Directory::users`, normally the user's name in lower case.
     /// `None` for root.
-    user: Option<String>,
+    user_map_key: Option<String>,
     is_enabled: bool,
 }
 
@@ -129,8 +129,8 @@ impl Directory {
             .key_holders
             .get(access_key)
             .filter(|key_holder| key_holder.is_enabled)?;
-        match &key_holder.user {
-            Some(user) => self.identity_for_user_name(user),
+        match &key_holder.user_map_key {
+            Some(user_map_key) => self.identity_for_user_name(user_map_key),
             None => self.root_identities.get(access_key).cloned(),
         }
     }

@@ -43,13 +43,13 @@ pub fn escape_unprintable(text: &str) -> Cow<'_, str> {
     Cow::Owned(escaped)
 }
 
-/// Validates a name. `parameter` is the request parameter to mention in the error message.
-pub fn check_name(parameter: &str, name: &str, max_len: usize) -> Result<(), IamError> {
+/// Validates a name. `parameter_name` is the request parameter to mention in the error message.
+pub fn check_name(parameter_name: &str, name: &str, max_len: usize) -> Result<(), IamError> {
     if is_valid_name(name, max_len) {
         return Ok(());
     }
     let message = format!(
-        "The specified value for {parameter} is invalid. It must contain only alphanumeric \
+        "The specified value for {parameter_name} is invalid. It must contain only alphanumeric \
          characters and/or the following: +=,.@_- and be 1 to {max_len} characters long"
     );
     Err(IamError::ValidationError(message))
@@ -77,13 +77,12 @@ pub fn check_tags(tags: &BTreeMap<String, String>) -> Result<(), IamError> {
     }
     let is_allowed_char =
         |character: char| character.is_alphanumeric() || " _.:/=+-@".contains(character);
-    let is_valid = |text: &str, max_len: usize| {
+    let is_valid_tag_text = |text: &str, max_len: usize| {
         text.chars().count() <= max_len && text.chars().all(is_allowed_char)
     };
-    match tags
-        .iter()
-        .find(|(key, value)| key.is_empty() || !is_valid(key, 128) || !is_valid(value, 256))
-    {
+    match tags.iter().find(|(key, value)| {
+        key.is_empty() || !is_valid_tag_text(key, 128) || !is_valid_tag_text(value, 256)
+    }) {
         Some((key, _)) => {
             let message = format!(
                 "The tag '{key}' is invalid: keys must have 1 to 128 characters and values at \
@@ -135,10 +134,11 @@ mod tests {
 
     #[test]
     fn invalid_or_excess_tags_are_rejected() {
-        let tags = |key: &str, value: &str| BTreeMap::from([(key.to_owned(), value.to_owned())]);
-        assert!(check_tags(&tags("team", "Büro 1/2")).is_ok());
-        assert!(check_tags(&tags("", "x")).is_err());
-        assert!(check_tags(&tags("a", "<b>")).is_err());
+        let single_tag =
+            |key: &str, value: &str| BTreeMap::from([(key.to_owned(), value.to_owned())]);
+        assert!(check_tags(&single_tag("team", "Büro 1/2")).is_ok());
+        assert!(check_tags(&single_tag("", "x")).is_err());
+        assert!(check_tags(&single_tag("a", "<b>")).is_err());
         let too_many_tags = (0..51)
             .map(|number| (number.to_string(), String::new()))
             .collect();

@@ -71,31 +71,37 @@ impl Directory {
         }
     }
 
-    pub fn inline_policy(&self, holder: PolicyHolder<'_>, name: &str) -> Result<&str, IamError> {
+    pub fn inline_policy(
+        &self,
+        holder: PolicyHolder<'_>,
+        policy_name: &str,
+    ) -> Result<&str, IamError> {
         let policy = self
             .policy_set_of(holder)?
             .inline
-            .get(name)
+            .get(policy_name)
             .map(String::as_str);
-        policy.ok_or_else(|| no_such_policy_error(holder, name))
+        policy.ok_or_else(|| no_such_policy_error(holder, policy_name))
     }
 
     /// Creates or replaces an inline policy.
     pub fn put_inline_policy(
         &self,
         holder: PolicyHolder<'_>,
-        name: &str,
+        policy_name: &str,
         text: &str,
     ) -> Result<Changes, IamError> {
-        names::check_name("policyName", name, GROUP_OR_POLICY_NAME_CHARS_MAX)?;
+        names::check_name("policyName", policy_name, GROUP_OR_POLICY_NAME_CHARS_MAX)?;
         self.update_policy_set(holder, |policy_set| {
             Policy::parse_identity(text)?;
-            policy_set.inline.insert(name.to_owned(), text.to_owned());
+            policy_set
+                .inline
+                .insert(policy_name.to_owned(), text.to_owned());
             let max_chars = holder.max_inline_policy_chars();
             if policy_set
                 .inline
                 .values()
-                .map(|text| limits::counted_chars(text))
+                .map(|text| limits::count_non_whitespace_chars(text))
                 .sum::<usize>()
                 > max_chars
             {
@@ -112,18 +118,24 @@ impl Directory {
     pub fn delete_inline_policy(
         &self,
         holder: PolicyHolder<'_>,
-        name: &str,
+        policy_name: &str,
     ) -> Result<Changes, IamError> {
-        self.update_policy_set(holder, |policy_set| match policy_set.inline.remove(name) {
-            Some(_) => Ok(()),
-            None => Err(no_such_policy_error(holder, name)),
+        self.update_policy_set(holder, |policy_set| {
+            match policy_set.inline.remove(policy_name) {
+                Some(_) => Ok(()),
+                None => Err(no_such_policy_error(holder, policy_name)),
+            }
         })
     }
 
-    pub fn attach_policy(&self, holder: PolicyHolder<'_>, arn: &str) -> Result<Changes, IamError> {
-        let arn = self.attachable_arn(arn)?;
+    pub fn attach_policy(
+        &self,
+        holder: PolicyHolder<'_>,
+        policy_arn: &str,
+    ) -> Result<Changes, IamError> {
+        let policy_arn = self.check_attachable_arn(policy_arn)?;
         self.update_policy_set(holder, |policy_set| {
-            policy_set.attached.insert(arn);
+            policy_set.attached.insert(policy_arn);
             if policy_set.attached.len() > ATTACHED_POLICIES_MAX {
                 return Err(IamError::quota_exceeded(
                     "PoliciesPerEntity",
@@ -134,21 +146,25 @@ impl Directory {
         })
     }
 
-    pub fn detach_policy(&self, holder: PolicyHolder<'_>, arn: &str) -> Result<Changes, IamError> {
+    pub fn detach_policy(
+        &self,
+        holder: PolicyHolder<'_>,
+        policy_arn: &str,
+    ) -> Result<Changes, IamError> {
         self.update_policy_set(holder, |policy_set| {
-            if policy_set.attached.remove(arn) {
+            if policy_set.attached.remove(policy_arn) {
                 return Ok(());
             }
             Err(IamError::NoSuchEntity(format!(
-                "Policy {arn} was not found."
+                "Policy {policy_arn} was not found."
             )))
         })
     }
 }
 
-fn no_such_policy_error(holder: PolicyHolder<'_>, name: &str) -> IamError {
+fn no_such_policy_error(holder: PolicyHolder<'_>, policy_name: &str) -> IamError {
     IamError::NoSuchEntity(format!(
-        "The {} policy with name {name} cannot be found.",
+        "The {} policy with name {policy_name} cannot be found.",
         holder.kind()
     ))
 }

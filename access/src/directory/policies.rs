@@ -9,7 +9,7 @@ use super::users::EntitySpec;
 use super::{Directory, PolicyEntry};
 use crate::builtin::{self, BuiltinPolicy};
 use crate::policy::limits;
-use crate::{ACCOUNT, Policy};
+use crate::{ACCOUNT_ID, Policy};
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
@@ -17,14 +17,14 @@ use std::sync::LazyLock;
 const VERSIONS_MAX: usize = 5;
 
 /// The built-in policies, converted to the same form as stored policies.
-static BUILTINS: LazyLock<Vec<PolicyEntry>> = LazyLock::new(|| {
+static BUILTIN_POLICY_ENTRIES: LazyLock<Vec<PolicyEntry>> = LazyLock::new(|| {
     builtin::all()
         .iter()
-        .map(|policy| builtin_document(policy).into())
+        .map(|policy| builtin_to_managed_policy(policy).into())
         .collect()
 });
 
-fn builtin_document(policy: &BuiltinPolicy) -> ManagedPolicy {
+fn builtin_to_managed_policy(policy: &BuiltinPolicy) -> ManagedPolicy {
     let entity = Entity {
         name: policy.name.to_owned(),
         path: "/".to_owned(),
@@ -46,7 +46,7 @@ fn builtin_document(policy: &BuiltinPolicy) -> ManagedPolicy {
 }
 
 fn check_policy_text(text: &str) -> Result<(), IamError> {
-    if limits::counted_chars(text) > limits::MANAGED_POLICY_CHARS_MAX {
+    if limits::count_non_whitespace_chars(text) > limits::MANAGED_POLICY_CHARS_MAX {
         return Err(IamError::quota_exceeded(
             "PolicySize",
             limits::MANAGED_POLICY_CHARS_MAX,
@@ -65,10 +65,12 @@ impl Directory {
     pub(super) fn policy_entry(&self, arn: &str) -> Option<&PolicyEntry> {
         let account_and_resource = arn.strip_prefix("arn:aws:iam::")?;
         if account_and_resource.starts_with("aws:") {
-            return BUILTINS.iter().find(|entry| entry.document.arn() == arn);
+            return BUILTIN_POLICY_ENTRIES
+                .iter()
+                .find(|entry| entry.document.arn() == arn);
         }
         let path_and_name = account_and_resource
-            .strip_prefix(ACCOUNT)?
+            .strip_prefix(ACCOUNT_ID)?
             .strip_prefix(":policy/")?;
         let name = path_and_name.rsplit('/').next()?.to_ascii_lowercase();
         self.policies
@@ -84,7 +86,7 @@ impl Directory {
     /// Returns the customer managed and built-in policies.
     pub fn all_managed_policies(&self) -> impl Iterator<Item = &ManagedPolicy> {
         self.customer_policies()
-            .chain(BUILTINS.iter().map(|entry| &entry.document))
+            .chain(BUILTIN_POLICY_ENTRIES.iter().map(|entry| &entry.document))
     }
 
     pub fn managed_policy(&self, arn: &str) -> Result<&ManagedPolicy, IamError> {
@@ -94,7 +96,7 @@ impl Directory {
     }
 
     /// Returns `arn` if it names an existing managed policy.
-    pub(super) fn attachable_arn(&self, arn: &str) -> Result<String, IamError> {
+    pub(super) fn check_attachable_arn(&self, arn: &str) -> Result<String, IamError> {
         if self.policy_entry(arn).is_none() {
             let message = format!("Policy {arn} does not exist or is not attachable.");
             return Err(IamError::NoSuchEntity(message));
@@ -188,14 +190,14 @@ impl Directory {
         &self,
         arn: &str,
         version_number: u32,
-        change_info: &CreationInfo,
+        creation: &CreationInfo,
     ) -> Result<Changes, IamError> {
         let mut policy = self.customer_policy(arn)?.clone();
         if !policy.versions.contains_key(&version_number) {
             return Err(no_such_version_error(arn, version_number));
         }
         policy.default = version_number;
-        policy.updated_s = change_info.now_s;
+        policy.updated_s = creation.now_s;
         Changes::put(&policy)
     }
 

@@ -6,8 +6,8 @@
 
 use super::Directory;
 use super::documents::{Document, PolicySet, Role};
-use crate::policy::{Finding, PolicyPrincipal, PrincipalIds};
-use crate::{ACCOUNT, Policy, PolicyError, principal};
+use crate::policy::{LintFinding, PolicyPrincipal, PrincipalIds};
+use crate::{ACCOUNT_ID, Policy, PolicyError, principal};
 use serde_json::Value;
 
 /// The result of resolving an ARN in a `Principal` element.
@@ -26,12 +26,12 @@ enum ResolvedPrincipal {
 impl Directory {
     fn resolve_principal(&self, arn: &str) -> ResolvedPrincipal {
         let mut parts = arn.splitn(6, ':').skip(4);
-        let (Some(ACCOUNT), Some(resource)) = (parts.next(), parts.next()) else {
+        let (Some(ACCOUNT_ID), Some(resource)) = (parts.next(), parts.next()) else {
             return ResolvedPrincipal::OtherAccount;
         };
-        let (kind, path) = resource.split_once('/').unwrap_or_default();
-        let name = path.rsplit('/').next().unwrap_or_default();
-        let arn_and_id = match kind {
+        let (resource_type, path_and_name) = resource.split_once('/').unwrap_or_default();
+        let name = path_and_name.rsplit('/').next().unwrap_or_default();
+        let arn_and_id = match resource_type {
             "user" => self
                 .user(name)
                 .ok()
@@ -41,7 +41,9 @@ impl Directory {
                 .ok()
                 .map(|role| (role.arn(), role.entity.id.clone())),
             "assumed-role" => {
-                let role = self.role(path.split('/').next().unwrap_or_default()).ok();
+                let role = self
+                    .role(path_and_name.split('/').next().unwrap_or_default())
+                    .ok();
                 role.map(|role| {
                     (
                         session_arn(role, name),
@@ -49,7 +51,7 @@ impl Directory {
                     )
                 })
             }
-            _ if arn == format!("arn:aws:sts::{ACCOUNT}:federated-user/{name}") => {
+            _ if arn == format!("arn:aws:sts::{ACCOUNT_ID}:federated-user/{name}") => {
                 return ResolvedPrincipal::FederatedUser;
             }
             _ => None,
@@ -63,20 +65,20 @@ impl Directory {
         }
     }
 
-    /// Returns the current ARN of the principal with unique id `id`, or `None` if the principal was
-    /// deleted. `arn` is the ARN that the principal had when the policy was stored.
-    fn current_arn(&self, arn: &str, id: &str) -> Option<String> {
-        if matches!(self.resolve_principal(arn), ResolvedPrincipal::Id(current_id) if current_id == id)
+    /// Returns the current ARN of the principal with unique id `unique_id`, or `None` if the principal was
+    /// deleted. `stored_arn` is the ARN that the principal had when the policy was stored.
+    fn current_arn(&self, stored_arn: &str, unique_id: &str) -> Option<String> {
+        if matches!(self.resolve_principal(stored_arn), ResolvedPrincipal::Id(current_id) if current_id == unique_id)
         {
-            return Some(arn.to_owned());
+            return Some(stored_arn.to_owned());
         }
         // Only users can be renamed, so roles need not be searched.
         self.users()
-            .find(|user| user.entity.id == id)
+            .find(|user| user.entity.id == unique_id)
             .map(Document::arn)
     }
 
-    fn is_canonical_id(&self, id: &str) -> bool {
+    fn is_known_canonical_id(&self, id: &str) -> bool {
         let has_canonical_id = |user: &super::User| user.owner.as_deref() == Some(id);
         self.root_identities.contains_key(id)
             || self.user_for_key(id).is_some_and(has_canonical_id)
@@ -99,16 +101,15 @@ impl Directory {
                 .current_arn(arn, id)
                 .is_none()
                 .then(|| format!("{arn} was deleted")),
-            PolicyPrincipal::Canonical(id) => {
-                (!self.is_canonical_id(id)).then(|| format!("no user has the canonical id {id}"))
-            }
+            PolicyPrincipal::CanonicalUser(id) => (!self.is_known_canonical_id(id))
+                .then(|| format!("no user has the canonical id {id}")),
             PolicyPrincipal::Federated(name) => {
                 let provider_exists = self
                     .providers()
                     .any(|provider| provider.name == **name || provider.arn() == **name);
                 (!provider_exists).then(|| format!("the identity provider {name} does not exist"))
             }
-            PolicyPrincipal::Service(name) => (**name != *principal::LOG_DELIVERY)
+            PolicyPrincipal::Service(name) => (**name != *principal::LOG_DELIVERY_SERVICE)
                 .then(|| format!("the service principal {name} is not supported")),
             PolicyPrincipal::OtherAccount(account) => {
                 Some(format!("account {account} is not this cluster's account"))
@@ -120,28 +121,31 @@ impl Directory {
     /// policy. Fails if an ARN in this account does not exactly match an existing user or role, or
     /// if a canonical id is unknown.
     pub fn bind_principals(&self, policy: &Policy) -> Result<PrincipalIds, PolicyError> {
-        let mut ids = PrincipalIds::new();
+        let mut ids_by_arn = PrincipalIds::new();
         for principal in policy.principals() {
             match principal {
                 PolicyPrincipal::Arn(arn) => match self.resolve_principal(arn) {
-                    ResolvedPrincipal::Id(id) => drop(ids.insert(arn.to_string(), id)),
+                    ResolvedPrincipal::Id(id) => drop(ids_by_arn.insert(arn.to_string(), id)),
                     ResolvedPrincipal::Missing(reason) => {
                         return Err(invalid_principal_error(&reason));
                     }
                     ResolvedPrincipal::FederatedUser | ResolvedPrincipal::OtherAccount => {}
                 },
-                PolicyPrincipal::Canonical(_) => self
+                PolicyPrincipal::CanonicalUser(_) => self
                     .unmatchable_reason(principal)
                     .map_or(Ok(()), |reason| Err(invalid_principal_error(&reason)))?,
                 _ => {}
             }
         }
-        Ok(ids)
+        Ok(ids_by_arn)
     }
 
     /// Like [`Self::bind_principals`], but also rejects principals of other accounts. S3 rejects a
     /// bucket policy that names a nonexistent account, and the cluster has only one account.
-    pub fn bind_bucket_policy(&self, policy: &Policy) -> Result<PrincipalIds, PolicyError> {
+    pub fn bind_bucket_policy_principals(
+        &self,
+        policy: &Policy,
+    ) -> Result<PrincipalIds, PolicyError> {
         let mut arn_or_account_principals = policy.principals().filter(|principal| {
             matches!(
                 principal,
@@ -158,8 +162,12 @@ impl Directory {
     /// principals with their unique ids. Showing the old ARNs would be unsafe: if a client wrote
     /// the policy back, an old ARN could resolve to a different principal that has since taken the
     /// name.
-    pub fn render_with_current_principals(&self, text: &str, ids: &PrincipalIds) -> String {
-        let current_arns = ids.iter().map(|(arn, id)| {
+    pub fn render_with_current_principals(
+        &self,
+        policy_text: &str,
+        ids_by_arn: &PrincipalIds,
+    ) -> String {
+        let current_arns = ids_by_arn.iter().map(|(arn, id)| {
             (
                 arn.clone(),
                 self.current_arn(arn, id).unwrap_or_else(|| id.clone()),
@@ -171,10 +179,10 @@ impl Directory {
         let json = if changed_arns.is_empty() {
             None
         } else {
-            serde_json::from_str::<Value>(text).ok()
+            serde_json::from_str::<Value>(policy_text).ok()
         };
         let Some(mut json) = json else {
-            return text.to_owned();
+            return policy_text.to_owned();
         };
         for statement in json
             .get_mut("Statement")
@@ -199,15 +207,15 @@ impl Directory {
         json.to_string()
     }
 
-    /// Returns a finding for each statement of `policy` that has no effect. A parse error yields a
+    /// Returns a finding for each statement of `parse_result` that has no effect. A parse error yields a
     /// single finding for the whole policy.
-    pub fn findings(&self, policy: Result<Policy, PolicyError>) -> Vec<Finding> {
-        match policy {
-            Ok(policy) => policy.findings(|principal| self.unmatchable_reason(principal)),
+    pub fn lint_policy(&self, parse_result: Result<Policy, PolicyError>) -> Vec<LintFinding> {
+        match parse_result {
+            Ok(parse_result) => parse_result.lint(|principal| self.unmatchable_reason(principal)),
             Err(error) => {
                 let problem = format!("the policy cannot be parsed: {error}");
-                vec![Finding {
-                    statement: "every statement".to_owned(),
+                vec![LintFinding {
+                    statement_label: "every statement".to_owned(),
                     is_deny: true,
                     problem,
                 }]
@@ -217,13 +225,13 @@ impl Directory {
 
     /// Lints all inline, customer managed and trust policies. Returns each finding with a
     /// description of the policy that it is about.
-    pub fn lint_all_policies(&self) -> Vec<(String, Finding)> {
+    pub fn lint_all_policies(&self) -> Vec<(String, LintFinding)> {
         let mut findings = Vec::new();
-        let mut add_findings = |name: String, policy| {
+        let mut add_findings = |policy_description: String, policy| {
             findings.extend(
-                self.findings(policy)
+                self.lint_policy(policy)
                     .into_iter()
-                    .map(|finding| (name.clone(), finding)),
+                    .map(|finding| (policy_description.clone(), finding)),
             );
         };
         let users = self.users().map(|user| ("user", user.name(), &user.rights));
@@ -232,7 +240,7 @@ impl Directory {
             .map(|group| ("group", group.name(), &group.rights));
         let roles = self.roles().map(|role| ("role", role.name(), &role.rights));
         for (
-            kind,
+            holder_type,
             holder_name,
             PolicySet {
                 inline: inline_policies,
@@ -240,9 +248,9 @@ impl Directory {
             },
         ) in users.chain(groups).chain(roles)
         {
-            for (name, text) in inline_policies {
+            for (policy_name, text) in inline_policies {
                 add_findings(
-                    format!("policy {name} of {kind} {holder_name}"),
+                    format!("policy {policy_name} of {holder_type} {holder_name}"),
                     Policy::parse_identity(text),
                 );
             }
@@ -272,7 +280,7 @@ impl Role {
 
 pub(super) fn session_arn(role: &Role, session_name: &str) -> String {
     format!(
-        "arn:aws:sts::{ACCOUNT}:assumed-role/{}/{session_name}",
+        "arn:aws:sts::{ACCOUNT_ID}:assumed-role/{}/{session_name}",
         role.entity.name
     )
 }

@@ -26,7 +26,7 @@ pub struct RoleUpdate<'a> {
 impl RoleUpdate<'_> {
     fn apply_to(self, directory: &Directory, role: &mut Role) -> Result<(), IamError> {
         if let Some(trust_policy) = self.trust_policy {
-            if limits::counted_chars(trust_policy) > limits::TRUST_POLICY_CHARS_MAX {
+            if limits::count_non_whitespace_chars(trust_policy) > limits::TRUST_POLICY_CHARS_MAX {
                 return Err(IamError::quota_exceeded(
                     "ACLSizePerRole",
                     limits::TRUST_POLICY_CHARS_MAX,
@@ -87,7 +87,7 @@ impl Directory {
     pub fn create_role(
         &self,
         spec: EntitySpec<'_>,
-        boundary: Option<&str>,
+        boundary_arn: Option<&str>,
         initial_fields: RoleUpdate<'_>,
         creation: &CreationInfo,
     ) -> Result<(Changes, Role), IamError> {
@@ -96,10 +96,12 @@ impl Directory {
             let message = format!("Role with name {} already exists.", entity.name);
             return Err(IamError::EntityAlreadyExists(message));
         }
-        let boundary = boundary.map(|arn| self.attachable_arn(arn)).transpose()?;
+        let boundary_arn = boundary_arn
+            .map(|arn| self.check_attachable_arn(arn))
+            .transpose()?;
         let mut role = Role {
             entity,
-            boundary,
+            boundary: boundary_arn,
             session_s_max: *SESSION_DURATION_RANGE_S.start(),
             ..Role::default()
         };
@@ -128,10 +130,12 @@ impl Directory {
     pub fn set_role_boundary(
         &self,
         name: &str,
-        boundary: Option<&str>,
+        boundary_arn: Option<&str>,
     ) -> Result<Changes, IamError> {
         let mut role = self.role(name)?.clone();
-        role.boundary = boundary.map(|arn| self.attachable_arn(arn)).transpose()?;
+        role.boundary = boundary_arn
+            .map(|arn| self.check_attachable_arn(arn))
+            .transpose()?;
         Changes::put(&role)
     }
 

@@ -29,7 +29,7 @@ impl MockStore {
         }
     }
 
-    fn directory(&self) -> Directory {
+    fn load_directory(&self) -> Directory {
         let keys = self
             .keys
             .iter()
@@ -46,37 +46,40 @@ impl MockStore {
         self.last_creation_id += 1;
         CreationInfo {
             now_s: 7,
-            id: format!("{:017}", self.last_creation_id),
+            unique_id: format!("{:017}", self.last_creation_id),
         }
     }
 
-    fn apply(&mut self, changes: Changes) {
+    fn apply_changes(&mut self, changes: Changes) {
         for (document_name, text) in changes.documents {
             match text {
                 Some(text) => drop(self.documents.insert(document_name, text)),
                 None => drop(self.documents.remove(&document_name)),
             }
         }
-        for (key, change) in changes.access_keys {
+        for (access_key, change) in changes.access_keys {
             match change {
-                KeyChange::Create(display_name) => {
-                    drop(self.keys.insert(key, (display_name, true)));
+                AccessKeyChange::Create(display_name) => {
+                    drop(self.keys.insert(access_key, (display_name, true)));
                 }
-                KeyChange::Remove => drop(self.keys.remove(&key)),
-                KeyChange::Retire => self.keys.get_mut(&key).unwrap().1 = false,
-                KeyChange::SetEnabled(is_enabled) => {
-                    self.keys.get_mut(&key).unwrap().1 = is_enabled;
+                AccessKeyChange::Remove => drop(self.keys.remove(&access_key)),
+                AccessKeyChange::Retire => self.keys.get_mut(&access_key).unwrap().1 = false,
+                AccessKeyChange::SetEnabled(is_enabled) => {
+                    self.keys.get_mut(&access_key).unwrap().1 = is_enabled;
                 }
-                KeyChange::RenameUser(display_name) => {
-                    self.keys.get_mut(&key).unwrap().0 = display_name;
+                AccessKeyChange::RenameUser(display_name) => {
+                    self.keys.get_mut(&access_key).unwrap().0 = display_name;
                 }
             }
         }
     }
 
-    fn commit(&mut self, build_changes: impl FnOnce(&Directory) -> Result<Changes, IamError>) {
-        let changes = build_changes(&self.directory()).unwrap();
-        self.apply(changes);
+    fn compute_and_apply(
+        &mut self,
+        build_changes: impl FnOnce(&Directory) -> Result<Changes, IamError>,
+    ) {
+        let changes = build_changes(&self.load_directory()).unwrap();
+        self.apply_changes(changes);
     }
 
     fn create_user(&mut self, name: &str, access_key: &str) {
@@ -85,12 +88,12 @@ impl MockStore {
             name,
             ..EntitySpec::default()
         };
-        self.commit(|directory| Ok(directory.create_user(spec, None, &creation)?.0));
-        self.commit(|directory| directory.create_key(name, access_key, &creation));
+        self.compute_and_apply(|directory| Ok(directory.create_user(spec, None, &creation)?.0));
+        self.compute_and_apply(|directory| directory.create_key(name, access_key, &creation));
     }
 
-    fn may_read(&self, access_key: &str) -> bool {
-        let Some(identity) = self.directory().identity_for_key(access_key) else {
+    fn key_may_read(&self, access_key: &str) -> bool {
+        let Some(identity) = self.load_directory().identity_for_key(access_key) else {
             return false;
         };
         identity_may_read(&identity)
@@ -99,16 +102,16 @@ impl MockStore {
 
 fn identity_may_read(identity: &Identity) -> bool {
     let Identity {
-        policies,
-        boundary,
-        session_policies: session,
+        identity_policies: policies,
+        permissions_boundary: boundary,
+        session_policies,
         principal,
         ..
     } = identity;
     let applicable_policies = ApplicablePolicies {
-        identity: policies,
-        boundary: boundary.as_deref(),
-        session,
+        identity_policies: policies,
+        permissions_boundary: boundary.as_deref(),
+        session: session_policies,
         ..ApplicablePolicies::default()
     };
     let context = Context::default();
@@ -130,15 +133,18 @@ fn implicit_user_takes_its_display_name_only_if_valid_and_unique() {
         ("C", "Bob"),
         ("D", "not a name"),
     ]);
-    let directory = store.directory();
+    let directory = store.load_directory();
     let names: Vec<&str> = directory
         .users()
         .map(|user| user.entity.name.as_str())
         .collect();
     assert_eq!(names, ["ann", "B", "C", "D"]);
-    let ann = directory.identity_for_key("A").unwrap();
+    let ann_identity = directory.identity_for_key("A").unwrap();
     assert_eq!(
-        (ann.owner.as_deref(), ann.principal.arn.as_str()),
+        (
+            ann_identity.owner.as_deref(),
+            ann_identity.principal.arn.as_str()
+        ),
         (Some("A"), "arn:aws:iam::000000000000:user/ann")
     );
     assert_eq!(
@@ -151,25 +157,25 @@ fn implicit_user_takes_its_display_name_only_if_valid_and_unique() {
 #[test]
 fn persisted_user_keeps_its_name_when_a_new_key_has_the_same_display_name() {
     let mut store = MockStore::with_keys(&[("root", "root"), ("A", "ann")]);
-    store.commit(|directory| directory.persist_user("ann"));
+    store.compute_and_apply(|directory| directory.persist_user("ann"));
     store.keys.insert("B".to_owned(), ("ann".to_owned(), true));
-    let directory = store.directory();
-    let (original_user, colliding_user) = (
+    let directory = store.load_directory();
+    let (original_identity, colliding_identity) = (
         directory.identity_for_key("A").unwrap(),
         directory.identity_for_key("B").unwrap(),
     );
     assert_eq!(
-        original_user.principal.arn,
+        original_identity.principal.arn,
         "arn:aws:iam::000000000000:user/ann"
     );
     assert_eq!(
-        colliding_user.principal.arn,
+        colliding_identity.principal.arn,
         "arn:aws:iam::000000000000:user/B"
     );
     assert_eq!(
         (
-            original_user.owner.as_deref(),
-            colliding_user.owner.as_deref()
+            original_identity.owner.as_deref(),
+            colliding_identity.owner.as_deref()
         ),
         (Some("A"), Some("B"))
     );
@@ -179,29 +185,34 @@ fn persisted_user_keeps_its_name_when_a_new_key_has_the_same_display_name() {
 fn user_and_group_policies_apply() {
     let mut store = MockStore::with_keys(&[("root", "root")]);
     store.create_user("ann", "A");
-    assert!(!store.may_read("A"));
-    assert_eq!(store.directory().identity_for_key("A").unwrap().owner, None);
+    assert!(!store.key_may_read("A"));
+    assert_eq!(
+        store.load_directory().identity_for_key("A").unwrap().owner,
+        None
+    );
     let creation = store.next_creation_info();
     let spec = EntitySpec {
         name: "Readers",
         ..EntitySpec::default()
     };
-    store.commit(|directory| Ok(directory.create_group(spec, &creation)?.0));
-    store.commit(|directory| {
+    store.compute_and_apply(|directory| Ok(directory.create_group(spec, &creation)?.0));
+    store.compute_and_apply(|directory| {
         directory.put_inline_policy(PolicyHolder::Group("readers"), "p", READ_POLICY)
     });
-    store.commit(|directory| directory.set_membership("ANN", "READERS", true));
-    assert!(store.may_read("A"));
-    store.commit(|directory| directory.update_group("readers", Some("others"), None));
-    assert!(store.may_read("A") && store.directory().group("readers").is_err());
-    store.commit(|directory| {
+    store.compute_and_apply(|directory| directory.set_group_membership("ANN", "READERS", true));
+    assert!(store.key_may_read("A"));
+    store.compute_and_apply(|directory| directory.update_group("readers", Some("others"), None));
+    assert!(store.key_may_read("A") && store.load_directory().group("readers").is_err());
+    store.compute_and_apply(|directory| {
         directory.put_inline_policy(PolicyHolder::User("ann"), "p", DENY_POLICY)
     });
-    assert!(!store.may_read("A"));
-    store.commit(|directory| directory.delete_inline_policy(PolicyHolder::User("ann"), "p"));
-    store.commit(|directory| directory.set_key_enabled("ann", "A", false));
-    assert!(!store.may_read("A"));
-    let error = store.directory().delete_group("others").unwrap_err();
+    assert!(!store.key_may_read("A"));
+    store.compute_and_apply(|directory| {
+        directory.delete_inline_policy(PolicyHolder::User("ann"), "p")
+    });
+    store.compute_and_apply(|directory| directory.set_key_enabled("ann", "A", false));
+    assert!(!store.key_may_read("A"));
+    let error = store.load_directory().delete_group("others").unwrap_err();
     assert_eq!(error.code(), "DeleteConflict");
 }
 
@@ -209,10 +220,10 @@ fn user_and_group_policies_apply() {
 fn unparsable_policy_denies_access() {
     let mut store = MockStore::with_keys(&[("root", "root"), ("B", "bob")]);
     store.create_user("ann", "A");
-    store.commit(|directory| {
+    store.compute_and_apply(|directory| {
         directory.put_inline_policy(PolicyHolder::User("ann"), "read", READ_POLICY)
     });
-    assert!(store.may_read("A"));
+    assert!(store.key_may_read("A"));
     let original_document = store.documents["user/ann"].clone();
     // Add an inline policy with an unknown future `Version`. That policy cannot be parsed and might
     // contain a deny statement, so all access must be denied.
@@ -224,18 +235,18 @@ fn unparsable_policy_denies_access() {
     store
         .documents
         .insert("user/ann".into(), future_format_document);
-    assert!(!store.may_read("A"));
+    assert!(!store.key_may_read("A"));
     store.documents.insert("user/ann".into(), "{".into());
     assert!(
-        store.directory().identity_for_key("A").is_none(),
+        store.load_directory().identity_for_key("A").is_none(),
         "an access key whose user document is unparsable must not resolve to an implicit user"
     );
-    assert!(store.directory().identity_for_key("B").is_some());
+    assert!(store.load_directory().identity_for_key("B").is_some());
     store.documents.insert(
         "user/ann".into(),
         original_document.replace(r#""attached":[]"#, r#""attached":["gone"]"#),
     );
-    assert!(!store.may_read("A"));
+    assert!(!store.key_may_read("A"));
 }
 
 #[test]
@@ -248,37 +259,39 @@ fn permissions_boundary_limits_access_and_its_policy_cannot_be_deleted() {
         path: Some("/x/"),
         ..EntitySpec::default()
     };
-    store.commit(|directory| {
+    store.compute_and_apply(|directory| {
         Ok(directory
             .create_policy(spec, None, DENY_POLICY, &creation)?
             .0)
     });
     let deny_policy_arn = "arn:aws:iam::000000000000:policy/x/deny";
     let read_only_arn = "arn:aws:iam::aws:policy/AmazonS3ReadOnlyAccess";
-    store.commit(|directory| directory.attach_policy(PolicyHolder::User("ann"), read_only_arn));
-    assert!(store.may_read("A"));
-    store.commit(|directory| directory.set_user_boundary("ann", Some(deny_policy_arn)));
-    assert!(!store.may_read("A"));
+    store.compute_and_apply(|directory| {
+        directory.attach_policy(PolicyHolder::User("ann"), read_only_arn)
+    });
+    assert!(store.key_may_read("A"));
+    store.compute_and_apply(|directory| directory.set_user_boundary("ann", Some(deny_policy_arn)));
+    assert!(!store.key_may_read("A"));
     assert_eq!(
         store
-            .directory()
+            .load_directory()
             .delete_policy(deny_policy_arn)
             .unwrap_err()
             .code(),
         "DeleteConflict"
     );
-    store.commit(|directory| {
+    store.compute_and_apply(|directory| {
         Ok(directory
             .add_policy_version(deny_policy_arn, READ_POLICY, true, &creation)?
             .0)
     });
-    assert!(store.may_read("A"));
-    store.commit(|directory| directory.set_user_boundary("ann", None));
-    store.commit(|directory| directory.delete_policy_version(deny_policy_arn, 1));
-    store.commit(|directory| directory.delete_policy(deny_policy_arn));
+    assert!(store.key_may_read("A"));
+    store.compute_and_apply(|directory| directory.set_user_boundary("ann", None));
+    store.compute_and_apply(|directory| directory.delete_policy_version(deny_policy_arn, 1));
+    store.compute_and_apply(|directory| directory.delete_policy(deny_policy_arn));
     assert_eq!(
         store
-            .directory()
+            .load_directory()
             .delete_policy(read_only_arn)
             .unwrap_err()
             .code(),
@@ -290,10 +303,10 @@ fn permissions_boundary_limits_access_and_its_policy_cannot_be_deleted() {
 fn owner_keeps_buckets_after_key_rotation() {
     let mut store = MockStore::with_keys(&[("root", "root"), ("A", "ann")]);
     let creation = store.next_creation_info();
-    store.commit(|directory| directory.create_key("ann", "A2", &creation));
+    store.compute_and_apply(|directory| directory.create_key("ann", "A2", &creation));
     assert_eq!(
         store
-            .directory()
+            .load_directory()
             .identity_for_key("A2")
             .unwrap()
             .owner
@@ -301,22 +314,22 @@ fn owner_keeps_buckets_after_key_rotation() {
         Some("A")
     );
     let error = store
-        .directory()
+        .load_directory()
         .create_key("ann", "A3", &creation)
         .unwrap_err();
     assert_eq!(error.code(), "LimitExceeded");
     assert_eq!(
         store
-            .directory()
+            .load_directory()
             .remove_key("ann", "A2", true)
             .unwrap_err()
             .code(),
         "DeleteConflict"
     );
-    store.commit(|directory| directory.remove_key("ann", "A", true));
+    store.compute_and_apply(|directory| directory.remove_key("ann", "A", true));
     assert_eq!(
         store
-            .directory()
+            .load_directory()
             .identity_for_key("A2")
             .unwrap()
             .owner
@@ -325,16 +338,20 @@ fn owner_keeps_buckets_after_key_rotation() {
     );
     store.keys.get_mut("A").unwrap().1 = true;
     assert!(
-        store.directory().identity_for_key("A").is_none(),
+        store.load_directory().identity_for_key("A").is_none(),
         "a retired key must stay unusable even if it is re-enabled"
     );
-    store.commit(|directory| directory.update_user("ann", Some("anna"), None));
+    store.compute_and_apply(|directory| directory.update_user("ann", Some("anna"), None));
     assert_eq!(store.keys["A2"].0, "anna");
     assert_eq!(
-        store.directory().delete_user("anna").unwrap_err().code(),
+        store
+            .load_directory()
+            .delete_user("anna")
+            .unwrap_err()
+            .code(),
         "DeleteConflict"
     );
-    store.commit(|directory| directory.force_delete_user("anna"));
+    store.compute_and_apply(|directory| directory.force_delete_user("anna"));
     assert!(
         store.documents.is_empty()
             && !store.keys.contains_key("A2")
@@ -355,26 +372,37 @@ fn deleting_role_ends_its_sessions() {
             name: "Job",
             ..EntitySpec::default()
         };
-        store.commit(|directory| Ok(directory.create_role(spec, None, update, &creation)?.0));
-        store.commit(|directory| {
+        store.compute_and_apply(|directory| {
+            Ok(directory.create_role(spec, None, update, &creation)?.0)
+        });
+        store.compute_and_apply(|directory| {
             directory.put_inline_policy(PolicyHolder::Role("job"), "p", READ_POLICY)
         });
     };
     create_role(&mut store);
-    let role_id = store.directory().role("job").unwrap().entity.id.clone();
-    let role_session = |policies: &[&str]| Session {
+    let role_id = store
+        .load_directory()
+        .role("job")
+        .unwrap()
+        .entity
+        .id
+        .clone();
+    let role_session = |session_policies: &[&str]| Session {
         access_key: "ASIA".into(),
         subject: SessionSubject::Role {
             role: "Job".into(),
             id: role_id.clone(),
             name: "run-1".into(),
         },
-        policies: policies.iter().map(|policy| (*policy).to_owned()).collect(),
+        policies: session_policies
+            .iter()
+            .map(|policy| (*policy).to_owned())
+            .collect(),
         context: Vec::new(),
         issued_s: 0,
         expires_s: 0,
     };
-    let directory = store.directory();
+    let directory = store.load_directory();
     let identity = directory.identity_for_session(&role_session(&[])).unwrap();
     assert_eq!(
         identity.principal.arn,
@@ -392,12 +420,14 @@ fn deleting_role_ends_its_sessions() {
         directory.delete_role("job").unwrap_err().code(),
         "DeleteConflict"
     );
-    store.commit(|directory| directory.delete_inline_policy(PolicyHolder::Role("job"), "p"));
-    store.commit(|directory| directory.delete_role("job"));
+    store.compute_and_apply(|directory| {
+        directory.delete_inline_policy(PolicyHolder::Role("job"), "p")
+    });
+    store.compute_and_apply(|directory| directory.delete_role("job"));
     create_role(&mut store);
     assert!(
         store
-            .directory()
+            .load_directory()
             .identity_for_session(&role_session(&[]))
             .is_none(),
         "a recreated role must not make old sessions valid again"
@@ -407,21 +437,24 @@ fn deleting_role_ends_its_sessions() {
 #[test]
 fn federated_user_is_limited_by_issuer_and_session_policies() {
     let mut store = MockStore::with_keys(&[("root", "root"), ("alice", "alice")]);
-    store.commit(|directory| {
+    store.compute_and_apply(|directory| {
         directory.put_inline_policy(PolicyHolder::User("alice"), "p", READ_POLICY)
     });
-    let directory = store.directory();
-    let session_identity = |access_key: &str, policies: &[&str]| {
+    let directory = store.load_directory();
+    let session_identity = |access_key: &str, session_policies: &[&str]| {
         let (access_key, secret_digest, name) =
             (access_key.to_owned(), String::new(), "page".to_owned());
         let session = Session {
-            access_key: format!("ASIA{access_key}{}", policies.len()),
+            access_key: format!("ASIA{access_key}{}", session_policies.len()),
             subject: SessionSubject::Federated {
                 access_key,
                 secret_digest,
                 name,
             },
-            policies: policies.iter().map(|policy| (*policy).to_owned()).collect(),
+            policies: session_policies
+                .iter()
+                .map(|policy| (*policy).to_owned())
+                .collect(),
             context: Vec::new(),
             issued_s: 0,
             expires_s: 0,
@@ -468,10 +501,10 @@ fn identity_providers_are_named_by_their_issuer() {
             &creation,
         )
     };
-    store.commit(|directory| {
+    store.compute_and_apply(|directory| {
         Ok(create_provider(directory, "https://login.example.org/realms/lab/")?.0)
     });
-    let directory = store.directory();
+    let directory = store.load_directory();
     let arn = "arn:aws:iam::000000000000:oidc-provider/login.example.org/realms/lab";
     assert_eq!(
         directory.provider(arn).unwrap().url,

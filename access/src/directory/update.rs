@@ -13,8 +13,8 @@ use std::collections::BTreeSet;
 
 /// An access key that is in no user's document gets an *implicit user*. Returns the two names that
 /// this user could get, in lower case: the key's display name and its id.
-fn candidate_user_names(key: Credential<'_>) -> [String; 2] {
-    [key.display_name, key.access_key].map(str::to_ascii_lowercase)
+fn candidate_user_names(credential: Credential<'_>) -> [String; 2] {
+    [credential.display_name, credential.access_key].map(str::to_ascii_lowercase)
 }
 
 /// Parses a document. Returns `None` if it was removed or cannot be parsed.
@@ -25,23 +25,26 @@ fn parse_document<D: Document>(text: Option<&str>) -> Option<D> {
 impl Directory {
     /// Builds a directory from all of the cluster's access keys and IAM documents.
     pub fn load<'a>(
-        keys: impl Iterator<Item = Credential<'a>>,
+        credentials: impl Iterator<Item = Credential<'a>>,
         documents: impl IntoIterator<Item = (&'a String, &'a String)>,
     ) -> Self {
         let documents = documents
             .into_iter()
             .map(|(name, text)| (name.as_str(), Some(text.as_str())));
-        Self::default().with_updates(keys.map(|key| (key.access_key, Some(key))), documents)
+        Self::default().with_updates(
+            credentials.map(|credential| (credential.access_key, Some(credential))),
+            documents,
+        )
     }
 
     /// Returns a new snapshot in which the given access keys and documents are replaced, or removed
     /// where the value is `None`. Each key or document may be listed only once.
     pub fn with_updates<'a>(
         &self,
-        keys: impl Iterator<Item = (&'a str, Option<Credential<'a>>)>,
-        documents: impl Iterator<Item = (&'a str, Option<&'a str>)>,
+        key_updates: impl Iterator<Item = (&'a str, Option<Credential<'a>>)>,
+        document_updates: impl Iterator<Item = (&'a str, Option<&'a str>)>,
     ) -> Self {
-        let mut directory = Self {
+        let mut new_directory = Self {
             users: self.users.clone(),
             groups: self.groups.clone(),
             roles: self.roles.clone(),
@@ -54,36 +57,39 @@ impl Directory {
             ..Self::default()
         };
         let mut changed_users = Vec::new();
-        for (document_name, text) in documents {
+        for (document_name, text) in document_updates {
             match document_name.split_once('/') {
                 Some((User::KIND, name)) => {
                     changed_users.push((name, parse_document::<User>(text), text.is_some()));
                 }
-                Some((Group::KIND, name)) => directory.set_group(name, parse_document(text)),
-                Some((Role::KIND, name)) => directory.set_role(name, parse_document(text)),
+                Some((Group::KIND, name)) => new_directory.set_group(name, parse_document(text)),
+                Some((Role::KIND, name)) => new_directory.set_role(name, parse_document(text)),
                 Some((ManagedPolicy::KIND, name)) => {
-                    directory.policies.set(
+                    new_directory.policies.insert_or_remove(
                         name.to_owned(),
                         parse_document::<ManagedPolicy>(text).map(DocumentEntry::from),
                     );
                 }
                 Some((OidcProvider::KIND, name)) => {
-                    directory
+                    new_directory
                         .providers
-                        .set(name.to_owned(), parse_document(text));
+                        .insert_or_remove(name.to_owned(), parse_document(text));
                 }
                 _ if document_name == document_key::<Account>("settings") => {
-                    directory.account = parse_document(text).unwrap_or_default();
+                    new_directory.account = parse_document(text).unwrap_or_default();
                 }
                 _ => {}
             }
         }
 
-        let keys: Vec<_> = keys.collect();
-        let mut changed_keys: Vec<&str> = keys.iter().map(|(access_key, _)| *access_key).collect();
-        let mut changed_names: Vec<String> = keys
+        let key_updates: Vec<_> = key_updates.collect();
+        let mut changed_keys: Vec<&str> = key_updates
             .iter()
-            .filter_map(|(_, key)| *key)
+            .map(|(access_key, _)| *access_key)
+            .collect();
+        let mut changed_user_names: Vec<String> = key_updates
+            .iter()
+            .filter_map(|(_, credential)| *credential)
             .flat_map(candidate_user_names)
             .collect();
         for (name, user, _) in &changed_users {
@@ -95,22 +101,22 @@ impl Directory {
                     .flat_map(User::all_access_keys)
                     .map(String::as_str),
             );
-            changed_names.push((*name).to_owned());
+            changed_user_names.push((*name).to_owned());
         }
-        let affected_keys = self.find_affected_keys(changed_keys, changed_names);
+        let affected_keys = self.find_affected_keys(changed_keys, changed_user_names);
 
         affected_keys
             .iter()
-            .for_each(|access_key| directory.unassign_key(access_key));
+            .for_each(|access_key| new_directory.unassign_key(access_key));
         for (name, user, has_document) in changed_users {
-            directory.indexes.unparsable_users.set(
+            new_directory.indexes.unparsable_users.insert_or_remove(
                 name.to_owned(),
                 (has_document && user.is_none()).then_some(()),
             );
-            directory.set_user(name, user);
+            new_directory.set_user(name, user);
         }
-        for (access_key, key) in keys {
-            let stored_credential = key.map(
+        for (access_key, credential) in key_updates {
+            let stored_credential = credential.map(
                 |Credential {
                      display_name,
                      is_enabled,
@@ -122,13 +128,13 @@ impl Directory {
                     is_root,
                 },
             );
-            directory
+            new_directory
                 .indexes
                 .credentials
-                .set(access_key.to_owned(), stored_credential);
+                .insert_or_remove(access_key.to_owned(), stored_credential);
         }
-        directory.assign_keys_to_users(&affected_keys);
-        directory
+        new_directory.assign_keys_to_users(&affected_keys);
+        new_directory
     }
 
     /// Returns the access keys that may belong to a different user after the given keys and user
@@ -184,24 +190,26 @@ impl Directory {
         {
             self.indexes
                 .unlisted_keys_by_name
-                .set(&name, access_key, false);
+                .set_pair_presence(&name, access_key, false);
         }
     }
 
     fn assign_keys_to_users(&mut self, access_keys: &BTreeSet<String>) {
         let indexes = self.indexes.clone();
-        let keys: Vec<_> = access_keys
+        let credentials: Vec<_> = access_keys
             .iter()
             .filter_map(|access_key| indexes.credential(access_key))
             .collect();
-        for key in keys.iter().filter(|key| indexes.is_unlisted(key)) {
-            for name in candidate_user_names(*key) {
-                self.indexes
-                    .unlisted_keys_by_name
-                    .set(&name, key.access_key, true);
+        for credential in credentials.iter().filter(|key| indexes.is_unlisted(key)) {
+            for name in candidate_user_names(*credential) {
+                self.indexes.unlisted_keys_by_name.set_pair_presence(
+                    &name,
+                    credential.access_key,
+                    true,
+                );
             }
         }
-        self.resolve_key_holders(&keys, &indexes);
+        self.resolve_key_holders(&credentials, &indexes);
     }
 
     fn set_user(&mut self, name: &str, user: Option<User>) {
@@ -213,7 +221,7 @@ impl Directory {
             self.indexes.update_user_indexes(name, new_user, true);
         }
         self.users
-            .set(name.to_owned(), user.map(DocumentEntry::from));
+            .insert_or_remove(name.to_owned(), user.map(DocumentEntry::from));
     }
 
     fn set_group(&mut self, name: &str, group: Option<Group>) {
@@ -226,7 +234,7 @@ impl Directory {
                 .update_policy_usage(&new_group.rights, None, true);
         }
         self.groups
-            .set(name.to_owned(), group.map(DocumentEntry::from));
+            .insert_or_remove(name.to_owned(), group.map(DocumentEntry::from));
     }
 
     fn set_role(&mut self, name: &str, role: Option<Role>) {
@@ -242,7 +250,7 @@ impl Directory {
                 .update_policy_usage(&new_role.rights, new_role.boundary.as_ref(), true);
         }
         self.roles
-            .set(name.to_owned(), role.map(DocumentEntry::from));
+            .insert_or_remove(name.to_owned(), role.map(DocumentEntry::from));
     }
 }
 
@@ -277,7 +285,11 @@ mod tests {
         )
     }
 
-    fn credential(key_index: usize, name_index: usize, flags_choice: usize) -> Credential<'static> {
+    fn make_credential(
+        key_index: usize,
+        name_index: usize,
+        flags_choice: usize,
+    ) -> Credential<'static> {
         Credential {
             access_key: NAMES[key_index],
             display_name: NAMES[name_index],
@@ -307,7 +319,7 @@ mod tests {
                 let (mut changed_keys, mut changed_documents) = (BTreeSet::new(), BTreeSet::new());
                 for (change_type, name_index, other_name_index, variant_index) in batch {
                     if change_type < 5 {
-                        keys.insert(NAMES[name_index], (variant_index > 0).then(|| credential(name_index, other_name_index, variant_index)));
+                        keys.insert(NAMES[name_index], (variant_index > 0).then(|| make_credential(name_index, other_name_index, variant_index)));
                         changed_keys.insert(NAMES[name_index]);
                         continue;
                     }
@@ -341,9 +353,9 @@ mod tests {
             ("user/a".to_owned(), user_document),
             ("group/g".to_owned(), group_document("old")),
         ]);
-        let old_directory = Directory::load([credential(0, 0, 3)].into_iter(), &documents);
+        let old_directory = Directory::load([make_credential(0, 0, 3)].into_iter(), &documents);
         let first_policy_name = |directory: &Directory| {
-            directory.identity_for_key("a").unwrap().policies[0]
+            directory.identity_for_key("a").unwrap().identity_policies[0]
                 .name
                 .clone()
         };

@@ -1,6 +1,6 @@
 //! IAM user operations.
 
-use super::changes::{Changes, CreationInfo, KeyChange};
+use super::changes::{AccessKeyChange, Changes, CreationInfo};
 use super::documents::{Entity, User, document_key};
 use super::error::IamError;
 use super::names::{self, USER_OR_ROLE_NAME_CHARS_MAX};
@@ -36,7 +36,7 @@ impl EntitySpec<'_> {
         Ok(Entity {
             name: self.name.to_owned(),
             path: path.to_owned(),
-            id: format!("{id_prefix}{}", creation.id),
+            id: format!("{id_prefix}{}", creation.unique_id),
             created_s: creation.now_s,
             tags: self.tags,
         })
@@ -57,15 +57,17 @@ impl Directory {
     pub fn create_user(
         &self,
         spec: EntitySpec<'_>,
-        boundary: Option<&str>,
+        boundary_arn: Option<&str>,
         creation: &CreationInfo,
     ) -> Result<(Changes, User), IamError> {
         let entity = spec.into_entity("userName", USER_OR_ROLE_NAME_CHARS_MAX, "AIDA", creation)?;
         self.check_user_name_free(&entity.name)?;
-        let boundary = boundary.map(|arn| self.attachable_arn(arn)).transpose()?;
+        let boundary_arn = boundary_arn
+            .map(|arn| self.check_attachable_arn(arn))
+            .transpose()?;
         let user = User {
             entity,
-            boundary,
+            boundary: boundary_arn,
             ..User::default()
         };
         Ok((Changes::put(&user)?, user))
@@ -86,7 +88,7 @@ impl Directory {
         Changes::put(self.user(name)?)
     }
 
-    /// Stores a document for the user of the newly created access key `key`, with creation time
+    /// Stores a document for the user of the newly created access key `credential`, with creation time
     /// `now_s`.
     ///
     /// Returns no changes if the key's display name is already taken, or is not a valid user name.
@@ -94,13 +96,15 @@ impl Directory {
     /// name.
     pub fn persist_user_of_new_key(
         &self,
-        key: Credential<'_>,
+        credential: Credential<'_>,
         now_s: u64,
     ) -> Result<Changes, IamError> {
-        let (name, access_key) = (key.display_name, key.access_key);
-        let directory =
-            self.with_updates([(access_key, Some(key))].into_iter(), std::iter::empty());
-        let new_user = directory
+        let (name, access_key) = (credential.display_name, credential.access_key);
+        let directory_with_key = self.with_updates(
+            [(access_key, Some(credential))].into_iter(),
+            std::iter::empty(),
+        );
+        let new_user = directory_with_key
             .user(name)
             .ok()
             .filter(|user| user.entity.id == access_key);
@@ -140,7 +144,8 @@ impl Directory {
             changes = changes.and_remove::<User>(&old_name);
         }
         let add_key_rename = |changes: Changes, access_key: &str| {
-            changes.and_change_key(access_key, KeyChange::RenameUser(new_name.to_owned()))
+            changes
+                .and_change_access_key(access_key, AccessKeyChange::RenameUser(new_name.to_owned()))
         };
         Ok(self
             .existing_key_ids(&user)
@@ -162,16 +167,18 @@ impl Directory {
     pub fn set_user_boundary(
         &self,
         name: &str,
-        boundary: Option<&str>,
+        boundary_arn: Option<&str>,
     ) -> Result<Changes, IamError> {
         let mut user = self.user(name)?.clone();
-        user.boundary = boundary.map(|arn| self.attachable_arn(arn)).transpose()?;
+        user.boundary = boundary_arn
+            .map(|arn| self.check_attachable_arn(arn))
+            .transpose()?;
         Changes::put(&user)
     }
 
     /// Adds a user to a group if `is_member` is true, and removes the user from the group
     /// otherwise.
-    pub fn set_membership(
+    pub fn set_group_membership(
         &self,
         user_name: &str,
         group_name: &str,
@@ -220,9 +227,11 @@ impl Directory {
     /// Deletes a user together with its access keys, policies and memberships.
     pub fn force_delete_user(&self, name: &str) -> Result<Changes, IamError> {
         let user = self.user(name)?;
-        let keys = self.existing_key_ids(user);
-        Ok(keys.fold(Changes::remove(user), |changes, access_key| {
-            changes.and_change_key(access_key, KeyChange::Remove)
-        }))
+        let access_keys = self.existing_key_ids(user);
+        Ok(
+            access_keys.fold(Changes::remove(user), |changes, access_key| {
+                changes.and_change_access_key(access_key, AccessKeyChange::Remove)
+            }),
+        )
     }
 }

@@ -18,37 +18,37 @@ const FILTER_U64_WORDS: usize = 4;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PreparedRequest<'a> {
     pub(crate) request: Request<'a>,
-    pub(super) resource_bigrams: Bigrams,
+    pub(super) resource_bigrams: BigramFilter,
 }
 
 impl<'a> PreparedRequest<'a> {
     pub(crate) fn new(request: Request<'a>) -> Self {
         Self {
             request,
-            resource_bigrams: Bigrams::from_text(request.resource),
+            resource_bigrams: BigramFilter::from_text(request.resource),
         }
     }
 }
 
 /// A Bloom filter of pairs of adjacent bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(crate) struct Bigrams([u64; FILTER_U64_WORDS]);
+pub(crate) struct BigramFilter([u64; FILTER_U64_WORDS]);
 
-impl Bigrams {
+impl BigramFilter {
     /// The set of all bigrams. Intersecting it with another set yields that set.
     pub(super) const ALL: Self = Self([u64::MAX; FILTER_U64_WORDS]);
 
     pub(crate) fn from_text(text: &str) -> Self {
         let mut bigrams = Self::default();
-        bigrams.add(text);
+        bigrams.add_bigrams_of(text);
         bigrams
     }
 
-    pub(super) fn add(&mut self, text: &str) {
+    pub(super) fn add_bigrams_of(&mut self, text: &str) {
         for pair in text.as_bytes().windows(2) {
-            let hash =
+            let bit_index =
                 (u32::from(pair[0]) << 8 | u32::from(pair[1])).wrapping_mul(0x9E37_79B1) >> 24;
-            self.0[hash as usize / 64] |= 1 << (hash % 64);
+            self.0[bit_index as usize / 64] |= 1 << (bit_index % 64);
         }
     }
 
@@ -77,17 +77,19 @@ mod tests {
     #[test]
     fn filter_accepts_substrings_with_few_false_positives() {
         let resource_bigrams =
-            Bigrams::from_text("arn:aws:s3:::data/home/alice/set/part-00017.parquet");
-        for part in ["", "a", "arn:aws:s3:::data/", "alice", "/part-", ".parquet"] {
+            BigramFilter::from_text("arn:aws:s3:::data/home/alice/set/part-00017.parquet");
+        for substring in ["", "a", "arn:aws:s3:::data/", "alice", "/part-", ".parquet"] {
             assert!(
-                Bigrams::from_text(part).is_subset_of(&resource_bigrams),
-                "{part}"
+                BigramFilter::from_text(substring).is_subset_of(&resource_bigrams),
+                "{substring}"
             );
         }
         let other_arns = (0..1000).map(|number| format!("arn:aws:s3:::bucket-{number}/"));
         assert!(
             other_arns
-                .filter(|other_arn| Bigrams::from_text(other_arn).is_subset_of(&resource_bigrams))
+                .filter(
+                    |other_arn| BigramFilter::from_text(other_arn).is_subset_of(&resource_bigrams)
+                )
                 .count()
                 < 10
         );
@@ -96,16 +98,16 @@ mod tests {
     #[test]
     fn intersection_is_subset_of_both() {
         let (left, right) = (
-            Bigrams::from_text("data/home"),
-            Bigrams::from_text("home/data"),
+            BigramFilter::from_text("data/home"),
+            BigramFilter::from_text("home/data"),
         );
         let intersection = left.intersection(right);
         assert!(
             intersection.is_subset_of(&left)
                 && intersection.is_subset_of(&right)
-                && Bigrams::from_text("home").is_subset_of(&intersection)
+                && BigramFilter::from_text("home").is_subset_of(&intersection)
         );
-        assert!(!Bigrams::from_text("a/h").is_subset_of(&intersection));
-        assert_eq!(Bigrams::ALL.intersection(left), left);
+        assert!(!BigramFilter::from_text("a/h").is_subset_of(&intersection));
+        assert_eq!(BigramFilter::ALL.intersection(left), left);
     }
 }

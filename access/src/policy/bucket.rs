@@ -102,26 +102,29 @@ const BUCKET_ACTIONS: [&str; 55] = [
     "untagresource",
 ];
 
-fn matches_any_s3_action(action: &Pattern, names: &[&str]) -> bool {
-    names
+fn matches_any_s3_action(action_pattern: &Pattern, action_names: &[&str]) -> bool {
+    action_names
         .iter()
-        .any(|name| action.matches_action(&format!("s3:{name}")))
+        .any(|name| action_pattern.matches_action(&format!("s3:{name}")))
 }
 
 /// Whether the pattern matches at least one known S3 action.
-pub(super) fn is_s3_action(action: &Pattern) -> bool {
-    matches_any_s3_action(action, &OBJECT_ACTIONS)
-        || matches_any_s3_action(action, &BUCKET_ACTIONS)
-        || matches_any_s3_action(action, &["listallmybuckets"])
+pub(super) fn matches_known_s3_action(action_pattern: &Pattern) -> bool {
+    matches_any_s3_action(action_pattern, &OBJECT_ACTIONS)
+        || matches_any_s3_action(action_pattern, &BUCKET_ACTIONS)
+        || matches_any_s3_action(action_pattern, &["listallmybuckets"])
 }
 
-/// Rejects a statement whose resources or actions do not apply to `bucket`.
-pub(super) fn check_statement(statement: &Statement, bucket: &str) -> Result<(), ParseError> {
+/// Rejects a statement whose resources or actions do not apply to `bucket_name`.
+pub(super) fn check_statement(statement: &Statement, bucket_name: &str) -> Result<(), ParseError> {
     let resources = statement
         .resources
         .iter()
         .flat_map(|resources| &resources.list);
-    if !resources.clone().all(|arn| arn.is_within_bucket(bucket)) {
+    if !resources
+        .clone()
+        .all(|arn| arn.is_within_bucket(bucket_name))
+    {
         return Err(ParseError::new("Policy has invalid resource"));
     }
     let has_non_negated_resources = statement
@@ -129,12 +132,15 @@ pub(super) fn check_statement(statement: &Statement, bucket: &str) -> Result<(),
         .as_ref()
         .is_some_and(|resources| !resources.is_negated);
     let (bucket_arns, object_arns): (Vec<&ArnPattern>, Vec<&ArnPattern>) =
-        resources.partition(|arn| arn.is_bucket(bucket));
-    let MatchList { list, is_negated } = &statement.actions;
-    for action in list {
+        resources.partition(|arn| arn.is_bucket(bucket_name));
+    let MatchList {
+        list: action_patterns,
+        is_negated,
+    } = &statement.actions;
+    for action_pattern in action_patterns {
         let (is_object_action, is_bucket_action) = (
-            matches_any_s3_action(action, &OBJECT_ACTIONS),
-            matches_any_s3_action(action, &BUCKET_ACTIONS),
+            matches_any_s3_action(action_pattern, &OBJECT_ACTIONS),
+            matches_any_s3_action(action_pattern, &BUCKET_ACTIONS),
         );
         if !is_object_action && !is_bucket_action {
             return Err(ParseError::new("Policy has invalid action"));

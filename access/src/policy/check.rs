@@ -2,7 +2,7 @@
 //! statement, which then gives no protection.
 
 use super::Policy;
-use super::bucket::is_s3_action;
+use super::bucket::matches_known_s3_action;
 use super::condition::Condition;
 use super::error::{ParseError, PolicyError};
 use super::principals::PolicyPrincipal;
@@ -14,10 +14,10 @@ use crate::condition_keys::{
 /// Describes a statement that has no effect, either at all or for one of its principals or
 /// conditions.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Finding {
+pub struct LintFinding {
     /// For example `statement "ReadOnly"`, or `statement 2` (the position) for a statement without
     /// a `Sid`.
-    pub statement: String,
+    pub statement_label: String,
     /// Whether the statement's effect is `Deny`.
     pub is_deny: bool,
     /// Why the statement has no effect.
@@ -50,7 +50,7 @@ impl Policy {
                     Some(_) => continue,
                 };
                 return Err(ParseError::new(message)
-                    .with_location(&statement.label)
+                    .prepend_location(&statement.label)
                     .into());
             }
         }
@@ -60,10 +60,10 @@ impl Policy {
     /// Returns one finding for each reason why a statement has no effect. The callback
     /// `unmatchable_reason` explains why a principal can never match a requester. It returns `None`
     /// for a principal that can match.
-    pub(crate) fn findings(
+    pub(crate) fn lint(
         &self,
         unmatchable_reason: impl Fn(&PolicyPrincipal) -> Option<String>,
-    ) -> Vec<Finding> {
+    ) -> Vec<LintFinding> {
         let mut findings = Vec::new();
         for statement in &self.statements {
             let principals = statement
@@ -82,15 +82,15 @@ impl Policy {
                 )
             });
             let action_problem = (has_only_s3_actions(statement)
-                && !statement.actions.list.iter().any(is_s3_action))
+                && !statement.actions.list.iter().any(matches_known_s3_action))
             .then(|| "none of the statement's actions exist".to_owned());
             findings.extend(
                 principals
                     .filter_map(&unmatchable_reason)
                     .chain(condition_problems)
                     .chain(action_problem)
-                    .map(|problem| Finding {
-                        statement: statement.label.to_string(),
+                    .map(|problem| LintFinding {
+                        statement_label: statement.label.to_string(),
                         is_deny: !statement.is_allow,
                         problem,
                     }),

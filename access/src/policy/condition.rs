@@ -5,7 +5,7 @@ use super::error::ParseError;
 use super::json::Json;
 use super::pattern::{Pattern, PatternSyntax};
 use super::values::{Network, parse_boolean, parse_date, parse_number};
-use crate::condition_keys::normalize;
+use crate::condition_keys::normalize_key;
 use crate::request::{ConditionValues, Request};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -81,35 +81,35 @@ impl Condition {
     pub(super) fn parse_all(
         full_operator_name: &str,
         values_by_key: &Json,
-        has_variables: bool,
+        supports_variables: bool,
     ) -> Result<Vec<Self>, ParseError> {
         let Json::Object(values_by_key) = values_by_key else {
             return Err(ParseError::new(
                 "Syntax errors in policy. A condition operator must map keys to values",
             ));
         };
-        let parse = |(key, values): &(String, Json)| {
-            Self::parse(full_operator_name, key, values, has_variables)
-                .map_err(|error| error.with_location(key))
+        let parse_condition = |(key, values): &(String, Json)| {
+            Self::parse(full_operator_name, key, values, supports_variables)
+                .map_err(|error| error.prepend_location(key))
         };
-        values_by_key.iter().map(parse).collect()
+        values_by_key.iter().map(parse_condition).collect()
     }
 
     fn parse(
-        operator_name: &str,
+        full_operator_name: &str,
         key: &str,
         values: &Json,
-        has_variables: bool,
+        supports_variables: bool,
     ) -> Result<Self, ParseError> {
         if !key.contains(':') || key.contains('*') {
             let message =
                 "Actions/Conditions must be prefaced by a vendor, e.g., iam, sdb, ec2, etc.";
             return Err(ParseError::new(message));
         }
-        let (quantifier, name) = match operator_name.split_once(':') {
+        let (quantifier, name) = match full_operator_name.split_once(':') {
             Some(("ForAllValues", name)) => (Quantifier::All, name),
             Some(("ForAnyValue", name)) => (Quantifier::Any, name),
-            _ => (Quantifier::Single, operator_name),
+            _ => (Quantifier::Single, full_operator_name),
         };
         let (if_exists, name) = name
             .strip_suffix("IfExists")
@@ -121,15 +121,16 @@ impl Condition {
                 .iter_mut()
                 .for_each(|value| *value = value.strip_prefix('/').unwrap_or(value));
         }
-        let parsed_operator = Operator::parse(non_negated_name, &values, has_variables)?;
+        let parsed_operator = Operator::parse(non_negated_name, &values, supports_variables)?;
         let parsed_operator = parsed_operator.filter(|parsed_operator| {
             !matches!(parsed_operator, Operator::Null(_))
                 || quantifier == Quantifier::Single && !if_exists
         });
-        let parsed_operator = parsed_operator
-            .ok_or_else(|| ParseError::new(format!("Invalid Condition type : {operator_name}")))?;
+        let parsed_operator = parsed_operator.ok_or_else(|| {
+            ParseError::new(format!("Invalid Condition type : {full_operator_name}"))
+        })?;
         Ok(Self {
-            key: normalize(key),
+            key: normalize_key(key),
             quantifier,
             if_exists,
             is_negated,
@@ -236,19 +237,22 @@ impl Operator {
     fn parse(
         operator_name: &str,
         values: &[&str],
-        has_variables: bool,
+        supports_variables: bool,
     ) -> Result<Option<Self>, ParseError> {
-        let parse_patterns = |has_wildcards| {
-            let parse = |text: &&str| {
+        let parse_patterns = |supports_wildcards| {
+            let parse_pattern = |text: &&str| {
                 Pattern::parse(
                     text,
                     PatternSyntax {
-                        supports_wildcards: has_wildcards,
-                        supports_variables: has_variables,
+                        supports_wildcards,
+                        supports_variables,
                     },
                 )
             };
-            values.iter().map(parse).collect::<Result<Box<[_]>, _>>()
+            values
+                .iter()
+                .map(parse_pattern)
+                .collect::<Result<Box<[_]>, _>>()
         };
         let parse_comparison = |name: &str| {
             Some(match name {
@@ -284,7 +288,7 @@ impl Operator {
             "StringEqualsIgnoreCase" => Self::StringIgnoreCase(parse_patterns(false)?),
             "StringLike" => Self::String(parse_patterns(true)?),
             "ArnEquals" | "ArnLike" => {
-                let parse_arn = |text: &str| ArnPattern::parse(text, has_variables).ok();
+                let parse_arn = |text: &str| ArnPattern::parse(text, supports_variables).ok();
                 Self::Arn(parse_each(values, "an ARN", parse_arn)?)
             }
             "Bool" => Self::Bool(parse_each(values, "a boolean", parse_boolean)?),
@@ -336,12 +340,12 @@ fn parse_each<T>(
     expected_type: &str,
     parse: impl Fn(&str) -> Option<T>,
 ) -> Result<Box<[T]>, ParseError> {
-    let parse = |text: &&str| {
+    let parse_or_error = |text: &&str| {
         parse(text).ok_or_else(|| {
             ParseError::new(format!(
                 "Invalid value in policy condition: {text:?} is not {expected_type}"
             ))
         })
     };
-    values.iter().map(parse).collect()
+    values.iter().map(parse_or_error).collect()
 }

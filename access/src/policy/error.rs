@@ -25,11 +25,11 @@ impl ParseError {
         }
     }
 
-    /// `element` is the name of the policy element that encloses the current location.
-    pub(super) fn with_location(self, element: impl Display) -> Self {
+    /// `element_name` is the name of the policy element that encloses the current location.
+    pub(super) fn prepend_location(self, element_name: impl Display) -> Self {
         let separator = if self.location.is_empty() { "" } else { "." };
         Self {
-            location: format!("{element}{separator}{}", self.location),
+            location: format!("{element_name}{separator}{}", self.location),
             ..self
         }
     }

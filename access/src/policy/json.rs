@@ -24,11 +24,11 @@ impl Json {
     pub(super) fn parse(text: &str) -> Result<Self, ParseError> {
         let syntax_error =
             |error: serde_json::Error| ParseError::new(format!("Syntax errors in policy. {error}"));
-        let mut reader = serde_json::Deserializer::from_str(text);
+        let mut deserializer = serde_json::Deserializer::from_str(text);
         let value = DepthLimitedVisitor(DEPTH_MAX)
-            .deserialize(&mut reader)
+            .deserialize(&mut deserializer)
             .map_err(syntax_error)?;
-        reader.end().map_err(syntax_error)?;
+        deserializer.end().map_err(syntax_error)?;
         Ok(value)
     }
 
@@ -62,7 +62,7 @@ impl<'de> DeserializeSeed<'de> for DepthLimitedVisitor {
 }
 
 impl DepthLimitedVisitor {
-    fn child_depth_limit<E: Error>(&self) -> Result<u8, E> {
+    fn remaining_child_depth<E: Error>(&self) -> Result<u8, E> {
         self.0
             .checked_sub(1)
             .ok_or_else(|| E::custom("nesting is too deep"))
@@ -105,7 +105,7 @@ impl<'de> Visitor<'de> for DepthLimitedVisitor {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut values: A) -> Result<Json, A::Error> {
-        let remaining_depth = self.child_depth_limit()?;
+        let remaining_depth = self.remaining_child_depth()?;
         let mut list = Vec::new();
         while let Some(value) = values.next_element_seed(DepthLimitedVisitor(remaining_depth))? {
             list.push(value);
@@ -114,7 +114,7 @@ impl<'de> Visitor<'de> for DepthLimitedVisitor {
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<Json, A::Error> {
-        let remaining_depth = self.child_depth_limit()?;
+        let remaining_depth = self.remaining_child_depth()?;
         let mut object: Vec<(String, Json)> = Vec::new();
         while let Some(name) = entries.next_key::<String>()? {
             if object

@@ -19,11 +19,11 @@ pub const TRUST_POLICY_CHARS_MAX: usize = 2_048;
 pub const SESSION_POLICY_CHARS_MAX: usize = 2_048;
 
 /// Maximum size of any policy in bytes, including whitespace.
-const TEXT_BYTES_MAX: usize = 128 << 10;
+const ANY_POLICY_BYTES_MAX: usize = 128 << 10;
 
 /// Returns the policy's size as the `*_CHARS_MAX` limits measure it: the number of non-whitespace
 /// characters.
-pub fn counted_chars(text: &str) -> usize {
+pub fn count_non_whitespace_chars(text: &str) -> usize {
     text.chars()
         .filter(|character| !character.is_whitespace())
         .count()
@@ -31,7 +31,9 @@ pub fn counted_chars(text: &str) -> usize {
 
 /// Rejects text that is too long for any kind of policy, before it is parsed.
 pub(super) fn check_document_size(text: &str) -> Result<(), PolicyError> {
-    if text.len() > TEXT_BYTES_MAX || counted_chars(text) > BUCKET_POLICY_BYTES_MAX {
+    if text.len() > ANY_POLICY_BYTES_MAX
+        || count_non_whitespace_chars(text) > BUCKET_POLICY_BYTES_MAX
+    {
         return Err(PolicyError(
             "Policy exceeds the maximum allowed document size.".to_owned(),
         ));

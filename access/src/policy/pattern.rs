@@ -4,12 +4,12 @@
 //! length × pattern length) time.
 
 use super::error::ParseError;
-use crate::condition_keys::normalize;
+use crate::condition_keys::normalize_key;
 use crate::request::Request;
 use crate::{Context, Principal};
 
 /// Per-pattern limit that bounds the cost of matching.
-const WILDCARDS_MAX: usize = 128;
+const WILDCARDS_AND_VARIABLES_MAX: usize = 128;
 
 /// The special syntax that is enabled in a pattern.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -34,7 +34,7 @@ pub(super) enum Pattern {
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Token {
-    Text(Box<str>),
+    Literal(Box<str>),
     /// `*`: zero or more characters.
     AnyString,
     /// `?`: one character.
@@ -50,8 +50,8 @@ impl Pattern {
         Ok(match &*parsed_tokens {
             [] => Self::Exact("".into()),
             [Token::AnyString] => Self::All,
-            [Token::Text(text)] => Self::Exact(text.clone()),
-            [Token::Text(text), Token::AnyString] => Self::Prefix(text.clone()),
+            [Token::Literal(text)] => Self::Exact(text.clone()),
+            [Token::Literal(text), Token::AnyString] => Self::Prefix(text.clone()),
             _ => Self::Tokens(parsed_tokens.into()),
         })
     }
@@ -71,7 +71,7 @@ impl Pattern {
         match self {
             Self::Exact(text) | Self::Prefix(text) => text,
             Self::Tokens(tokens) => match &**tokens {
-                [Token::Text(text), ..] => text,
+                [Token::Literal(text), ..] => text,
                 _ => "",
             },
             Self::All => "",
@@ -100,7 +100,7 @@ impl Pattern {
         single_literal
             .into_iter()
             .chain(tokens.iter().filter_map(|token| match token {
-                Token::Text(text) => Some(&**text),
+                Token::Literal(text) => Some(&**text),
                 _ => None,
             }))
     }
@@ -151,7 +151,7 @@ impl Pattern {
 
 fn resolve_token<'a>(token: &'a Token, request: &Request<'a>) -> Option<&'a str> {
     match token {
-        Token::Text(text) => Some(text),
+        Token::Literal(text) => Some(text),
         Token::Variable(key, default_value) => request
             .condition_values(key)
             .and_then(super::super::request::ConditionValues::single)
@@ -169,10 +169,10 @@ fn tokenize(text: &str, syntax: PatternSyntax) -> Result<Vec<Token>, ParseError>
             '*' if syntax.supports_wildcards => Token::AnyString,
             '?' if syntax.supports_wildcards => Token::AnyChar,
             '$' if syntax.supports_variables && after_character.starts_with('{') => {
-                let (variable, after_character) = parse_variable(rest)?;
-                rest = after_character;
+                let (variable, after_variable) = parse_variable(rest)?;
+                rest = after_variable;
                 match variable {
-                    Token::Text(text) => literal.push_str(&text),
+                    Token::Literal(text) => literal.push_str(&text),
                     variable => {
                         flush_literal(&mut parsed_tokens, &mut literal);
                         parsed_tokens.push(variable);
@@ -196,9 +196,9 @@ fn tokenize(text: &str, syntax: PatternSyntax) -> Result<Vec<Token>, ParseError>
         rest = after_character;
     }
     flush_literal(&mut parsed_tokens, &mut literal);
-    if wildcard_and_variable_count > WILDCARDS_MAX {
+    if wildcard_and_variable_count > WILDCARDS_AND_VARIABLES_MAX {
         return Err(ParseError::new(format!(
-            "A policy value may contain at most {WILDCARDS_MAX} wildcards and variables"
+            "A policy value may contain at most {WILDCARDS_AND_VARIABLES_MAX} wildcards and variables"
         )));
     }
     Ok(parsed_tokens)
@@ -206,7 +206,7 @@ fn tokenize(text: &str, syntax: PatternSyntax) -> Result<Vec<Token>, ParseError>
 
 fn flush_literal(tokens: &mut Vec<Token>, literal: &mut String) {
     if !literal.is_empty() {
-        tokens.push(Token::Text(std::mem::take(literal).into()));
+        tokens.push(Token::Literal(std::mem::take(literal).into()));
     }
 }
 
@@ -219,13 +219,13 @@ fn parse_variable(text: &str) -> Result<(Token, &str), ParseError> {
         body.strip_prefix(escape)
             .map(|remainder| (&escape[..1], remainder))
     }) {
-        return Ok((Token::Text(character.into()), remainder));
+        return Ok((Token::Literal(character.into()), remainder));
     }
     let key_end = body.find(['}', ',']).ok_or_else(invalid_variable_error)?;
     let key = body[..key_end].trim();
     let is_valid_key = key.contains(':') && !key.contains(['$', '{', '*', '?', '\'']);
     let key: Box<str> = if is_valid_key {
-        normalize(key)
+        normalize_key(key)
     } else {
         return Err(invalid_variable_error());
     };
@@ -248,7 +248,7 @@ fn parse_variable(text: &str) -> Result<(Token, &str), ParseError> {
 }
 
 fn match_tokens(tokens: &[Token], text: &str, request: &Request<'_>) -> bool {
-    if let Some(Token::Text(suffix)) = tokens.last()
+    if let Some(Token::Literal(suffix)) = tokens.last()
         && !text.ends_with(&**suffix)
     {
         return false;
@@ -296,7 +296,7 @@ fn match_tokens(tokens: &[Token], text: &str, request: &Request<'_>) -> bool {
 /// Returns the suffix of `text` that starts at the first position where `tokens` could match, or
 /// `None` if there is no such position.
 fn skip_to_candidate<'a>(tokens: &[Token], text: &'a str) -> Option<&'a str> {
-    let Some(Token::Text(literal)) = tokens.first() else {
+    let Some(Token::Literal(literal)) = tokens.first() else {
         return Some(text);
     };
     let first_char = literal.chars().next()?;

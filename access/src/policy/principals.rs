@@ -2,7 +2,7 @@
 
 use super::error::ParseError;
 use super::json::Json;
-use crate::{ACCOUNT, Principal, PrincipalKind};
+use crate::{ACCOUNT_ID, Principal, PrincipalKind};
 
 /// One entry of a `Principal` or `NotPrincipal` element.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -18,7 +18,7 @@ pub(crate) enum PolicyPrincipal {
     /// was resolved to `id` when the policy was stored.
     BoundToId { arn: Box<str>, id: Box<str> },
     /// A user, identified by canonical id.
-    Canonical(Box<str>),
+    CanonicalUser(Box<str>),
     /// An identity provider.
     Federated(Box<str>),
     /// One of Amazon's services.
@@ -72,10 +72,10 @@ impl PolicyPrincipal {
     fn parse_entry(kind: &str, name: &str) -> Option<Self> {
         match kind {
             "AWS" if name == "*" => Some(Self::Wildcard),
-            "AWS" if is_account_id(name) => Some(Self::from_account(name)),
+            "AWS" if is_account_id(name) => Some(Self::from_account_id(name)),
             "AWS" => Self::from_arn(name),
             _ if name.is_empty() || name.contains('*') => None,
-            "CanonicalUser" => Some(Self::Canonical(name.into())),
+            "CanonicalUser" => Some(Self::CanonicalUser(name.into())),
             "Federated" => Some(Self::Federated(
                 name.strip_suffix('/').unwrap_or(name).into(),
             )),
@@ -84,18 +84,18 @@ impl PolicyPrincipal {
         }
     }
 
-    fn from_account(account: &str) -> Self {
-        if account == ACCOUNT {
+    fn from_account_id(account_id: &str) -> Self {
+        if account_id == ACCOUNT_ID {
             Self::Account
         } else {
-            Self::OtherAccount(account.into())
+            Self::OtherAccount(account_id.into())
         }
     }
 
     fn from_arn(arn: &str) -> Option<Self> {
         let mut parts = arn.splitn(6, ':');
         let leading_parts = [(); 4].map(|()| parts.next());
-        let (account, resource) = (parts.next()?, parts.next()?);
+        let (account_id, resource) = (parts.next()?, parts.next()?);
         let [
             Some("arn"),
             Some("aws" | "aws-cn" | "aws-us-gov"),
@@ -105,17 +105,17 @@ impl PolicyPrincipal {
         else {
             return None;
         };
-        let (kind, path) = resource.split_once('/').unwrap_or((resource, ""));
-        let is_supported_type = match (service, kind) {
+        let (resource_type, path) = resource.split_once('/').unwrap_or((resource, ""));
+        let is_supported_type = match (service, resource_type) {
             ("iam", "root") => {
-                return (resource == "root" && is_account_id(account))
-                    .then(|| Self::from_account(account));
+                return (resource == "root" && is_account_id(account_id))
+                    .then(|| Self::from_account_id(account_id));
             }
             ("iam", "user" | "role") | ("sts", "federated-user") => !path.is_empty(),
             ("sts", "assumed-role") => path.split('/').filter(|part| !part.is_empty()).count() == 2,
             _ => false,
         };
-        let is_literal = is_account_id(account) && !resource.contains(['*', '?']);
+        let is_literal = is_account_id(account_id) && !resource.contains(['*', '?']);
         (is_supported_type && is_literal).then(|| Self::Arn(arn.into()))
     }
 
@@ -127,7 +127,7 @@ impl PolicyPrincipal {
             Self::Account => principal.is_in_account().then_some(PrincipalMatch::Account),
             Self::Arn(arn) if **arn == *principal.arn => Some(PrincipalMatch::Direct),
             Self::Arn(arn) => {
-                (principal.role.as_deref() == Some(arn)).then_some(PrincipalMatch::RoleOrIssuer)
+                (principal.role_arn.as_deref() == Some(arn)).then_some(PrincipalMatch::RoleOrIssuer)
             }
             Self::BoundToId { id, .. } => match principal.kind {
                 PrincipalKind::AssumedRole if principal.id.split(':').next() == Some(id) => {
@@ -141,7 +141,7 @@ impl PolicyPrincipal {
             // A federated user carries its issuer's canonical id only so that its objects have an
             // owner. A statement that names this id therefore does not match the federated user
             // directly.
-            Self::Canonical(id) => direct_match_if(
+            Self::CanonicalUser(id) => direct_match_if(
                 principal.issuer.is_none() && principal.canonical_id.as_deref() == Some(id),
             ),
             Self::Federated(provider) => direct_match_if(principal.is_from_provider(provider)),
@@ -181,7 +181,7 @@ pub(super) fn is_exempt(entries: &[PolicyPrincipal], principal: &Principal) -> b
                 entry,
                 PolicyPrincipal::Arn(_)
                     | PolicyPrincipal::BoundToId { .. }
-                    | PolicyPrincipal::Canonical(_)
+                    | PolicyPrincipal::CanonicalUser(_)
             )
         }),
         Some(PrincipalMatch::RoleOrIssuer) | None => false,
@@ -189,5 +189,5 @@ pub(super) fn is_exempt(entries: &[PolicyPrincipal], principal: &Principal) -> b
 }
 
 fn is_account_id(text: &str) -> bool {
-    text.len() == ACCOUNT.len() && text.bytes().all(|byte| byte.is_ascii_digit())
+    text.len() == ACCOUNT_ID.len() && text.bytes().all(|byte| byte.is_ascii_digit())
 }

@@ -1,7 +1,7 @@
 //! Parsing and matching of policy statements.
 
 use super::arn::ArnPattern;
-use super::bigrams::{Bigrams, PreparedRequest};
+use super::bigrams::{BigramFilter, PreparedRequest};
 use super::condition::Condition;
 use super::error::ParseError;
 use super::json::Json;
@@ -50,7 +50,7 @@ pub(super) struct Statement {
     pub(super) resources: Option<MatchList<ArnPattern>>,
     /// Bigrams (pairs of adjacent bytes) that a resource ARN must contain to match this statement.
     /// A request whose resource lacks one of them is ruled out without pattern matching.
-    resource_bigrams: Bigrams,
+    required_resource_bigrams: BigramFilter,
     pub(super) conditions: Box<[Condition]>,
 }
 
@@ -60,7 +60,7 @@ impl Statement {
         json: &Json,
         position: usize,
         kind: PolicyKind,
-        has_variables: bool,
+        supports_variables: bool,
     ) -> Result<Self, ParseError> {
         let Json::Object(elements) = json else {
             return Err(ParseError::new(
@@ -84,22 +84,22 @@ impl Statement {
             Some(Json::String(effect)) if effect == "Deny" => false,
             Some(_) => {
                 return Err(ParseError::new("Invalid effect: must be Allow or Deny")
-                    .with_location("Effect"));
+                    .prepend_location("Effect"));
             }
             None => return Err(ParseError::new("Missing required field Effect")),
         };
-        let resources = elements.parse_resources(kind, has_variables)?;
+        let resources = elements.parse_resources(kind, supports_variables)?;
         Ok(Self {
             label: label.into(),
             sid,
             is_allow,
             principals: elements.parse_principals(kind, is_allow)?,
             actions: elements.parse_actions(kind)?,
-            resource_bigrams: resources
+            required_resource_bigrams: resources
                 .as_ref()
-                .map_or_else(Bigrams::default, bigrams_common_to_all),
+                .map_or_else(BigramFilter::default, required_bigrams),
             resources,
-            conditions: elements.parse_conditions(has_variables)?,
+            conditions: elements.parse_conditions(supports_variables)?,
         })
     }
 
@@ -109,7 +109,7 @@ impl Statement {
         prepared_request: &PreparedRequest<'_>,
     ) -> bool {
         let request = &prepared_request.request;
-        self.resource_bigrams
+        self.required_resource_bigrams
             .is_subset_of(&prepared_request.resource_bigrams)
             && self
                 .actions
@@ -141,13 +141,16 @@ impl Statement {
     }
 }
 
-fn bigrams_common_to_all(resources: &MatchList<ArnPattern>) -> Bigrams {
+fn required_bigrams(resources: &MatchList<ArnPattern>) -> BigramFilter {
     if resources.is_negated {
-        return Bigrams::default();
+        return BigramFilter::default();
     }
-    resources.list.iter().fold(Bigrams::ALL, |bigrams, arn| {
-        bigrams.intersection(arn.bigrams())
-    })
+    resources
+        .list
+        .iter()
+        .fold(BigramFilter::ALL, |bigrams, arn| {
+            bigrams.intersection(arn.bigrams())
+        })
 }
 
 const ELEMENT_NAMES: [&str; 9] = [
@@ -195,12 +198,12 @@ impl<'a> StatementElements<'a> {
             return Ok(None);
         };
         let sid = sid.as_str().ok_or_else(|| {
-            ParseError::new("Syntax errors in policy. Expected a string").with_location("Sid")
+            ParseError::new("Syntax errors in policy. Expected a string").prepend_location("Sid")
         })?;
         if kind == PolicyKind::Identity && !sid.bytes().all(|byte| byte.is_ascii_alphanumeric()) {
             let message = "Statement IDs (SID) must be alpha-numeric. Check that your input satisfies the \
                  regular expression [0-9A-Za-z]*";
-            return Err(ParseError::new(message).with_location("Sid"));
+            return Err(ParseError::new(message).prepend_location("Sid"));
         }
         Ok((!sid.is_empty()).then(|| sid.into()))
     }
@@ -223,14 +226,17 @@ impl<'a> StatementElements<'a> {
                 "AssumeRolepolicy contained an invalid principal: NotPrincipal",
             )),
             (Some((element, is_negated)), _) => {
-                let list = PolicyPrincipal::parse(element).map_err(|error| {
-                    error.with_location(if is_negated {
+                let entries = PolicyPrincipal::parse(element).map_err(|error| {
+                    error.prepend_location(if is_negated {
                         "NotPrincipal"
                     } else {
                         "Principal"
                     })
                 })?;
-                Ok(Some(MatchList { list, is_negated }))
+                Ok(Some(MatchList {
+                    list: entries,
+                    is_negated,
+                }))
             }
         }
     }
@@ -271,19 +277,22 @@ impl<'a> StatementElements<'a> {
                 },
             )
         };
-        let list = parse_list(
+        let entries = parse_list(
             element,
             "Policy statement must contain actions.",
             parse_action,
         )
-        .map_err(|error| error.with_location(element_name))?;
-        Ok(MatchList { list, is_negated })
+        .map_err(|error| error.prepend_location(element_name))?;
+        Ok(MatchList {
+            list: entries,
+            is_negated,
+        })
     }
 
     fn parse_resources(
         &self,
         kind: PolicyKind,
-        has_variables: bool,
+        supports_variables: bool,
     ) -> Result<Option<MatchList<ArnPattern>>, ParseError> {
         let (element, is_negated) = match (self.get_either_form("Resource", "NotResource")?, kind) {
             (None, PolicyKind::Trust) => return Ok(None),
@@ -299,17 +308,20 @@ impl<'a> StatementElements<'a> {
             "Resource"
         };
         let parse_resource =
-            |text: &str| ArnPattern::parse(text, has_variables)?.check_variable_position(text);
-        let list = parse_list(
+            |text: &str| ArnPattern::parse(text, supports_variables)?.check_variable_position(text);
+        let entries = parse_list(
             element,
             "Policy statement must contain resources.",
             parse_resource,
         )
-        .map_err(|error| error.with_location(element_name))?;
-        Ok(Some(MatchList { list, is_negated }))
+        .map_err(|error| error.prepend_location(element_name))?;
+        Ok(Some(MatchList {
+            list: entries,
+            is_negated,
+        }))
     }
 
-    fn parse_conditions(&self, has_variables: bool) -> Result<Box<[Condition]>, ParseError> {
+    fn parse_conditions(&self, supports_variables: bool) -> Result<Box<[Condition]>, ParseError> {
         let operators = match self.get("Condition") {
             None => return Ok(Box::default()),
             Some(Json::Object(operators)) => operators,
@@ -317,16 +329,17 @@ impl<'a> StatementElements<'a> {
                 return Err(ParseError::new(
                     "Syntax errors in policy. Condition must be an object",
                 )
-                .with_location("Condition"));
+                .prepend_location("Condition"));
             }
         };
         let mut all_conditions = Vec::new();
-        for (operator, values_by_key) in operators {
-            let conditions = Condition::parse_all(operator, values_by_key, has_variables);
-            all_conditions.extend(
-                conditions
-                    .map_err(|error| error.with_location(operator).with_location("Condition"))?,
-            );
+        for (operator_name, values_by_key) in operators {
+            let conditions = Condition::parse_all(operator_name, values_by_key, supports_variables);
+            all_conditions.extend(conditions.map_err(|error| {
+                error
+                    .prepend_location(operator_name)
+                    .prepend_location("Condition")
+            })?);
         }
         Ok(all_conditions.into())
     }

@@ -71,9 +71,10 @@ fn parse_time_of_day(text: &str) -> Option<i128> {
         Some(_) => return None,
         None => (time_text, "00"),
     };
-    let whole_seconds = seconds.split('.').next()?;
+    let whole_seconds_text = seconds.split('.').next()?;
     let seconds = parse_number(seconds).filter(|_| {
-        parse_digits(whole_seconds, 2).is_some_and(|whole_seconds| whole_seconds < 60)
+        parse_digits(whole_seconds_text, 2)
+            .is_some_and(|whole_seconds_text| whole_seconds_text < 60)
     })?;
     Some(
         (parse_hh_mm_as_minutes(hours_and_minutes)? - offset_minutes) * 60 * FIXED_POINT_SCALE
@@ -109,16 +110,17 @@ pub struct Network {
 impl Network {
     /// Parses `203.0.113.0/24`, `2001:db8::/32`, or a single address.
     pub fn parse(text: &str) -> Option<Self> {
-        let (address, prefix) = text
+        let (address, prefix_len_text) = text
             .split_once('/')
             .map_or((text, None), |(address, prefix)| (address, Some(prefix)));
         let address: IpAddr = address.parse().ok()?;
         let address_bits = if address.is_ipv4() { 32 } else { 128 };
-        let prefix_len = match prefix {
-            Some(prefix)
-                if prefix.len() <= 3 && prefix.bytes().all(|byte| byte.is_ascii_digit()) =>
+        let prefix_len = match prefix_len_text {
+            Some(prefix_len_text)
+                if prefix_len_text.len() <= 3
+                    && prefix_len_text.bytes().all(|byte| byte.is_ascii_digit()) =>
             {
-                prefix.parse().ok()?
+                prefix_len_text.parse().ok()?
             }
             Some(_) => return None,
             None => address_bits,

@@ -3,7 +3,7 @@
 
 use crate::scenario::{Scenario, context, document, user};
 use tenfour_access::condition_keys::{
-    KeyAvailability, applies_to, availability, with_dependent_actions,
+    KeyAvailability, applies_to_action, availability, with_dependent_actions,
 };
 use tenfour_access::{Policy, Principal};
 
@@ -34,10 +34,10 @@ fn documented_keys_are_available_for_their_actions() {
         .collect();
     assert!(lines.len() > 100);
     for line in lines {
-        let mut words = line.split(' ');
-        let key = words.next().unwrap();
+        let mut columns = line.split(' ');
+        let key = columns.next().unwrap();
         let key_availability = availability(key).unwrap_or_else(|| panic!("{key} is unknown"));
-        for action in words {
+        for action in columns {
             let is_supplied = match key_availability {
                 KeyAvailability::AnyAction => true,
                 KeyAvailability::OnlyActions(actions) => with_dependent_actions(actions)
@@ -56,7 +56,8 @@ fn documented_keys_are_available_for_their_actions() {
 #[test]
 fn condition_keys_apply_only_to_actions_that_use_them() {
     assert!(
-        applies_to("s3:x-amz-acl", "s3:PutObject") && applies_to("aws:referer", "s3:GetObject")
+        applies_to_action("s3:x-amz-acl", "s3:PutObject")
+            && applies_to_action("aws:referer", "s3:GetObject")
     );
     for key in [
         "s3:x-amz-server-side-encryption-aws-kms-key-id",
@@ -64,13 +65,13 @@ fn condition_keys_apply_only_to_actions_that_use_them() {
         "s3:requestobjecttag/a",
         "s3:versionid",
     ] {
-        assert!(!applies_to(key, "s3:GetObject"), "{key}");
+        assert!(!applies_to_action(key, "s3:GetObject"), "{key}");
     }
 }
 
-fn bucket_policy(effect: &str, action: &str, condition: &str) -> Policy {
+fn bucket_policy(effect: &str, action: &str, condition_json: &str) -> Policy {
     let statement = format!(
-        r#"{{"Effect": "{effect}", "Principal": "*", "Action": "{action}", "Resource": "arn:aws:s3:::data/*", "Condition": {condition}}}"#
+        r#"{{"Effect": "{effect}", "Principal": "*", "Action": "{action}", "Resource": "arn:aws:s3:::data/*", "Condition": {condition_json}}}"#
     );
     Policy::parse_bucket(&document(&statement), "data").unwrap()
 }
@@ -106,7 +107,7 @@ fn bucket_policy_rejects_unknown_or_inapplicable_keys() {
 
 #[test]
 fn policy_stays_public_if_anonymous_caller_can_satisfy_its_condition() {
-    for (condition, is_public) in [
+    for (condition_json, is_public) in [
         (
             r#"{"StringEquals": {"s3:x-amz-server-side-encryption-aws-kms-key-id": "default"}}"#,
             true,
@@ -126,24 +127,24 @@ fn policy_stays_public_if_anonymous_caller_can_satisfy_its_condition() {
         ),
     ] {
         assert_eq!(
-            bucket_policy("Allow", "s3:*", condition).is_public(),
+            bucket_policy("Allow", "s3:*", condition_json).is_public(),
             is_public,
-            "{condition}"
+            "{condition_json}"
         );
     }
 }
 
 #[test]
 fn oidc_provider_name_may_have_trailing_slash() {
-    let provider = "arn:aws:iam::000000000000:oidc-provider/id.example";
+    let provider_arn = "arn:aws:iam::000000000000:oidc-provider/id.example";
     for slash in ["", "/"] {
         let trust_policy = format!(
-            r#"{{"Effect": "Allow", "Principal": {{"Federated": "{provider}{slash}"}}, "Action": "sts:AssumeRoleWithWebIdentity",
+            r#"{{"Effect": "Allow", "Principal": {{"Federated": "{provider_arn}{slash}"}}, "Action": "sts:AssumeRoleWithWebIdentity",
                 "Condition": {{"StringNotEquals": {{"id.example{slash}:sub": "mallory"}}}}}}"#
         );
         let may_assume = |subject| {
             let (principal, claims) = (
-                Principal::web_identity(provider, subject),
+                Principal::web_identity(provider_arn, subject),
                 context(&[("id.example:sub", subject)]),
             );
             let scenario = Scenario {
@@ -165,7 +166,7 @@ fn oidc_provider_name_may_have_trailing_slash() {
         );
         let claims = context(&[("id.example:sub", "a")]);
         let scenario = Scenario {
-            identity: &home_dir_policy,
+            identity_policy: &home_dir_policy,
             ..Scenario::default()
         };
         assert!(

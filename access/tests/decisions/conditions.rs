@@ -378,9 +378,9 @@ const SET_OPERATOR_CASES: &[ConditionCase] = &[
     ),
 ];
 
-fn condition_holds(effect: &str, condition: &str, context_entries: &[(&str, &str)]) -> bool {
+fn condition_holds(effect: &str, condition_json: &str, context_entries: &[(&str, &str)]) -> bool {
     let statement = format!(
-        r#"{{"Effect": "{effect}", "Action": "*", "Resource": "*", "Condition": {condition}}}"#
+        r#"{{"Effect": "{effect}", "Action": "*", "Resource": "*", "Condition": {condition_json}}}"#
     );
     let allow_all = r#"{"Effect": "Allow", "Action": "*", "Resource": "*"}"#;
     let identity_statements = if effect == "Deny" {
@@ -389,7 +389,7 @@ fn condition_holds(effect: &str, condition: &str, context_entries: &[(&str, &str
         statement
     };
     let scenario = Scenario {
-        identity: &identity_statements,
+        identity_policy: &identity_statements,
         ..Scenario::default()
     };
     let decision = scenario.decide(
@@ -403,16 +403,18 @@ fn condition_holds(effect: &str, condition: &str, context_entries: &[(&str, &str
 
 #[test]
 fn operators_evaluate_as_documented() {
-    for (heading, condition, keys, expected) in OPERATOR_CASES.iter().chain(SET_OPERATOR_CASES) {
+    for (heading, condition_json, context_entries, should_hold) in
+        OPERATOR_CASES.iter().chain(SET_OPERATOR_CASES)
+    {
         assert_eq!(
-            condition_holds("Allow", condition, keys),
-            *expected,
-            "{heading}: {condition} with {keys:?}"
+            condition_holds("Allow", condition_json, context_entries),
+            *should_hold,
+            "{heading}: {condition_json} with {context_entries:?}"
         );
         assert_eq!(
-            condition_holds("Deny", condition, keys),
-            *expected,
-            "{heading}: {condition} with {keys:?}, in a Deny"
+            condition_holds("Deny", condition_json, context_entries),
+            *should_hold,
+            "{heading}: {condition_json} with {context_entries:?}, in a Deny"
         );
     }
 }
@@ -446,9 +448,15 @@ fn unparsable_values_fail_closed() {
             &[("x:y", "z")],
         ),
     ];
-    for (condition, keys) in cases {
-        assert!(!condition_holds("Allow", condition, keys), "{condition}");
-        assert!(condition_holds("Deny", condition, keys), "{condition}");
+    for (condition_json, context_entries) in cases {
+        assert!(
+            !condition_holds("Allow", condition_json, context_entries),
+            "{condition_json}"
+        );
+        assert!(
+            condition_holds("Deny", condition_json, context_entries),
+            "{condition_json}"
+        );
     }
 }
 
@@ -574,17 +582,17 @@ fn resources_match_as_documented() {
         ),
     ];
     let request_context = context(&[("s3:prefix", "*")]);
-    for (heading, version, pattern, resource, expected) in cases {
-        let text = format!(
-            r#"{{"Version": "{version}", "Statement": {{"Effect": "Allow", "Action": "s3:*", "Resource": "{pattern}"}}}}"#
+    for (heading, version, resource_pattern, resource, should_match) in cases {
+        let policy_json = format!(
+            r#"{{"Version": "{version}", "Statement": {{"Effect": "Allow", "Action": "s3:*", "Resource": "{resource_pattern}"}}}}"#
         );
-        let policy = tenfour_access::Policy::parse_identity(&text).unwrap();
+        let policy = tenfour_access::Policy::parse_identity(&policy_json).unwrap();
         let policies = [std::sync::Arc::new(tenfour_access::NamedPolicy {
             name: "P".to_owned(),
             policy,
         })];
         let applicable_policies = tenfour_access::ApplicablePolicies {
-            identity: &policies,
+            identity_policies: &policies,
             ..Default::default()
         };
         let alice = user("alice");
@@ -596,8 +604,8 @@ fn resources_match_as_documented() {
         };
         let decision = tenfour_access::decide(&applicable_policies, &request);
         assert_eq!(
-            decision.is_allowed, expected,
-            "{heading}: {pattern} and {resource}"
+            decision.is_allowed, should_match,
+            "{heading}: {resource_pattern} and {resource}"
         );
     }
 }
@@ -606,9 +614,9 @@ fn resources_match_as_documented() {
 /// <https://docs.aws.amazon.com/IAM/latest/UserGuide/reference_policies_variables.html#principaltable>.
 #[test]
 fn request_context_cannot_override_principal_condition_keys() {
-    let string_equals_holds = |principal: &tenfour_access::Principal, condition: &str| {
+    let string_equals_holds = |principal: &tenfour_access::Principal, values_by_key_json: &str| {
         let statement = format!(
-            r#"{{"Effect": "Allow", "Action": "*", "Resource": "*", "Condition": {{"StringEquals": {condition}}}}}"#
+            r#"{{"Effect": "Allow", "Action": "*", "Resource": "*", "Condition": {{"StringEquals": {values_by_key_json}}}}}"#
         );
         let spoofed_context = context(&[
             ("aws:username", "mallory"),
@@ -616,7 +624,7 @@ fn request_context_cannot_override_principal_condition_keys() {
             ("aws:userid", "x"),
         ]);
         let scenario = Scenario {
-            identity: &statement,
+            identity_policy: &statement,
             ..Scenario::default()
         };
         scenario

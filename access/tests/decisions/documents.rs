@@ -3,7 +3,7 @@
 use crate::scenario::document;
 use tenfour_access::{Policy, PolicyError};
 
-fn error_text(result: Result<Policy, PolicyError>) -> String {
+fn error_message(result: Result<Policy, PolicyError>) -> String {
     result.map_or_else(|error| error.to_string(), |_| "no error".to_owned())
 }
 
@@ -13,8 +13,8 @@ fn error_text(result: Result<Policy, PolicyError>) -> String {
 #[test]
 fn invalid_identity_policies_are_rejected() {
     let base_fields = r#""Effect": "Allow", "Action": "s3:*", "Resource": "*""#;
-    let with_condition =
-        |condition: &str| format!(r#"{{{base_fields}, "Condition": {condition}}}"#);
+    let statement_with_condition =
+        |condition_json: &str| format!(r#"{{{base_fields}, "Condition": {condition_json}}}"#);
     let cases = [
         ("{".to_owned(), "Syntax errors in policy."),
         ("[]".to_owned(), "Syntax errors in policy."),
@@ -119,69 +119,83 @@ fn invalid_identity_policies_are_rejected() {
             "Statement IDs (SID) in a single policy must be unique. (at Statement[2])",
         ),
         (
-            document(&with_condition(r#"{"StringEqual": {"a:b": "c"}}"#)),
+            document(&statement_with_condition(
+                r#"{"StringEqual": {"a:b": "c"}}"#,
+            )),
             "Invalid Condition type : StringEqual (at Statement[1].Condition.StringEqual.a:b)",
         ),
         (
-            document(&with_condition(r#"{"NullIfExists": {"a:b": "true"}}"#)),
+            document(&statement_with_condition(
+                r#"{"NullIfExists": {"a:b": "true"}}"#,
+            )),
             "Invalid Condition type : NullIfExists",
         ),
         (
-            document(&with_condition(
+            document(&statement_with_condition(
                 r#"{"ForSomeValues:Bool": {"a:b": "true"}}"#,
             )),
             "Invalid Condition type : ForSomeValues:Bool",
         ),
         (
-            document(&with_condition(r#"{"StringEquals": {"prefix": "c"}}"#)),
+            document(&statement_with_condition(
+                r#"{"StringEquals": {"prefix": "c"}}"#,
+            )),
             "must be prefaced by a vendor",
         ),
         (
-            document(&with_condition(r#"{"StringEquals": "c"}"#)),
+            document(&statement_with_condition(r#"{"StringEquals": "c"}"#)),
             "Syntax errors in policy.",
         ),
         (
-            document(&with_condition(r#"{"StringEquals": {"a:b": []}}"#)),
+            document(&statement_with_condition(
+                r#"{"StringEquals": {"a:b": []}}"#,
+            )),
             "Syntax errors in policy.",
         ),
         (
-            document(&with_condition(r#"{"StringEquals": {"a:b": null}}"#)),
+            document(&statement_with_condition(
+                r#"{"StringEquals": {"a:b": null}}"#,
+            )),
             "Syntax errors in policy.",
         ),
         (
-            document(&with_condition(
+            document(&statement_with_condition(
                 r#"{"IpAddress": {"aws:SourceIp": "10.0.0.0/33"}}"#,
             )),
             "\"10.0.0.0/33\" is not an IP address or CIDR range",
         ),
         (
-            document(&with_condition(
+            document(&statement_with_condition(
                 r#"{"DateLessThan": {"aws:CurrentTime": "soon"}}"#,
             )),
             "\"soon\" is not a date",
         ),
         (
-            document(&with_condition(
+            document(&statement_with_condition(
                 r#"{"NumericEquals": {"s3:max-keys": "1e3"}}"#,
             )),
             "\"1e3\" is not a number",
         ),
         (
-            document(&with_condition(
+            document(&statement_with_condition(
                 r#"{"Bool": {"aws:SecureTransport": "yes"}}"#,
             )),
             "\"yes\" is not a boolean",
         ),
         (
-            document(&with_condition(r#"{"BinaryEquals": {"a:b": "%"}}"#)),
+            document(&statement_with_condition(
+                r#"{"BinaryEquals": {"a:b": "%"}}"#,
+            )),
             "\"%\" is not base64",
         ),
         (
-            document(&with_condition(r#"{"ArnLike": {"aws:SourceArn": "x"}}"#)),
+            document(&statement_with_condition(
+                r#"{"ArnLike": {"aws:SourceArn": "x"}}"#,
+            )),
             "\"x\" is not an ARN",
         ),
         (
-            document(&with_condition(&"[".repeat(200))),
+            document(&statement_with_condition(&"[".repeat(200))),
             "nesting is too deep",
         ),
         (
@@ -192,27 +206,27 @@ fn invalid_identity_policies_are_rejected() {
             "Policy exceeds the maximum allowed document size.",
         ),
         (
-            document(&with_condition(&format!(
+            document(&statement_with_condition(&format!(
                 r#"{{"StringLike": {{"a:b": "{}"}}}}"#,
                 "?".repeat(200)
             ))),
             "at most 128 wildcards",
         ),
     ];
-    for (text, expected_message) in cases {
-        let error = error_text(Policy::parse_identity(&text));
+    for (policy_json, expected_message) in cases {
+        let error = error_message(Policy::parse_identity(&policy_json));
         assert!(
             error.contains(expected_message),
-            "got error: {error}\n  expected: {expected_message}\n  policy: {text}"
+            "got error: {error}\n  expected: {expected_message}\n  policy: {policy_json}"
         );
     }
 }
 
 #[test]
 fn invalid_bucket_policies_are_rejected() {
-    let build_policy = |principal: &str, resource: &str| {
+    let build_policy = |principal_element: &str, resource_json: &str| {
         document(&format!(
-            r#"{{"Effect": "Allow", {principal} "Action": "s3:GetObject", "Resource": {resource}}}"#
+            r#"{{"Effect": "Allow", {principal_element} "Action": "s3:GetObject", "Resource": {resource_json}}}"#
         ))
     };
     let (any_principal, object_resource) = (r#""Principal": "*","#, r#""arn:aws:s3:::data/*""#);
@@ -309,11 +323,11 @@ fn invalid_bucket_policies_are_rejected() {
             "Policy has invalid action",
         ),
     ];
-    for (text, expected_message) in cases {
-        let error = error_text(Policy::parse_bucket(&text, "data"));
+    for (policy_json, expected_message) in cases {
+        let error = error_message(Policy::parse_bucket(&policy_json, "data"));
         assert!(
             error.contains(expected_message),
-            "got error: {error}\n  expected: {expected_message}\n  policy: {text}"
+            "got error: {error}\n  expected: {expected_message}\n  policy: {policy_json}"
         );
     }
     let valid_policy = build_policy(
@@ -321,18 +335,18 @@ fn invalid_bucket_policies_are_rejected() {
         r#"["arn:aws:s3:::data", "arn:aws:s3:::data/*", "arn:aws:s3:::data/${aws:username}/?"]"#,
     );
     assert_eq!(
-        error_text(Policy::parse_bucket(&valid_policy, "data")),
+        error_message(Policy::parse_bucket(&valid_policy, "data")),
         "no error"
     );
     assert_eq!(
-        error_text(Policy::parse_resource(&valid_policy)),
+        error_message(Policy::parse_resource(&valid_policy)),
         "no error"
     );
     for action_pattern in ["*", "s3:*", "s3:Get*", "s3:getobject"] {
-        let text =
+        let policy_json =
             build_policy(any_principal, object_resource).replace("s3:GetObject", action_pattern);
         assert_eq!(
-            error_text(Policy::parse_bucket(&text, "data")),
+            error_message(Policy::parse_bucket(&policy_json, "data")),
             "no error",
             "{action_pattern}"
         );
@@ -343,14 +357,14 @@ fn invalid_bucket_policies_are_rejected() {
 fn invalid_trust_policies_are_rejected() {
     let valid_statement = r#"{"Effect": "Allow", "Principal": {"AWS": "000000000000"}, "Action": ["sts:AssumeRole", "sts:TagSession"]}"#;
     assert_eq!(
-        error_text(Policy::parse_trust(&document(valid_statement))),
+        error_message(Policy::parse_trust(&document(valid_statement))),
         "no error"
     );
     assert_eq!(
-        error_text(Policy::parse_resource(&document(valid_statement))),
+        error_message(Policy::parse_resource(&document(valid_statement))),
         "no error"
     );
-    for (pattern, replacement, expected_message) in [
+    for (original_text, replacement, expected_message) in [
         (
             "\"sts:TagSession\"",
             "\"s3:GetObject\"",
@@ -368,8 +382,8 @@ fn invalid_trust_policies_are_rejected() {
             "Missing required field Principal",
         ),
     ] {
-        let error = error_text(Policy::parse_trust(&document(
-            &valid_statement.replace(pattern, replacement),
+        let error = error_message(Policy::parse_trust(&document(
+            &valid_statement.replace(original_text, replacement),
         )));
         assert!(
             error.contains(expected_message),
@@ -389,7 +403,7 @@ fn single_values_equal_one_element_lists() {
     );
     assert!(Policy::parse_identity(scalar_form).is_ok());
     assert_eq!(
-        tenfour_access::policy::limits::counted_chars(" {\n\t\"a\": 1 }"),
+        tenfour_access::policy::limits::count_non_whitespace_chars(" {\n\t\"a\": 1 }"),
         7
     );
 }

@@ -20,7 +20,7 @@ const KMS_KEY_ID_CONDITION_KEY: &str = "s3:x-amz-server-side-encryption-aws-kms-
 /// A set of policies and one request. The test's user (`alice`) and role (`reader`) both get these
 /// policies.
 #[derive(Clone, Debug)]
-struct Case {
+struct AuthorizationCase {
     identity_statements: Vec<Value>,
     boundary_statements: Vec<Value>,
     session_statements: Vec<Value>,
@@ -38,10 +38,10 @@ enum Caller {
     Anonymous,
     User,
     UserSession,
-    Federated,
+    FederatedUser,
     FederatedUserIssuedByRoot,
     /// A role session without a session policy.
-    Role,
+    RoleSession,
     RoleWithSessionPolicy,
 }
 
@@ -50,18 +50,18 @@ fn policy_text(statements: &[Value]) -> Option<String> {
         .then(|| json!({"Version": "2012-10-17", "Statement": statements}).to_string())
 }
 
-impl Case {
-    fn directory(&self) -> Directory {
+impl AuthorizationCase {
+    fn build_directory(&self) -> Directory {
         let inline_policies: BTreeMap<_, _> = policy_text(&self.identity_statements)
             .map(|text| ("p", text))
             .into_iter()
             .collect();
         let boundary_arn = policy_text(&self.boundary_statements)
             .map(|_| "arn:aws:iam::000000000000:policy/limit");
-        let user_or_role_document = |name: &str, id: &str, keys: Value| {
+        let user_or_role_document = |name: &str, id: &str, access_keys: Value| {
             json!({
                 "entity": {"name": name, "id": id, "tags": {"team": "red"}},
-                "rights": {"inline": inline_policies}, "boundary": boundary_arn, "keys": keys, "owner": "KEY",
+                "rights": {"inline": inline_policies}, "boundary": boundary_arn, "keys": access_keys, "owner": "KEY",
             })
         };
         let boundary_policy = json!({"entity": {"name": "limit"}, "default": 1, "versions": {"1": {"text": policy_text(&self.boundary_statements).unwrap_or_default()}}});
@@ -92,7 +92,7 @@ impl Case {
         )
     }
 
-    fn identity(&self, directory: &Directory, caller: Caller) -> Identity {
+    fn resolve_identity(&self, directory: &Directory, caller: Caller) -> Identity {
         let federated_subject = |issuer_key: &str| SessionSubject::Federated {
             access_key: issuer_key.into(),
             secret_digest: String::new(),
@@ -108,8 +108,8 @@ impl Case {
                 let principal = Principal::anonymous();
                 return Identity {
                     principal,
-                    policies: Vec::new(),
-                    boundary: None,
+                    identity_policies: Vec::new(),
+                    permissions_boundary: None,
                     session_policies: Vec::new(),
                     owner: None,
                 };
@@ -122,7 +122,7 @@ impl Case {
                 },
                 None,
             ),
-            Caller::Federated => (
+            Caller::FederatedUser => (
                 federated_subject("KEY"),
                 policy_text(&self.session_statements),
             ),
@@ -130,14 +130,14 @@ impl Case {
                 federated_subject("ROOT"),
                 policy_text(&self.session_statements),
             ),
-            Caller::Role => (role_subject, None),
+            Caller::RoleSession => (role_subject, None),
             Caller::RoleWithSessionPolicy => (role_subject, policy_text(&self.session_statements)),
         };
-        let policies = session_policy.into_iter().collect();
+        let session_policies = session_policy.into_iter().collect();
         let session = Session {
             access_key: "ASIA".into(),
             subject,
-            policies,
+            policies: session_policies,
             context: Vec::new(),
             issued_s: 0,
             expires_s: 1,
@@ -145,10 +145,10 @@ impl Case {
         (*directory.identity_for_session(&session).unwrap()).clone()
     }
 
-    /// Whether `caller` may make the case's request, with `RestrictPublicBuckets` enabled.
+    /// Whether `arb_caller` may make the case's request, with `RestrictPublicBuckets` enabled.
     fn allows(&self, caller: Caller) -> bool {
-        let directory = self.directory();
-        let identity = self.identity(&directory, caller);
+        let directory = self.build_directory();
+        let identity = self.resolve_identity(&directory, caller);
         let bucket_policy = policy_text(&self.bucket_statements).map(|text| {
             let policy = Policy::parse_resource(&text).unwrap();
             let principal_ids = if self.binds_principal_ids {
@@ -174,10 +174,10 @@ impl Case {
             context.add(&format!("aws:PrincipalTag/{name}"), value.clone());
         }
         let applicable_policies = ApplicablePolicies {
-            identity: &identity.policies,
-            boundary: identity.boundary.as_deref(),
+            identity_policies: &identity.identity_policies,
+            permissions_boundary: identity.permissions_boundary.as_deref(),
             session: &identity.session_policies,
-            resource: bucket_policy.as_ref(),
+            resource_policy: bucket_policy.as_ref(),
             is_bucket_owner: self.user_owns_bucket && identity.owner.as_deref() == Some("KEY"),
             acl_allow_reason: None,
             restrict_public_buckets: true,
@@ -192,11 +192,11 @@ impl Case {
     }
 
     /// Returns a copy of the case whose bucket policy has no `Allow` statement for any of
-    /// `principals`.
-    fn without_grants_to(&self, principals: &[&str]) -> Self {
+    /// `principal_names`.
+    fn without_grants_to(&self, principal_names: &[&str]) -> Self {
         let mut case = self.clone();
         let is_for_listed_principal = |statement: &Value| {
-            principals
+            principal_names
                 .iter()
                 .any(|name| statement["Principal"]["AWS"] == *name)
         };
@@ -207,7 +207,7 @@ impl Case {
     }
 }
 
-fn condition() -> impl Strategy<Value = Value> {
+fn arb_condition() -> impl Strategy<Value = Value> {
     let key_value_pairs = vec![
         ("aws:username", "alice"),
         ("aws:userid", "AIDA1"),
@@ -244,7 +244,7 @@ fn condition() -> impl Strategy<Value = Value> {
     prop_oneof![4 => Just(json!({})), 5 => string_condition, 1 => address_condition]
 }
 
-fn statement(deny_probability: f64, has_principal: bool) -> impl Strategy<Value = Value> {
+fn arb_statement(deny_probability: f64, has_principal: bool) -> impl Strategy<Value = Value> {
     let aws_principals = [
         "*",
         "*",
@@ -268,7 +268,7 @@ fn statement(deny_probability: f64, has_principal: bool) -> impl Strategy<Value 
         select(principals),
         actions,
         resources,
-        condition(),
+        arb_condition(),
     )
         .prop_map(move |(is_deny, uses_not_principal, principal, action, resource, condition)| {
             let effect = if is_deny { "Deny" } else { "Allow" };
@@ -283,32 +283,32 @@ fn statement(deny_probability: f64, has_principal: bool) -> impl Strategy<Value 
 
 prop_compose! {
     fn case()(
-        identity in prop::collection::vec(statement(0.2, false), 0..3),
-        boundary in prop::collection::vec(statement(0.2, false), 0..2),
-        session in prop::collection::vec(statement(0.2, false), 0..3),
-        bucket in prop::collection::vec(statement(0.25, true), 0..4),
+        identity in prop::collection::vec(arb_statement(0.2, false), 0..3),
+        boundary in prop::collection::vec(arb_statement(0.2, false), 0..2),
+        session in prop::collection::vec(arb_statement(0.2, false), 0..3),
+        bucket in prop::collection::vec(arb_statement(0.25, true), 0..4),
         binds_principal_ids in any::<bool>(),
         user_owns_bucket in prop::bool::weighted(0.2),
         action in select(vec!["s3:GetObject", "s3:PutObject"]),
         resource in select(vec!["arn:aws:s3:::data/alice/a", "arn:aws:s3:::data/b"]),
         headers in prop::sample::subsequence(vec![("aws:Referer", "a"), (KMS_KEY_ID_CONDITION_KEY, "a")], 0..=2),
-    ) -> Case {
-        Case { identity_statements: identity, boundary_statements: boundary, session_statements: session, bucket_statements: bucket, binds_principal_ids, user_owns_bucket, action, resource, header_condition_keys: headers }
+    ) -> AuthorizationCase {
+        AuthorizationCase { identity_statements: identity, boundary_statements: boundary, session_statements: session, bucket_statements: bucket, binds_principal_ids, user_owns_bucket, action, resource, header_condition_keys: headers }
     }
 }
 
-fn caller() -> impl Strategy<Value = Caller> {
+fn arb_caller() -> impl Strategy<Value = Caller> {
     use Caller::{
-        Anonymous, Federated, FederatedUserIssuedByRoot, Role, RoleWithSessionPolicy, User,
-        UserSession,
+        Anonymous, FederatedUser, FederatedUserIssuedByRoot, RoleSession, RoleWithSessionPolicy,
+        User, UserSession,
     };
     select(vec![
         Anonymous,
         User,
         UserSession,
-        Federated,
+        FederatedUser,
         FederatedUserIssuedByRoot,
-        Role,
+        RoleSession,
         RoleWithSessionPolicy,
     ])
 }
@@ -321,16 +321,16 @@ proptest! {
     #[test]
     fn a_session_never_has_more_rights_than_its_user_or_role(case in case()) {
         prop_assert_eq!(case.allows(Caller::UserSession), case.allows(Caller::User));
-        prop_assert!(!case.allows(Caller::RoleWithSessionPolicy) || case.allows(Caller::Role));
+        prop_assert!(!case.allows(Caller::RoleWithSessionPolicy) || case.allows(Caller::RoleSession));
         let case = case.without_grants_to(&[FEDERATED_USER_ARN]);
-        prop_assert!(!case.allows(Caller::Federated) || case.allows(Caller::User));
+        prop_assert!(!case.allows(Caller::FederatedUser) || case.allows(Caller::User));
     }
 
     #[test]
     fn grants_to_a_user_or_role_do_not_bypass_the_session_policy(case in case()) {
         let mut case = case.without_grants_to(&["*", FEDERATED_USER_ARN, ROLE_SESSION_ARN]);
         case.session_statements = vec![json!({"Effect": "Allow", "Action": "s3:*", "Resource": "arn:aws:s3:::data/shared/*"})];
-        for caller in [Caller::Federated, Caller::FederatedUserIssuedByRoot, Caller::RoleWithSessionPolicy] {
+        for caller in [Caller::FederatedUser, Caller::FederatedUserIssuedByRoot, Caller::RoleWithSessionPolicy] {
             prop_assert!(!case.allows(caller), "{:?}", caller);
         }
     }
@@ -342,7 +342,7 @@ proptest! {
 
     #[test]
     fn adding_a_deny_never_allows_anything(
-        case in case(), caller in caller(), policy_index in 0..4, identity_deny in statement(1.0, false), bucket_deny in statement(1.0, true),
+        case in case(), caller in arb_caller(), policy_index in 0..4, identity_deny in arb_statement(1.0, false), bucket_deny in arb_statement(1.0, true),
     ) {
         let mut stricter_case = case.clone();
         match policy_index {
@@ -357,6 +357,6 @@ proptest! {
     #[test]
     fn deny_for_federated_user_applies_regardless_of_issuer(mut case in case()) {
         case.bucket_statements.push(json!({"Effect": "Deny", "Principal": {"AWS": FEDERATED_USER_ARN}, "Action": "s3:*", "Resource": "*"}));
-        prop_assert!(!case.allows(Caller::Federated) && !case.allows(Caller::FederatedUserIssuedByRoot));
+        prop_assert!(!case.allows(Caller::FederatedUser) && !case.allows(Caller::FederatedUserIssuedByRoot));
     }
 }

@@ -7,16 +7,16 @@ const ALLOW_GET: &str = r#"{"Effect": "Allow", "Action": "s3:GetObject", "Resour
 const ALLOW_PUT: &str = r#"{"Effect": "Allow", "Action": "s3:PutObject", "Resource": "*"}"#;
 const DENY_ALL: &str = r#"{"Effect": "Deny", "Action": "s3:*", "Resource": "*"}"#;
 
-/// Builds a bucket policy statement. `principal` is a whole JSON field, such as `"Principal": "*"`
+/// Builds a bucket policy statement. `principal_element` is a whole JSON field, such as `"Principal": "*"`
 /// or `"NotPrincipal": {...}`.
-fn bucket_statement(effect: &str, principal: &str) -> String {
+fn bucket_statement(effect: &str, principal_element: &str) -> String {
     format!(
-        r#"{{"Effect": "{effect}", {principal}, "Action": "s3:GetObject", "Resource": "arn:aws:s3:::data/*"}}"#
+        r#"{{"Effect": "{effect}", {principal_element}, "Action": "s3:GetObject", "Resource": "arn:aws:s3:::data/*"}}"#
     )
 }
 
-fn bucket_allow_statement(principal_value: &str) -> String {
-    bucket_statement("Allow", &format!(r#""Principal": {principal_value}"#))
+fn bucket_allow_statement(principal_json: &str) -> String {
+    bucket_statement("Allow", &format!(r#""Principal": {principal_json}"#))
 }
 
 /// See the section `policy-eval-denyallow` of
@@ -33,21 +33,21 @@ fn explicit_deny_always_wins() {
         bucket_statement("Deny", r#""Principal": "*""#)
     );
     let allowing_scenario = Scenario {
-        identity: ALLOW_GET,
+        identity_policy: ALLOW_GET,
         resource_policy: &public_allow,
         is_bucket_owner: true,
         has_acl_grant: true,
         ..no_policies
     };
-    assert!(allowing_scenario.can_get(&alice));
+    assert!(allowing_scenario.can_get_object(&alice));
     let allow_and_deny = format!("{ALLOW_GET}, {DENY_ALL}");
     for scenario in [
         Scenario {
-            identity: &allow_and_deny,
+            identity_policy: &allow_and_deny,
             ..allowing_scenario
         },
         Scenario {
-            boundary: &allow_and_deny,
+            boundary_policy: &allow_and_deny,
             ..allowing_scenario
         },
         Scenario {
@@ -59,18 +59,18 @@ fn explicit_deny_always_wins() {
             ..allowing_scenario
         },
     ] {
-        assert!(!scenario.can_get(&alice));
+        assert!(!scenario.can_get_object(&alice));
         assert!(
-            scenario.can_get(&root()) == scenario.session.is_empty(),
+            scenario.can_get_object(&root()) == scenario.session.is_empty(),
             "root must be allowed unless a session policy denies the request"
         );
     }
     assert!(
-        !no_policies.can_get(&alice),
+        !no_policies.can_get_object(&alice),
         "by default, all requests are implicitly denied"
     );
     assert!(
-        no_policies.can_get(&root()),
+        no_policies.can_get_object(&root()),
         "root must be allowed even without policies"
     );
 }
@@ -82,24 +82,24 @@ fn explicit_deny_always_wins() {
 #[test]
 fn boundaries_and_session_policies_restrict_access() {
     let no_policies = Scenario::default();
-    for (scenario, expected) in [
+    for (scenario, expected_allowed) in [
         (
             Scenario {
-                identity: ALLOW_GET,
+                identity_policy: ALLOW_GET,
                 ..no_policies
             },
             true,
         ),
         (
             Scenario {
-                identity: ALLOW_PUT,
+                identity_policy: ALLOW_PUT,
                 ..no_policies
             },
             false,
         ),
         (
             Scenario {
-                boundary: ALLOW_GET,
+                boundary_policy: ALLOW_GET,
                 ..no_policies
             },
             false,
@@ -113,8 +113,8 @@ fn boundaries_and_session_policies_restrict_access() {
         ),
         (
             Scenario {
-                identity: ALLOW_GET,
-                boundary: ALLOW_GET,
+                identity_policy: ALLOW_GET,
+                boundary_policy: ALLOW_GET,
                 session: &[ALLOW_GET, ALLOW_GET],
                 ..no_policies
             },
@@ -122,15 +122,15 @@ fn boundaries_and_session_policies_restrict_access() {
         ),
         (
             Scenario {
-                identity: ALLOW_GET,
-                boundary: ALLOW_PUT,
+                identity_policy: ALLOW_GET,
+                boundary_policy: ALLOW_PUT,
                 ..no_policies
             },
             false,
         ),
         (
             Scenario {
-                identity: ALLOW_GET,
+                identity_policy: ALLOW_GET,
                 session: &[ALLOW_GET, ALLOW_PUT],
                 ..no_policies
             },
@@ -138,7 +138,7 @@ fn boundaries_and_session_policies_restrict_access() {
         ),
         (
             Scenario {
-                identity: ALLOW_GET,
+                identity_policy: ALLOW_GET,
                 session: &[ALLOW_PUT, ALLOW_GET],
                 ..no_policies
             },
@@ -146,7 +146,7 @@ fn boundaries_and_session_policies_restrict_access() {
         ),
         (
             Scenario {
-                identity: ALLOW_GET,
+                identity_policy: ALLOW_GET,
                 session: &[ALLOW_PUT, ALLOW_PUT],
                 ..no_policies
             },
@@ -170,7 +170,7 @@ fn boundaries_and_session_policies_restrict_access() {
         (
             Scenario {
                 is_bucket_owner: true,
-                boundary: ALLOW_PUT,
+                boundary_policy: ALLOW_PUT,
                 ..no_policies
             },
             false,
@@ -192,11 +192,11 @@ fn boundaries_and_session_policies_restrict_access() {
         ),
     ] {
         assert_eq!(
-            scenario.can_get(&user("alice")),
-            expected,
+            scenario.can_get_object(&user("alice")),
+            expected_allowed,
             "identity policy: {}, boundary: {}, session policies: {:?}",
-            scenario.identity,
-            scenario.boundary,
+            scenario.identity_policy,
+            scenario.boundary_policy,
             scenario.session
         );
     }
@@ -205,7 +205,7 @@ fn boundaries_and_session_policies_restrict_access() {
             session: &[ALLOW_PUT],
             ..no_policies
         }
-        .can_get(&root()),
+        .can_get_object(&root()),
         "session policies must also limit root's sessions"
     );
     assert!(
@@ -213,7 +213,7 @@ fn boundaries_and_session_policies_restrict_access() {
             session: &[ALLOW_GET],
             ..no_policies
         }
-        .can_get(&root())
+        .can_get_object(&root())
     );
 }
 
@@ -227,28 +227,28 @@ fn bucket_policy_applies_to_named_principals() {
         role_session_principal(),
         Principal::anonymous(),
     );
-    let account = "000000000000";
+    let account_id = "000000000000";
     // Each case has a `Principal` value, followed by the expected decisions for alice, bob, the
     // role session and an anonymous requester.
     let cases = [
         (r#""*""#.to_owned(), [true, true, true, true]),
         (r#"{"AWS": "*"}"#.to_owned(), [true, true, true, true]),
         (
-            format!(r#"{{"AWS": "arn:aws:iam::{account}:user/alice"}}"#),
+            format!(r#"{{"AWS": "arn:aws:iam::{account_id}:user/alice"}}"#),
             [true, false, false, false],
         ),
         (
             format!(
-                r#"{{"AWS": ["arn:aws:iam::{account}:user/bob", "arn:aws:iam::{account}:role/reader"]}}"#
+                r#"{{"AWS": ["arn:aws:iam::{account_id}:user/bob", "arn:aws:iam::{account_id}:role/reader"]}}"#
             ),
             [false, true, true, false],
         ),
         (
-            format!(r#"{{"AWS": "arn:aws:sts::{account}:assumed-role/reader/job"}}"#),
+            format!(r#"{{"AWS": "arn:aws:sts::{account_id}:assumed-role/reader/job"}}"#),
             [false, false, true, false],
         ),
         (
-            format!(r#"{{"AWS": "arn:aws:sts::{account}:assumed-role/reader/other"}}"#),
+            format!(r#"{{"AWS": "arn:aws:sts::{account_id}:assumed-role/reader/other"}}"#),
             [false; 4],
         ),
         (
@@ -264,54 +264,54 @@ fn bucket_policy_applies_to_named_principals() {
             [false; 4],
         ),
         // Naming the account leaves the decision to each requester's identity policies.
-        (format!(r#"{{"AWS": "{account}"}}"#), [false; 4]),
+        (format!(r#"{{"AWS": "{account_id}"}}"#), [false; 4]),
         (
-            format!(r#"{{"AWS": "arn:aws:iam::{account}:root"}}"#),
+            format!(r#"{{"AWS": "arn:aws:iam::{account_id}:root"}}"#),
             [false; 4],
         ),
     ];
-    for (principal, expected_allowed) in cases {
-        let policy = bucket_allow_statement(&principal);
+    for (principal_json, expected_allowed) in cases {
+        let policy = bucket_allow_statement(&principal_json);
         let scenario = Scenario {
             resource_policy: &policy,
             ..Scenario::default()
         };
-        let actual_allowed =
-            [&alice, &bob, &role_session, &anonymous].map(|requester| scenario.can_get(requester));
-        assert_eq!(actual_allowed, expected_allowed, "{principal}");
+        let actual_allowed = [&alice, &bob, &role_session, &anonymous]
+            .map(|requester| scenario.can_get_object(requester));
+        assert_eq!(actual_allowed, expected_allowed, "{principal_json}");
     }
-    let boundary_and_session_limits = |principal: &str, requester: &Principal| {
-        let policy = bucket_allow_statement(principal);
+    let boundary_and_session_limits = |principal_json: &str, requester: &Principal| {
+        let policy = bucket_allow_statement(principal_json);
         let allowed_with_boundary = Scenario {
             resource_policy: &policy,
-            boundary: ALLOW_PUT,
+            boundary_policy: ALLOW_PUT,
             ..Scenario::default()
         }
-        .can_get(requester);
+        .can_get_object(requester);
         let allowed_with_session_policy = Scenario {
             resource_policy: &policy,
             session: &[ALLOW_PUT],
             ..Scenario::default()
         }
-        .can_get(requester);
+        .can_get_object(requester);
         (!allowed_with_boundary, !allowed_with_session_policy)
     };
-    let role_principal_json = format!(r#"{{"AWS": "arn:aws:iam::{account}:role/reader"}}"#);
+    let role_principal_json = format!(r#"{{"AWS": "arn:aws:iam::{account_id}:role/reader"}}"#);
     assert_eq!(
         boundary_and_session_limits(&role_principal_json, &role_session),
         (true, true),
         "a grant to a role must be limited by both the boundary and the session policy"
     );
     let session_principal_json =
-        format!(r#"{{"AWS": "arn:aws:sts::{account}:assumed-role/reader/job"}}"#);
+        format!(r#"{{"AWS": "arn:aws:sts::{account_id}:assumed-role/reader/job"}}"#);
     assert_eq!(
         boundary_and_session_limits(&session_principal_json, &role_session),
         (false, false),
         "a grant to a role session must be limited by neither the boundary nor the session policy"
     );
-    let session_principal_json = format!(r#"{{"AWS": "arn:aws:iam::{account}:user/alice"}}"#);
+    let user_principal_json = format!(r#"{{"AWS": "arn:aws:iam::{account_id}:user/alice"}}"#);
     assert_eq!(
-        boundary_and_session_limits(&session_principal_json, &alice),
+        boundary_and_session_limits(&user_principal_json, &alice),
         (false, true),
         "a grant to a user must be limited by the session policy but not by the boundary"
     );
@@ -322,31 +322,31 @@ fn deny_for_account_applies_to_all_principals_of_the_account() {
     let policy = bucket_statement("Deny", r#""Principal": {"AWS": "000000000000"}"#);
     let scenario = Scenario {
         resource_policy: &policy,
-        identity: ALLOW_GET,
+        identity_policy: ALLOW_GET,
         has_acl_grant: true,
         ..Scenario::default()
     };
     assert!(
-        !scenario.can_get(&user("alice"))
-            && !scenario.can_get(&role_session_principal())
-            && scenario.can_get(&Principal::anonymous())
+        !scenario.can_get_object(&user("alice"))
+            && !scenario.can_get_object(&role_session_principal())
+            && scenario.can_get_object(&Principal::anonymous())
     );
 }
 
 /// <https://docs.aws.amazon.com/IAM/latest/UserGuide/reference_policies_elements_notprincipal.html>
 #[test]
 fn not_principal_denies_everyone_else() {
-    let is_allowed = |not_principal_json: &str, principal: &Principal| {
+    let is_allowed = |not_principal_json: &str, requester: &Principal| {
         let policy = bucket_statement(
             "Deny",
             &format!(r#""NotPrincipal": {{"AWS": {not_principal_json}}}"#),
         );
         Scenario {
             resource_policy: &policy,
-            identity: ALLOW_GET,
+            identity_policy: ALLOW_GET,
             ..Scenario::default()
         }
-        .can_get(principal)
+        .can_get_object(requester)
     };
     let bob_and_account =
         r#"["arn:aws:iam::000000000000:user/bob", "arn:aws:iam::000000000000:root"]"#;
@@ -375,7 +375,7 @@ fn not_principal_denies_everyone_else() {
 fn tagging_a_federated_user_needs_no_trust_policy() {
     let is_allowed = |identity_statements: &str, resource: &str| {
         let scenario = Scenario {
-            identity: identity_statements,
+            identity_policy: identity_statements,
             ..Scenario::default()
         };
         scenario
@@ -397,13 +397,15 @@ fn tagging_a_federated_user_needs_no_trust_policy() {
 #[test]
 fn assuming_a_role_requires_an_allow_in_its_trust_policy() {
     let allow_assume_role = r#"{"Effect": "Allow", "Action": "sts:AssumeRole", "Resource": "*"}"#;
-    let trust_statement = |principal: &str| {
-        format!(r#"{{"Effect": "Allow", "Principal": {principal}, "Action": "sts:AssumeRole"}}"#)
+    let trust_statement = |principal_json: &str| {
+        format!(
+            r#"{{"Effect": "Allow", "Principal": {principal_json}, "Action": "sts:AssumeRole"}}"#
+        )
     };
     let is_allowed =
         |identity_statements: &str, trust_statement_text: &str, requester: &Principal| {
             let scenario = Scenario {
-                identity: identity_statements,
+                identity_policy: identity_statements,
                 resource_policy: trust_statement_text,
                 is_bucket_owner: true,
                 has_acl_grant: true,
@@ -432,15 +434,15 @@ fn assuming_a_role_requires_an_allow_in_its_trust_policy() {
         &trust_statement(r#"{"AWS": "arn:aws:iam::000000000000:user/alice"}"#),
         &alice
     ));
-    let account_trust = trust_statement(r#"{"AWS": "000000000000"}"#);
+    let account_trust_statement = trust_statement(r#"{"AWS": "000000000000"}"#);
     assert!(
-        is_allowed(allow_assume_role, &account_trust, &alice)
-            && !is_allowed("", &account_trust, &alice),
+        is_allowed(allow_assume_role, &account_trust_statement, &alice)
+            && !is_allowed("", &account_trust_statement, &alice),
         "naming the account must delegate to identity policies"
     );
-    let provider = "arn:aws:iam::000000000000:oidc-provider/id.example.com/realm";
-    let web_identity = Principal::web_identity(provider, "system:serviceaccount:jobs:train");
-    for provider_name_or_arn in [provider, "id.example.com/realm"] {
+    let provider_arn = "arn:aws:iam::000000000000:oidc-provider/id.example.com/realm";
+    let web_identity = Principal::web_identity(provider_arn, "system:serviceaccount:jobs:train");
+    for provider_name_or_arn in [provider_arn, "id.example.com/realm"] {
         assert!(is_allowed(
             "",
             &trust_statement(&format!(r#"{{"Federated": "{provider_name_or_arn}"}}"#)),
@@ -448,7 +450,7 @@ fn assuming_a_role_requires_an_allow_in_its_trust_policy() {
         ));
     }
     assert!(
-        !is_allowed("", &account_trust, &web_identity)
+        !is_allowed("", &account_trust_statement, &web_identity)
             && !is_allowed(
                 "",
                 &trust_statement(r#"{"Federated": "id.example.com"}"#),
@@ -460,9 +462,9 @@ fn assuming_a_role_requires_an_allow_in_its_trust_policy() {
 /// <https://docs.aws.amazon.com/AmazonS3/latest/userguide/access-control-block-public-access.html#access-control-block-public-access-policy-status>
 #[test]
 fn public_status_matches_s3() {
-    let statement = |principal: &str, condition: &str| {
+    let allow_statement = |principal_json: &str, condition_json: &str| {
         format!(
-            r#"{{"Principal": {principal}, "Resource": "arn:aws:s3:::data/*", "Action": "s3:PutObject", "Effect": "Allow", "Condition": {condition}}}"#
+            r#"{{"Principal": {principal_json}, "Resource": "arn:aws:s3:::data/*", "Action": "s3:PutObject", "Effect": "Allow", "Condition": {condition_json}}}"#
         )
     };
     let cases = [
@@ -520,13 +522,14 @@ fn public_status_matches_s3() {
         ),
         (r#""*""#, r#"{"StringEquals": {"s3:prefix": "a"}}"#, true),
     ];
-    for (principal, condition, expected_public) in cases {
-        let text = crate::scenario::document(&statement(principal, condition));
-        let policy = Policy::parse_bucket(&text, "data").unwrap();
+    for (principal_json, condition_json, expected_public) in cases {
+        let policy_json =
+            crate::scenario::document(&allow_statement(principal_json, condition_json));
+        let policy = Policy::parse_bucket(&policy_json, "data").unwrap();
         assert_eq!(
             policy.is_public(),
             expected_public,
-            "{principal} {condition}"
+            "{principal_json} {condition_json}"
         );
     }
     let deny_policy = crate::scenario::document(&bucket_statement("Deny", r#""Principal": "*""#));
@@ -548,8 +551,8 @@ fn restrict_public_buckets_denies_anonymous_access_under_a_public_policy() {
         ..Scenario::default()
     };
     assert!(
-        restricted_scenario.can_get(&user("alice"))
-            && !restricted_scenario.can_get(&Principal::anonymous())
+        restricted_scenario.can_get_object(&user("alice"))
+            && !restricted_scenario.can_get_object(&Principal::anonymous())
     );
     let network_statement = bucket_allow_statement(r#""*""#).replace(
         "\"Resource\"",
@@ -577,7 +580,7 @@ fn actions_ignore_case_and_star_resource_means_all_buckets() {
     let list_statement =
         r#"{"Effect": "Allow", "Action": "S3:listallmybuckets", "Resource": "arn:aws:s3:::*"}"#;
     let scenario = Scenario {
-        identity: list_statement,
+        identity_policy: list_statement,
         ..Scenario::default()
     };
     let is_allowed = |action: &str, resource: &str| {
@@ -596,7 +599,7 @@ fn actions_ignore_case_and_star_resource_means_all_buckets() {
     );
     let negated_statement = r#"{"Effect": "Allow", "NotAction": ["iam:*", "sts:*"], "NotResource": "arn:aws:s3:::secret/*"}"#;
     let scenario = Scenario {
-        identity: negated_statement,
+        identity_policy: negated_statement,
         ..Scenario::default()
     };
     let is_allowed = |action, resource| {

@@ -69,9 +69,9 @@ impl TestRequest {
         }
     }
 
-    fn condition_holds(&self, operator: &str, key: &str, policy_values: &[&str]) -> bool {
+    fn condition_holds(&self, operator_name: &str, key: &str, policy_values: &[&str]) -> bool {
         let values = self.condition_values(key);
-        let value_satisfies = |value: &str| match operator
+        let value_satisfies = |value: &str| match operator_name
             .trim_start_matches("ForAllValues:")
             .trim_start_matches("ForAnyValue:")
         {
@@ -87,12 +87,12 @@ impl TestRequest {
             }),
             other => panic!("the reference evaluator does not support the operator {other}"),
         };
-        match operator {
+        match operator_name {
             "Null" => policy_values.contains(&if values.is_empty() { "true" } else { "false" }),
-            _ if operator.starts_with("ForAllValues:") => {
+            _ if operator_name.starts_with("ForAllValues:") => {
                 values.iter().all(|value| value_satisfies(value))
             }
-            _ if operator.starts_with("ForAnyValue:") => {
+            _ if operator_name.starts_with("ForAnyValue:") => {
                 values.iter().any(|value| value_satisfies(value))
             }
             "StringLikeIfExists" | "StringNotEquals" if values.is_empty() => true,
@@ -121,8 +121,9 @@ impl TestRequest {
             .as_object()
             .into_iter()
             .flatten()
-            .all(|(operator, keys)| {
-                keys.as_object()
+            .all(|(operator, values_by_key)| {
+                values_by_key
+                    .as_object()
                     .into_iter()
                     .flatten()
                     .all(|(key, policy_values)| {
@@ -132,20 +133,20 @@ impl TestRequest {
         is_action_match && is_resource_match && conditions_hold
     }
 
-    /// Returns how strongly `principals` matches the requester: 0 for no match, 1 by account, 2 by
+    /// Returns how strongly `principal_element` matches the requester: 0 for no match, 1 by account, 2 by
     /// role, 3 by the requester's own ARN or `*`.
-    fn principal_match_strength(&self, principals: &Value) -> u8 {
+    fn principal_match_strength(&self, principal_element: &Value) -> u8 {
         let principal = &self.principal;
-        let strength = |name: &str| match name {
+        let strength_of_entry = |name: &str| match name {
             "*" => 3,
             "000000000000" if principal.kind != PrincipalKind::Anonymous => 1,
             name if name == principal.arn => 3,
-            name if Some(name) == principal.role.as_deref() => 2,
+            name if Some(name) == principal.role_arn.as_deref() => 2,
             _ => 0,
         };
-        as_strings(&principals["AWS"])
+        as_strings(&principal_element["AWS"])
             .into_iter()
-            .map(strength)
+            .map(strength_of_entry)
             .max()
             .unwrap_or(0)
     }
@@ -169,27 +170,32 @@ impl TestRequest {
 /// The statements of each policy that applies to one request. An empty list means no policy.
 #[derive(Clone, Debug)]
 struct ReferencePolicies {
-    identity: Vec<Value>,
-    boundary: Vec<Value>,
+    identity_statements: Vec<Value>,
+    boundary_statements: Vec<Value>,
     session: Vec<Value>,
-    bucket: Vec<Value>,
+    bucket_statements: Vec<Value>,
     is_bucket_owner: bool,
 }
 
 impl ReferencePolicies {
     fn is_allowed(&self, request: &TestRequest) -> bool {
-        let kind = request.principal.kind;
-        if kind == PrincipalKind::Root && self.session.is_empty() {
+        let principal_kind = request.principal.kind;
+        if principal_kind == PrincipalKind::Root && self.session.is_empty() {
             return true;
         }
-        let limiting_policies = [&self.boundary, &self.session];
+        let limiting_policies = [&self.boundary_statements, &self.session];
         let boundary_and_session_allow = limiting_policies
             .iter()
             .all(|policy| policy.is_empty() || request.is_allowed_by(policy));
-        if kind == PrincipalKind::Root {
+        if principal_kind == PrincipalKind::Root {
             return boundary_and_session_allow && !request.is_denied_by(&self.session);
         }
-        let all_policies = [&self.identity, &self.boundary, &self.session, &self.bucket];
+        let all_policies = [
+            &self.identity_statements,
+            &self.boundary_statements,
+            &self.session,
+            &self.bucket_statements,
+        ];
         if all_policies
             .iter()
             .any(|policy| request.is_denied_by(policy))
@@ -200,32 +206,32 @@ impl ReferencePolicies {
             statement["Effect"] == "Allow" && request.matches_statement(statement)
         };
         let best_match_strength = self
-            .bucket
+            .bucket_statements
             .iter()
             .filter(is_matching_allow)
             .map(|statement| request.principal_match_strength(&statement["Principal"]))
             .max();
         let bypasses_boundary_and_session =
-            self.session.is_empty() || kind == PrincipalKind::AssumedRole;
+            self.session.is_empty() || principal_kind == PrincipalKind::AssumedRole;
         match best_match_strength.unwrap_or(0) {
             3 if bypasses_boundary_and_session => true,
             2 | 3 => boundary_and_session_allow,
             _ => {
                 boundary_and_session_allow
-                    && (self.is_bucket_owner || request.is_allowed_by(&self.identity))
+                    && (self.is_bucket_owner || request.is_allowed_by(&self.identity_statements))
             }
         }
     }
 }
 
-fn one_or_more(choices: &'static [&'static str]) -> impl Strategy<Value = Value> {
+fn arb_string_or_list(choices: &'static [&'static str]) -> impl Strategy<Value = Value> {
     prop_oneof![
         select(choices).prop_map(|value| json!(value)),
         prop::collection::vec(select(choices), 1..3).prop_map(|values| json!(values))
     ]
 }
 
-fn condition() -> impl Strategy<Value = Value> {
+fn arb_condition() -> impl Strategy<Value = Value> {
     let operators = [
         "StringEquals",
         "StringNotEquals",
@@ -243,7 +249,7 @@ fn condition() -> impl Strategy<Value = Value> {
                 &["a", "a*", "?", "${aws:username}", "*b*a"][..],
             )
         };
-        (select(keys), one_or_more(values))
+        (select(keys), arb_string_or_list(values))
             .prop_map(move |(key, values)| json!({ operator: { key: values } }))
     };
     let null_condition = select(&["true", "false"][..])
@@ -251,8 +257,8 @@ fn condition() -> impl Strategy<Value = Value> {
     prop_oneof![3 => Just(json!({})), 1 => null_condition, 3 => select(operators.to_vec()).prop_flat_map(condition_for_operator)]
 }
 
-fn statement(has_principal: bool) -> impl Strategy<Value = Value> {
-    let actions = one_or_more(&[
+fn arb_statement(has_principal: bool) -> impl Strategy<Value = Value> {
+    let actions = arb_string_or_list(&[
         "*",
         "s3:*",
         "s3:Get*",
@@ -261,7 +267,7 @@ fn statement(has_principal: bool) -> impl Strategy<Value = Value> {
         "s3:PutObject",
         "s3:?etObject",
     ]);
-    let resources = one_or_more(&[
+    let resources = arb_string_or_list(&[
         "*",
         "arn:aws:s3:::data/*",
         "arn:aws:s3:::data",
@@ -269,7 +275,7 @@ fn statement(has_principal: bool) -> impl Strategy<Value = Value> {
         "arn:aws:s3:::d*/a?b",
         "arn:aws:s3:::*a*b*a",
     ]);
-    let principals = one_or_more(&[
+    let principals = arb_string_or_list(&[
         "*",
         "000000000000",
         "arn:aws:iam::000000000000:user/alice",
@@ -281,12 +287,12 @@ fn statement(has_principal: bool) -> impl Strategy<Value = Value> {
         prop::bool::weighted(0.2),
         prop::bool::weighted(0.3),
     );
-    (negation_and_deny_flags, actions, resources, principals, condition()).prop_map(
+    (negation_and_deny_flags, actions, resources, principals, arb_condition()).prop_map(
         move |(
             (uses_not_action, uses_not_resource, is_deny),
             actions,
             resources,
-            principal,
+            principals,
             condition,
         )| {
             let mut statement =
@@ -298,37 +304,37 @@ fn statement(has_principal: bool) -> impl Strategy<Value = Value> {
                 "Resource"
             }] = resources;
             if has_principal {
-                statement["Principal"] = json!({ "AWS": principal });
+                statement["Principal"] = json!({ "AWS": principals });
             }
             statement
         },
     )
 }
 
-fn statements(has_principal: bool) -> impl Strategy<Value = Vec<Value>> {
-    prop::collection::vec(statement(has_principal), 0..4)
+fn arb_statements(has_principal: bool) -> impl Strategy<Value = Vec<Value>> {
+    prop::collection::vec(arb_statement(has_principal), 0..4)
 }
 
-fn policies() -> impl Strategy<Value = ReferencePolicies> {
+fn arb_policies() -> impl Strategy<Value = ReferencePolicies> {
     let strategies = (
-        statements(false),
-        statements(false),
-        statements(false),
-        statements(true),
+        arb_statements(false),
+        arb_statements(false),
+        arb_statements(false),
+        arb_statements(true),
         any::<bool>(),
     );
-    strategies.prop_map(
-        |(identity, boundary, session, bucket, is_owner)| ReferencePolicies {
-            identity,
-            boundary,
+    strategies.prop_map(|(identity, boundary, session, bucket, is_bucket_owner)| {
+        ReferencePolicies {
+            identity_statements: identity,
+            boundary_statements: boundary,
             session,
-            bucket,
-            is_bucket_owner: is_owner,
-        },
-    )
+            bucket_statements: bucket,
+            is_bucket_owner,
+        }
+    })
 }
 
-fn request() -> impl Strategy<Value = TestRequest> {
+fn arb_request() -> impl Strategy<Value = TestRequest> {
     let principals = vec![
         user("alice"),
         user("bob"),
@@ -342,7 +348,7 @@ fn request() -> impl Strategy<Value = TestRequest> {
         "arn:aws:s3:::data/aéb",
         "arn:aws:s3:::b/aabbaba",
     ];
-    let optional_key = |key: &'static str| {
+    let optional_context_entry = |key: &'static str| {
         let value = select(&["", "a", "alice", "ab", "bab", "ababba"][..]);
         prop::option::of(value).prop_map(move |value| value.map(|value| (key, value)))
     };
@@ -360,17 +366,17 @@ fn request() -> impl Strategy<Value = TestRequest> {
         select(principals),
         select(actions.to_vec()),
         select(resources.to_vec()),
-        optional_key("s3:prefix"),
-        optional_key("s3:delimiter"),
+        optional_context_entry("s3:prefix"),
+        optional_context_entry("s3:delimiter"),
         tags,
     )
         .prop_map(|(principal, action, resource, prefix, delimiter, tags)| {
-            let keys = prefix.into_iter().chain(delimiter).chain(tags).collect();
+            let context_entries = prefix.into_iter().chain(delimiter).chain(tags).collect();
             TestRequest {
                 principal,
                 action,
                 resource,
-                context_entries: keys,
+                context_entries,
             }
         })
 }
@@ -387,20 +393,20 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 4000, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn decisions_match_reference_evaluator(policies in policies(), test_request in request()) {
-        let texts = [&policies.identity, &policies.boundary, &policies.session, &policies.bucket].map(|policy| join_statements(policy));
+    fn decisions_match_reference_evaluator(arb_policies in arb_policies(), test_request in arb_request()) {
+        let texts = [&arb_policies.identity_statements, &arb_policies.boundary_statements, &arb_policies.session, &arb_policies.bucket_statements].map(|policy| join_statements(policy));
         let [identity, boundary, session, bucket] = &texts;
         let session: &[&str] = if session.is_empty() { &[] } else { &[session] };
-        let scenario = Scenario { identity, boundary, session, resource_policy: bucket, is_bucket_owner: policies.is_bucket_owner, ..Scenario::default() };
+        let scenario = Scenario { identity_policy: identity, boundary_policy: boundary, session, resource_policy: bucket, is_bucket_owner: arb_policies.is_bucket_owner, ..Scenario::default() };
         let decision = scenario.decide(&test_request.principal, test_request.action, test_request.resource, &test_request.context());
-        prop_assert_eq!(decision.is_allowed, policies.is_allowed(&test_request), "{}", decision);
+        prop_assert_eq!(decision.is_allowed, arb_policies.is_allowed(&test_request), "{}", decision);
     }
 
     #[test]
     fn wildcard_matching_agrees_with_reference(pattern in "[ab*?é]{0,12}", text in "[abé]{0,14}") {
         let condition = json!({ "StringLike": { "x:y": pattern } });
         let statement = json!({ "Effect": "Allow", "Action": "*", "Resource": "*", "Condition": condition }).to_string();
-        let scenario = Scenario { identity: &statement, ..Scenario::default() };
+        let scenario = Scenario { identity_policy: &statement, ..Scenario::default() };
         let decision = scenario.decide(&user("alice"), "s3:GetObject", "arn:aws:s3:::data", &context(&[("x:y", &text)]));
         prop_assert_eq!(decision.is_allowed, matches_glob(&pattern, &text));
     }
@@ -412,7 +418,7 @@ proptest! {
         let mut statement = json!({ "Effect": "Allow", "Action": "*" });
         statement[if is_negated { "NotResource" } else { "Resource" }] = json!(patterns);
         let statement = statement.to_string();
-        let scenario = Scenario { identity: &statement, ..Scenario::default() };
+        let scenario = Scenario { identity_policy: &statement, ..Scenario::default() };
         let decision = scenario.decide(&user("alice"), "s3:GetObject", &resource, &Context::default());
         let is_any_match = patterns.iter().any(|pattern| matches_glob(&pattern.replace("${aws:username}", "alice"), &resource));
         prop_assert_eq!(decision.is_allowed, is_any_match != is_negated, "{} {}", statement, resource);
@@ -430,7 +436,7 @@ fn wildcard_matching_is_not_exponential() {
         json!({ "Effect": "Allow", "Action": "*", "Resource": "*", "Condition": condition })
             .to_string();
     let scenario = Scenario {
-        identity: &statement,
+        identity_policy: &statement,
         ..Scenario::default()
     };
     let request_context = context(&[("x:y", &"a".repeat(16 << 10))]);

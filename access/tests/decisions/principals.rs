@@ -13,25 +13,25 @@ const IAM_ARN_PREFIX: &str = "arn:aws:iam::000000000000";
 /// Builds an IAM directory with one user and the role `Reader`. `name`, `path` and `id` describe
 /// the user. The role's unique id is derived from `id`.
 fn directory_with_user(name: &str, path: &str, id: &str) -> Directory {
-    let entity = |name: &str, path: &str, id: &str| {
+    let entity_json = |name: &str, path: &str, id: &str| {
         format!(r#"{{"entity": {{"name": "{name}", "path": "{path}", "id": "{id}"}}}}"#)
     };
     let documents = BTreeMap::from([
         (
             format!("user/{}", name.to_lowercase()),
-            entity(name, path, id),
+            entity_json(name, path, id),
         ),
         (
             "role/reader".to_owned(),
-            entity("Reader", "/jobs/", &format!("AROA{id}")),
+            entity_json("Reader", "/jobs/", &format!("AROA{id}")),
         ),
     ]);
     Directory::load(std::iter::empty(), &documents)
 }
 
-fn deny_policy(principal: &str) -> String {
+fn deny_policy(principal_json: &str) -> String {
     document(&format!(
-        r#"{{"Effect": "Deny", "Principal": {principal}, "Action": "s3:*", "Resource": "arn:aws:s3:::data/*"}}"#
+        r#"{{"Effect": "Deny", "Principal": {principal_json}, "Action": "s3:*", "Resource": "arn:aws:s3:::data/*"}}"#
     ))
 }
 
@@ -39,17 +39,17 @@ fn deny_policy_for_arn(arn: &str) -> String {
     deny_policy(&format!(r#"{{"AWS": "{arn}"}}"#))
 }
 
-fn is_denied(policy: &Policy, directory: &Directory, holder: PolicyHolder<'_>) -> bool {
+fn is_denied(policy: &Policy, directory: &Directory, requester: PolicyHolder<'_>) -> bool {
     let named_policy = NamedPolicy {
         name: "the policy".to_owned(),
         policy: policy.clone(),
     };
     let applicable_policies = ApplicablePolicies {
-        resource: Some(&named_policy),
+        resource_policy: Some(&named_policy),
         is_bucket_owner: true,
         ..ApplicablePolicies::default()
     };
-    let principal = &directory.identity(holder).unwrap().principal;
+    let principal = &directory.identity_for_holder(requester).unwrap().principal;
     let request = Request {
         principal,
         action: "s3:GetObject",
@@ -64,7 +64,7 @@ fn principal_arn_must_match_exactly() {
     let directory = directory_with_user("Alice", "/staff/", "1");
     let is_valid = |text: &str| {
         directory
-            .bind_bucket_policy(&Policy::parse_resource(text).unwrap())
+            .bind_bucket_policy_principals(&Policy::parse_resource(text).unwrap())
             .is_ok()
     };
     for (arn, expected_valid) in [
@@ -92,10 +92,10 @@ fn bound_policy_follows_rename_but_not_name_reuse() {
         directory_with_user("Carol", "/hr/", "1"),
         directory_with_user("Alice", "/", "2"),
     );
-    let text = deny_policy_for_arn(&format!("{IAM_ARN_PREFIX}:user/Alice"));
-    let policy = Policy::parse_resource(&text).unwrap();
-    let ids = original_directory.bind_principals(&policy).unwrap();
-    let policy = policy.with_principal_ids(&ids);
+    let policy_json = deny_policy_for_arn(&format!("{IAM_ARN_PREFIX}:user/Alice"));
+    let policy = Policy::parse_resource(&policy_json).unwrap();
+    let principal_ids = original_directory.bind_principals(&policy).unwrap();
+    let policy = policy.with_principal_ids(&principal_ids);
     assert!(
         is_denied(&policy, &original_directory, PolicyHolder::User("Alice"))
             && !is_denied(&policy, &original_directory, PolicyHolder::Role("Reader"))
@@ -111,22 +111,22 @@ fn bound_policy_follows_rename_but_not_name_reuse() {
         PolicyHolder::User("Alice")
     ));
     assert_eq!(
-        original_directory.render_with_current_principals(&text, &ids),
-        text
+        original_directory.render_with_current_principals(&policy_json, &principal_ids),
+        policy_json
     );
     assert!(
         renamed_directory
-            .render_with_current_principals(&text, &ids)
+            .render_with_current_principals(&policy_json, &principal_ids)
             .contains(":user/hr/Carol")
     );
     assert!(
         !recreated_directory
-            .render_with_current_principals(&text, &ids)
+            .render_with_current_principals(&policy_json, &principal_ids)
             .contains("Alice")
     );
     assert_eq!(
         [&renamed_directory, &recreated_directory]
-            .map(|directory| directory.findings(Ok(policy.clone())).len()),
+            .map(|directory| directory.lint_policy(Ok(policy.clone())).len()),
         [0, 1]
     );
 
@@ -152,7 +152,7 @@ fn bound_policy_follows_rename_but_not_name_reuse() {
 #[test]
 fn ineffective_statements_are_reported() {
     let directory = directory_with_user("Alice", "/staff/", "1");
-    for (principal, expected_finding_count) in [
+    for (principal_json, expected_finding_count) in [
         (
             r#"{"AWS": "arn:aws:iam::000000000000:user/staff/Alice"}"#,
             0,
@@ -167,13 +167,13 @@ fn ineffective_statements_are_reported() {
     ] {
         assert_eq!(
             directory
-                .findings(Policy::parse_resource(&deny_policy(principal)))
+                .lint_policy(Policy::parse_resource(&deny_policy(principal_json)))
                 .len(),
             expected_finding_count,
-            "{principal}"
+            "{principal_json}"
         );
     }
-    for (action, condition, expected_finding_count) in [
+    for (action, condition_json, expected_finding_count) in [
         ("s3:*", r#"{"Bool": {"aws:ViaAWSService": "false"}}"#, 0),
         (
             "s3:*",
@@ -208,13 +208,15 @@ fn ineffective_statements_are_reported() {
         ),
         ("s3:GetObjekt", "{}", 1),
     ] {
-        let text = document(&format!(
-            r#"{{"Effect": "Deny", "Action": "{action}", "Resource": "*", "Condition": {condition}}}"#
+        let policy_json = document(&format!(
+            r#"{{"Effect": "Deny", "Action": "{action}", "Resource": "*", "Condition": {condition_json}}}"#
         ));
         assert_eq!(
-            directory.findings(Policy::parse_identity(&text)).len(),
+            directory
+                .lint_policy(Policy::parse_identity(&policy_json))
+                .len(),
             expected_finding_count,
-            "{action} {condition}"
+            "{action} {condition_json}"
         );
     }
 }

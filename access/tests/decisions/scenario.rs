@@ -2,15 +2,15 @@
 
 use std::sync::Arc;
 use tenfour_access::{
-    ACCOUNT, ApplicablePolicies, Context, Decision, NamedPolicy, Policy, Principal, PrincipalKind,
-    Request, decide,
+    ACCOUNT_ID, ApplicablePolicies, Context, Decision, NamedPolicy, Policy, Principal,
+    PrincipalKind, Request, decide,
 };
 
 pub fn user(name: &str) -> Principal {
     Principal {
         kind: PrincipalKind::User,
-        arn: format!("arn:aws:iam::{ACCOUNT}:user/{name}"),
-        role: None,
+        arn: format!("arn:aws:iam::{ACCOUNT_ID}:user/{name}"),
+        role_arn: None,
         issuer: None,
         id: format!("AIDA{name}"),
         name: Some(name.to_owned()),
@@ -22,8 +22,8 @@ pub fn user(name: &str) -> Principal {
 pub fn role_session_principal() -> Principal {
     Principal {
         kind: PrincipalKind::AssumedRole,
-        arn: format!("arn:aws:sts::{ACCOUNT}:assumed-role/reader/job"),
-        role: Some(format!("arn:aws:iam::{ACCOUNT}:role/reader")),
+        arn: format!("arn:aws:sts::{ACCOUNT_ID}:assumed-role/reader/job"),
+        role_arn: Some(format!("arn:aws:iam::{ACCOUNT_ID}:role/reader")),
         issuer: None,
         id: "AROAreader:job".to_owned(),
         name: None,
@@ -32,7 +32,7 @@ pub fn role_session_principal() -> Principal {
 }
 
 pub fn root() -> Principal {
-    let arn = format!("arn:aws:iam::{ACCOUNT}:root");
+    let arn = format!("arn:aws:iam::{ACCOUNT_ID}:root");
     Principal {
         kind: PrincipalKind::Root,
         arn,
@@ -53,8 +53,8 @@ pub fn context(entries: &[(&str, &str)]) -> Context {
 /// no policy.
 #[derive(Clone, Copy, Default)]
 pub struct Scenario<'a> {
-    pub identity: &'a str,
-    pub boundary: &'a str,
+    pub identity_policy: &'a str,
+    pub boundary_policy: &'a str,
     pub session: &'a [&'a str],
     /// The bucket policy, or a role's trust policy.
     pub resource_policy: &'a str,
@@ -92,23 +92,23 @@ impl Scenario<'_> {
         resource: &str,
         context: &Context,
     ) -> Decision {
-        let identity: Vec<_> = parse_named_policy("identity", self.identity)
+        let identity_policies: Vec<_> = parse_named_policy("identity", self.identity_policy)
             .into_iter()
             .collect();
-        let session: Vec<_> = self
+        let session_policies: Vec<_> = self
             .session
             .iter()
             .filter_map(|text| parse_named_policy("session", text))
             .collect();
         let (boundary, resource_policy) = (
-            parse_named_policy("boundary", self.boundary),
+            parse_named_policy("boundary", self.boundary_policy),
             parse_named_policy("resource", self.resource_policy),
         );
         let applicable_policies = ApplicablePolicies {
-            identity: &identity,
-            boundary: boundary.as_deref(),
-            session: &session,
-            resource: resource_policy.as_deref(),
+            identity_policies: &identity_policies,
+            permissions_boundary: boundary.as_deref(),
+            session: &session_policies,
+            resource_policy: resource_policy.as_deref(),
             is_bucket_owner: self.is_bucket_owner,
             acl_allow_reason: self.has_acl_grant.then_some("the ACL"),
             restrict_public_buckets: self.restrict_public_buckets,
@@ -125,7 +125,7 @@ impl Scenario<'_> {
     }
 
     /// Returns whether `principal` may read an object in the bucket `data`.
-    pub fn can_get(&self, principal: &Principal) -> bool {
+    pub fn can_get_object(&self, principal: &Principal) -> bool {
         self.decide(
             principal,
             "s3:GetObject",

@@ -1,7 +1,7 @@
 //! A parsed and authenticated API call, as passed to handlers.
 
 use crate::response::ApiError;
-use crate::service::Service;
+use crate::service::AwsService;
 use hyper::header;
 use hyper::http::request::Parts;
 use std::collections::HashMap;
@@ -12,14 +12,16 @@ use tenfour_ops::now_ms;
 use tenfour_ops::requester::{RequestContext, Requester};
 
 /// Determines the service, IAM or STS, from the `Version` parameter.
-pub(super) fn detect_service(parameters: &Parameters) -> Result<Service, ApiError> {
+pub(super) fn detect_service(parameters: &Parameters) -> Result<AwsService, ApiError> {
     match parameters.get("Version") {
-        Some("2010-05-08") => Ok(Service::Iam),
-        Some("2011-06-15") => Ok(Service::Sts),
+        Some("2010-05-08") => Ok(AwsService::Iam),
+        Some("2011-06-15") => Ok(AwsService::Sts),
         version => {
-            let action = parameters.get("Action").unwrap_or_default();
+            let operation_name = parameters.get("Action").unwrap_or_default();
             let message = match version {
-                Some(version) => format!("Could not find operation {action} for version {version}"),
+                Some(version) => {
+                    format!("Could not find operation {operation_name} for version {version}")
+                }
                 None => {
                     "The request has no Version parameter. Use 2010-05-08 for IAM or 2011-06-15 \
                      for STS."
@@ -35,7 +37,7 @@ pub(super) fn detect_service(parameters: &Parameters) -> Result<Service, ApiErro
 #[derive(Clone)]
 pub struct Call {
     /// For example `CreateUser`.
-    pub action: String,
+    pub operation_name: String,
     pub parameters: Parameters,
     /// The signer, or `None` for an unsigned call.
     pub requester: Option<Requester>,
@@ -51,7 +53,7 @@ pub struct Call {
 
 impl Call {
     /// Returns the signer, or an error if the call is unsigned.
-    pub fn signer(&self) -> Result<(&Requester, &Arc<Identity>), ApiError> {
+    pub fn require_signer(&self) -> Result<(&Requester, &Arc<Identity>), ApiError> {
         self.requester
             .as_ref()
             .zip(self.identity.as_ref())
@@ -113,10 +115,10 @@ impl Parameters {
     pub fn list_struct_members<const N: usize>(
         &self,
         name: &str,
-        fields: [&str; N],
+        field_names: [&str; N],
     ) -> Vec<[Option<&str>; N]> {
         let member = |index: usize| {
-            let values = fields
+            let values = field_names
                 .map(|field| self.get_allowing_empty(&format!("{name}.member.{index}.{field}")));
             values.iter().any(Option::is_some).then_some(values)
         };
@@ -137,7 +139,7 @@ pub(super) fn global_condition_keys(parts: &Parts, request_context: &RequestCont
     context.add("aws:SecureTransport", request_context.is_tls.to_string());
     context.add("aws:CurrentTime", iso_date(now_ms));
     context.add("aws:EpochTime", (now_ms / 1000).to_string());
-    for (name, header) in [
+    for (condition_key, header) in [
         ("aws:UserAgent", header::USER_AGENT),
         ("aws:Referer", header::REFERER),
     ] {
@@ -146,7 +148,7 @@ pub(super) fn global_condition_keys(parts: &Parts, request_context: &RequestCont
             .get(header)
             .and_then(|value| value.to_str().ok())
         {
-            context.add(name, value);
+            context.add(condition_key, value);
         }
     }
     context

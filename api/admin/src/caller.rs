@@ -54,14 +54,14 @@ pub fn evaluate_identity_policies(
 ) -> Decision {
     let Identity {
         principal,
-        policies,
-        boundary,
+        identity_policies: policies,
+        permissions_boundary: boundary,
         session_policies,
         ..
     } = identity;
     let applicable_policies = ApplicablePolicies {
-        identity: policies,
-        boundary: boundary.as_deref(),
+        identity_policies: policies,
+        permissions_boundary: boundary.as_deref(),
         session: session_policies,
         ..ApplicablePolicies::default()
     };
@@ -78,7 +78,7 @@ pub fn evaluate_identity_policies(
 
 /// Authorizes the call, and records the decision for the audit log. Fails with `AccessDenied` if
 /// the call is not allowed.
-pub fn authorize(
+pub fn authorize_and_record(
     call: &Call,
     identity: &Identity,
     action: &str,
@@ -95,7 +95,7 @@ pub fn authorize(
         ApiError::new("AccessDenied", 403, message)
     });
     call.request_context.record_verdict(Verdict {
-        principal: principal_arn.clone(),
+        principal_arn: principal_arn.clone(),
         action: action.to_owned(),
         resource: resource.to_owned(),
         decision,

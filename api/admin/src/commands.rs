@@ -1,9 +1,9 @@
 //! The interface between the admin API and the CLI commands that a gateway runs for an operator
 //! (`tenfour status`, `tenfour top` and `tenfour admin`).
 //!
-//! The `cli` crate implements the commands, and passes them to the gateway through the [`Commands`]
+//! The `cli` crate implements the commands, and passes them to the gateway through the [`CommandRegistry`]
 //! trait. This crate authenticates, authorizes and audits each call, and sends the command's
-//! [`Event`]s to the client.
+//! [`CommandEvent`]s to the client.
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -17,7 +17,7 @@ pub const PATH_PREFIX: &str = "/-/admin/v1/commands/";
 pub const EVENT_STREAM_MEDIA_TYPE: &str = "application/x-ndjson";
 
 /// The commands that a gateway can run.
-pub trait Commands: Send + Sync + std::fmt::Debug {
+pub trait CommandRegistry: Send + Sync + std::fmt::Debug {
     /// Validates the arguments of the command `name`, such as `admin/node/drain`, without running
     /// it.
     fn prepare(
@@ -33,15 +33,15 @@ pub trait Commands: Send + Sync + std::fmt::Debug {
 #[derive(Debug)]
 pub enum InvalidCommand {
     Unknown,
-    Arguments(String),
+    InvalidArguments(String),
 }
 
 /// A callback through which a command emits its events. It blocks while the buffer for a slow
 /// client is full.
-pub type EventSink = Box<dyn Fn(Event) + Send + Sync>;
+pub type EventSink = Box<dyn Fn(CommandEvent) + Send + Sync>;
 /// A running command. The future is polled on a dedicated thread, and is dropped if the client
 /// disconnects.
-pub type CommandFuture = Pin<Box<dyn Future<Output = Outcome>>>;
+pub type CommandFuture = Pin<Box<dyn Future<Output = CommandOutcome>>>;
 
 /// A command whose arguments are valid, but that has not been authorized yet.
 pub struct PreparedCommand {
@@ -66,7 +66,7 @@ pub struct CallerPermissions {
 /// What a running command reports.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Event {
+pub enum CommandEvent {
     /// Lines of the command's text output.
     Output(String),
     /// A status message for the operator, shown separately from the command's output.
@@ -76,13 +76,13 @@ pub enum Event {
     /// The output as JSON.
     Result(Value),
     /// The last event.
-    End(Outcome),
+    End(CommandOutcome),
 }
 
 /// How a command ended.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(tag = "outcome", rename_all = "snake_case")]
-pub enum Outcome {
+pub enum CommandOutcome {
     Succeeded,
     /// The command ran to completion, but a check that it performed failed. Its output has the
     /// details.
@@ -93,7 +93,7 @@ pub enum Outcome {
 }
 
 /// Returns the OpenAPI description of the admin API, given the path items of the commands.
-pub fn openapi(command_paths: Map<String, Value>) -> Value {
+pub fn openapi_document(command_paths: Map<String, Value>) -> Value {
     let mut document: Value =
         serde_json::from_str(include_str!("admin/openapi.json")).unwrap_or_default();
     if let Some(paths) = document["paths"].as_object_mut() {

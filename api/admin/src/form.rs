@@ -36,16 +36,16 @@ pub async fn read(
     body: Incoming,
     memory_budget: &MemoryBudget,
 ) -> Result<Form, ApiError> {
-    let (bytes, body_state) = read_limited_body(parts, body, memory_budget).await?;
+    let (body_bytes, body_state) = read_limited_body(parts, body, memory_budget).await?;
     let query = parts.uri.query().unwrap_or_default().as_bytes();
     let body = if parts.method == Method::GET {
         &[][..]
     } else {
-        &bytes[..]
+        &body_bytes[..]
     };
     Ok(Form {
         parameters: parse_parameters(&[query, body])?,
-        bytes,
+        bytes: body_bytes,
         _body_state: body_state,
     })
 }
@@ -56,10 +56,10 @@ pub async fn read_json(
     body: Incoming,
     memory_budget: &MemoryBudget,
 ) -> Result<Form, ApiError> {
-    let (bytes, body_state) = read_limited_body(parts, body, memory_budget).await?;
+    let (body_bytes, body_state) = read_limited_body(parts, body, memory_budget).await?;
     let parameters = parse_parameters(&[parts.uri.query().unwrap_or_default().as_bytes()])?;
     Ok(Form {
-        bytes,
+        bytes: body_bytes,
         parameters,
         _body_state: body_state,
     })
@@ -85,8 +85,8 @@ async fn read_limited_body(
     }
 }
 
-fn parse_parameters(sources: &[&[u8]]) -> Result<Parameters, ApiError> {
-    if sources
+fn parse_parameters(encoded_forms: &[&[u8]]) -> Result<Parameters, ApiError> {
+    if encoded_forms
         .iter()
         .copied()
         .flatten()
@@ -100,7 +100,10 @@ fn parse_parameters(sources: &[&[u8]]) -> Result<Parameters, ApiError> {
             format!("The request must not have more than {PARAMETERS_MAX} parameters."),
         ));
     }
-    let pairs = sources.iter().copied().flat_map(form_urlencoded::parse);
+    let pairs = encoded_forms
+        .iter()
+        .copied()
+        .flat_map(form_urlencoded::parse);
     Ok(pairs
         .map(|(name, value)| {
             // Strip a byte order mark from policy documents, because some editors start a file with
@@ -128,7 +131,7 @@ async fn receive_body(
         .cloned()
         .unwrap_or_default();
     let (body, body_state) =
-        buffered::verified_body(body, limits, ExpectedDigests::default(), false, progress);
+        buffered::buffer_and_verify_body(body, limits, ExpectedDigests::default(), false, progress);
     match body.collect().await {
         Ok(collected) => Ok((collected.to_bytes(), Some(body_state))),
         Err(error) => Err(match body_state.error() {

@@ -18,7 +18,7 @@ mod service;
 mod signature;
 mod sts;
 
-pub use admin::{Deployment, History};
+pub use admin::{Deployment, MetricsHistory};
 pub use routes::AdminConfig;
 pub use sts::oidc::{IdentityProviderConfig, IssuerError};
 
@@ -29,7 +29,7 @@ use hyper::http::request::Parts;
 use hyper::{Method, header};
 use response::{ApiError, Xml};
 use s3s::HttpResponse;
-use service::Service;
+use service::AwsService;
 use std::sync::Arc;
 use sts::oidc::Issuers;
 use tenfour_access::Session;
@@ -51,8 +51,8 @@ const MEMORY_BUDGET_BYTES: u64 = 16 << 20;
 /// Handles IAM, STS and admin API calls.
 struct ApiHandler {
     backend: Arc<dyn Backend>,
-    secret_keys: SecretKeyProvider,
-    key_usage: KeyUsageRecorder,
+    secret_key_provider: SecretKeyProvider,
+    key_usage_recorder: KeyUsageRecorder,
     memory_budget: MemoryBudget,
     oidc_issuers: Issuers,
     /// Held during each change to users, groups, roles and policies, so that changes run one at a
@@ -63,23 +63,23 @@ struct ApiHandler {
 
 impl ApiHandler {
     pub fn new(
-        key_usage: KeyUsageRecorder,
-        config: &HttpConfig,
-        issuers: Issuers,
+        key_usage_recorder: KeyUsageRecorder,
+        http_config: &HttpConfig,
+        oidc_issuers: Issuers,
         admin_config: &AdminConfig,
     ) -> Self {
-        let backend = key_usage.backend().clone();
-        let secret_keys = SecretKeyProvider::new(backend.clone());
+        let backend = key_usage_recorder.backend().clone();
+        let secret_key_provider = SecretKeyProvider::new(backend.clone());
         let memory_budget = MemoryBudget::new(MEMORY_BUDGET_BYTES);
         Self {
             backend,
-            secret_keys,
-            key_usage,
+            secret_key_provider,
+            key_usage_recorder,
             memory_budget,
-            oidc_issuers: issuers,
+            oidc_issuers,
             change_lock: Mutex::new(()),
             admin: AdminState::new(
-                &config.audit,
+                &http_config.audit,
                 admin_config.history.clone(),
                 admin_config.deployment.clone(),
                 admin_config.commands.clone(),
@@ -144,24 +144,26 @@ impl ApiHandler {
         if parts.uri.path().starts_with(admin::ADMIN_PATH_PREFIX) {
             return Ok(admin::handle(self, &mut parts, body, request_context).await);
         }
-        let request_id = request_context.id.clone();
-        let mut service = Service::Iam;
-        let mut action = String::new();
+        let request_id = request_context.request_id.clone();
+        let mut service = AwsService::Iam;
+        let mut operation_name = String::new();
         let handle_call = async {
-            let form = form::read(&parts, body, &self.memory_budget).await?;
-            service = call::detect_service(&form.parameters)?;
+            let payload = form::read(&parts, body, &self.memory_budget).await?;
+            service = call::detect_service(&payload.parameters)?;
             let call = self
-                .authenticate_call(&mut parts, form, service.name(), request_context)
+                .authenticate_call(&mut parts, payload, service.name(), request_context)
                 .await?;
-            action.clone_from(&call.action);
+            operation_name.clone_from(&call.operation_name);
             match service {
-                Service::Iam => iam::handle(self, &call).await,
-                Service::Sts => sts::handle(self, &call).await,
+                AwsService::Iam => iam::handle(self, &call).await,
+                AwsService::Sts => sts::handle(self, &call).await,
             }
         };
         let call_result: Result<Xml, ApiError> = handle_call.await;
         Ok(match call_result {
-            Ok(result) => response::success_response(service, &action, &result, &request_id),
+            Ok(result) => {
+                response::success_response(service, &operation_name, &result, &request_id)
+            }
             Err(error) => response::error_response(service, &error, &request_id),
         })
     }
@@ -170,17 +172,24 @@ impl ApiHandler {
     async fn authenticate_call(
         &self,
         parts: &mut Parts,
-        form: form::Form,
+        payload: form::Form,
         service_name: &'static str,
         request_context: RequestContext,
     ) -> Result<Call, ApiError> {
         session::attach_session(parts, &*self.backend).map_err(signature::convert_token_error)?;
         let session: Option<Arc<Session>> = parts.extensions.get().cloned();
-        let signer =
-            signature::verify_signature(parts, &form.bytes, service_name, &self.secret_keys)
-                .await?;
-        let requester = signer.map(|signer| {
-            let requester = Requester::new(&signer.access_key, &signer.secret_key);
+        let signing_credentials = signature::verify_signature(
+            parts,
+            &payload.bytes,
+            service_name,
+            &self.secret_key_provider,
+        )
+        .await?;
+        let requester = signing_credentials.map(|signing_credentials| {
+            let requester = Requester::new(
+                &signing_credentials.access_key,
+                &signing_credentials.secret_key,
+            );
             requester
                 .with_request_context(Some(&request_context))
                 .with_session(session.as_ref())
@@ -188,16 +197,20 @@ impl ApiHandler {
         let identity = match &requester {
             Some(requester) => {
                 let identity = self.resolve_identity(requester).await?;
-                self.key_usage.record(requester, service_name);
+                self.key_usage_recorder.record_use(requester, service_name);
                 Some(identity)
             }
             None => None,
         };
-        let action = form.parameters.get("Action").unwrap_or_default().to_owned();
+        let operation_name = payload
+            .parameters
+            .get("Action")
+            .unwrap_or_default()
+            .to_owned();
         let condition_keys = call::global_condition_keys(parts, &request_context);
         Ok(Call {
-            action,
-            parameters: form.parameters,
+            operation_name,
+            parameters: payload.parameters,
             requester,
             identity,
             session,

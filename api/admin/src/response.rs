@@ -1,6 +1,6 @@
 //! XML responses and errors of the AWS query protocol. All text is escaped as it is written.
 
-use crate::service::Service;
+use crate::service::AwsService;
 use bytes::Bytes;
 use hyper::StatusCode;
 use hyper::header::{CONTENT_TYPE, HeaderName, HeaderValue};
@@ -106,9 +106,9 @@ impl ApiError {
 }
 
 impl From<Rejection> for ApiError {
-    fn from(error: Rejection) -> Self {
-        let (code, message) = (error.code().to_owned(), error.message().to_owned());
-        let status = to_s3_error(error)
+    fn from(rejection: Rejection) -> Self {
+        let (code, message) = (rejection.code().to_owned(), rejection.message().to_owned());
+        let status = to_s3_error(rejection)
             .status_code()
             .map_or(400, |status| status.as_u16());
         match code.as_str() {
@@ -132,25 +132,29 @@ impl From<OpError> for ApiError {
 }
 
 pub(super) fn success_response(
-    service: Service,
-    action: &str,
+    service: AwsService,
+    operation_name: &str,
     result: &Xml,
     request_id: &str,
 ) -> HttpResponse {
-    let metadata = Xml::default().text("RequestId", request_id);
+    let response_metadata = Xml::default().text("RequestId", request_id);
     let content = Xml::default()
-        .element(&format!("{action}Result"), result.clone())
-        .element("ResponseMetadata", metadata);
+        .element(&format!("{operation_name}Result"), result.clone())
+        .element("ResponseMetadata", response_metadata);
     xml_response(
         service,
-        &format!("{action}Response"),
+        &format!("{operation_name}Response"),
         &content,
         StatusCode::OK,
         request_id,
     )
 }
 
-pub(super) fn error_response(service: Service, error: &ApiError, request_id: &str) -> HttpResponse {
+pub(super) fn error_response(
+    service: AwsService,
+    error: &ApiError,
+    request_id: &str,
+) -> HttpResponse {
     let status = StatusCode::from_u16(error.status).unwrap_or(StatusCode::BAD_REQUEST);
     let fault_type = if status.is_server_error() {
         "Receiver"
@@ -168,7 +172,7 @@ pub(super) fn error_response(service: Service, error: &ApiError, request_id: &st
 }
 
 fn xml_response(
-    service: Service,
+    service: AwsService,
     root_element: &str,
     content: &Xml,
     status: StatusCode,
@@ -176,7 +180,7 @@ fn xml_response(
 ) -> HttpResponse {
     let document = format!(
         "<{root_element} xmlns=\"{}\">{}</{root_element}>\n",
-        service.namespace(),
+        service.xml_namespace(),
         content.0
     );
     let mut response = HttpResponse::new(Body::from(xml::escape_unsafe_characters(Bytes::from(
@@ -202,7 +206,7 @@ mod tests {
         let listing = Xml::default()
             .member_list("Users", [user])
             .text_member_list("Names", ["</member>"]);
-        let response = success_response(Service::Iam, "ListUsers", &listing, "ID");
+        let response = success_response(AwsService::Iam, "ListUsers", &listing, "ID");
         let text = String::from_utf8(response.body().bytes().unwrap().to_vec()).unwrap();
         assert_eq!(
             text,

@@ -1,9 +1,9 @@
 //! Adds the IAM, STS and admin APIs and the console to an S3 listener.
 
-use crate::commands::Commands;
-use crate::console::{self, Console, ConsoleConfig};
+use crate::commands::CommandRegistry;
+use crate::console::{self, ConsoleConfig, ConsoleHandler};
 use crate::sts::oidc::{IdentityProviderConfig, Issuers};
-use crate::{ApiHandler, Deployment, History};
+use crate::{ApiHandler, Deployment, MetricsHistory};
 use hyper::HeaderMap;
 use hyper::body::Incoming;
 use hyper::http::request::Parts;
@@ -26,16 +26,16 @@ pub struct AdminConfig {
     pub identity_providers: Vec<IdentityProviderConfig>,
     pub deployment: Deployment,
     /// The metrics history for the console's charts. It stays empty unless a task runs
-    /// [`History::record`].
-    pub history: History,
+    /// [`History::run_sampler`].
+    pub history: MetricsHistory,
     /// The console's settings. Set only on the console's listener.
     pub console: Option<ConsoleConfig>,
     /// The operator commands that the admin API can run; none by default.
-    pub commands: Option<Arc<dyn Commands>>,
+    pub commands: Option<Arc<dyn CommandRegistry>>,
 }
 
 impl AdminConfig {
-    fn issuers(&self) -> Issuers {
+    fn build_oidc_issuers(&self) -> Issuers {
         Issuers::new(
             self.allow_local_identity_providers,
             &self.identity_providers,
@@ -44,15 +44,24 @@ impl AdminConfig {
 }
 
 impl RouteProvider for AdminConfig {
-    fn api_routes(&self, key_usage: KeyUsageRecorder, http: &HttpConfig) -> Box<dyn ApiRoutes> {
-        Box::new(ApiHandler::new(key_usage, http, self.issuers(), self))
+    fn api_routes(
+        &self,
+        key_usage_recorder: KeyUsageRecorder,
+        http_config: &HttpConfig,
+    ) -> Box<dyn ApiRoutes> {
+        Box::new(ApiHandler::new(
+            key_usage_recorder,
+            http_config,
+            self.build_oidc_issuers(),
+            self,
+        ))
     }
 
-    fn console_routes(&self, http: &HttpConfig) -> Option<Box<dyn ConsoleRoutes>> {
-        Some(Box::new(Console::new(
+    fn console_routes(&self, http_config: &HttpConfig) -> Option<Box<dyn ConsoleRoutes>> {
+        Some(Box::new(ConsoleHandler::new(
             self.console.as_ref()?,
-            http,
-            self.issuers(),
+            http_config,
+            self.build_oidc_issuers(),
         )))
     }
 }
@@ -69,7 +78,7 @@ impl ApiRoutes for ApiHandler {
 }
 
 #[async_trait::async_trait]
-impl ConsoleRoutes for Console {
+impl ConsoleRoutes for ConsoleHandler {
     async fn handle(&self, parts: &Parts, is_tls: bool) -> Option<HttpResponse> {
         self.serve_page(parts, is_tls).await
     }

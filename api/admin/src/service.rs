@@ -2,14 +2,14 @@
 
 /// The service that a call is addressed to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Service {
+pub enum AwsService {
     /// Users, groups, roles and policies.
     Iam,
     /// Temporary credentials.
     Sts,
 }
 
-impl Service {
+impl AwsService {
     /// Service name in a signature's credential scope.
     pub fn name(self) -> &'static str {
         match self {
@@ -18,7 +18,7 @@ impl Service {
         }
     }
 
-    pub fn namespace(self) -> &'static str {
+    pub fn xml_namespace(self) -> &'static str {
         match self {
             Self::Iam => "https://iam.amazonaws.com/doc/2010-05-08/",
             Self::Sts => "https://sts.amazonaws.com/doc/2011-06-15/",

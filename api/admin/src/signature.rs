@@ -33,7 +33,7 @@ pub struct SigningCredentials {
 struct SignatureParams {
     access_key: String,
     /// `date/region/service/aws4_request`.
-    scope: String,
+    credential_scope: String,
     signed_headers: Vec<String>,
     signature: String,
     timestamp: String,
@@ -47,8 +47,8 @@ struct SignatureParams {
 pub async fn verify_signature(
     parts: &Parts,
     body: &[u8],
-    service: &str,
-    secret_keys: &impl S3Auth,
+    service_name: &str,
+    secret_key_provider: &impl S3Auth,
 ) -> Result<Option<SigningCredentials>, ApiError> {
     let query = Query::parse(parts.uri.query()).ok_or_else(|| {
         ApiError::new(
@@ -60,9 +60,9 @@ pub async fn verify_signature(
     let Some(params) = parse_signature(&parts.headers, &query)? else {
         return Ok(None);
     };
-    check_scope(&params, service)?;
+    check_scope(&params, service_name)?;
     check_signature_age(&params, OffsetDateTime::now_utc())?;
-    let secret_key = secret_keys
+    let secret_key = secret_key_provider
         .get_secret_key(&params.access_key)
         .await
         .map_err(|error| match error.code().as_str() {
@@ -73,8 +73,8 @@ pub async fn verify_signature(
                 error.message().unwrap_or_default().to_owned(),
             ),
         })?;
-    let signed_text = string_to_sign(parts, &query, &params, body)?;
-    if !signature_matches(secret_key.expose(), &params, &signed_text) {
+    let string_to_sign = build_string_to_sign(parts, &query, &params, body)?;
+    if !signature_matches(secret_key.expose(), &params, &string_to_sign) {
         let message = "The request signature we calculated does not match the signature you provided. Check \
              your AWS Secret Access Key and signing method. Consult the service documentation for \
              details.";
@@ -218,14 +218,16 @@ impl SignatureParams {
             .rmatch_indices('/')
             .nth(3)
             .map(|(slash_index, _)| slash_index);
-        let (access_key, scope) = scope_separator_index
+        let (access_key, credential_scope) = scope_separator_index
             .and_then(|slash_index| {
                 Some((
                     credential.get(..slash_index)?,
                     credential.get(slash_index + 1..)?,
                 ))
             })
-            .filter(|(key, scope)| !key.is_empty() && scope.ends_with("/aws4_request"))
+            .filter(|(access_key, scope)| {
+                !access_key.is_empty() && scope.ends_with("/aws4_request")
+            })
             .ok_or_else(|| {
                 incomplete_signature_error(
                     "Credential must be KEY/DATE/REGION/SERVICE/aws4_request.",
@@ -242,7 +244,7 @@ impl SignatureParams {
         }
         Ok(Self {
             access_key: access_key.to_owned(),
-            scope: scope.to_owned(),
+            credential_scope: credential_scope.to_owned(),
             signed_headers,
             signature: signature.to_owned(),
             timestamp: timestamp.to_owned(),
@@ -251,16 +253,16 @@ impl SignatureParams {
     }
 }
 
-fn check_scope(params: &SignatureParams, service: &str) -> Result<(), ApiError> {
-    let mut scope = params.scope.split('/');
+fn check_scope(params: &SignatureParams, service_name: &str) -> Result<(), ApiError> {
+    let mut scope_parts = params.credential_scope.split('/');
     let (date, scoped_service) = (
-        scope.next().unwrap_or_default(),
-        scope.nth(1).unwrap_or_default(),
+        scope_parts.next().unwrap_or_default(),
+        scope_parts.nth(1).unwrap_or_default(),
     );
     let mismatch_error = |message: String| ApiError::new("SignatureDoesNotMatch", 403, message);
-    if scoped_service != service {
+    if scoped_service != service_name {
         return Err(mismatch_error(format!(
-            "Credential should be scoped to correct service: '{service}'."
+            "Credential should be scoped to correct service: '{service_name}'."
         )));
     }
     if params.timestamp.split('T').next() != Some(date) {
@@ -298,7 +300,7 @@ fn check_signature_age(params: &SignatureParams, now: OffsetDateTime) -> Result<
     Ok(())
 }
 
-fn string_to_sign(
+fn build_string_to_sign(
     parts: &Parts,
     query: &Query,
     params: &SignatureParams,
@@ -344,7 +346,7 @@ fn string_to_sign(
         headers: &headers,
         payload_hash: &body_hash,
     };
-    Ok(request.string_to_sign(&params.timestamp, &params.scope))
+    Ok(request.string_to_sign(&params.timestamp, &params.credential_scope))
 }
 
 fn canonical_header(headers: &HeaderMap, name: &str) -> Result<String, ApiError> {
@@ -369,7 +371,8 @@ fn canonical_header(headers: &HeaderMap, name: &str) -> Result<String, ApiError>
 /// Whether the signature was made with `secret_key`. Compares in constant time.
 fn signature_matches(secret_key: &str, params: &SignatureParams, string_to_sign: &str) -> bool {
     let signature = hex::decode(&params.signature).unwrap_or_default();
-    SigningKey::for_scope(secret_key, &params.scope).verify(string_to_sign.as_bytes(), &signature)
+    SigningKey::derive_for_scope(secret_key, &params.credential_scope)
+        .verify(string_to_sign.as_bytes(), &signature)
 }
 
 #[cfg(test)]
@@ -378,13 +381,13 @@ mod tests {
     use hyper::Request;
 
     const SECRET_KEY: &str = "wJalrXUtnFEMI/K7MDENG+bPxRfiCYEXAMPLEKEY";
-    const SCOPE: &str = "20150830/us-east-1/iam/aws4_request";
+    const CREDENTIAL_SCOPE: &str = "20150830/us-east-1/iam/aws4_request";
     const SIGNATURE: &str = "5d672d79c15b13162d9279b0855cfba6789a8edb4c82c400e06b5924a6f2b5d7";
 
     /// The example request from the AWS documentation.
     fn example_request(signed_headers: &str) -> Parts {
         let authorization = format!(
-            "{ALGORITHM} Credential=AKIDEXAMPLE/{SCOPE}, SignedHeaders={signed_headers}, Signature={SIGNATURE}"
+            "{ALGORITHM} Credential=AKIDEXAMPLE/{CREDENTIAL_SCOPE}, SignedHeaders={signed_headers}, Signature={SIGNATURE}"
         );
         let request = Request::get("/?Action=ListUsers&Version=2010-05-08")
             .header("host", "iam.amazonaws.com")
@@ -404,7 +407,7 @@ mod tests {
         Ok(signature_matches(
             SECRET_KEY,
             &params,
-            &string_to_sign(parts, &query, &params, body)?,
+            &build_string_to_sign(parts, &query, &params, body)?,
         ))
     }
 

@@ -61,17 +61,22 @@ pub async fn apply_new_object_acl(
             .check(&cached_config)
             .is_ok_and(|bucket| access_request.writer(&cached_config) == Some(bucket.owner))
     };
-    if requested_acl.is_default(false) || requested_acl.is_default(true) && writer_owns_bucket() {
+    if requested_acl.yields_default_acl(false)
+        || requested_acl.yields_default_acl(true) && writer_owns_bucket()
+    {
         return Ok(());
     }
     let config = backend.refresh_config().await?;
     let (bucket, settings) = authorized_bucket_and_settings(access_request, &config)?;
     check_grantees(requested_acl, &config)?;
-    let writer = access_request.writer(&config);
-    let acl =
-        acl_controls(&settings).new_object_acl(requested_acl, writer.as_deref(), &bucket.owner)?;
+    let writer_id = access_request.writer(&config);
+    let acl = acl_controls(&settings).resolve_new_object_acl(
+        requested_acl,
+        writer_id.as_deref(),
+        &bucket.owner,
+    )?;
     if are_enabled(&settings) {
-        attributes::put_acl(headers, acl.owner.clone(), acl.to_text());
+        attributes::set_acl_header(headers, acl.owner.clone(), acl.to_text());
     }
     Ok(())
 }
@@ -94,7 +99,7 @@ pub async fn resolve_bucket_acl(
     let config = backend.refresh_config().await?;
     let (bucket, settings) = authorized_bucket_and_settings(access_request, &config)?;
     check_grantees(requested_acl, &config)?;
-    Ok(acl_controls(&settings).bucket_acl(requested_acl, &bucket.owner)?)
+    Ok(acl_controls(&settings).resolve_bucket_acl(requested_acl, &bucket.owner)?)
 }
 
 /// Validates and returns the new ACL of an existing object.
@@ -107,13 +112,13 @@ pub async fn resolve_object_acl(
     let config = backend.refresh_config().await?;
     let (bucket, settings) = authorized_bucket_and_settings(access_request, &config)?;
     check_grantees(requested_acl, &config)?;
-    let owner = object_acl(&bucket, &settings, attributes).owner;
-    Ok(acl_controls(&settings).object_acl(requested_acl, &owner, &bucket.owner)?)
+    let object_owner = object_acl(&bucket, &settings, attributes).owner;
+    Ok(acl_controls(&settings).resolve_object_acl(requested_acl, &object_owner, &bucket.owner)?)
 }
 
 /// Authorizes CreateBucket, and initializes the new bucket's object ownership, public access block
 /// and ACL.
-pub async fn init_bucket(
+pub async fn authorize_and_init_bucket(
     backend: &dyn Backend,
     (requester, bucket_name): (&Requester, &BucketName),
     ownership: Option<Ownership>,
@@ -127,12 +132,9 @@ pub async fn init_bucket(
     requester.authorize(&config, "s3:CreateBucket", &bucket_arn)?;
     let extra_actions = [
         (ownership.is_some(), "s3:PutBucketOwnershipControls"),
-        (!requested_acl.is_default(true), "s3:PutBucketAcl"),
+        (!requested_acl.yields_default_acl(true), "s3:PutBucketAcl"),
     ];
-    for (_, action) in extra_actions
-        .iter()
-        .filter(|(is_requested, _)| *is_requested)
-    {
+    for (_, action) in extra_actions.iter().filter(|(is_required, _)| *is_required) {
         requester.authorize(&config, action, &bucket_arn)?;
     }
     let defaults = BucketDefaults::from_document(config.identities.documents.get(DOCUMENT_NAME));
@@ -148,9 +150,9 @@ pub async fn init_bucket(
             .insert(PUBLIC_ACCESS_DOCUMENT.to_owned(), String::new());
     }
     check_grantees(requested_acl, &config)?;
-    let owner = bucket_owner(&config, &*requester.identity(&config)?)?.access_key;
+    let owner_access_key = bucket_owner(&config, &*requester.identity(&config)?)?.access_key;
     let acl = acl_controls(settings)
-        .bucket_acl(requested_acl, &owner)
+        .resolve_bucket_acl(requested_acl, &owner_access_key)
         .map_err(|error| match error {
             AclError::NotSupported => AclError::BucketOwnerEnforced,
             error => error,

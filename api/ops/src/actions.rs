@@ -4,7 +4,7 @@
 use crate::attributes::{LEGAL_HOLD_HEADER, LOCK_MODE_HEADER, RETAIN_UNTIL_HEADER, TAGGING_HEADER};
 
 /// The IAM actions that an S3 operation requires. The requester needs permission for all of them.
-pub type Actions = &'static [&'static str];
+pub type RequiredActions = &'static [&'static str];
 
 /// Allows writing objects, including copies and multipart uploads.
 pub const PUT_OBJECT: &str = "s3:PutObject";
@@ -19,7 +19,7 @@ pub const BYPASS_GOVERNANCE: &str = "s3:BypassGovernanceRetention";
 
 /// Returns the actions that an operation requires, or `None` if this module does not list the
 /// operation.
-pub fn for_operation(operation: &str, has_version_id: bool) -> Option<Actions> {
+pub fn for_operation(operation: &str, has_version_id: bool) -> Option<RequiredActions> {
     let version_actions = if has_version_id {
         for_operation_with_version_id(operation)
     } else {
@@ -30,7 +30,7 @@ pub fn for_operation(operation: &str, has_version_id: bool) -> Option<Actions> {
         .or_else(|| for_bucket_operation(operation))
 }
 
-fn for_operation_with_version_id(operation: &str) -> Option<Actions> {
+fn for_operation_with_version_id(operation: &str) -> Option<RequiredActions> {
     Some(match operation {
         "GetObject" | "HeadObject" => &["s3:GetObjectVersion"],
         "GetObjectAttributes" => &["s3:GetObjectVersion", "s3:GetObjectVersionAttributes"],
@@ -44,7 +44,7 @@ fn for_operation_with_version_id(operation: &str) -> Option<Actions> {
     })
 }
 
-fn for_object_operation(operation: &str) -> Option<Actions> {
+fn for_object_operation(operation: &str) -> Option<RequiredActions> {
     Some(match operation {
         "GetObject" | "HeadObject" => &["s3:GetObject"],
         "GetObjectAttributes" => &["s3:GetObject", "s3:GetObjectAttributes"],
@@ -71,7 +71,7 @@ fn for_object_operation(operation: &str) -> Option<Actions> {
     })
 }
 
-fn for_bucket_operation(operation: &str) -> Option<Actions> {
+fn for_bucket_operation(operation: &str) -> Option<RequiredActions> {
     Some(match operation {
         "CreateBucket" => &["s3:CreateBucket"],
         "DeleteBucket" => &["s3:DeleteBucket"],
@@ -114,7 +114,7 @@ fn for_bucket_operation(operation: &str) -> Option<Actions> {
 
 /// Returns the actions for bucket configuration operations such as lifecycle and encryption. Unlike
 /// the operation names, these action names do not contain "Bucket".
-fn for_configuration_operation(operation: &str) -> Option<Actions> {
+fn for_configuration_operation(operation: &str) -> Option<RequiredActions> {
     Some(match operation {
         "GetBucketLifecycleConfiguration" => &["s3:GetLifecycleConfiguration"],
         "PutBucketLifecycleConfiguration" | "DeleteBucketLifecycle" => {
@@ -173,9 +173,11 @@ pub fn is_authorized_after_body(operation: &str) -> bool {
 /// Returns the extra actions required by a PUT whose headers set tags, an object lock or an ACL.
 /// `get_header` looks up a header by its lower-case name.
 pub fn for_put_headers<T: AsRef<str>>(get_header: impl Fn(&str) -> Option<T>) -> Vec<&'static str> {
-    let has_any_header = |names: &[&str]| names.iter().any(|name| get_header(name).is_some());
+    let has_any_header =
+        |header_names: &[&str]| header_names.iter().any(|name| get_header(name).is_some());
     // These two canned ACLs grant no additional access.
-    let grants_nothing = |acl: &str| matches!(acl, "private" | "bucket-owner-full-control");
+    let grants_nothing =
+        |canned_acl: &str| matches!(canned_acl, "private" | "bucket-owner-full-control");
     let grants_access = get_header("x-amz-acl").is_some_and(|acl| !grants_nothing(acl.as_ref()))
         || has_any_header(&[
             "x-amz-grant-read",
@@ -196,21 +198,21 @@ pub fn for_put_headers<T: AsRef<str>>(get_header: impl Fn(&str) -> Option<T>) ->
         (grants_access, "s3:PutObjectAcl"),
     ]
     .into_iter()
-    .filter_map(|(is_requested, action)| is_requested.then_some(action))
+    .filter_map(|(is_required, action)| is_required.then_some(action))
     .collect()
 }
 
 /// Whether the authorization of `action` can depend on the existing object's ACL or tags
 /// (`s3:ExistingObjectTag`).
 pub fn may_depend_on_existing_object(action: &str) -> bool {
-    let is_action_in_family = |prefix: &str, suffixes: &[&str]| {
+    let action_matches = |prefix: &str, suffixes: &[&str]| {
         action.strip_prefix(prefix).is_some_and(|suffix| {
             suffixes.contains(&suffix.strip_prefix("Version").unwrap_or(suffix))
         })
     };
-    is_action_in_family("s3:GetObject", &["", "Acl", "Attributes", "Tagging"])
-        || is_action_in_family("s3:PutObject", &["Acl", "Tagging"])
-        || is_action_in_family("s3:DeleteObject", &["Tagging"])
+    action_matches("s3:GetObject", &["", "Acl", "Attributes", "Tagging"])
+        || action_matches("s3:PutObject", &["Acl", "Tagging"])
+        || action_matches("s3:DeleteObject", &["Tagging"])
 }
 
 /// Whether the operation acts on an existing multipart upload.
@@ -266,9 +268,9 @@ mod tests {
 
     #[test]
     fn put_headers_require_extra_actions() {
-        let actions_for = |pairs: &[(&str, &'static str)]| {
+        let actions_for = |headers: &[(&str, &'static str)]| {
             for_put_headers(|name| {
-                pairs
+                headers
                     .iter()
                     .find(|(header_name, _)| *header_name == name)
                     .map(|(_, value)| *value)
@@ -289,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn actions_on_existing_objects_are_classified() {
+    fn only_some_actions_depend_on_existing_object() {
         assert!(
             may_depend_on_existing_object("s3:GetObjectVersionTagging")
                 && may_depend_on_existing_object("s3:GetObject")

@@ -23,7 +23,7 @@ pub async fn change_attributes(
     version: Option<VersionRef>,
     change: AttributeChange,
 ) -> Result<Option<VersionId>, OpError> {
-    let mut attempt = 1;
+    let mut attempt_number = 1;
     loop {
         let access_request =
             &*reading::with_object_attributes_if_needed(backend, access_request, key, version)
@@ -36,12 +36,12 @@ pub async fn change_attributes(
             commit_attribute_change(backend, access_request, key, version, &change).await
         };
         if result.is_ok()
-            || attempt == ATTEMPTS_MAX
+            || attempt_number == ATTEMPTS_MAX
             || !access_request.needs_object_lookup(&backend.config())
         {
             return result;
         }
-        attempt += 1;
+        attempt_number += 1;
     }
 }
 
@@ -71,7 +71,7 @@ async fn not_found_error(
         }) => OpError::IsDeleteMarker,
         Err(error) => error.into(),
     };
-    reading::hide_absence(backend, access_request, key, error)
+    reading::hide_absence_if_required(backend, access_request, key, error)
 }
 
 async fn commit_attribute_change(
@@ -92,7 +92,8 @@ async fn commit_attribute_change(
             AttributeChange::Grants(_) => Some(EventKind::AclPut),
             _ => None,
         };
-        let notification = event_kind.and_then(|kind| bucket.notification(kind, key, now_ms()));
+        let notification =
+            event_kind.and_then(|kind| bucket.notification_for_change(kind, key, now_ms()));
         let (key, change) = (key.clone(), change.clone());
         IndexCommand::ChangeAttributes {
             bucket: bucket.id,
@@ -103,7 +104,9 @@ async fn commit_attribute_change(
         }
     };
     let result = backend.commit(access_request, key, &build_command).await;
-    match result.map_err(|error| reading::hide_absence(backend, access_request, key, error))? {
+    match result
+        .map_err(|error| reading::hide_absence_if_required(backend, access_request, key, error))?
+    {
         IndexSuccess::Version(id) => Ok(Some(id).filter(|_| is_bucket_versioned.into_inner())),
         _ => Err(OpError::unexpected_response("ChangeAttributes")),
     }

@@ -31,7 +31,7 @@ const ENCRYPTION_HEADER: &str = "x-tenfour-encryption";
 /// multipart upload is authorized against this name. Clients cannot set the header, and it is not
 /// stored with the object.
 const KMS_KEY_NAME_HEADER: &str = "x-tenfour-encryption-key-name";
-const ATTRIBUTE_HEADERS: [&str; 5] = [
+const CLIENT_ATTRIBUTE_HEADERS: [&str; 5] = [
     TAGGING_HEADER,
     LOCK_MODE_HEADER,
     RETAIN_UNTIL_HEADER,
@@ -63,10 +63,10 @@ const TAG_VALUE_CHARS_MAX: usize = 256;
 
 /// Whether clients use this header to set an attribute. `name` must be in lower case.
 pub fn is_attribute_header(name: &str) -> bool {
-    ATTRIBUTE_HEADERS.contains(&name)
+    CLIENT_ATTRIBUTE_HEADERS.contains(&name)
 }
 
-/// Splits `headers` into the headers to store with the object and the parsed attributes.
+/// Splits `make_headers` into the headers to store with the object and the parsed attributes.
 ///
 /// Parsing should not fail, because `parse_attributes` has already validated the client's headers.
 /// If it does fail, all attributes are dropped except the encryption parameters, without which the
@@ -85,21 +85,21 @@ pub fn split_attributes(mut headers: Headers) -> (Headers, Attributes) {
 }
 
 /// Records the owner and ACL grants of a new object in an internal header.
-pub fn put_acl(headers: &mut Headers, owner: String, grants: Option<String>) {
-    let acl = serde_json::json!([owner, grants]).to_string();
+pub fn set_acl_header(headers: &mut Headers, owner: String, grants: Option<String>) {
+    let header_value = serde_json::json!([owner, grants]).to_string();
     headers.0.retain(|(name, _)| name != ACL_HEADER);
-    headers.0.push((ACL_HEADER.to_owned(), acl));
+    headers.0.push((ACL_HEADER.to_owned(), header_value));
 }
 
 /// Records the owner of a new object, unless one is already set.
-pub fn put_owner(headers: &mut Headers, owner: Option<&str>) {
+pub fn set_owner_if_absent(headers: &mut Headers, owner: Option<&str>) {
     if let Some(owner) = owner.filter(|_| headers.get(ACL_HEADER).is_none()) {
-        put_acl(headers, owner.to_owned(), None);
+        set_acl_header(headers, owner.to_owned(), None);
     }
 }
 
 /// Records the encryption parameters of a new object.
-pub fn put_encryption(headers: &mut Headers, encryption: &Encryption) {
+pub fn set_encryption_header(headers: &mut Headers, encryption: &Encryption) {
     let Encryption {
         kind,
         data_key,
@@ -113,7 +113,7 @@ pub fn put_encryption(headers: &mut Headers, encryption: &Encryption) {
     headers.0.push((ENCRYPTION_HEADER.to_owned(), header_value));
 }
 
-/// Returns the parameters that `put_encryption` recorded.
+/// Returns the parameters that `set_encryption_header` recorded.
 pub fn encryption(headers: &Headers) -> Option<Encryption> {
     let (kind, data_key, key_id, context, bucket_key): (_, String, _, _, _) =
         serde_json::from_str(headers.get(ENCRYPTION_HEADER)?).ok()?;
@@ -127,14 +127,14 @@ pub fn encryption(headers: &Headers) -> Option<Encryption> {
 }
 
 /// Records the SSE-KMS key name that the client specified.
-pub fn put_kms_key_name(headers: &mut Headers, key_name: &str) {
+pub fn set_kms_key_name(headers: &mut Headers, key_name: &str) {
     headers.0.retain(|(name, _)| name != KMS_KEY_NAME_HEADER);
     headers
         .0
         .push((KMS_KEY_NAME_HEADER.to_owned(), key_name.to_owned()));
 }
 
-/// Returns the name that `put_kms_key_name` recorded.
+/// Returns the name that `set_kms_key_name` recorded.
 pub fn kms_key_name(headers: &Headers) -> Option<&str> {
     headers.get(KMS_KEY_NAME_HEADER)
 }
@@ -144,9 +144,13 @@ pub fn kms_key_name(headers: &Headers) -> Option<&str> {
 /// would store the attributes as ordinary headers.
 pub fn check_feature_level(headers: &Headers, feature_level: Level) -> Result<(), LevelTooLow> {
     let has_attributes = || split_attributes(headers.clone()).1 != Attributes::default();
-    let needs_feature_level = |name: &str| is_attribute_header(name) || name == ENCRYPTION_HEADER;
+    let needs_versioning_level =
+        |name: &str| is_attribute_header(name) || name == ENCRYPTION_HEADER;
     if feature_level < OBJECT_VERSIONING_LEVEL
-        && headers.0.iter().any(|(name, _)| needs_feature_level(name))
+        && headers
+            .0
+            .iter()
+            .any(|(name, _)| needs_versioning_level(name))
         && has_attributes()
     {
         return Err(LevelTooLow {
@@ -168,8 +172,8 @@ pub struct LevelTooLow {
     level: Level,
 }
 
-/// Encodes `attributes` into `headers`. The inverse of `split_attributes`.
-pub fn join(mut headers: Headers, attributes: &Attributes) -> Headers {
+/// Encodes `attributes` into `make_headers`. The inverse of `split_attributes`.
+pub fn join_attributes(mut headers: Headers, attributes: &Attributes) -> Headers {
     let mut add_header = |name: &str, value: String| headers.0.push((name.to_owned(), value));
     if !attributes.tags.is_empty() {
         add_header(TAGGING_HEADER, encode_tags(&attributes.tags));
@@ -188,14 +192,14 @@ pub fn join(mut headers: Headers, attributes: &Attributes) -> Headers {
         add_header(STORAGE_CLASS_HEADER, class.clone());
     }
     if let Some(owner) = attributes.owner() {
-        put_acl(
+        set_acl_header(
             &mut headers,
             owner.to_owned(),
             attributes.grants().map(str::to_owned),
         );
     }
     if let Some(encryption) = &attributes.encryption {
-        put_encryption(&mut headers, encryption);
+        set_encryption_header(&mut headers, encryption);
     }
     headers
 }
@@ -235,7 +239,7 @@ pub fn response_headers(
         .collect()
 }
 
-/// Parses and validates the attributes in `headers`.
+/// Parses and validates the attributes in `make_headers`.
 pub fn parse_attributes(headers: &Headers) -> Result<Attributes, Rejection> {
     let retention = match (
         headers.get(LOCK_MODE_HEADER),
@@ -256,10 +260,10 @@ pub fn parse_attributes(headers: &Headers) -> Result<Attributes, Rejection> {
         .get(LEGAL_HOLD_HEADER)
         .map(parse_legal_hold)
         .transpose()?;
-    let requested_class = headers
+    let non_default_class = headers
         .get(STORAGE_CLASS_HEADER)
         .filter(|class| *class != STANDARD_STORAGE_CLASS);
-    if requested_class.is_some_and(|class| !STORAGE_CLASSES.contains(&class)) {
+    if non_default_class.is_some_and(|class| !STORAGE_CLASSES.contains(&class)) {
         let message = format!(
             "The storage class you specified is not valid: choose one of {}.",
             STORAGE_CLASSES.join(", ")
@@ -271,7 +275,7 @@ pub fn parse_attributes(headers: &Headers) -> Result<Attributes, Rejection> {
         .map(parse_tags)
         .transpose()?
         .unwrap_or_default();
-    let storage_class = requested_class.map(str::to_owned);
+    let storage_class = non_default_class.map(str::to_owned);
     let acl = headers
         .get(ACL_HEADER)
         .and_then(|text| serde_json::from_str(text).ok());
@@ -344,8 +348,8 @@ pub fn encode_tags(tags: &[(String, String)]) -> String {
 }
 
 fn parse_tags(query: &str) -> Result<Vec<(String, String)>, Rejection> {
-    let pairs = form_urlencoded::parse(query.as_bytes());
-    let tags: Vec<_> = pairs
+    let decoded_pairs = form_urlencoded::parse(query.as_bytes());
+    let tags: Vec<_> = decoded_pairs
         .map(|(name, value)| (name.into_owned(), value.into_owned()))
         .collect();
     if (1..tags.len()).any(|index| is_duplicate_tag(&tags, index)) {
@@ -411,7 +415,7 @@ fn invalid_tag_error(message: &'static str) -> Rejection {
 mod tests {
     use super::*;
 
-    fn headers(pairs: &[(&str, &str)]) -> Headers {
+    fn make_headers(pairs: &[(&str, &str)]) -> Headers {
         Headers(
             pairs
                 .iter()
@@ -422,7 +426,7 @@ mod tests {
 
     #[test]
     fn attributes_round_trip_through_headers() {
-        let input = headers(&[
+        let input_headers = make_headers(&[
             ("content-type", "text/plain"),
             (TAGGING_HEADER, "a=1&b+c=%C3%A4"),
             (LOCK_MODE_HEADER, "GOVERNANCE"),
@@ -430,8 +434,11 @@ mod tests {
             (LEGAL_HOLD_HEADER, "ON"),
             (STORAGE_CLASS_HEADER, "STANDARD_IA"),
         ]);
-        let (stored_headers, attributes) = split_attributes(input);
-        assert_eq!(stored_headers, headers(&[("content-type", "text/plain")]));
+        let (stored_headers, attributes) = split_attributes(input_headers);
+        assert_eq!(
+            stored_headers,
+            make_headers(&[("content-type", "text/plain")])
+        );
         assert_eq!(
             attributes.tags,
             [
@@ -440,24 +447,28 @@ mod tests {
             ]
         );
         assert_eq!(
-            split_attributes(join(stored_headers.clone(), &attributes)),
+            split_attributes(join_attributes(stored_headers.clone(), &attributes)),
             (stored_headers, attributes)
         );
         assert_eq!(
-            split_attributes(headers(&[(STORAGE_CLASS_HEADER, STANDARD_STORAGE_CLASS)])).1,
+            split_attributes(make_headers(&[(
+                STORAGE_CLASS_HEADER,
+                STANDARD_STORAGE_CLASS
+            )]))
+            .1,
             Attributes::default()
         );
 
-        let mut input = headers(&[("content-type", "text/plain")]);
-        put_acl(&mut input, "alice".into(), Some("[]".into()));
-        put_owner(&mut input, Some("bob"));
-        let (stored_headers, attributes) = split_attributes(input);
+        let mut input_headers = make_headers(&[("content-type", "text/plain")]);
+        set_acl_header(&mut input_headers, "alice".into(), Some("[]".into()));
+        set_owner_if_absent(&mut input_headers, Some("bob"));
+        let (stored_headers, attributes) = split_attributes(input_headers);
         assert_eq!(
             (attributes.owner(), attributes.grants()),
             (Some("alice"), Some("[]"))
         );
         assert_eq!(
-            split_attributes(join(stored_headers.clone(), &attributes)),
+            split_attributes(join_attributes(stored_headers.clone(), &attributes)),
             (stored_headers, attributes)
         );
     }
@@ -471,25 +482,28 @@ mod tests {
             context: Some("{\"a\":\"ä\"}".into()),
             bucket_key: true,
         };
-        let mut input = headers(&[("content-type", "text/plain")]);
-        put_encryption(&mut input, &encryption);
-        put_kms_key_name(&mut input, "alias/a key");
-        assert_eq!(kms_key_name(&input), Some("alias/a key"));
+        let mut input_headers = make_headers(&[("content-type", "text/plain")]);
+        set_encryption_header(&mut input_headers, &encryption);
+        set_kms_key_name(&mut input_headers, "alias/a key");
+        assert_eq!(kms_key_name(&input_headers), Some("alias/a key"));
         assert!(
-            check_feature_level(&input, Level(2)).is_err()
-                && check_feature_level(&input, OBJECT_VERSIONING_LEVEL).is_ok()
+            check_feature_level(&input_headers, Level(2)).is_err()
+                && check_feature_level(&input_headers, OBJECT_VERSIONING_LEVEL).is_ok()
         );
-        let (stored_headers, attributes) = split_attributes(input);
-        assert_eq!(stored_headers, headers(&[("content-type", "text/plain")]));
+        let (stored_headers, attributes) = split_attributes(input_headers);
+        assert_eq!(
+            stored_headers,
+            make_headers(&[("content-type", "text/plain")])
+        );
         assert_eq!(attributes.encryption.as_deref(), Some(&encryption));
         assert_eq!(
-            split_attributes(join(stored_headers.clone(), &attributes)),
+            split_attributes(join_attributes(stored_headers.clone(), &attributes)),
             (stored_headers, attributes)
         );
         assert!(!crate::headers::is_stored(ENCRYPTION_HEADER));
 
-        let mut invalid_headers = headers(&[(TAGGING_HEADER, "aws:a=1")]);
-        put_encryption(&mut invalid_headers, &encryption);
+        let mut invalid_headers = make_headers(&[(TAGGING_HEADER, "aws:a=1")]);
+        set_encryption_header(&mut invalid_headers, &encryption);
         assert_eq!(
             split_attributes(invalid_headers).1.encryption.as_deref(),
             Some(&encryption)
@@ -498,31 +512,31 @@ mod tests {
 
     #[test]
     fn invalid_attributes_are_rejected() {
-        let error_code = |name, value: &str| {
-            parse_attributes(&headers(&[(name, value)]))
+        let error_code_for = |name, value: &str| {
+            parse_attributes(&make_headers(&[(name, value)]))
                 .unwrap_err()
                 .code()
                 .to_owned()
         };
         assert_eq!(
-            error_code(LOCK_MODE_HEADER, "GOVERNANCE"),
+            error_code_for(LOCK_MODE_HEADER, "GOVERNANCE"),
             "InvalidArgument"
         );
-        assert_eq!(error_code(LEGAL_HOLD_HEADER, "on"), "InvalidArgument");
+        assert_eq!(error_code_for(LEGAL_HOLD_HEADER, "on"), "InvalidArgument");
         assert_eq!(
-            error_code(STORAGE_CLASS_HEADER, "DEEP_ARCHIVE"),
+            error_code_for(STORAGE_CLASS_HEADER, "DEEP_ARCHIVE"),
             "InvalidStorageClass"
         );
-        assert_eq!(error_code(TAGGING_HEADER, "a=1&a=2"), "InvalidArgument");
-        assert_eq!(error_code(TAGGING_HEADER, "aws:a=1"), "InvalidTag");
-        assert_eq!(error_code(TAGGING_HEADER, "a=%3C"), "InvalidTag");
+        assert_eq!(error_code_for(TAGGING_HEADER, "a=1&a=2"), "InvalidArgument");
+        assert_eq!(error_code_for(TAGGING_HEADER, "aws:a=1"), "InvalidTag");
+        assert_eq!(error_code_for(TAGGING_HEADER, "a=%3C"), "InvalidTag");
         assert_eq!(
-            error_code(TAGGING_HEADER, &format!("{}=1", "x".repeat(129))),
+            error_code_for(TAGGING_HEADER, &format!("{}=1", "x".repeat(129))),
             "InvalidTag"
         );
         let too_many_tags: Vec<String> = (0..11).map(|number| format!("k{number}=v")).collect();
         assert_eq!(
-            error_code(TAGGING_HEADER, &too_many_tags.join("&")),
+            error_code_for(TAGGING_HEADER, &too_many_tags.join("&")),
             "InvalidTag"
         );
     }

@@ -5,7 +5,7 @@
 //! cluster configuration no older than the lookup. Every key gets the result that a single GET
 //! would get.
 
-use crate::encryption::{ReadScope, unlock};
+use crate::encryption::{ReadScope, unlock_for_read};
 use crate::reading::{self, must_hide_absence};
 use crate::rejection::Rejection;
 use crate::requester::{AccessRequest, LookupAuthorizer};
@@ -54,14 +54,14 @@ impl BatchRead {
 pub type OpenResult = Result<OpenObject, Rejection>;
 
 /// Authorizes the reads and opens their objects. All reads must have the same requester and bucket.
-/// Returns one result per element of `items`. An `Err` element, such as an invalid key, is passed
+/// Returns one result per element of `requested_reads`. An `Err` element, such as an invalid key, is passed
 /// through unchanged.
 pub async fn open_many(
     backend: &dyn Backend,
-    items: &[Result<BatchRead, Rejection>],
+    requested_reads: &[Result<BatchRead, Rejection>],
     customer_key: Option<&CustomerKey>,
 ) -> Vec<OpenResult> {
-    let valid_reads = || items.iter().flatten();
+    let valid_reads = || requested_reads.iter().flatten();
     let keys_and_ranges: Vec<_> = valid_reads().map(|read| (&read.key, read.range)).collect();
     let first_read = valid_reads().next();
     let lookup = match first_read {
@@ -79,9 +79,9 @@ pub async fn open_many(
             .collect(),
     });
     let mut lookup_results = objects.into_iter();
-    let (mut results, mut async_opens) = (Vec::with_capacity(items.len()), Vec::new());
-    for (position, item) in items.iter().enumerate() {
-        let read = match item {
+    let (mut results, mut deferred_opens) = (Vec::with_capacity(requested_reads.len()), Vec::new());
+    for (position, requested_read) in requested_reads.iter().enumerate() {
+        let read = match requested_read {
             Ok(read) => read,
             Err(error) => {
                 results.push(Some(Err(error.clone())));
@@ -106,13 +106,14 @@ pub async fn open_many(
             None => None,
         };
         results.push(None);
-        async_opens.push(Box::pin(async move {
+        deferred_opens.push(Box::pin(async move {
             let result = open_and_unlock(backend, read, object, customer_key).await;
             (position, result.map_err(Rejection::from))
         }));
     }
-    let mut async_opens = futures::stream::iter(async_opens).buffer_unordered(CONCURRENT_OPENS_MAX);
-    while let Some((position, result)) = async_opens.next().await {
+    let mut deferred_opens =
+        futures::stream::iter(deferred_opens).buffer_unordered(CONCURRENT_OPENS_MAX);
+    while let Some((position, result)) = deferred_opens.next().await {
         results[position] = Some(result);
     }
     results.into_iter().flatten().collect()
@@ -125,33 +126,33 @@ fn authorize_lookup_result(
     backend: &dyn Backend,
     config: &Config,
     read: &BatchRead,
-    result: Result<OpenObject, ReadError>,
+    lookup_result: Result<OpenObject, ReadError>,
 ) -> Option<Result<OpenObject, ReadError>> {
-    let attributes = match &result {
+    let attributes = match &lookup_result {
         Ok(object) => Some(&object.attributes),
         Err(ReadError::NoSuchKey | ReadError::DeleteMarker { .. }) => None,
         // These errors reveal nothing about the object, so they can be returned without
         // authorization.
-        Err(ReadError::Access(_) | ReadError::Metadata(_)) => return Some(result),
+        Err(ReadError::Access(_) | ReadError::Metadata(_)) => return Some(lookup_result),
         // Other errors, such as an invalid range, may reveal the object's size, so they need
         // authorization. Policies may depend on the object's attributes, which these errors do not
         // carry. The key must therefore be looked up separately.
         Err(_) => return None,
     };
-    let decision = read.authorize(config, attributes);
-    Some(match (decision, result) {
+    let authorization = read.authorize(config, attributes);
+    Some(match (authorization, lookup_result) {
         (Err(error), _) => Err(error),
         (_, Err(error)) if must_hide_absence(backend, &read.access_request, &read.key, &error) => {
             Err(AccessError::Denied.into())
         }
-        (_, result) => result,
+        (_, lookup_result) => lookup_result,
     })
 }
 
 async fn open_and_unlock(
     backend: &dyn Backend,
     BatchRead {
-        access_request: access,
+        access_request,
         key,
         range,
     }: &BatchRead,
@@ -160,21 +161,28 @@ async fn open_and_unlock(
 ) -> Result<OpenObject, OpError> {
     let mut object = match authorized_object {
         Some(object) => object,
-        None => reading::open(backend, access, key, None, *range).await?,
+        None => reading::open(backend, access_request, key, None, *range).await?,
     };
-    unlock(backend, access, &mut object, customer_key, ReadScope::Bytes).await?;
+    unlock_for_read(
+        backend,
+        access_request,
+        &mut object,
+        customer_key,
+        ReadScope::Bytes,
+    )
+    .await?;
     Ok(object)
 }
 
 /// Takes the next objects, up to a total of `WINDOW_BYTES_MAX`, and prefetches the start of their
 /// data. Takes at least one object, unless none remain. An object whose prefetch fails is replaced
 /// by the error.
-pub async fn next_window(
+pub async fn prefetch_next_window(
     backend: &dyn Backend,
-    objects: &mut std::vec::IntoIter<OpenResult>,
+    remaining_objects: &mut std::vec::IntoIter<OpenResult>,
 ) -> Vec<OpenResult> {
     let mut window_bytes = 0;
-    let fitting_objects = objects.as_slice().iter().take_while(|result| {
+    let fitting_objects = remaining_objects.as_slice().iter().take_while(|result| {
         // Allow for one extra CRC block per object, because storage nodes send whole blocks even if
         // the range is unaligned.
         window_bytes += result.as_ref().map_or(0, |object| {
@@ -183,7 +191,7 @@ pub async fn next_window(
         window_bytes <= WINDOW_BYTES_MAX
     });
     let object_count = fitting_objects.count().max(1);
-    let mut window: Vec<OpenResult> = objects.take(object_count).collect();
+    let mut window: Vec<OpenResult> = remaining_objects.take(object_count).collect();
     let bodies = window.iter_mut().flatten().map(|object| &mut object.body);
     let bodies: Vec<_> = bodies.collect();
     let prefetch_results = backend.prefetch(bodies).await;

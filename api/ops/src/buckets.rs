@@ -2,7 +2,7 @@
 
 use crate::requester::{AccessRequest, Requester, root_user};
 use crate::transfer::{AccessError, Authorize as _, AuthorizedBucket};
-use crate::upload_listing::{self, UploadsRequest};
+use crate::upload_listing::{self, ListUploadsRequest};
 use crate::{Backend, GroupSelector, OpError, listing, now_ms, upload};
 use futures::future::join_all;
 use std::sync::Arc;
@@ -44,16 +44,16 @@ pub async fn list(
         requester.authorize(&backend.config(), "s3:ListAllMyBuckets", "*")?;
     }
     let config = backend.refresh_config().await?;
-    let user = bucket_owner(
+    let owner = bucket_owner(
         &config,
         &*requester.authorize(&config, "s3:ListAllMyBuckets", "*")?,
     )?;
-    let buckets = if user.root {
+    let buckets = if owner.root {
         config.buckets.values().collect()
     } else {
-        config.buckets_owned_by(&user.access_key)
+        config.buckets_owned_by(&owner.access_key)
     };
-    Ok((user, buckets.into_iter().cloned().collect()))
+    Ok((owner, buckets.into_iter().cloned().collect()))
 }
 
 /// Creates a bucket with initial settings. The bucket belongs to the requester, or to root if the
@@ -164,19 +164,22 @@ pub async fn remove(backend: &dyn Backend, access_request: &AccessRequest) -> Re
         ensure_no_objects(backend, access_request).await?;
         abort_uploads(backend, access_request).await?;
     }
-    let ClusterSuccess::Closing { round, .. } = backend
+    let ClusterSuccess::Closing {
+        deletion_attempt: round,
+        ..
+    } = backend
         .commit_cluster_command(ClusterCommand::CloseBucket { bucket: bucket_id })
         .await?
     else {
         return Err(OpError::unexpected_response("CloseBucket"));
     };
     let emptiness_check = has_no_objects_or_uploads(backend, access_request, bucket_id).await;
-    let was_found_empty = matches!(emptiness_check, Ok(true));
+    let is_empty = matches!(emptiness_check, Ok(true));
     backend
         .commit_cluster_command(ClusterCommand::FinishCloseBucket {
             bucket: bucket_id,
-            round,
-            is_empty: was_found_empty,
+            deletion_attempt: round,
+            is_empty,
         })
         .await?;
     if emptiness_check? {
@@ -223,12 +226,12 @@ async fn abort_uploads(
     backend: &dyn Backend,
     access_request: &AccessRequest,
 ) -> Result<(), OpError> {
-    let mut request = UploadsRequest {
+    let mut list_request = ListUploadsRequest {
         limit: LIST_KEYS_MAX as u32,
-        ..UploadsRequest::default()
+        ..ListUploadsRequest::default()
     };
     loop {
-        let listing = upload_listing::list(backend, access_request, &request).await?;
+        let listing = upload_listing::list(backend, access_request, &list_request).await?;
         for batch in listing.uploads.chunks(CONCURRENT_ABORTS_MAX) {
             ensure_no_objects(backend, access_request).await?;
             let aborts = batch.iter().map(async |upload| {
@@ -244,7 +247,7 @@ async fn abort_uploads(
             }
         }
         match listing.next_marker {
-            Some(next_marker) => request.start_after = Some(next_marker),
+            Some(next_marker) => list_request.start_after = Some(next_marker),
             None => return Ok(()),
         }
     }
@@ -256,11 +259,11 @@ async fn has_no_objects_or_uploads(
     bucket_id: BucketId,
 ) -> Result<bool, OpError> {
     loop {
-        let groups = backend.index_groups();
-        for group in &groups {
+        let group_ids = backend.index_groups();
+        for group_id in &group_ids {
             let build_query = |_: &AuthorizedBucket| IndexQuery::IsEmpty { bucket: bucket_id };
             match backend
-                .query(access_request, GroupSelector::Id(*group), &build_query)
+                .query(access_request, GroupSelector::Id(*group_id), &build_query)
                 .await?
             {
                 IndexResponse::IsEmpty(true) => {}
@@ -270,7 +273,7 @@ async fn has_no_objects_or_uploads(
         }
         // If a metadata group was split meanwhile, the loop above may have missed the new group, so
         // check all groups again.
-        if backend.index_groups() == groups {
+        if backend.index_groups() == group_ids {
             return Ok(true);
         }
     }

@@ -65,13 +65,13 @@ const fn crc_algorithm(kind: ChecksumKind) -> Option<CrcAlgorithm> {
     }
 }
 
-fn crc_bytes(kind: ChecksumKind, value: u64) -> Vec<u8> {
-    let bytes = value.to_be_bytes();
+fn crc_to_be_bytes(kind: ChecksumKind, crc: u64) -> Vec<u8> {
+    let bytes = crc.to_be_bytes();
     bytes.get(8 - kind.bytes()..).unwrap_or_default().to_vec()
 }
 
 /// Computes one kind of checksum.
-pub struct Hasher {
+pub struct ChecksumHasher {
     kind: ChecksumKind,
     state: HasherState,
 }
@@ -81,7 +81,7 @@ enum HasherState {
     Sha(Context),
 }
 
-impl Hasher {
+impl ChecksumHasher {
     pub fn new(kind: ChecksumKind) -> Self {
         let state = match crc_algorithm(kind) {
             Some(algorithm) => HasherState::Crc(Box::new(crc_fast::Digest::new(algorithm))),
@@ -106,7 +106,7 @@ impl Hasher {
 
     pub fn finish(self) -> Checksum {
         let value = match self.state {
-            HasherState::Crc(digest) => crc_bytes(self.kind, digest.finalize()),
+            HasherState::Crc(digest) => crc_to_be_bytes(self.kind, digest.finalize()),
             HasherState::Sha(digest) => digest.finish().as_ref().to_vec(),
         };
         Checksum {
@@ -119,16 +119,16 @@ impl Hasher {
 
 /// Computes all required checksums of an object or part. CRC-64/NVME has no hasher (`None`),
 /// because the erasure encoder already computes it.
-pub struct Hashers {
-    hashers: Vec<(ChecksumKind, Option<Hasher>)>,
+pub struct MultiChecksumHasher {
+    hashers: Vec<(ChecksumKind, Option<ChecksumHasher>)>,
 }
 
-impl Hashers {
+impl MultiChecksumHasher {
     pub fn new(kinds: impl IntoIterator<Item = ChecksumKind>) -> Self {
         let kind_with_hasher = |kind| {
             (
                 kind,
-                (kind != ChecksumKind::Crc64Nvme).then(|| Hasher::new(kind)),
+                (kind != ChecksumKind::Crc64Nvme).then(|| ChecksumHasher::new(kind)),
             )
         };
         Self {
@@ -151,11 +151,12 @@ impl Hashers {
 
     /// Returns the checksums. `digests` holds the erasure encoder's digests of the same data.
     pub fn finish(self, digests: &ComputedDigests) -> Vec<Checksum> {
-        let finish_checksum = |(kind, hasher): (ChecksumKind, Option<Hasher>)| match hasher {
+        let finish_checksum = |(kind, hasher): (ChecksumKind, Option<ChecksumHasher>)| match hasher
+        {
             Some(hasher) => Some(hasher.finish()),
             None => digests.crc64.map(|crc64| Checksum {
                 kind,
-                value: crc_bytes(kind, crc64),
+                value: crc_to_be_bytes(kind, crc64),
                 parts: None,
             }),
         };
@@ -170,8 +171,8 @@ impl Hashers {
 pub fn multipart_etag(part_etags: impl IntoIterator<Item = ETag>) -> ETag {
     let mut md5 = Md5::new();
     let mut part_count = 0;
-    for part in part_etags {
-        md5.update(&part.md5);
+    for part_etag in part_etags {
+        md5.update(&part_etag.md5);
         part_count += 1;
     }
     ETag {
@@ -188,34 +189,39 @@ pub fn multipart_etag(part_etags: impl IntoIterator<Item = ETag>) -> ETag {
 pub fn from_parts(
     kind: ChecksumKind,
     is_full_object: bool,
-    parts: &[(u64, Option<&Checksum>)],
+    part_sizes_and_checksums: &[(u64, Option<&Checksum>)],
 ) -> Option<Checksum> {
     if is_full_object {
-        return combine_crcs(kind, parts);
+        return combine_crcs(kind, part_sizes_and_checksums);
     }
-    let mut hasher = Hasher::new(kind);
-    for (_, checksum) in parts {
+    let mut hasher = ChecksumHasher::new(kind);
+    for (_, checksum) in part_sizes_and_checksums {
         hasher.update(&(*checksum)?.value);
     }
     Some(Checksum {
-        parts: Some(u32::try_from(parts.len()).ok()?),
+        parts: Some(u32::try_from(part_sizes_and_checksums.len()).ok()?),
         ..hasher.finish()
     })
 }
 
-fn combine_crcs(kind: ChecksumKind, parts: &[(u64, Option<&Checksum>)]) -> Option<Checksum> {
+fn combine_crcs(
+    kind: ChecksumKind,
+    part_sizes_and_checksums: &[(u64, Option<&Checksum>)],
+) -> Option<Checksum> {
     let algorithm = crc_algorithm(kind)?;
     let mut combined_crc: Option<u64> = None;
-    for &(size, checksum) in parts {
+    for &(part_size, checksum) in part_sizes_and_checksums {
         let part_crc = parse_be_u64(&checksum?.value)?;
         combined_crc = Some(match combined_crc {
             None => part_crc,
-            Some(prefix_crc) => crc_fast::checksum_combine(algorithm, prefix_crc, part_crc, size),
+            Some(prefix_crc) => {
+                crc_fast::checksum_combine(algorithm, prefix_crc, part_crc, part_size)
+            }
         });
     }
     Some(Checksum {
         kind,
-        value: crc_bytes(kind, combined_crc?),
+        value: crc_to_be_bytes(kind, combined_crc?),
         parts: None,
     })
 }
@@ -235,7 +241,7 @@ mod tests {
     use proptest::prelude::*;
 
     fn compute_checksum(kind: ChecksumKind, bytes: &[u8]) -> Checksum {
-        let mut hasher = Hasher::new(kind);
+        let mut hasher = ChecksumHasher::new(kind);
         hasher.update(bytes);
         hasher.finish()
     }

@@ -59,14 +59,14 @@ pub fn from_headers<T: AsRef<str>>(
     get_header: impl Fn(&str) -> Option<T>,
 ) -> Vec<ConditionKeyValue> {
     let header_value = |name: &str| get_header(name).map(|value| value.as_ref().to_owned());
-    let to_condition_value = |(header_name, condition_key): &(&str, &str)| {
+    let to_key_value = |(header_name, condition_key): &(&str, &str)| {
         Some(((*condition_key).to_owned(), header_value(header_name)?))
     };
-    let mut values: Vec<_> = HEADER_CONDITION_KEYS
+    let mut condition_keys: Vec<_> = HEADER_CONDITION_KEYS
         .iter()
-        .filter_map(to_condition_value)
+        .filter_map(to_key_value)
         .collect();
-    values.extend(
+    condition_keys.extend(
         header_value("x-amz-copy-source")
             .map(|source| (COPY_SOURCE_KEY.to_owned(), canonical_copy_source(&source))),
     );
@@ -76,18 +76,19 @@ pub fn from_headers<T: AsRef<str>>(
         let remaining_ms = retain_until.unix_timestamp_nanos() / 1_000_000 - i128::from(now_ms());
         // Round up to whole days.
         let remaining_days = (remaining_ms + DAY_MS - 1).div_euclid(DAY_MS);
-        values.push((
+        condition_keys.push((
             "s3:object-lock-remaining-retention-days".to_owned(),
             remaining_days.to_string(),
         ));
     }
-    let tags = header_value(TAGGING_HEADER).unwrap_or_default();
+    let tagging_header = header_value(TAGGING_HEADER).unwrap_or_default();
     // Parse at most one tag more than the limit, to bound the work that a client can cause.
-    let tags = form_urlencoded::parse(tags.as_bytes()).take(OBJECT_TAGS_MAX + 1);
-    values.extend(from_tags(
-        tags.map(|(name, value)| (name.into_owned(), value.into_owned())),
+    let tagging_header =
+        form_urlencoded::parse(tagging_header.as_bytes()).take(OBJECT_TAGS_MAX + 1);
+    condition_keys.extend(from_object_tags(
+        tagging_header.map(|(name, value)| (name.into_owned(), value.into_owned())),
     ));
-    values
+    condition_keys
 }
 
 /// Normalizes a copy source to `bucket/key`, without percent-encoding or version id. Otherwise, a
@@ -102,29 +103,29 @@ fn canonical_copy_source(header_value: &str) -> String {
 }
 
 /// Returns the condition keys for the object tags in a request.
-pub fn from_tags(tags: impl Iterator<Item = (String, String)>) -> Vec<ConditionKeyValue> {
-    let to_condition_values = |(name, value): (String, String)| {
+pub fn from_object_tags(tags: impl Iterator<Item = (String, String)>) -> Vec<ConditionKeyValue> {
+    let to_key_values = |(name, value): (String, String)| {
         [
             (format!("s3:RequestObjectTag/{name}"), value),
             ("s3:RequestObjectTagKeys".to_owned(), name),
         ]
     };
-    tags.flat_map(to_condition_values).collect()
+    tags.flat_map(to_key_values).collect()
 }
 
 /// Returns the condition keys for the bucket tags in a request.
 pub fn from_bucket_tags(tags: impl Iterator<Item = (String, String)>) -> Vec<ConditionKeyValue> {
-    let to_condition_values = |(name, value): (String, String)| {
+    let to_key_values = |(name, value): (String, String)| {
         [
             (format!("aws:RequestTag/{name}"), value),
             ("aws:TagKeys".to_owned(), name),
         ]
     };
-    tags.flat_map(to_condition_values).collect()
+    tags.flat_map(to_key_values).collect()
 }
 
 /// Returns `s3:VersionId` if the request names a version.
-pub fn from_version(version_id: Option<&str>) -> Vec<ConditionKeyValue> {
+pub fn from_version_id(version_id: Option<&str>) -> Vec<ConditionKeyValue> {
     version_id
         .map(|id| ("s3:VersionId".to_owned(), id.to_owned()))
         .into_iter()
@@ -172,9 +173,9 @@ mod tests {
     fn remaining_retention_days_are_computed() {
         let remaining_days = |retention_ms: u64| {
             let retain_until = iso_date(now_ms() + retention_ms);
-            let values =
+            let condition_keys =
                 from_headers(|name| (name == RETAIN_UNTIL_HEADER).then_some(retain_until.as_str()));
-            values.last().unwrap().1.clone()
+            condition_keys.last().unwrap().1.clone()
         };
         assert_eq!(
             [remaining_days(3_600_000), remaining_days(10 * 86_400_000)],
@@ -191,9 +192,10 @@ mod tests {
             "%2Fb%2F%73ecret/a%20%C3%A4",
             "b/secret/a+ä?versionId=null",
         ] {
-            let values = from_headers(|name| (name == "x-amz-copy-source").then_some(header_value));
+            let condition_keys =
+                from_headers(|name| (name == "x-amz-copy-source").then_some(header_value));
             assert_eq!(
-                values,
+                condition_keys,
                 [("s3:x-amz-copy-source".to_owned(), "b/secret/a ä".to_owned())],
                 "{header_value}"
             );
@@ -202,8 +204,9 @@ mod tests {
 
     #[test]
     fn tag_parsing_stops_past_the_limit() {
-        let tags = "a&".repeat(30_000);
-        let values = from_headers(|name| (name == TAGGING_HEADER).then_some(&tags));
-        assert_eq!(values.len(), 2 * (OBJECT_TAGS_MAX + 1));
+        let tagging_header = "a&".repeat(30_000);
+        let condition_keys =
+            from_headers(|name| (name == TAGGING_HEADER).then_some(&tagging_header));
+        assert_eq!(condition_keys.len(), 2 * (OBJECT_TAGS_MAX + 1));
     }
 }

@@ -24,14 +24,14 @@ impl ETagMatch {
 /// Parses an unquoted ETag in canonical form: 32 hexadecimal digits and, for a multipart object,
 /// `-` and the part count.
 pub fn parse_etag(text: &str) -> Option<ETag> {
-    let parse_part_count = |parts: &str| {
-        parts
+    let parse_part_count = |count_text: &str| {
+        count_text
             .parse()
             .ok()
-            .filter(|_| !parts.starts_with(['0', '+']))
+            .filter(|_| !count_text.starts_with(['0', '+']))
     };
     let (md5_hex, part_count) = match text.split_once('-') {
-        Some((digits, parts)) => (digits, Some(parse_part_count(parts)?)),
+        Some((md5_hex, count_text)) => (md5_hex, Some(parse_part_count(count_text)?)),
         None => (text, None),
     };
     let mut md5 = [0; 16];
@@ -119,7 +119,7 @@ mod tests {
     use super::*;
     use tenfour_types::{Body, CommandId, Headers, LeaseId};
 
-    fn manifest() -> Manifest {
+    fn test_manifest() -> Manifest {
         Manifest {
             version: CommandId {
                 lease: LeaseId(1),
@@ -137,11 +137,11 @@ mod tests {
         }
     }
 
-    fn evaluate(
+    fn evaluate_conditions(
         if_match_result: Option<bool>,
-        unmodified_since: Option<i64>,
+        unmodified_since_s: Option<i64>,
         if_none_match_result: Option<bool>,
-        modified_since: Option<i64>,
+        modified_since_s: Option<i64>,
     ) -> PreconditionOutcome {
         let etag_condition = |is_match: bool| {
             ETagMatch::OneOf(vec![ETag {
@@ -152,36 +152,57 @@ mod tests {
         Conditions {
             if_match: if_match_result.map(etag_condition),
             if_none_match: if_none_match_result.map(etag_condition),
-            modified_since_s: modified_since,
-            unmodified_since_s: unmodified_since,
+            modified_since_s,
+            unmodified_since_s,
         }
-        .evaluate(&manifest())
+        .evaluate(&test_manifest())
     }
 
     #[test]
     fn conditions_follow_s3_precedence() {
         use PreconditionOutcome::{Failed, NotModified, Satisfied};
-        assert_eq!(evaluate(None, None, None, None), Satisfied);
-        assert_eq!(evaluate(Some(true), None, None, None), Satisfied);
-        assert_eq!(evaluate(Some(false), None, None, None), Failed);
-        assert_eq!(evaluate(None, Some(999), None, None), Failed);
-        assert_eq!(evaluate(None, Some(1000), None, None), Satisfied);
+        assert_eq!(evaluate_conditions(None, None, None, None), Satisfied);
+        assert_eq!(evaluate_conditions(Some(true), None, None, None), Satisfied);
+        assert_eq!(evaluate_conditions(Some(false), None, None, None), Failed);
+        assert_eq!(evaluate_conditions(None, Some(999), None, None), Failed);
+        assert_eq!(evaluate_conditions(None, Some(1000), None, None), Satisfied);
         // A satisfied If-Match overrides a failed If-Unmodified-Since.
-        assert_eq!(evaluate(Some(true), Some(999), None, None), Satisfied);
-        assert_eq!(evaluate(None, None, Some(true), None), NotModified);
-        assert_eq!(evaluate(None, None, Some(false), None), Satisfied);
-        assert_eq!(evaluate(None, None, None, Some(1000)), NotModified);
-        assert_eq!(evaluate(None, None, None, Some(999)), Satisfied);
+        assert_eq!(
+            evaluate_conditions(Some(true), Some(999), None, None),
+            Satisfied
+        );
+        assert_eq!(
+            evaluate_conditions(None, None, Some(true), None),
+            NotModified
+        );
+        assert_eq!(
+            evaluate_conditions(None, None, Some(false), None),
+            Satisfied
+        );
+        assert_eq!(
+            evaluate_conditions(None, None, None, Some(1000)),
+            NotModified
+        );
+        assert_eq!(evaluate_conditions(None, None, None, Some(999)), Satisfied);
         // If-None-Match overrides If-Modified-Since, whether it is satisfied or not.
-        assert_eq!(evaluate(None, None, Some(false), Some(1000)), Satisfied);
-        assert_eq!(evaluate(None, None, Some(true), Some(999)), NotModified);
-        assert_eq!(evaluate(Some(false), None, Some(true), None), Failed);
+        assert_eq!(
+            evaluate_conditions(None, None, Some(false), Some(1000)),
+            Satisfied
+        );
+        assert_eq!(
+            evaluate_conditions(None, None, Some(true), Some(999)),
+            NotModified
+        );
+        assert_eq!(
+            evaluate_conditions(Some(false), None, Some(true), None),
+            Failed
+        );
         assert_eq!(
             Conditions {
                 if_none_match: Some(ETagMatch::Any),
                 ..Conditions::default()
             }
-            .evaluate(&manifest()),
+            .evaluate(&test_manifest()),
             NotModified
         );
         assert_eq!(
@@ -189,32 +210,33 @@ mod tests {
                 if_match: Some(ETagMatch::OneOf(Vec::new())),
                 ..Conditions::default()
             }
-            .evaluate(&manifest()),
+            .evaluate(&test_manifest()),
             Failed
         );
     }
 
     #[test]
     fn etags_are_parsed() {
-        let text = "ab".repeat(16);
+        let md5_hex = "ab".repeat(16);
         assert_eq!(
-            parse_etag(&text),
+            parse_etag(&md5_hex),
             Some(ETag {
                 md5: [0xab; 16],
                 parts: None
             })
         );
         assert_eq!(
-            parse_etag(&format!("{text}-12")),
+            parse_etag(&format!("{md5_hex}-12")),
             Some(ETag {
                 md5: [0xab; 16],
                 parts: Some(12)
             })
         );
-        let suffixes = ["-", "-0", "-01", "-+1", "x"].map(|suffix| format!("{text}{suffix}"));
+        let etags_with_invalid_suffix =
+            ["-", "-0", "-01", "-+1", "x"].map(|suffix| format!("{md5_hex}{suffix}"));
         for invalid_etag in ["", "ab", "zz"]
             .into_iter()
-            .chain(suffixes.iter().map(String::as_str))
+            .chain(etags_with_invalid_suffix.iter().map(String::as_str))
         {
             assert_eq!(parse_etag(invalid_etag), None, "{invalid_etag}");
         }

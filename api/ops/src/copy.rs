@@ -10,10 +10,10 @@
 //! what fits in the pipelines' memory. Second, the source's first stripe is moved to the heap
 //! before the PUT pipeline allocates memory. That frees the stripe's GET buffers.
 
-use crate::checksum::Hashers;
+use crate::checksum::MultiChecksumHasher;
 use crate::condition_keys;
 use crate::conditions::{Conditions, PreconditionOutcome};
-use crate::encryption::{ReadScope, WriteEncryption, unlock};
+use crate::encryption::{ReadScope, WriteEncryption, unlock_for_read};
 use crate::reading::open;
 use crate::requester::AccessRequest;
 use crate::transfer::{
@@ -36,7 +36,7 @@ const CONCURRENT_COPIES_MAX: usize = 4;
 /// Pipeline memory needed per copy: one stripe being read and two being written, plus a margin.
 const COPY_MEMORY_BYTES: usize = 48 << 20;
 /// Maximum time that a copy waits for a permit when `CopyLimiter` has none left.
-const COPY_QUEUE_TIMEOUT: Duration = Duration::from_secs(15);
+const COPY_PERMIT_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The source of a copy.
 #[derive(Clone)]
@@ -57,7 +57,7 @@ impl CopySourceSpec {
     /// Returns the source's current tags. If the source cannot be read, returns an empty list; the
     /// copy itself will then report the error.
     pub async fn fetch_tags(&self, backend: &dyn Backend) -> Vec<(String, String)> {
-        let source = open(
+        let open_result = open(
             backend,
             &self.read_access_request,
             &self.key,
@@ -65,8 +65,8 @@ impl CopySourceSpec {
             ReadRange::Head,
         )
         .await;
-        source
-            .map(|source| source.attributes.tags)
+        open_result
+            .map(|open_result| open_result.attributes.tags)
             .unwrap_or_default()
     }
 }
@@ -79,7 +79,7 @@ pub fn with_source_tags(
 ) -> AccessRequest {
     access_request.replacing_condition_keys(
         &["s3:requestobjecttag"],
-        condition_keys::from_tags(tags.iter().cloned()),
+        condition_keys::from_object_tags(tags.iter().cloned()),
     )
 }
 
@@ -93,7 +93,7 @@ pub struct CopyTarget {
 /// Limits the number of concurrent copies.
 pub struct CopyLimiter {
     permits: Semaphore,
-    queue_timeout: Duration,
+    permit_timeout: Duration,
 }
 
 impl CopyLimiter {
@@ -102,13 +102,13 @@ impl CopyLimiter {
         let concurrency = (memory_bytes / COPY_MEMORY_BYTES).clamp(1, CONCURRENT_COPIES_MAX);
         Self {
             permits: Semaphore::new(concurrency),
-            queue_timeout: COPY_QUEUE_TIMEOUT.scaled(),
+            permit_timeout: COPY_PERMIT_TIMEOUT.scaled(),
         }
     }
 
     async fn acquire(&self) -> Result<SemaphorePermit<'_>, OpError> {
-        let permit = timeout(self.queue_timeout, self.permits.acquire()).await;
-        permit
+        let acquire_result = timeout(self.permit_timeout, self.permits.acquire()).await;
+        acquire_result
             .ok()
             .and_then(Result::ok)
             .ok_or(OpError::Write(WriteError::Overloaded))
@@ -117,23 +117,23 @@ impl CopyLimiter {
     /// Waits for a permit, and then copies the object. `make_target` derives the destination from
     /// the source's manifest and attributes. Returns the result of the write, and the source's
     /// version id if it has one.
-    pub async fn run<F>(
+    pub async fn copy_with_permit<F>(
         &self,
         backend: &dyn Backend,
         copy_source: &CopySourceSpec,
-        access_request: &AccessRequest,
+        write_access_request: &AccessRequest,
         encryption: &WriteEncryption,
         make_target: F,
     ) -> Result<(PutResult, Option<VersionId>), OpError>
     where
         F: FnOnce(&Manifest, &Attributes) -> Result<CopyTarget, OpError> + Send,
     {
-        access_request.resolve_bucket(backend).await?;
+        write_access_request.authorize_with_refresh(backend).await?;
         let _permit = self.acquire().await?;
         run_copy(
             backend,
             copy_source,
-            access_request,
+            write_access_request,
             encryption,
             make_target,
         )
@@ -144,7 +144,7 @@ impl CopyLimiter {
 async fn run_copy<F>(
     backend: &dyn Backend,
     copy_source: &CopySourceSpec,
-    access_request: &AccessRequest,
+    write_access_request: &AccessRequest,
     encryption: &WriteEncryption,
     make_target: F,
 ) -> Result<(PutResult, Option<VersionId>), OpError>
@@ -159,7 +159,7 @@ where
         copy_source.range,
     )
     .await;
-    let mut object = open_result.map_err(|error| match error {
+    let mut source_object = open_result.map_err(|error| match error {
         ReadError::DeleteMarker { has_version_id: true, .. } => {
             let message =
                 "The source of a copy request may not specifically refer to a delete marker by \
@@ -168,18 +168,18 @@ where
         }
         error => error.into(),
     })?;
-    unlock(
+    unlock_for_read(
         backend,
         &copy_source.read_access_request,
-        &mut object,
+        &mut source_object,
         copy_source.customer_key.as_ref(),
         ReadScope::Bytes,
     )
     .await?;
-    if copy_source.conditions.evaluate(&object.manifest) != PreconditionOutcome::Satisfied {
+    if copy_source.conditions.evaluate(&source_object.manifest) != PreconditionOutcome::Satisfied {
         return Err(OpError::PreconditionFailed);
     }
-    let (start, end) = object.range;
+    let (start, end) = source_object.range;
     if end - start > PUT_BYTES_MAX {
         let message = format!(
             "The specified copy source is larger than the maximum allowable size for a copy \
@@ -187,19 +187,24 @@ where
         );
         return Err(OpError::Invalid(message));
     }
-    let target = make_target(&object.manifest, &object.attributes)?;
-    let mut source = RelaySource::new(object.body, end - start, target.checksum_kinds);
-    source.prefetch(STRIPE_DATA_BYTES_MAX).await?;
-    let authorizer = access_request.with_event_kind(EventKind::Copy);
+    let target = make_target(&source_object.manifest, &source_object.attributes)?;
+    let mut relay = RelaySource::new(source_object.body, end - start, target.checksum_kinds);
+    relay.prefetch(STRIPE_DATA_BYTES_MAX).await?;
+    let copy_access_request = write_access_request.with_event_kind(EventKind::Copy);
     match encryption
-        .store(backend, &authorizer, target.destination, &mut source)
+        .store(
+            backend,
+            &copy_access_request,
+            target.destination,
+            &mut relay,
+        )
         .await
     {
         Ok(mut put_result) => {
-            put_result.transports.extend(object.transports);
-            Ok((put_result, object.version_id))
+            put_result.transports.extend(source_object.transports);
+            Ok((put_result, source_object.version_id))
         }
-        Err(error) => Err(source.root_cause(error)),
+        Err(error) => Err(relay.root_cause(error)),
     }
 }
 
@@ -209,7 +214,7 @@ pub struct RelaySource {
     buffered_bytes: Bytes,
     size: u64,
     bytes_read: u64,
-    hashers: Option<Hashers>,
+    hashers: Option<MultiChecksumHasher>,
     read_error: Option<ReadError>,
 }
 
@@ -221,15 +226,15 @@ impl RelaySource {
             buffered_bytes: Bytes::new(),
             size,
             bytes_read: 0,
-            hashers: Some(Hashers::new(checksum_kinds)),
+            hashers: Some(MultiChecksumHasher::new(checksum_kinds)),
             read_error: None,
         }
     }
 
     /// Returns the cause of a failed copy: the read error if reading the source failed, and
     /// otherwise the write error.
-    pub fn root_cause(self, error: WriteError) -> OpError {
-        self.read_error.map_or(error.into(), OpError::Read)
+    pub fn root_cause(self, write_error: WriteError) -> OpError {
+        self.read_error.map_or(write_error.into(), OpError::Read)
     }
 
     /// Copies at least the first `prefetch_bytes` bytes (or all data, if there is less) to the
@@ -281,7 +286,9 @@ impl Source for RelaySource {
     }
 
     fn wants_crc64(&self) -> bool {
-        self.hashers.as_ref().is_some_and(Hashers::needs_crc64)
+        self.hashers
+            .as_ref()
+            .is_some_and(MultiChecksumHasher::needs_crc64)
     }
 
     async fn finish(&mut self, digests: ComputedDigests) -> Result<BodySummary, SourceError> {
@@ -315,7 +322,7 @@ mod tests {
         }
     }
 
-    async fn drain(relay: &mut RelaySource) -> Result<Vec<u8>, SourceError> {
+    async fn read_to_end(relay: &mut RelaySource) -> Result<Vec<u8>, SourceError> {
         let (mut data, mut buffer) = (Vec::new(), [0; 3]);
         loop {
             match relay.read(&mut buffer).await? {
@@ -345,20 +352,20 @@ mod tests {
             11,
             Vec::new(),
         );
-        assert_eq!(drain(&mut relay).await.unwrap(), b"hello world");
+        assert_eq!(read_to_end(&mut relay).await.unwrap(), b"hello world");
     }
 
     #[tokio::test]
     async fn prefetched_bytes_come_first() {
-        for max_bytes in [0, 1, 8, 100] {
+        for prefetch_bytes in [0, 1, 8, 100] {
             let mut relay = RelaySource::new(
                 Box::new(MockBodyStream(vec![Ok("hello "), Ok("wo"), Ok("rld")])),
                 11,
                 Vec::new(),
             );
-            relay.prefetch(max_bytes).await.unwrap();
-            assert!(relay.buffered_bytes.len() >= max_bytes.min(11));
-            assert_eq!(drain(&mut relay).await.unwrap(), b"hello world");
+            relay.prefetch(prefetch_bytes).await.unwrap();
+            assert!(relay.buffered_bytes.len() >= prefetch_bytes.min(11));
+            assert_eq!(read_to_end(&mut relay).await.unwrap(), b"hello world");
         }
         let mut relay = RelaySource::new(
             Box::new(MockBodyStream(vec![Err(ReadError::Overloaded)])),
@@ -374,7 +381,7 @@ mod tests {
     #[tokio::test]
     async fn queued_copy_times_out_while_limit_is_reached() {
         let limiter = CopyLimiter {
-            queue_timeout: Duration::from_millis(50),
+            permit_timeout: Duration::from_millis(50),
             ..CopyLimiter::new(COPY_MEMORY_BYTES)
         };
         let permit = limiter.acquire().await.unwrap();
@@ -401,10 +408,10 @@ mod tests {
             11,
             Vec::new(),
         );
-        assert!(drain(&mut relay).await.is_err());
+        assert!(read_to_end(&mut relay).await.is_err());
         assert!(matches!(relay.read_error, Some(ReadError::Unavailable(_))));
         let mut relay =
             RelaySource::new(Box::new(MockBodyStream(vec![Ok("hello")])), 11, Vec::new());
-        assert_eq!(drain(&mut relay).await, Err(SourceError::Truncated));
+        assert_eq!(read_to_end(&mut relay).await, Err(SourceError::Truncated));
     }
 }

@@ -24,7 +24,7 @@ use std::time::Instant;
 
 /// Counters of one gateway since its start.
 #[derive(Debug, Default)]
-pub struct Counters {
+pub struct GatewayCounters {
     /// Requests by operation and status.
     pub requests: Arc<RequestCounters>,
     /// Time spent copying request bodies into RDMA-registered memory, and computing the checksums
@@ -52,7 +52,7 @@ pub struct Counters {
     /// Time spent reading object manifests from the metadata service.
     pub lookup: StageTimings,
     /// Manifest reads that reused the result of an identical concurrent lookup.
-    pub shared_lookups: AtomicU64,
+    pub coalesced_lookups: AtomicU64,
     /// Time spent fetching a stripe's data from the storage nodes and verifying it.
     pub gather: StageTimings,
     /// Objects and parts stored.
@@ -60,7 +60,7 @@ pub struct Counters {
     /// Reads of objects or ranges.
     pub gets: AtomicU64,
     /// Stripe reads that reused the result of a concurrent read of the same bytes.
-    pub shared_reads: AtomicU64,
+    pub coalesced_reads: AtomicU64,
     /// Requests to storage nodes that fetched several ranges at once, on behalf of a batched read.
     pub batched_fetches: AtomicU64,
     /// Stripes that became durable.
@@ -90,7 +90,7 @@ pub struct Counters {
     /// Bytes of direct reads that the gateway had to send itself, instead of the nodes.
     pub direct_fallback_bytes: AtomicU64,
     /// Chunks of direct reads that a node failed to deliver, or did not deliver in time.
-    pub direct_failures: AtomicU64,
+    pub direct_chunk_failures: AtomicU64,
     /// Reads served from the gateway's read cache.
     pub cache_hits: AtomicU64,
     /// Bytes served from the cache.
@@ -125,16 +125,16 @@ pub struct Counters {
     /// Versions and uploads examined by lifecycle scans.
     pub lifecycle_rows_scanned: AtomicU64,
     /// Current object versions that lifecycle rules expired.
-    pub lifecycle_objects: AtomicU64,
+    pub lifecycle_expired_objects: AtomicU64,
     /// Noncurrent versions that lifecycle rules expired.
-    pub lifecycle_versions: AtomicU64,
+    pub lifecycle_expired_versions: AtomicU64,
     /// Delete markers that lifecycle rules removed because their key had no other versions.
-    pub lifecycle_markers: AtomicU64,
+    pub lifecycle_removed_delete_markers: AtomicU64,
     /// Incomplete uploads aborted by lifecycle rules.
-    pub lifecycle_uploads: AtomicU64,
+    pub lifecycle_aborted_uploads: AtomicU64,
 }
 
-impl Counters {
+impl GatewayCounters {
     /// Returns the name and current value of each exported counter. Names ending in `_nanos` are
     /// times, and names ending in `_bytes` are sizes; the rest are counts.
     pub fn snapshot(&self) -> Vec<(String, u64)> {
@@ -152,8 +152,8 @@ impl Counters {
             ("gets", &self.gets),
             ("hash_bytes", &self.hash_bytes),
             ("hash_step_bytes", &self.hash_step_bytes),
-            ("shared_lookups", &self.shared_lookups),
-            ("shared_reads", &self.shared_reads),
+            ("shared_lookups", &self.coalesced_lookups),
+            ("shared_reads", &self.coalesced_reads),
             ("batched_fetches", &self.batched_fetches),
             ("stripes", &self.stripes),
             ("shared_stripes", &self.shared_stripes),
@@ -167,7 +167,7 @@ impl Counters {
             ("direct_reads", &self.direct_reads),
             ("direct_bytes", &self.direct_bytes),
             ("direct_fallback_bytes", &self.direct_fallback_bytes),
-            ("direct_failures", &self.direct_failures),
+            ("direct_failures", &self.direct_chunk_failures),
             ("cache_hits", &self.cache_hits),
             ("cache_hit_bytes", &self.cache_hit_bytes),
             ("cache_misses", &self.cache_misses),
@@ -184,12 +184,12 @@ impl Counters {
             ("rdma_token_gets", &self.rdma_tokens.gets),
             ("rdma_token_bytes", &self.rdma_tokens.bytes),
             ("rdma_token_declined", &self.rdma_tokens.declined_requests),
-            ("rdma_token_failed", &self.rdma_tokens.failed),
+            ("rdma_token_failed", &self.rdma_tokens.failed_transfers),
             ("lifecycle_rows", &self.lifecycle_rows_scanned),
-            ("lifecycle_objects", &self.lifecycle_objects),
-            ("lifecycle_versions", &self.lifecycle_versions),
-            ("lifecycle_markers", &self.lifecycle_markers),
-            ("lifecycle_uploads", &self.lifecycle_uploads),
+            ("lifecycle_objects", &self.lifecycle_expired_objects),
+            ("lifecycle_versions", &self.lifecycle_expired_versions),
+            ("lifecycle_markers", &self.lifecycle_removed_delete_markers),
+            ("lifecycle_uploads", &self.lifecycle_aborted_uploads),
         ] {
             add_counter(name.to_owned(), value);
         }
@@ -235,7 +235,7 @@ pub struct RdmaTokenCounters {
     pub bytes: AtomicU64,
     /// Requests that were not served by RDMA: they got a 501, or fell back to an HTTP body.
     pub declined_requests: AtomicU64,
-    pub failed: AtomicU64,
+    pub failed_transfers: AtomicU64,
 }
 
 /// Timings of one pipeline stage.
@@ -251,7 +251,7 @@ pub struct StageTimings {
 
 impl StageTimings {
     /// Runs and times synchronous work.
-    pub fn run<T>(&self, work: impl FnOnce() -> T) -> T {
+    pub fn time_closure<T>(&self, work: impl FnOnce() -> T) -> T {
         let started_at = Instant::now();
         let result = work();
         let nanos = started_at.elapsed().as_nanos() as u64;
@@ -260,12 +260,12 @@ impl StageTimings {
     }
 
     /// Wraps `future` so that its completion is recorded as one execution of this stage.
-    pub fn measure<F: Future>(&self, work: F) -> TimedFuture<'_, F> {
+    pub fn measure<F: Future>(&self, future: F) -> TimedFuture<'_, F> {
         TimedFuture {
             stage: self,
             started_at: None,
             busy_nanos: 0,
-            work: Box::pin(work),
+            future: Box::pin(future),
         }
     }
 
@@ -283,7 +283,7 @@ pub struct TimedFuture<'a, F> {
     stage: &'a StageTimings,
     started_at: Option<Instant>,
     busy_nanos: u64,
-    work: Pin<Box<F>>,
+    future: Pin<Box<F>>,
 }
 
 impl<F: Future> Future for TimedFuture<'_, F> {
@@ -291,12 +291,12 @@ impl<F: Future> Future for TimedFuture<'_, F> {
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<F::Output> {
         let now = Instant::now();
-        let start = *self.started_at.get_or_insert(now);
-        let poll_result = self.work.as_mut().poll(context);
+        let started_at = *self.started_at.get_or_insert(now);
+        let poll_result = self.future.as_mut().poll(context);
         self.busy_nanos += now.elapsed().as_nanos() as u64;
         if poll_result.is_ready() {
             self.stage
-                .record_execution(start.elapsed().as_nanos() as u64, self.busy_nanos);
+                .record_execution(started_at.elapsed().as_nanos() as u64, self.busy_nanos);
         }
         poll_result
     }
@@ -312,7 +312,7 @@ mod tests {
 
     #[test]
     fn snapshot_includes_the_hash_counters() {
-        let counters = Counters::default();
+        let counters = GatewayCounters::default();
         counters.hash.record_execution(30, 20);
         counters.hash_bytes.store(400, Ordering::Relaxed);
         counters.hash_step_bytes.store(100, Ordering::Relaxed);

@@ -36,8 +36,8 @@ pub fn parse_iso_date(text: &str) -> Option<u64> {
 
 /// Converts milliseconds since the Unix epoch to a date, saturating at `MAX_DATE`.
 pub fn datetime_from_ms(time_ms: u64) -> OffsetDateTime {
-    let nanoseconds = i128::from(time_ms) * 1_000_000;
-    OffsetDateTime::from_unix_timestamp_nanos(nanoseconds).unwrap_or(MAX_DATE)
+    let time_ns = i128::from(time_ms) * 1_000_000;
+    OffsetDateTime::from_unix_timestamp_nanos(time_ns).unwrap_or(MAX_DATE)
 }
 
 #[cfg(test)]

@@ -17,7 +17,7 @@ const CONCURRENT_DELETES_MAX: usize = 64;
 
 /// An object or version to delete.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Deletion {
+pub struct DeleteRequest {
     pub key: ObjectKey,
     /// The version to delete permanently. If `None`, deletes the current object; in a versioned
     /// bucket, this adds a delete marker and keeps all versions.
@@ -27,7 +27,7 @@ pub struct Deletion {
     pub bypass_governance: bool,
 }
 
-impl Deletion {
+impl DeleteRequest {
     /// Returns a deletion of the current object without preconditions.
     pub fn unconditional(key: ObjectKey) -> Self {
         Self {
@@ -50,13 +50,13 @@ impl Deletion {
                 object: conditions.object.clone(),
                 ..DeleteConditions::default()
             };
-        let creates_marker = version.is_none() && bucket.is_versioned();
-        let event_kind = if creates_marker {
+        let creates_delete_marker = version.is_none() && bucket.is_versioned();
+        let event_kind = if creates_delete_marker {
             EventKind::MarkerCreated
         } else {
             EventKind::Deleted
         };
-        let notification = bucket.notification(event_kind, &key, deleted_at_ms);
+        let notification = bucket.notification_for_change(event_kind, &key, deleted_at_ms);
         // Prefer the simpler `DeleteObject` command, because every cluster feature level supports
         // it. That command requires an unversioned bucket, no event notification, and no condition
         // other than `conditions.object`.
@@ -76,7 +76,7 @@ impl Deletion {
             nonce: rand::random(),
             attributes: Attributes::default(),
             notification,
-            is_retained_by_default: false,
+            has_default_retention: false,
         };
         IndexCommand::DeleteVersion {
             bucket: bucket.id,
@@ -105,7 +105,7 @@ pub struct DeleteOutcome {
 pub async fn delete_one(
     backend: &dyn Backend,
     access_request: &AccessRequest,
-    deletion: &Deletion,
+    deletion: &DeleteRequest,
 ) -> Result<DeleteOutcome, OpError> {
     let deleted_at_ms = now_ms();
     let access_request = reading::with_precondition_permission(
@@ -117,7 +117,7 @@ pub async fn delete_one(
     .await?;
     let (access_request, bypass_governance) =
         with_governance_bypass(backend, &access_request, deletion.bypass_governance);
-    let deletion = Deletion {
+    let deletion = DeleteRequest {
         bypass_governance,
         ..deletion.clone()
     };
@@ -140,7 +140,10 @@ pub async fn delete_one(
             .await;
     }
     match result? {
-        IndexSuccess::VersionDeleted { id, is_marker } => Ok(DeleteOutcome {
+        IndexSuccess::VersionDeleted {
+            version_id: id,
+            is_marker,
+        } => Ok(DeleteOutcome {
             version_id: id.filter(|_| is_bucket_versioned.into_inner()),
             is_marker,
         }),
@@ -153,7 +156,7 @@ pub async fn delete_one(
 pub async fn delete_many(
     backend: &dyn Backend,
     access_request: &AccessRequest,
-    deletions: Vec<Deletion>,
+    deletions: Vec<DeleteRequest>,
 ) -> Vec<Result<DeleteOutcome, OpError>> {
     let delete_futures = deletions.into_iter().map(|deletion| {
         let actions =
@@ -162,22 +165,22 @@ pub async fn delete_many(
         let access_request = access_request
             .with_separate_audit_entry(version_id.as_deref())
             .for_actions(actions, Some(deletion.key.as_str()));
-        let condition_values = [
-            condition_keys::from_version(version_id.as_deref()),
+        let condition_key_values = [
+            condition_keys::from_version_id(version_id.as_deref()),
             condition_keys::from_precondition(&deletion.conditions.object),
         ];
-        let access_request =
-            access_request.replacing_condition_keys(&["s3:if-match"], condition_values.concat());
+        let access_request = access_request
+            .replacing_condition_keys(&["s3:if-match"], condition_key_values.concat());
         async move {
-            let outcome = delete_one(backend, &access_request, &deletion).await;
+            let result = delete_one(backend, &access_request, &deletion).await;
             if let (Err(error), Some(request_context)) =
-                (&outcome, access_request.requester().request_context())
+                (&result, access_request.requester().request_context())
             {
                 request_context
                     .trail()
                     .record_error(Rejection::from(error.clone()).code());
             }
-            outcome
+            result
         }
     });
     futures::stream::iter(delete_futures)

@@ -51,29 +51,29 @@ impl Default for DirectReadSettings {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ClientRoute {
     /// The client connects to each node's listener for this transport.
-    Listener(Provider),
+    NodeListener(Provider),
     /// The nodes write to the client's RDMA dynamically connected (DC) target, so the client needs
     /// no connection to them.
     DcTarget,
 }
 
 impl ClientRoute {
-    pub fn is_supported_by_node(self, node_access: &DirectReadSupport) -> bool {
+    pub fn is_supported_by_node(self, node_support: &DirectReadSupport) -> bool {
         match self {
-            Self::Listener(_) => self.endpoints(node_access).next().is_some(),
-            Self::DcTarget => node_access.can_write_to_dc_targets,
+            Self::NodeListener(_) => self.endpoints(node_support).next().is_some(),
+            Self::DcTarget => node_support.can_write_to_dc_targets,
         }
     }
 
     /// Returns the node's endpoints that a client on this route may connect to.
-    pub fn endpoints(self, node_access: &DirectReadSupport) -> impl Iterator<Item = &String> {
+    pub fn endpoints(self, node_support: &DirectReadSupport) -> impl Iterator<Item = &String> {
         let scheme = match self {
-            Self::Listener(Provider::Shm) => Some("shm"),
-            Self::Listener(Provider::Tcp) => Some("tcp"),
-            Self::Listener(Provider::Verbs) => Some("verbs"),
+            Self::NodeListener(Provider::Shm) => Some("shm"),
+            Self::NodeListener(Provider::Tcp) => Some("tcp"),
+            Self::NodeListener(Provider::Verbs) => Some("verbs"),
             Self::DcTarget => None,
         };
-        node_access
+        node_support
             .endpoints
             .iter()
             .filter(move |endpoint| scheme.is_some_and(|scheme| endpoint.starts_with(scheme)))

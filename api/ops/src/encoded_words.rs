@@ -21,25 +21,25 @@ pub fn decode(value: &str) -> Cow<'_, str> {
     if !value.contains("=?") {
         return Cow::Borrowed(value);
     }
-    let (mut text, mut rest, mut follows_encoded_word) =
+    let (mut decoded_text, mut rest, mut follows_encoded_word) =
         (String::with_capacity(value.len()), value, false);
     while !rest.is_empty() {
-        let (whitespace, after_space) = split_at_first(rest, |ch| !is_space(ch));
-        let (token, after_token) = split_at_first(after_space, is_space);
+        let (whitespace, after_whitespace) = split_at_first(rest, |ch| !is_space_or_tab(ch));
+        let (token, after_token) = split_at_first(after_whitespace, is_space_or_tab);
         let decoded_word = decode_word(token);
         // Senders split long text into several encoded words, so drop the whitespace between two
         // encoded words.
         if !(follows_encoded_word && decoded_word.is_some()) {
-            text.push_str(whitespace);
+            decoded_text.push_str(whitespace);
         }
         follows_encoded_word = decoded_word.is_some();
-        text.push_str(decoded_word.as_deref().unwrap_or(token));
+        decoded_text.push_str(decoded_word.as_deref().unwrap_or(token));
         rest = after_token;
     }
-    Cow::Owned(text)
+    Cow::Owned(decoded_text)
 }
 
-fn is_space(ch: char) -> bool {
+fn is_space_or_tab(ch: char) -> bool {
     matches!(ch, ' ' | '\t')
 }
 
@@ -74,11 +74,11 @@ fn decode_word(token: &str) -> Option<String> {
 /// Decodes the Q encoding, as in `caf=C3=A9_noir`.
 fn decode_q_encoding(encoded_text: &str) -> Option<Vec<u8>> {
     let mut decoded_bytes = Vec::with_capacity(encoded_text.len());
-    let mut bytes = encoded_text.bytes();
-    while let Some(byte) = bytes.next() {
+    let mut encoded_bytes = encoded_text.bytes();
+    while let Some(byte) = encoded_bytes.next() {
         decoded_bytes.push(match byte {
             b'=' => {
-                let mut next_digit = || char::from(bytes.next()?).to_digit(16);
+                let mut next_digit = || char::from(encoded_bytes.next()?).to_digit(16);
                 u8::try_from(next_digit()? << 4 | next_digit()?).ok()?
             }
             b'_' => b' ',
@@ -116,8 +116,8 @@ mod tests {
     }
 
     #[test]
-    fn all_client_encodings_are_decoded() {
-        for (value, text) in [
+    fn b_and_q_encodings_are_decoded() {
+        for (header_value, expected_text) in [
             ("=?UTF-8?B?w6Q=?=", "ä"),
             ("=?utf-8?b?w6Q=?=", "ä"),
             ("=?UTF-8?Q?caf=C3=A9_noir?=", "café noir"),
@@ -126,7 +126,7 @@ mod tests {
             ("=?UTF-8?B?w6Q=?= =?UTF-8?B?w7Y=?=", "äö"),
             ("an =?UTF-8?B?w6Q=?= and  more ", "an ä and  more "),
         ] {
-            assert_eq!(decode(value), text, "{value}");
+            assert_eq!(decode(header_value), expected_text, "{header_value}");
         }
     }
 

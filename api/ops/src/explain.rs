@@ -13,7 +13,7 @@ use thiserror::Error;
 
 const SOURCE_IP_KEY: &str = "aws:SourceIp";
 /// Condition keys that only the gateway may set.
-const RESERVED_KEYS: [&str; 2] = ["aws:CurrentTime", "aws:EpochTime"];
+const RESERVED_CONDITION_KEYS: [&str; 2] = ["aws:CurrentTime", "aws:EpochTime"];
 /// Maximum number of action names that `intern_action` keeps. Their memory is never freed. Only a
 /// few hundred real actions exist.
 const INTERNED_ACTIONS_MAX: usize = 2000;
@@ -32,7 +32,7 @@ pub struct ExplainQuery {
     pub resource: String,
     /// The request's condition keys. The time cannot be set, and is always the current time. The
     /// source address defaults to 127.0.0.1.
-    pub context: Vec<(String, String)>,
+    pub condition_keys: Vec<(String, String)>,
 }
 
 /// Why a query cannot be evaluated.
@@ -46,7 +46,7 @@ fn invalid_query_error(message: impl Into<String>) -> ExplainError {
 
 /// Rejects malformed and reserved condition keys.
 pub fn validate_condition_key(key: &str) -> Result<(), ExplainError> {
-    if RESERVED_KEYS
+    if RESERVED_CONDITION_KEYS
         .iter()
         .any(|reserved_key| reserved_key.eq_ignore_ascii_case(key))
     {
@@ -66,17 +66,17 @@ pub fn validate_condition_key(key: &str) -> Result<(), ExplainError> {
 /// Evaluates the query against one configuration snapshot.
 pub fn explain(config: &Config, query: &ExplainQuery) -> Result<Verdict, ExplainError> {
     query
-        .context
+        .condition_keys
         .iter()
         .try_for_each(|(key, _)| validate_condition_key(key))?;
     let access_key_record = find_enabled_access_key(config, &query.user)?;
     let requester = Requester::new(&access_key_record.access_key, &access_key_record.secret_key);
-    let (source_ip_values, condition_values): (Vec<_>, Vec<_>) = query
-        .context
+    let (source_ip_entries, other_condition_keys): (Vec<_>, Vec<_>) = query
+        .condition_keys
         .iter()
         .cloned()
         .partition(|(key, _)| key.eq_ignore_ascii_case(SOURCE_IP_KEY));
-    let source_ip = match source_ip_values.last() {
+    let source_ip = match source_ip_entries.last() {
         Some((_, source_ip)) => source_ip
             .parse()
             .map_err(|_| invalid_query_error(format!("invalid IP address {source_ip}")))?,
@@ -85,7 +85,7 @@ pub fn explain(config: &Config, query: &ExplainQuery) -> Result<Verdict, Explain
     let request_context = RequestContext::new(Some(source_ip), "explain");
     let requester = requester.with_request_context(Some(&request_context));
     if !query.action.to_ascii_lowercase().starts_with("s3:") {
-        let requester = requester.with_condition_keys(condition_values);
+        let requester = requester.with_condition_keys(other_condition_keys);
         return explain_non_s3_action(config, &requester, query);
     }
     let result = match query
@@ -94,26 +94,26 @@ pub fn explain(config: &Config, query: &ExplainQuery) -> Result<Verdict, Explain
         .filter(|path| *path != "*")
     {
         Some(path) => {
-            let (bucket, key) = path
+            let (bucket_name, object_key) = path
                 .split_once('/')
                 .map_or((path, None), |(bucket, key)| (bucket, Some(key)));
-            let bucket = BucketName::new(bucket).map_err(|error| {
-                invalid_query_error(format!("invalid bucket name {bucket}: {error}"))
+            let bucket_name = BucketName::new(bucket_name).map_err(|error| {
+                invalid_query_error(format!("invalid bucket name {bucket_name}: {error}"))
             })?;
             let action = intern_action(&query.action).ok_or_else(|| {
                 invalid_query_error(format!("invalid action name {}", query.action))
             })?;
             let access_request = requester
-                .access_request(bucket, None)
-                .for_actions(&[action], key)
-                .with_condition_keys(condition_values);
+                .access_request(bucket_name, None)
+                .for_actions(&[action], object_key)
+                .with_condition_keys(other_condition_keys);
             access_request
                 .with_object_attributes(Some(Attributes::default()))
                 .check(config)
                 .map(drop)
         }
         None => requester
-            .with_condition_keys(condition_values)
+            .with_condition_keys(other_condition_keys)
             .authorize(config, &query.action, &query.resource)
             .map(drop),
     };
@@ -135,15 +135,15 @@ pub fn explain(config: &Config, query: &ExplainQuery) -> Result<Verdict, Explain
 fn intern_action(action: &str) -> Option<&'static str> {
     static INTERNED_ACTIONS: Mutex<BTreeSet<&'static str>> = Mutex::new(BTreeSet::new());
     let mut interned_actions = INTERNED_ACTIONS.lock();
-    if let Some(name) = interned_actions.get(action) {
-        return Some(name);
+    if let Some(interned_action) = interned_actions.get(action) {
+        return Some(interned_action);
     }
     if interned_actions.len() >= INTERNED_ACTIONS_MAX || action.len() > ACTION_BYTES_MAX {
         return None;
     }
-    let name: &'static str = action.to_owned().leak();
-    interned_actions.insert(name);
-    Some(name)
+    let interned_action: &'static str = action.to_owned().leak();
+    interned_actions.insert(interned_action);
+    Some(interned_action)
 }
 
 /// Evaluates an action outside S3, such as an IAM action. Only the identity's own policies apply.
@@ -161,8 +161,8 @@ fn explain_non_s3_action(
     })?;
     let context = requester.condition_context(config, &identity);
     let policies = ApplicablePolicies {
-        identity: &identity.policies,
-        boundary: identity.boundary.as_deref(),
+        identity_policies: &identity.identity_policies,
+        permissions_boundary: identity.permissions_boundary.as_deref(),
         session: &identity.session_policies,
         ..ApplicablePolicies::default()
     };
@@ -179,7 +179,7 @@ fn explain_non_s3_action(
     );
     let principal = principal.arn.clone();
     Ok(Verdict {
-        principal,
+        principal_arn: principal,
         action: action.to_owned(),
         resource: resource.to_owned(),
         decision,
@@ -226,22 +226,22 @@ mod tests {
             root: true,
         };
         config.users.insert("ROOT".into(), root);
-        let query = |user: &str, action: &str| ExplainQuery {
+        let make_query = |user: &str, action: &str| ExplainQuery {
             user: user.to_owned(),
             action: action.to_owned(),
             resource: "*".to_owned(),
-            context: Vec::new(),
+            condition_keys: Vec::new(),
         };
-        let verdict = explain(&config, &query("ROOT", "tenfour:GetCluster")).unwrap();
+        let verdict = explain(&config, &make_query("ROOT", "tenfour:GetCluster")).unwrap();
         assert!(verdict.decision.is_allowed && verdict.action == "tenfour:GetCluster");
-        let error = explain(&config, &query("carol", "s3:GetObject")).unwrap_err();
+        let error = explain(&config, &make_query("carol", "s3:GetObject")).unwrap_err();
         assert_eq!(
             error.to_string(),
             "no user has the name or access key carol"
         );
         let query_with_time = ExplainQuery {
-            context: vec![("aws:CurrentTime".into(), "x".into())],
-            ..query("ROOT", "s3:GetObject")
+            condition_keys: vec![("aws:CurrentTime".into(), "x".into())],
+            ..make_query("ROOT", "s3:GetObject")
         };
         assert_eq!(
             explain(&config, &query_with_time).unwrap_err().to_string(),

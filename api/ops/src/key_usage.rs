@@ -23,7 +23,7 @@ use tenfour_types::{
 use tokio::sync::Semaphore;
 
 /// The internal bucket for usage records. Ids of client buckets start at 1.
-pub const USAGE_BUCKET: BucketId = BucketId(0);
+pub const USAGE_BUCKET_ID: BucketId = BucketId(0);
 /// Minimum interval between two updates of an access key's record.
 const RECORD_INTERVAL: Duration = Duration::from_mins(15);
 /// Replaces `RECORD_INTERVAL` after a failed write. The write is retried at the access key's next
@@ -68,12 +68,12 @@ pub struct KeyUsageRecorder {
 
 impl KeyUsageRecorder {
     pub fn new(backend: Arc<dyn Backend>, region: &str) -> Self {
-        let permits = Arc::new(Semaphore::new(CONCURRENT_WRITES_MAX));
+        let write_permits = Arc::new(Semaphore::new(CONCURRENT_WRITES_MAX));
         Self {
             backend,
             region: region.into(),
             next_write_times: Arc::default(),
-            write_permits: permits,
+            write_permits,
         }
     }
 
@@ -83,7 +83,7 @@ impl KeyUsageRecorder {
 
     /// Records in the background that the requester's access key was used for `service`. Ignores
     /// anonymous requests and temporary credentials.
-    pub fn record(&self, requester: &Requester, service: &'static str) {
+    pub fn record_use(&self, requester: &Requester, service: &'static str) {
         if requester.is_anonymous() || requester.is_temporary() {
             return;
         }
@@ -107,10 +107,10 @@ impl KeyUsageRecorder {
             next_write_times.insert(requester.access_key.clone(), now + RECORD_INTERVAL);
         }
         let (recorder, access_key) = (self.clone(), requester.access_key.clone());
-        tokio::spawn(async move { recorder.persist(access_key, service).await });
+        tokio::spawn(async move { recorder.write_usage_record(access_key, service).await });
     }
 
-    async fn persist(&self, access_key: String, service: &str) {
+    async fn write_usage_record(&self, access_key: String, service: &str) {
         let used_at_ms = now_ms();
         let Ok(_permit) = self.write_permits.acquire().await else {
             return;
@@ -170,11 +170,11 @@ pub async fn fetch_last_use(
     Ok(parse_last_use(response))
 }
 
-/// Builds the query for an access key's record in [`USAGE_BUCKET`]. `key` is the access key id.
-pub fn last_use_query(key: &ObjectKey) -> IndexQuery {
+/// Builds the query for an access key's record in [`USAGE_BUCKET_ID`]. `object_key` is the access key id.
+pub fn last_use_query(object_key: &ObjectKey) -> IndexQuery {
     IndexQuery::Object {
-        bucket: USAGE_BUCKET,
-        key: key.clone(),
+        bucket: USAGE_BUCKET_ID,
+        key: object_key.clone(),
         range: None,
     }
 }
@@ -206,7 +206,7 @@ impl Authorize for KeyUsageAuthorizer {
     fn check(&self, _: &Config) -> Result<Bucket, AccessError> {
         let name = BucketName::new("access-keys").map_err(|_| AccessError::NoSuchBucket)?;
         Ok(Bucket {
-            id: USAGE_BUCKET,
+            id: USAGE_BUCKET_ID,
             name,
             owner: String::new(),
             created_ms: 0,

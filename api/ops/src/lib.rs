@@ -55,7 +55,7 @@ pub mod users;
 
 pub use not_ready::NotReady;
 
-use crate::counters::Counters;
+use crate::counters::GatewayCounters;
 use crate::transfer::{
     AccessError, Authorize, AuthorizedBucket, BatchLookup, BodyStream, OpenObject, PutResult,
     ReadError, ReadRange, Source, WriteDestination, WriteError,
@@ -71,7 +71,7 @@ use tenfour_metadata_client::api::{
 };
 use tenfour_metadata_client::{Metadata, MetadataError};
 use tenfour_outbound::events::EventTargets;
-use tenfour_types::direct::Ticket;
+use tenfour_types::direct::DirectReadTicket;
 use tenfour_types::{CommandId, ConfigVersion, Level, MetaGroupId, ObjectKey, VersionRef};
 use thiserror::Error;
 
@@ -85,7 +85,7 @@ pub trait Backend: Send + Sync + 'static {
         usize::MAX
     }
     /// Returns `Ok` if requests can be served now, and otherwise the reason.
-    async fn readiness(&self) -> Result<(), NotReady> {
+    async fn check_ready(&self) -> Result<(), NotReady> {
         Ok(())
     }
     /// Whether the gateway is shutting down, in which case connections should not be kept alive.
@@ -102,7 +102,7 @@ pub trait Backend: Send + Sync + 'static {
     }
     /// Returns the validator for replication destinations, or `None` if this gateway does not run
     /// replication.
-    fn destination_check(&self) -> Option<Arc<dyn replication::DestinationCheck>> {
+    fn replication_destination_check(&self) -> Option<Arc<dyn replication::DestinationCheck>> {
         None
     }
     /// Returns the manager that wraps the data keys of encrypted objects.
@@ -120,7 +120,7 @@ pub trait Backend: Send + Sync + 'static {
     }
     /// Returns a ticket that lets a client connect to the storage nodes for direct reads, or `None`
     /// if the backend has no nodes.
-    fn issue_ticket(&self, _session: u64, _expires_s: u64) -> Option<Ticket> {
+    fn issue_ticket(&self, _session: u64, _expires_s: u64) -> Option<DirectReadTicket> {
         None
     }
     /// Returns the cluster's feature level: the level that all of its processes support.
@@ -142,7 +142,7 @@ pub trait Backend: Send + Sync + 'static {
     }
     /// Waits briefly for the clock of the metadata group that holds `key` to reach `_time_ms`.
     /// Returns `false` if the wait times out.
-    async fn wait_for_time(
+    async fn wait_for_cluster_time(
         &self,
         _authorizer: &dyn Authorize,
         _key: &ObjectKey,
@@ -242,7 +242,7 @@ pub struct AdminHandles<'a> {
     pub metadata: &'a Metadata,
     /// The name of this gateway.
     pub gateway_name: &'a str,
-    pub counters: &'a Counters,
+    pub counters: &'a GatewayCounters,
 }
 
 /// Selects the metadata group for a query.
@@ -336,9 +336,9 @@ impl From<IndexRejection> for OpError {
             IndexRejection::NoSuchVersion => Self::Read(ReadError::NoSuchVersion),
             IndexRejection::IsDeleteMarker => Self::IsDeleteMarker,
             IndexRejection::Locked => Self::Locked,
-            IndexRejection::InvalidPart(number) => Self::InvalidPart(number),
+            IndexRejection::InvalidPart(part_number) => Self::InvalidPart(part_number),
             IndexRejection::InvalidPartOrder => Self::InvalidPartOrder,
-            IndexRejection::PartTooSmall(number) => Self::PartTooSmall(number),
+            IndexRejection::PartTooSmall(part_number) => Self::PartTooSmall(part_number),
             // DeleteBucket has closed the bucket to writes. Report a temporary error, because the
             // bucket is reopened if it turns out not to be empty.
             IndexRejection::BucketClosed => Self::BucketClosing,

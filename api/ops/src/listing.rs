@@ -41,7 +41,7 @@ pub async fn list_page(
     let limit = page_request
         .limit
         .min(u32::try_from(LIST_KEYS_MAX).unwrap_or(u32::MAX));
-    let fetch_page = |bucket| {
+    let fetch_page = |bucket_id| {
         let PageRequest {
             prefix,
             delimiter,
@@ -49,7 +49,7 @@ pub async fn list_page(
             ..
         } = page_request.clone();
         backend.list(ListRequest {
-            bucket,
+            bucket: bucket_id,
             prefix,
             delimiter,
             after: start_after,
@@ -70,13 +70,13 @@ pub async fn list_versions(
     let limit = page_request
         .limit
         .min(u32::try_from(LIST_KEYS_MAX).unwrap_or(u32::MAX));
-    let fetch_page = |bucket| {
+    let fetch_page = |bucket_id| {
         let PageRequest {
             prefix, delimiter, ..
         } = page_request.clone();
         let start_after_marker = start_after.clone();
         let request = VersionsRequest {
-            bucket,
+            bucket: bucket_id,
             prefix,
             delimiter,
             after: start_after_marker,
@@ -102,12 +102,12 @@ where
         access_request.check(&*backend.refresh_config().await?)?;
         return Ok(P::default());
     }
-    access_request.resolve_bucket(backend).await?;
+    access_request.authorize_with_refresh(backend).await?;
     for _ in 0..ATTEMPTS_MAX {
         let config = backend.config();
         let bucket = access_request.check(&config)?;
-        let (groups_config_version, page) = fetch_page(bucket.id).await?;
-        if groups_config_version <= config.version {
+        let (page_config_version, page) = fetch_page(bucket.id).await?;
+        if page_config_version <= config.version {
             return Ok(page);
         }
         let latest_config = backend.refresh_config().await?;
@@ -122,7 +122,7 @@ where
         };
         if access_request.check(&latest_config)?.id == bucket.id
             && is_importing(&config) == is_importing(&latest_config)
-            && groups_config_version <= latest_config.version
+            && page_config_version <= latest_config.version
         {
             return Ok(page);
         }
@@ -150,14 +150,14 @@ pub async fn check_import_source(
 }
 
 /// Encodes a continuation token for the page that follows `last_key`.
-pub fn encode_token(last_key: &str) -> String {
+pub fn encode_continuation_token(last_key: &str) -> String {
     let mut bytes = vec![TOKEN_FORMAT_VERSION];
     bytes.extend_from_slice(last_key.as_bytes());
     URL_SAFE_NO_PAD.encode(bytes)
 }
 
 /// Returns the last key of the previous page, or `None` if the token is invalid.
-pub fn parse_token(token: &str) -> Option<String> {
+pub fn decode_continuation_token(token: &str) -> Option<String> {
     let bytes = URL_SAFE_NO_PAD.decode(token).ok()?;
     match bytes.split_first() {
         Some((&TOKEN_FORMAT_VERSION, key_bytes)) => String::from_utf8(key_bytes.to_vec()).ok(),
@@ -173,19 +173,23 @@ mod tests {
     proptest! {
         #[test]
         fn tokens_round_trip(last_key in ".*") {
-            prop_assert_eq!(parse_token(&encode_token(&last_key)), Some(last_key));
+            prop_assert_eq!(decode_continuation_token(&encode_continuation_token(&last_key)), Some(last_key));
         }
 
         #[test]
         fn parse_token_never_panics(text in ".*") {
-            let _ = parse_token(&text);
+            let _ = decode_continuation_token(&text);
         }
     }
 
     #[test]
     fn invalid_tokens_are_rejected() {
         for invalid_token in ["", "abc", "1ueGcxLPRx1Tr", &URL_SAFE_NO_PAD.encode([9, 65])] {
-            assert_eq!(parse_token(invalid_token), None, "{invalid_token}");
+            assert_eq!(
+                decode_continuation_token(invalid_token),
+                None,
+                "{invalid_token}"
+            );
         }
     }
 }

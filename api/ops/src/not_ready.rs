@@ -9,7 +9,7 @@ pub enum NotReady {
     #[error("this gateway is shutting down")]
     Stopping,
     #[error("metadata group {0} is not responding")]
-    Metadata(MetaGroupId),
+    MetadataGroupUnavailable(MetaGroupId),
     /// The cluster's placement groups have not been created yet.
     #[error("no placement groups exist yet: run `tenfour admin lay-groups` once")]
     NoPlacementGroups,
@@ -23,5 +23,5 @@ pub enum NotReady {
     },
     /// Audit logging is mandatory, and the audit log cannot be written.
     #[error("{}", crate::audit::UNAVAILABLE_MESSAGE)]
-    AuditLog,
+    AuditLogUnavailable,
 }

@@ -71,15 +71,15 @@ pub const fn event_name(kind: EventKind) -> &'static str {
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct NotificationRules(pub Vec<Rule>);
+pub struct NotificationRules(pub Vec<NotificationRule>);
 
 /// Sends the listed events to an event target (such as a webhook), for keys that match the prefix
 /// and suffix.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Rule {
+pub struct NotificationRule {
     /// Unique within the bucket.
     pub id: String,
-    /// The event target's ARN, as built by [`arn`].
+    /// The event target's ARN, as built by [`event_target_arn`].
     pub arn: String,
     /// Event names; a trailing `*` matches a whole category.
     pub events: Vec<String>,
@@ -112,22 +112,22 @@ pub enum RuleError {
 }
 
 /// Returns an event target's ARN. It has the form of an SQS queue ARN, which allows any name.
-/// `kind` is the target's type, such as `webhook` or `nats`.
-pub fn arn(target_name: &str, kind: &str) -> String {
-    format!("arn:tenfour:sqs::{target_name}:{kind}")
+/// `target_kind` is the target's type, such as `webhook` or `nats`.
+pub fn event_target_arn(target_name: &str, target_kind: &str) -> String {
+    format!("arn:tenfour:sqs::{target_name}:{target_kind}")
 }
 
 /// Returns the event target's name and kind, ignoring the ARN's region.
-pub fn parse_arn(arn: &str) -> Option<(&str, &str)> {
+pub fn parse_event_target_arn(arn: &str) -> Option<(&str, &str)> {
     let (_region, name_and_kind) = arn.strip_prefix("arn:tenfour:sqs:")?.split_once(':')?;
     name_and_kind.split_once(':')
 }
 
 impl NotificationRules {
     /// Returns a bucket's rules, which are parsed once and cached in `settings`.
-    pub fn for_bucket(settings: &BucketSettings) -> Option<Arc<Self>> {
+    pub fn from_settings(settings: &BucketSettings) -> Option<Arc<Self>> {
         let text = settings.documents.get(DOCUMENT_NAME)?;
-        Some(settings.memo.get_or_init(|| Self::from_text(text)))
+        Some(settings.parsed_cache.get_or_init(|| Self::from_text(text)))
     }
 
     /// Parses rules as they are stored in a bucket's settings.
@@ -144,19 +144,24 @@ impl NotificationRules {
     /// Returns the rule that matches a change. The key is first compared with the URL-decoded
     /// prefixes and suffixes. If no rule matches, the key is compared with their literal text, so
     /// that a filter written without encoding, such as `c++/`, still produces events.
-    pub fn find(&self, kind: EventKind, key: &ObjectKey) -> Option<&Rule> {
+    pub fn find_matching_rule(
+        &self,
+        kind: EventKind,
+        key: &ObjectKey,
+    ) -> Option<&NotificationRule> {
         let key_matches = |prefix: &str, suffix: &str| {
             key.as_str().starts_with(prefix) && key.as_str().ends_with(suffix)
         };
-        let mut rules = self.0.iter().filter(|rule| {
+        let mut rules_for_event = self.0.iter().filter(|rule| {
             rule.events
                 .iter()
                 .any(|event| events_overlap(event, event_name(kind)))
         });
-        let decoded_match = rules
+        let decoded_match = rules_for_event
             .clone()
             .find(|rule| key_matches(&decode_filter(rule.prefix()), &decode_filter(rule.suffix())));
-        decoded_match.or_else(|| rules.find(|rule| key_matches(rule.prefix(), rule.suffix())))
+        decoded_match
+            .or_else(|| rules_for_event.find(|rule| key_matches(rule.prefix(), rule.suffix())))
     }
 
     /// Validates the rules as S3 does, but does not check that their event targets exist.
@@ -166,11 +171,11 @@ impl NotificationRules {
         }
         for (index, rule) in self.0.iter().enumerate() {
             rule.validate_rule()?;
-            for other in self.0.iter().skip(index + 1) {
-                if rule.id == other.id {
+            for later_rule in self.0.iter().skip(index + 1) {
+                if rule.id == later_rule.id {
                     return Err(RuleError::DuplicateId);
                 }
-                if rule.overlaps(other) {
+                if rule.overlaps(later_rule) {
                     return Err(RuleError::OverlappingRules);
                 }
             }
@@ -179,7 +184,7 @@ impl NotificationRules {
     }
 }
 
-impl Rule {
+impl NotificationRule {
     fn prefix(&self) -> &str {
         self.prefix.as_deref().unwrap_or_default()
     }
@@ -249,11 +254,11 @@ fn events_overlap(first: &str, second: &str) -> bool {
 mod tests {
     use super::*;
 
-    fn rule(id: &str, events: &[&str], prefix: &str, suffix: &str) -> Rule {
+    fn make_rule(id: &str, events: &[&str], prefix: &str, suffix: &str) -> NotificationRule {
         let non_empty = |text: &str| (!text.is_empty()).then(|| text.to_owned());
-        Rule {
+        NotificationRule {
             id: id.into(),
-            arn: arn("audit", "webhook"),
+            arn: event_target_arn("audit", "webhook"),
             events: events.iter().copied().map(str::to_owned).collect(),
             prefix: non_empty(prefix),
             suffix: non_empty(suffix),
@@ -263,100 +268,107 @@ mod tests {
     #[test]
     fn rules_match_by_kind_prefix_and_suffix() {
         let rules = NotificationRules(vec![
-            rule("made", &["s3:ObjectCreated:*"], "in/", ".jpg"),
-            rule("gone", &["s3:ObjectRemoved:Delete"], "", ""),
+            make_rule("made", &["s3:ObjectCreated:*"], "in/", ".jpg"),
+            make_rule("gone", &["s3:ObjectRemoved:Delete"], "", ""),
         ]);
         assert_eq!(rules.check(), Ok(()));
         let rules = NotificationRules::from_text(&rules.to_text());
-        let matching_id = |kind, key| {
+        let matching_rule_id = |kind, key| {
             let key = ObjectKey::new(key).unwrap();
-            rules.find(kind, &key).map(|rule| rule.id.clone())
+            rules
+                .find_matching_rule(kind, &key)
+                .map(|rule| rule.id.clone())
         };
         assert_eq!(
-            matching_id(EventKind::Copy, "in/a.jpg").as_deref(),
+            matching_rule_id(EventKind::Copy, "in/a.jpg").as_deref(),
             Some("made")
         );
-        assert_eq!(matching_id(EventKind::Copy, "in/a.png"), None);
-        assert_eq!(matching_id(EventKind::Put, "a.jpg"), None);
+        assert_eq!(matching_rule_id(EventKind::Copy, "in/a.png"), None);
+        assert_eq!(matching_rule_id(EventKind::Put, "a.jpg"), None);
         assert_eq!(
-            matching_id(EventKind::Deleted, "a").as_deref(),
+            matching_rule_id(EventKind::Deleted, "a").as_deref(),
             Some("gone")
         );
-        assert_eq!(matching_id(EventKind::MarkerCreated, "a"), None);
-        assert_eq!(matching_id(EventKind::Expired, "a"), None);
+        assert_eq!(matching_rule_id(EventKind::MarkerCreated, "a"), None);
+        assert_eq!(matching_rule_id(EventKind::Expired, "a"), None);
     }
 
     #[test]
     fn invalid_rules_are_rejected_like_s3() {
-        let check_pair = |first: Rule, second: Rule| NotificationRules(vec![first, second]).check();
+        let check_pair = |first: NotificationRule, second: NotificationRule| {
+            NotificationRules(vec![first, second]).check()
+        };
         let created_events = ["s3:ObjectCreated:*"];
         let put_events = ["s3:ObjectCreated:Put"];
         assert_eq!(
             check_pair(
-                rule("1", &created_events, "a/", ""),
-                rule("2", &put_events, "a/b", "")
+                make_rule("1", &created_events, "a/", ""),
+                make_rule("2", &put_events, "a/b", "")
             ),
             Err(RuleError::OverlappingRules)
         );
         assert_eq!(
             check_pair(
-                rule("1", &created_events, "", ".jpg"),
-                rule("2", &put_events, "a", "pg")
+                make_rule("1", &created_events, "", ".jpg"),
+                make_rule("2", &put_events, "a", "pg")
             ),
             Err(RuleError::OverlappingRules)
         );
         assert_eq!(
             check_pair(
-                rule("1", &created_events, "a/", ""),
-                rule("2", &put_events, "b/", "")
+                make_rule("1", &created_events, "a/", ""),
+                make_rule("2", &put_events, "b/", "")
             ),
             Ok(())
         );
         assert_eq!(
             check_pair(
-                rule("1", &created_events, "", ".jpg"),
-                rule("2", &put_events, "", ".png")
+                make_rule("1", &created_events, "", ".jpg"),
+                make_rule("2", &put_events, "", ".png")
             ),
             Ok(())
         );
         assert_eq!(
             check_pair(
-                rule("1", &put_events, "", ""),
-                rule("2", &["s3:ObjectCreated:Copy"], "", "")
+                make_rule("1", &put_events, "", ""),
+                make_rule("2", &["s3:ObjectCreated:Copy"], "", "")
             ),
             Ok(())
         );
         assert_eq!(
             check_pair(
-                rule("1", &created_events, "a/", ""),
-                rule("1", &put_events, "b/", "")
+                make_rule("1", &created_events, "a/", ""),
+                make_rule("1", &put_events, "b/", "")
             ),
             Err(RuleError::DuplicateId)
         );
         assert_eq!(
-            NotificationRules(vec![rule("1", &["s3:ObjectMade:*"], "", "")]).check(),
+            NotificationRules(vec![make_rule("1", &["s3:ObjectMade:*"], "", "")]).check(),
             Err(RuleError::UnsupportedEvent)
         );
         assert_eq!(
-            NotificationRules(vec![rule("1", &[], "", "")]).check(),
+            NotificationRules(vec![make_rule("1", &[], "", "")]).check(),
             Err(RuleError::UnsupportedEvent)
         );
         let long_text = "a".repeat(1025);
         assert_eq!(
-            NotificationRules(vec![rule("1", &created_events, &long_text, "")]).check(),
+            NotificationRules(vec![make_rule("1", &created_events, &long_text, "")]).check(),
             Err(RuleError::FilterTooLong)
         );
         assert_eq!(
-            NotificationRules(vec![rule(&long_text, &created_events, "", "")]).check(),
+            NotificationRules(vec![make_rule(&long_text, &created_events, "", "")]).check(),
             Err(RuleError::IdTooLong)
         );
     }
 
     #[test]
     fn targets_use_queue_arns() {
-        assert_eq!(parse_arn(&arn("audit", "nats")), Some(("audit", "nats")));
         assert_eq!(
-            parse_arn("arn:tenfour:sqs:us-east-1:audit:webhook"),
+            parse_event_target_arn(&event_target_arn("audit", "nats")),
+            Some(("audit", "nats"))
+        );
+        assert_eq!(
+            parse_event_target_arn("arn:tenfour:sqs:us-east-1:audit:webhook"),
             Some(("audit", "webhook"))
         );
         for invalid_arn in [
@@ -365,7 +377,7 @@ mod tests {
             "audit",
             "",
         ] {
-            assert_eq!(parse_arn(invalid_arn), None, "{invalid_arn}");
+            assert_eq!(parse_event_target_arn(invalid_arn), None, "{invalid_arn}");
         }
     }
 }

@@ -38,7 +38,7 @@ pub struct SlowClientGuard {
     window_bytes: u64,
     /// Reports whether other requests are stalled waiting for the memory or connection that this
     /// body holds. If `None`, the body is never evicted.
-    shortage: Option<Shortage>,
+    shortage: Option<ShortageSignal>,
 }
 
 impl Default for SlowClientGuard {
@@ -62,7 +62,7 @@ impl SlowClientGuard {
 
     /// Makes the body subject to eviction while other requests wait for the resource that the body
     /// holds.
-    pub fn with_shortage(self, shortage: Shortage) -> Self {
+    pub fn with_shortage(self, shortage: ShortageSignal) -> Self {
         Self {
             shortage: Some(shortage),
             ..self
@@ -70,7 +70,7 @@ impl SlowClientGuard {
     }
 
     /// Returns a guard with the more lenient limits for object data.
-    pub fn for_object() -> Self {
+    pub fn for_object_data() -> Self {
         Self {
             min_bytes_per_second: OBJECT_MIN_BYTES_PER_SECOND,
             ..Self::new(IDLE_TIMEOUT.scaled(), OBJECT_RATE_WINDOW.scaled())
@@ -110,7 +110,9 @@ impl SlowClientGuard {
             self.window_wait_time + idle_time,
             SHORTAGE_GRACE_PERIOD.scaled(),
         );
-        self.shortage.as_ref().is_some_and(Shortage::is_active)
+        self.shortage
+            .as_ref()
+            .is_some_and(ShortageSignal::is_active)
             && total_wait >= grace_period
             && (idle_time >= grace_period
                 || self.window_bytes < bytes_at_rate(total_wait, self.min_bytes_per_second))
@@ -144,14 +146,14 @@ fn bytes_at_rate(duration: Duration, bytes_per_second: u64) -> u64 {
 /// Signals that requests are stalled waiting for memory or connections, so that slow clients can be
 /// evicted.
 #[derive(Debug, Clone, Default)]
-pub struct Shortage {
-    stalled_waiters: Arc<AtomicUsize>,
+pub struct ShortageSignal {
+    stalled_waiter_count: Arc<AtomicUsize>,
 }
 
-impl Shortage {
+impl ShortageSignal {
     /// Whether any waiter is currently stalled.
     pub fn is_active(&self) -> bool {
-        self.stalled_waiters.load(Ordering::Relaxed) > 0
+        self.stalled_waiter_count.load(Ordering::Relaxed) > 0
     }
 
     /// Awaits `acquire`, a future that obtains memory or a connection. Once the wait exceeds
@@ -165,8 +167,8 @@ impl Shortage {
         if let Ok(output) = timeout(stall_threshold, acquire.as_mut()).await {
             return output;
         }
-        self.stalled_waiters.fetch_add(1, Ordering::Relaxed);
-        let _waiter = StalledWaiter(&self.stalled_waiters);
+        self.stalled_waiter_count.fetch_add(1, Ordering::Relaxed);
+        let _waiter = StalledWaiter(&self.stalled_waiter_count);
         acquire.await
     }
 }
@@ -210,13 +212,13 @@ mod tests {
 
     #[test]
     fn shortage_evicts_slow_and_idle_bodies() {
-        let make_guard = |wait_time, bytes, shortage| SlowClientGuard {
+        let make_guard = |wait_time, window_bytes, shortage| SlowClientGuard {
             window_wait_time: wait_time,
-            window_bytes: bytes,
+            window_bytes,
             ..SlowClientGuard::default().with_shortage(shortage)
         };
-        let active_shortage = Shortage {
-            stalled_waiters: Arc::new(AtomicUsize::new(1)),
+        let active_shortage = ShortageSignal {
+            stalled_waiter_count: Arc::new(AtomicUsize::new(1)),
         };
         let grace_period = SHORTAGE_GRACE_PERIOD.scaled();
         let bytes_at_100_kib_per_second = bytes_at_rate(grace_period, 100 << 10);
@@ -235,16 +237,19 @@ mod tests {
             .should_evict(Duration::ZERO)
         );
         assert!(make_guard(Duration::ZERO, 1 << 30, active_shortage).should_evict(grace_period));
-        assert!(!make_guard(grace_period, 100_000, Shortage::default()).should_evict(grace_period));
+        assert!(
+            !make_guard(grace_period, 100_000, ShortageSignal::default())
+                .should_evict(grace_period)
+        );
     }
 
     #[test]
     fn object_upload_tolerates_slow_link() {
-        let make_guard = |bytes| SlowClientGuard {
+        let make_guard = |window_bytes| SlowClientGuard {
             window_wait_time: OBJECT_RATE_WINDOW * 2,
-            window_bytes: bytes,
+            window_bytes,
             is_first_window: false,
-            ..SlowClientGuard::for_object()
+            ..SlowClientGuard::for_object_data()
         };
         assert!(!make_guard(8 * 120 * 1024).window_ended_too_slow());
         assert!(make_guard(100_000).window_ended_too_slow());
@@ -252,7 +257,7 @@ mod tests {
 
     #[tokio::test]
     async fn long_wait_signals_shortage() {
-        let shortage = Shortage::default();
+        let shortage = ShortageSignal::default();
         let mut unstalled_waiter =
             pin!(shortage.track_wait(Duration::from_secs(600), std::future::pending::<()>()));
         let mut stalled_waiter =

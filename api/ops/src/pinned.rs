@@ -5,7 +5,7 @@
 //! even after it is deleted, until the [`PinnedVersion`] is dropped. The handle's owner must drop
 //! it when [`PinnedVersion::is_allowed`] returns false.
 
-use crate::encryption::{ReadScope, may_decrypt, unlock};
+use crate::encryption::{ReadScope, may_decrypt, unlock_for_read};
 use crate::reading::{ObjectMetadata, ReadOutcome, ReadRequest};
 use crate::requester::{AccessRequest, LookupAuthorizer};
 use crate::transfer::{Authorize as _, OpenObject, PinnedBody, ReadError, ReadRange};
@@ -39,7 +39,7 @@ pub struct PinnedVersion {
     attributes: Mutex<Attributes>,
     /// When the lookup that returned `attributes` started. `None` once the version has been
     /// deleted, because its attributes can no longer change.
-    looked_up_at: Mutex<Option<Instant>>,
+    last_lookup_started_at: Mutex<Option<Instant>>,
     /// Whether the version was deleted so long after the last lookup that its tags or ACL may have
     /// changed in between.
     are_attributes_uncertain: AtomicBool,
@@ -52,35 +52,39 @@ fn needs_customer_key(attributes: &Attributes) -> bool {
 }
 
 impl PinnedVersion {
-    /// Pins an object that `access` opened for a full read. An SSE-C key is not kept, so each read
+    /// Pins an object that `access_request` opened for a full read. An SSE-C key is not kept, so each read
     /// must supply it.
     pub fn new(
         backend: &dyn Backend,
-        access: &AccessRequest,
+        access_request: &AccessRequest,
         key: ObjectKey,
         object: OpenObject,
-        looked_up_at: Instant,
+        lookup_started_at: Instant,
     ) -> Result<Self, OpError> {
-        let access = access.clone().with_request_context(None);
-        let access_with_attributes = access.with_object_attributes(Some(object.attributes.clone()));
-        let bucket_id = access_with_attributes.check(&backend.config())?.id;
+        let access_request = access_request.clone().with_request_context(None);
+        let request_with_attributes =
+            access_request.with_object_attributes(Some(object.attributes.clone()));
+        let bucket_id = request_with_attributes.check(&backend.config())?.id;
         let keeps_data_key = !needs_customer_key(&object.attributes);
         let body = object.body.into_pinned(keeps_data_key);
         Ok(Self {
-            access_request: access,
+            access_request,
             bucket_id,
             key,
             manifest: object.manifest,
             version_id: object.version_id,
             attributes: Mutex::new(object.attributes),
-            looked_up_at: Mutex::new(Some(looked_up_at)),
+            last_lookup_started_at: Mutex::new(Some(lookup_started_at)),
             are_attributes_uncertain: AtomicBool::new(false),
-            body: body
-                .ok_or_else(|| OpError::Invalid("Cannot open a handle: the object's data cannot be pinned.".to_owned()))?,
+            body: body.ok_or_else(|| {
+                OpError::Invalid(
+                    "Cannot open a handle: the object's data cannot be pinned.".to_owned(),
+                )
+            })?,
         })
     }
 
-    pub fn access(&self) -> &AccessRequest {
+    pub fn access_request(&self) -> &AccessRequest {
         &self.access_request
     }
 
@@ -108,29 +112,30 @@ impl PinnedVersion {
             if let Some(object_acl) = &mut attributes_without_tags_or_grants.access {
                 object_acl.grants = None;
             }
-            if !self.is_allowed_with(backend, attributes_without_tags_or_grants) {
+            if !self.is_allowed_with_attributes(backend, attributes_without_tags_or_grants) {
                 return false;
             }
         }
-        self.is_allowed_with(backend, attributes)
+        self.is_allowed_with_attributes(backend, attributes)
     }
 
-    fn is_allowed_with(&self, backend: &dyn Backend, attributes: Attributes) -> bool {
+    fn is_allowed_with_attributes(&self, backend: &dyn Backend, attributes: Attributes) -> bool {
         let encryption = attributes.encryption.clone();
-        let access = self.access_request.with_object_attributes(Some(attributes));
+        let access_request = self.access_request.with_object_attributes(Some(attributes));
         // Compare bucket ids, because the bucket may have been deleted and recreated under the same
         // name.
-        access
+        access_request
             .check(&backend.config())
             .is_ok_and(|bucket| bucket.id == self.bucket_id)
-            && encryption.is_none_or(|encryption| may_decrypt(backend, &access, &encryption))
+            && encryption
+                .is_none_or(|encryption| may_decrypt(backend, &access_request, &encryption))
     }
 
     /// Whether authorization depends on the version's tags or ACL, and their last successful lookup
-    /// started before `since`.
-    pub fn needs_attribute_refresh(&self, config: &Config, since: Instant) -> bool {
-        let looked_up_at = *self.looked_up_at.lock();
-        looked_up_at.is_some_and(|time| time < since)
+    /// started before `stale_before`.
+    pub fn needs_attribute_refresh(&self, config: &Config, stale_before: Instant) -> bool {
+        let last_lookup_started_at = *self.last_lookup_started_at.lock();
+        last_lookup_started_at.is_some_and(|time| time < stale_before)
             && self.access_request.needs_object_lookup(config)
     }
 
@@ -141,7 +146,7 @@ impl PinnedVersion {
         let lookup = backend.get(&authorizer, &self.key, version, ReadRange::Head);
         match lookup.await {
             Ok(object) if self.is_same_version(&object) => {
-                self.set_attributes(object.attributes, started_at);
+                self.update_attributes_if_newer(object.attributes, started_at);
             }
             Ok(_)
             | Err(
@@ -155,16 +160,21 @@ impl PinnedVersion {
     /// Whether `object` is the pinned version. Does not compare `manifest.version`, which changes
     /// when an object is encrypted in place.
     fn is_same_version(&self, object: &OpenObject) -> bool {
-        let (own, other) = (&self.manifest, &object.manifest);
-        (own.etag, own.modified_ms) == (other.etag, other.modified_ms)
+        let (pinned_manifest, other_manifest) = (&self.manifest, &object.manifest);
+        (pinned_manifest.etag, pinned_manifest.modified_ms)
+            == (other_manifest.etag, other_manifest.modified_ms)
             && self.attributes.lock().id == object.attributes.id
     }
 
-    fn set_attributes(&self, mut new_attributes: Attributes, started_at: Instant) {
-        let mut looked_up_at = self.looked_up_at.lock();
+    fn update_attributes_if_newer(
+        &self,
+        mut new_attributes: Attributes,
+        lookup_started_at: Instant,
+    ) {
+        let mut last_lookup_started_at = self.last_lookup_started_at.lock();
         // A concurrent lookup that started later may have finished first.
-        if looked_up_at.is_some_and(|time| time <= started_at) {
-            *looked_up_at = Some(started_at);
+        if last_lookup_started_at.is_some_and(|time| time <= lookup_started_at) {
+            *last_lookup_started_at = Some(lookup_started_at);
             let mut attributes = self.attributes.lock();
             // Keep the original encryption metadata: the handle still reads the data that it
             // opened, even if the object has since been encrypted in place.
@@ -174,9 +184,9 @@ impl PinnedVersion {
     }
 
     fn mark_deleted(&self, lookup_started_at: Instant) {
-        let mut looked_up_at = self.looked_up_at.lock();
+        let mut last_lookup_started_at = self.last_lookup_started_at.lock();
         let age_max = FINAL_ATTRIBUTES_AGE_MAX.scaled();
-        if looked_up_at
+        if last_lookup_started_at
             .take()
             .is_some_and(|time| time + age_max < lookup_started_at)
         {
@@ -216,7 +226,7 @@ impl PinnedVersion {
         let customer_key = request.customer_key.as_ref();
         if customer_key.is_some() || needs_customer_key(&object.attributes) {
             let scope = ReadScope::Bytes;
-            unlock(
+            unlock_for_read(
                 backend,
                 &self.access_request,
                 &mut object,
@@ -248,7 +258,7 @@ pub async fn refresh_attributes_in_batches(
     for bucket_versions in versions.chunk_by(|left, right| left.bucket_id == right.bucket_id) {
         batches.extend(bucket_versions.chunks(BATCH_ITEMS_MAX));
     }
-    let mut single_lookups: Vec<&PinnedVersion> = Vec::new();
+    let mut versions_needing_own_lookup: Vec<&PinnedVersion> = Vec::new();
     for batch in batches {
         let (authorizer, started_at) = (LookupAuthorizer(&batch[0].access_request), Instant::now());
         let mut reads = Vec::with_capacity(batch.len());
@@ -261,19 +271,19 @@ pub async fn refresh_attributes_in_batches(
         for (&version, result) in batch.iter().zip(lookup.objects) {
             match result {
                 Some(Ok(object)) if version.is_same_version(&object) => {
-                    version.set_attributes(object.attributes, started_at);
+                    version.update_attributes_if_newer(object.attributes, started_at);
                 }
                 // A batched lookup returns only current versions, so look this one up by its id.
-                _ => single_lookups.push(version),
+                _ => versions_needing_own_lookup.push(version),
             }
         }
     }
-    let mut lookups = FuturesUnordered::new();
-    for version in single_lookups {
-        if lookups.len() == CONCURRENT_LOOKUPS_MAX {
-            lookups.next().await;
+    let mut running_lookups = FuturesUnordered::new();
+    for version in versions_needing_own_lookup {
+        if running_lookups.len() == CONCURRENT_LOOKUPS_MAX {
+            running_lookups.next().await;
         }
-        lookups.push(version.refresh_attributes(backend));
+        running_lookups.push(version.refresh_attributes(backend));
     }
-    while lookups.next().await.is_some() {}
+    while running_lookups.next().await.is_some() {}
 }

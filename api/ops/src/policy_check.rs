@@ -2,13 +2,13 @@
 //! principal were renamed.
 
 use crate::requester::{StoredPolicy, iam_directory};
-use tenfour_access::policy::Finding;
+use tenfour_access::policy::LintFinding;
 use tenfour_access::{Policy, PolicyError};
 use tenfour_metadata_client::api::Config;
 
 /// Returns the problems found in bucket, inline, managed and trust policies, each with a label that
 /// identifies the policy.
-pub fn findings(config: &Config) -> Vec<(String, Finding)> {
+pub fn lint_stored_policies(config: &Config) -> Vec<(String, LintFinding)> {
     let directory = iam_directory(config);
     let mut policy_findings = Vec::new();
     for bucket in config.buckets.values() {
@@ -19,7 +19,7 @@ pub fn findings(config: &Config) -> Vec<(String, Finding)> {
         let policy_label = format!("policy of bucket {}", bucket.name);
         policy_findings.extend(
             directory
-                .findings(stored_policy.parse())
+                .lint_policy(stored_policy.parse())
                 .into_iter()
                 .map(|finding| (policy_label.clone(), finding)),
         );
@@ -28,17 +28,17 @@ pub fn findings(config: &Config) -> Vec<(String, Finding)> {
     policy_findings
 }
 
-/// Finds a bucket policy or trust policy with an unbound `Deny` for the principal `arn`, and
+/// Finds a bucket policy or trust policy with an unbound `Deny` for the principal `principal_arn`, and
 /// returns a label for that policy. A `Deny` is unbound if it identifies the principal by name
 /// only, not by unique id. It would stop applying if the principal were renamed.
-pub fn find_unbound_deny(config: &Config, arn: &str) -> Option<String> {
+pub fn find_unbound_deny(config: &Config, principal_arn: &str) -> Option<String> {
     let has_unbound_deny = |policy: Result<Policy, PolicyError>| {
-        policy.is_ok_and(|policy| policy.has_unbound_deny(arn))
+        policy.is_ok_and(|policy| policy.has_unbound_deny(principal_arn))
     };
     let bucket = config.buckets.values().find(|bucket| {
         let settings = config.bucket_settings(bucket.id);
         StoredPolicy::from_settings(&settings).is_some_and(|stored_policy| {
-            stored_policy.ids.is_empty() && has_unbound_deny(stored_policy.parse())
+            stored_policy.principal_ids.is_empty() && has_unbound_deny(stored_policy.parse())
         })
     });
     bucket

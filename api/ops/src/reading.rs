@@ -5,7 +5,7 @@
 
 use crate::actions::{GET_OBJECT, LIST_BUCKET, LIST_VERSIONS};
 use crate::conditions::{Conditions, IfRange, PreconditionOutcome};
-use crate::encryption::{ReadScope, unlock};
+use crate::encryption::{ReadScope, unlock_for_read};
 use crate::requester::{AccessRequest, LookupAuthorizer};
 use crate::transfer::{
     AccessError, Authorize as _, AuthorizedBucket, OpenObject, ReadError, ReadRange,
@@ -83,7 +83,7 @@ impl ReadRequest {
         access_request: &AccessRequest,
         key: &ObjectKey,
     ) -> Result<ReadOutcome, OpError> {
-        self.open(backend, access_request, key, (self.range, ReadRange::All))
+        self.open_conditionally(backend, access_request, key, (self.range, ReadRange::All))
             .await
     }
 
@@ -100,12 +100,12 @@ impl ReadRequest {
         } else {
             ReadRange::Head
         };
-        self.open(backend, access_request, key, (range, ReadRange::Head))
+        self.open_conditionally(backend, access_request, key, (range, ReadRange::Head))
             .await
     }
 
     /// Opens `requested_range` of the object, or `fallback_range` if `If-Range` does not match.
-    async fn open(
+    async fn open_conditionally(
         &self,
         backend: &dyn Backend,
         access_request: &AccessRequest,
@@ -126,7 +126,7 @@ impl ReadRequest {
         };
         match open(backend, access_request, key, self.version, requested_range).await {
             Ok(mut object) => {
-                unlock(backend, access_request, &mut object, customer_key, scope).await?;
+                unlock_for_read(backend, access_request, &mut object, customer_key, scope).await?;
                 if self.check_not_modified(&object.manifest)? {
                     return Ok(not_modified_outcome(object));
                 }
@@ -137,7 +137,7 @@ impl ReadRequest {
             Err(error @ (ReadError::InvalidRange { .. } | ReadError::NoSuchPart)) => {
                 let mut head_object =
                     open(backend, access_request, key, self.version, ReadRange::Head).await?;
-                unlock(
+                unlock_for_read(
                     backend,
                     access_request,
                     &mut head_object,
@@ -155,7 +155,7 @@ impl ReadRequest {
             Err(error) => return Err(error.into()),
         }
         let mut object = open(backend, access_request, key, self.version, fallback_range).await?;
-        unlock(backend, access_request, &mut object, customer_key, scope).await?;
+        unlock_for_read(backend, access_request, &mut object, customer_key, scope).await?;
         if self.check_not_modified(&object.manifest)? {
             return Ok(not_modified_outcome(object));
         }
@@ -226,19 +226,19 @@ pub async fn authorize_before_body(
     version: Option<VersionRef>,
 ) -> Result<AccessRequest, OpError> {
     let Some(key) = key else {
-        access_request.resolve_bucket(backend).await?;
+        access_request.authorize_with_refresh(backend).await?;
         return Ok(access_request);
     };
     let mut access_request =
         with_object_attributes_if_needed(backend, &access_request, key, version)
             .await?
             .into_owned();
-    let mut result = access_request.resolve_bucket(backend).await;
+    let mut result = access_request.authorize_with_refresh(backend).await;
     if result.is_err() && access_request.needs_object_lookup(&backend.config()) {
         access_request = with_object_attributes_if_needed(backend, &access_request, key, version)
             .await?
             .into_owned();
-        result = access_request.resolve_bucket(backend).await;
+        result = access_request.authorize_with_refresh(backend).await;
     }
     result.map(|_| access_request)
 }
@@ -256,8 +256,8 @@ pub async fn with_precondition_permission(
     }
     // Authorize the write first, because the audit log records a request under the first action
     // that is checked.
-    access_request.resolve_bucket(backend).await?;
-    let read_request = authorize_before_body(
+    access_request.authorize_with_refresh(backend).await?;
+    let get_object_request = authorize_before_body(
         backend,
         access_request.for_actions(&[GET_OBJECT], Some(key.as_str())),
         Some(key),
@@ -267,7 +267,7 @@ pub async fn with_precondition_permission(
     // The request is authorized again at commit time, when the object cannot be looked up. By then,
     // a new policy may depend on the object's tags, so attach the object's attributes now.
     Ok(access_request.with_prerequisite(
-        read_request.with_object_attributes(read_request.object_attributes().cloned()),
+        get_object_request.with_object_attributes(get_object_request.object_attributes().cloned()),
     ))
 }
 
@@ -339,7 +339,7 @@ pub(super) fn must_hide_absence(
 
 /// For an operation that modifies an object, replaces a not-found error with `AccessDenied` if the
 /// requester must not learn that the object is missing.
-pub(super) fn hide_absence(
+pub(super) fn hide_absence_if_required(
     backend: &dyn Backend,
     access_request: &AccessRequest,
     key: &ObjectKey,
@@ -373,7 +373,7 @@ pub async fn list_parts(
             bucket,
             key,
             version: manifest_version,
-            id: version_id,
+            version_id,
             after: part_number_marker,
             limit,
         }

@@ -16,7 +16,7 @@ pub use tenfour_types::native::Retry;
 use tenfour_types::{VersionId, native};
 
 /// Maximum length of an error message in the native RDMA protocol, in bytes.
-const MESSAGE_BYTES_MAX: usize = 1024;
+const NATIVE_MESSAGE_BYTES_MAX: usize = 1024;
 
 /// An S3 error response.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -81,7 +81,7 @@ impl Rejection {
 impl From<Rejection> for native::Refusal {
     fn from(error: Rejection) -> Self {
         let mut message = error.message.into_owned();
-        let truncated_len = (0..=MESSAGE_BYTES_MAX.min(message.len()))
+        let truncated_len = (0..=NATIVE_MESSAGE_BYTES_MAX.min(message.len()))
             .rev()
             .find(|offset| message.is_char_boundary(*offset));
         message.truncate(truncated_len.unwrap_or(0));
@@ -105,7 +105,7 @@ fn rejection_with_status(
     Rejection::new(code, message).with_status(status)
 }
 
-fn service_unavailable_error(reason: &str) -> Rejection {
+fn service_unavailable(reason: &str) -> Rejection {
     let message = format!("{reason}. Nothing was changed; try again shortly.");
     rejection("ServiceUnavailable", message)
         .with_header("retry-after", "1")
@@ -142,7 +142,11 @@ fn no_such_version() -> Rejection {
     rejection("NoSuchVersion", "The specified version does not exist.")
 }
 
-fn delete_marker_error(id: VersionId, modified_ms: u64, request_has_version_id: bool) -> Rejection {
+fn delete_marker_error(
+    version_id: VersionId,
+    modified_ms: u64,
+    request_has_version_id: bool,
+) -> Rejection {
     let error = if request_has_version_id {
         let message = "The specified method is not allowed against this resource: the version is a delete \
              marker.";
@@ -154,7 +158,7 @@ fn delete_marker_error(id: VersionId, modified_ms: u64, request_has_version_id: 
     };
     error
         .with_header("x-amz-delete-marker", "true")
-        .with_header("x-amz-version-id", &id.to_string())
+        .with_header("x-amz-version-id", &version_id.to_string())
 }
 
 fn no_such_upload() -> Rejection {
@@ -195,7 +199,7 @@ impl From<KeyError> for Rejection {
             KeyError::DeniedByService(_) => {
                 rejection("AccessDenied", format!("Access Denied: {error}"))
             }
-            KeyError::Unavailable(_) => service_unavailable_error(&error.to_string()),
+            KeyError::Unavailable(_) => service_unavailable(&error.to_string()),
             KeyError::WrongCustomerKey => {
                 let message = "Access Denied: Requests specifying Server Side Encryption with Customer \
                      provided keys must provide the correct secret key.";
@@ -220,9 +224,7 @@ impl From<AccessError> for Rejection {
             AccessError::NoSuchBucket => {
                 rejection("NoSuchBucket", "The specified bucket does not exist")
             }
-            AccessError::ImportSourceUnavailable(_) => {
-                service_unavailable_error(&error.to_string())
-            }
+            AccessError::ImportSourceUnavailable(_) => service_unavailable(&error.to_string()),
             AccessError::QuotaExceeded(reason) => {
                 rejection_with_status("QuotaExceeded", 403, reason)
             }
@@ -242,11 +244,13 @@ impl From<SourceError> for Rejection {
                 "BadDigest",
                 "The Content-MD5 you specified did not match what we received.",
             ),
-            SourceError::ChecksumMismatch(kind) => {
-                let kind = kind.to_uppercase();
+            SourceError::ChecksumMismatch(checksum_name) => {
+                let checksum_name = checksum_name.to_uppercase();
                 rejection(
                     "BadDigest",
-                    format!("The {kind} you specified did not match the calculated checksum."),
+                    format!(
+                        "The {checksum_name} you specified did not match the calculated checksum."
+                    ),
                 )
             }
             SourceError::SignatureMismatch => {
@@ -280,7 +284,7 @@ impl From<WriteError> for Rejection {
                      a multipart upload.";
                 rejection("EntityTooLarge", message)
             }
-            WriteError::Full(reason) => {
+            WriteError::DisksFull(reason) => {
                 let message =
                     format!("Nothing was stored: {reason}. Delete objects, or add nodes or disks.");
                 rejection_with_status("InsufficientStorage", 507, message)
@@ -288,7 +292,7 @@ impl From<WriteError> for Rejection {
             WriteError::Overloaded => slow_down(),
             WriteError::Unavailable(_)
             | WriteError::Metadata(_)
-            | WriteError::EncryptionChanged => service_unavailable_error(&error.to_string()),
+            | WriteError::EncryptionChanged => service_unavailable(&error.to_string()),
             WriteError::OutcomeUnknown => outcome_unknown(),
         }
     }
@@ -316,7 +320,7 @@ impl From<ReadError> for Rejection {
             ),
             ReadError::Overloaded => slow_down(),
             ReadError::Unavailable(_) | ReadError::Metadata(_) => {
-                service_unavailable_error(&error.to_string())
+                service_unavailable(&error.to_string())
             }
             ReadError::Undecryptable(_) => rejection("InternalError", error.to_string()),
         }
@@ -354,7 +358,7 @@ impl From<ClusterRejection> for Rejection {
                      configuration";
                 rejection_with_status("InvalidBucketState", 409, message)
             }
-            ClusterRejection::SettingTooLong
+            ClusterRejection::ConfigTooLarge
             | ClusterRejection::BucketSettingsTooLarge
             | ClusterRejection::OwnerSettingsFull { .. } => {
                 rejection("EntityTooLarge", error.to_string())
@@ -416,11 +420,13 @@ impl From<OpError> for Rejection {
                 "EntityTooLarge",
                 "The object would exceed the maximum allowed size.",
             ),
-            OpError::ChecksumMismatch(kind) => SourceError::ChecksumMismatch(kind).into(),
+            OpError::ChecksumMismatch(checksum_name) => {
+                SourceError::ChecksumMismatch(checksum_name).into()
+            }
             OpError::Invalid(reason) => rejection("InvalidRequest", reason),
             OpError::InsufficientFeatureLevel(reason) => rejection("NotImplemented", reason),
             OpError::Metadata(reason) => {
-                service_unavailable_error(&format!("The metadata service is unavailable: {reason}"))
+                service_unavailable(&format!("The metadata service is unavailable: {reason}"))
             }
             OpError::OutcomeUnknown => outcome_unknown(),
         }

@@ -29,7 +29,7 @@ use crate::transfer::AccessError;
 use std::net::IpAddr;
 use std::sync::{Arc, LazyLock, OnceLock};
 use tenfour_access::{
-    ACCOUNT, ApplicablePolicies, Context, Credential, Decision, Directory, Identity, Principal,
+    ACCOUNT_ID, ApplicablePolicies, Context, Credential, Decision, Directory, Identity, Principal,
     Request, Session, decide,
 };
 use tenfour_metadata_client::api::{Config, User};
@@ -50,7 +50,7 @@ pub struct Requester {
     session: Option<Arc<Session>>,
     /// Condition keys that apply to all of this requester's authorization decisions. These override
     /// keys derived from the request's headers.
-    condition_values: Vec<Arc<[ConditionKeyValue]>>,
+    extra_condition_keys: Vec<Arc<[ConditionKeyValue]>>,
 }
 
 /// A request's connection details and audit trail.
@@ -63,20 +63,20 @@ pub struct RequestContext {
     pub tls_version: Option<&'static str>,
     /// The region of this gateway.
     pub region: Option<Arc<str>>,
-    pub id: Arc<str>,
+    pub request_id: Arc<str>,
     condition_source: Arc<OnceLock<Box<dyn ConditionSource>>>,
     trail: Arc<AuditTrail>,
 }
 
 impl RequestContext {
-    pub fn new(client_ip: Option<IpAddr>, id: &str) -> Self {
-        let id = id.into();
+    pub fn new(client_ip: Option<IpAddr>, request_id: &str) -> Self {
+        let request_id = request_id.into();
         Self {
             address: client_ip,
             is_tls: false,
             tls_version: None,
             region: None,
-            id,
+            request_id,
             condition_source: Arc::default(),
             trail: Arc::default(),
         }
@@ -106,12 +106,12 @@ impl RequestContext {
 
     /// Records an authorization decision for the audit log.
     pub fn record_verdict(&self, verdict: Verdict) {
-        self.trail.record(verdict);
+        self.trail.record_verdict(verdict);
     }
 
     /// Returns the first authorization decision made for the request, if any.
     pub fn first_verdict(&self) -> Option<Verdict> {
-        self.trail.first().map(|entry| entry.verdict)
+        self.trail.first_entry().map(|entry| entry.verdict)
     }
 
     /// Returns all authorization decisions made for the request so far.
@@ -139,8 +139,8 @@ impl RequestContext {
 /// configuration.
 pub fn iam_directory(config: &Config) -> Arc<Directory> {
     config.derive(|previous_directory: &Arc<Directory>, previous_config| {
-        let changed_keys = previous_config.users.diff(&config.users);
-        let mut changed_keys = changed_keys
+        let changed_access_keys = previous_config.users.diff(&config.users);
+        let mut changed_access_keys = changed_access_keys
             .map(|(access_key, _, user)| (access_key.as_str(), user.map(to_credential)))
             .peekable();
         let changed_documents = previous_config
@@ -150,10 +150,10 @@ pub fn iam_directory(config: &Config) -> Arc<Directory> {
         let mut changed_documents = changed_documents
             .map(|(name, _, text)| (name.as_str(), text.map(String::as_str)))
             .peekable();
-        if changed_keys.peek().is_none() && changed_documents.peek().is_none() {
+        if changed_access_keys.peek().is_none() && changed_documents.peek().is_none() {
             return Arc::clone(previous_directory);
         }
-        Arc::new(previous_directory.with_updates(changed_keys, changed_documents))
+        Arc::new(previous_directory.with_updates(changed_access_keys, changed_documents))
     })
 }
 
@@ -173,11 +173,11 @@ pub fn root_user(config: &Config) -> Option<&User> {
         .find_map(|key| config.users.get(key.access_key))
 }
 
-static ANONYMOUS: LazyLock<Arc<Identity>> = LazyLock::new(|| {
+static ANONYMOUS_IDENTITY: LazyLock<Arc<Identity>> = LazyLock::new(|| {
     Arc::new(Identity {
         principal: Principal::anonymous(),
-        policies: Vec::new(),
-        boundary: None,
+        identity_policies: Vec::new(),
+        permissions_boundary: None,
         session_policies: Vec::new(),
         owner: None,
     })
@@ -197,7 +197,7 @@ impl Requester {
             secret_key: secret_key.into(),
             request_context: None,
             session: None,
-            condition_values: Vec::new(),
+            extra_condition_keys: Vec::new(),
         }
     }
 
@@ -222,8 +222,8 @@ impl Requester {
 
     /// Adds condition keys that come from the connection or the request body, rather than from
     /// headers.
-    pub fn with_condition_keys(mut self, values: Vec<ConditionKeyValue>) -> Self {
-        self.condition_values.push(values.into());
+    pub fn with_condition_keys(mut self, condition_keys: Vec<ConditionKeyValue>) -> Self {
+        self.extra_condition_keys.push(condition_keys.into());
         self
     }
 
@@ -268,7 +268,7 @@ impl Requester {
     /// longer valid.
     pub fn identity(&self, config: &Config) -> Result<Arc<Identity>, AccessError> {
         if self.is_anonymous() {
-            return Ok(ANONYMOUS.clone());
+            return Ok(ANONYMOUS_IDENTITY.clone());
         }
         let directory = iam_directory(config);
         let identity = match &self.session {
@@ -287,10 +287,10 @@ impl Requester {
     /// Creates this requester's access request for a bucket.
     pub fn access_request(
         &self,
-        bucket: BucketName,
+        bucket_name: BucketName,
         expected_owner: Option<&str>,
     ) -> AccessRequest {
-        AccessRequest::new(self.clone(), bucket, expected_owner)
+        AccessRequest::new(self.clone(), bucket_name, expected_owner)
     }
 
     /// Authorizes an action that no bucket policy governs, such as listing buckets, and returns the
@@ -308,7 +308,7 @@ impl Requester {
             ..identity_policies(&identity)
         };
         let build_context = || Arc::new(self.condition_context(config, &identity));
-        let is_allowed = self.decide(
+        let is_allowed = self.evaluate_and_record(
             &policies,
             &identity,
             ActionOnResource { action, resource },
@@ -328,19 +328,19 @@ impl Requester {
         &self,
         config: &Config,
         action: &str,
-        arn: &str,
+        resource_arn: &str,
     ) -> Result<(), AccessError> {
         let identity = self.identity(config)?;
         let unaudited_requester = self.unaudited();
         let build_context = || Arc::new(self.condition_context(config, &identity));
-        let query = ActionOnResource {
+        let action_on_resource = ActionOnResource {
             action,
-            resource: arn,
+            resource: resource_arn,
         };
-        if unaudited_requester.decide(
+        if unaudited_requester.evaluate_and_record(
             &identity_policies(&identity),
             &identity,
-            query,
+            action_on_resource,
             build_context,
         ) {
             return Ok(());
@@ -356,7 +356,7 @@ impl Requester {
 
     /// Evaluates the policies, records the verdict for the audit log, and returns whether the
     /// action is allowed.
-    fn decide(
+    fn evaluate_and_record(
         &self,
         policies: &ApplicablePolicies<'_>,
         identity: &Identity,
@@ -364,10 +364,10 @@ impl Requester {
         build_context: impl FnOnce() -> Arc<Context>,
     ) -> bool {
         static EMPTY_CONTEXT: LazyLock<Arc<Context>> = LazyLock::new(Arc::default);
-        let has_policies = !policies.identity.is_empty()
+        let has_policies = !policies.identity_policies.is_empty()
             || !policies.session.is_empty()
-            || policies.boundary.is_some()
-            || policies.resource.is_some();
+            || policies.permissions_boundary.is_some()
+            || policies.resource_policy.is_some();
         let context = if has_policies {
             build_context()
         } else {
@@ -389,18 +389,18 @@ impl Requester {
     fn record_decision(
         &self,
         identity: &Identity,
-        query: ActionOnResource<'_>,
+        action_on_resource: ActionOnResource<'_>,
         decision: Decision,
     ) -> bool {
         let is_allowed = decision.is_allowed;
-        let ActionOnResource { action, resource } = query;
+        let ActionOnResource { action, resource } = action_on_resource;
         if let Some(request_context) = self
             .request_context
             .as_ref()
             .filter(|context| !context.is_recorded(action, resource, &decision))
         {
             request_context.record_verdict(Verdict {
-                principal: identity.principal.arn.clone(),
+                principal_arn: identity.principal.arn.clone(),
                 action: action.to_owned(),
                 resource: resource.to_owned(),
                 decision,
@@ -431,8 +431,8 @@ impl Requester {
             }
         }
         if let Some(request_context) = &self.request_context {
-            if let Some(address) = request_context.address {
-                context.add("aws:SourceIp", address.to_canonical().to_string());
+            if let Some(client_ip) = request_context.address {
+                context.add("aws:SourceIp", client_ip.to_canonical().to_string());
             }
             if let Some(version) = request_context.tls_version {
                 context.add("s3:TlsVersion", version);
@@ -444,7 +444,7 @@ impl Requester {
                 condition_source.add_to_context(&mut context);
             }
         }
-        self.condition_values
+        self.extra_condition_keys
             .iter()
             .for_each(|values| overwrite_condition_keys(&mut context, values));
         context
@@ -456,13 +456,15 @@ fn base_context() -> Context {
     let (mut context, now_ms) = (Context::default(), now_ms());
     context.add("aws:CurrentTime", iso_date(now_ms));
     context.add("aws:EpochTime", (now_ms / 1000).to_string());
-    context.add("s3:ResourceAccount", ACCOUNT);
+    context.add("s3:ResourceAccount", ACCOUNT_ID);
     context
 }
 
-fn overwrite_condition_keys(context: &mut Context, values: &[ConditionKeyValue]) {
-    values.iter().for_each(|(key, _)| context.remove(key));
-    values
+fn overwrite_condition_keys(context: &mut Context, condition_keys: &[ConditionKeyValue]) {
+    condition_keys
+        .iter()
+        .for_each(|(key, _)| context.remove(key));
+    condition_keys
         .iter()
         .for_each(|(key, value)| context.add(key, &**value));
 }
@@ -470,8 +472,8 @@ fn overwrite_condition_keys(context: &mut Context, values: &[ConditionKeyValue])
 /// Returns the identity's policies, permissions boundary and session policies.
 fn identity_policies(identity: &Identity) -> ApplicablePolicies<'_> {
     ApplicablePolicies {
-        identity: &identity.policies,
-        boundary: identity.boundary.as_deref(),
+        identity_policies: &identity.identity_policies,
+        permissions_boundary: identity.permissions_boundary.as_deref(),
         session: &identity.session_policies,
         ..ApplicablePolicies::default()
     }
@@ -556,26 +558,30 @@ mod tests {
     #[test]
     fn failure_is_audited_under_the_requested_key() {
         let config = config();
-        let audit_failure = |checks: &[(&str, &'static str, Option<&str>)]| {
-            let context = RequestContext::new(None, "id");
-            let request = |user: &str, action: &'static str, key: Option<&str>| {
-                access_request(user, "photos", None)
-                    .with_request_context(Some(&context))
-                    .for_actions(&[action], key)
+        let decision_recorded_for_failure =
+            |earlier_checks: &[(&str, &'static str, Option<&str>)]| {
+                let context = RequestContext::new(None, "id");
+                let make_request = |user: &str, action: &'static str, key: Option<&str>| {
+                    access_request(user, "photos", None)
+                        .with_request_context(Some(&context))
+                        .for_actions(&[action], key)
+                };
+                for &(user, action, key) in earlier_checks {
+                    let _ = make_request(user, action, key).check(&config);
+                }
+                make_request("alice", "s3:GetObject", Some("key")).record_failure("AccessDenied");
+                let entry = context.trail().first_entry().unwrap();
+                assert_eq!(entry.verdict.resource, "arn:aws:s3:::photos/key");
+                assert_eq!(entry.error.as_deref(), Some("AccessDenied"));
+                entry.verdict.decision
             };
-            for &(user, action, key) in checks {
-                let _ = request(user, action, key).check(&config);
-            }
-            request("alice", "s3:GetObject", Some("key")).record_failure("AccessDenied");
-            let entry = context.trail().first().unwrap();
-            assert_eq!(entry.verdict.resource, "arn:aws:s3:::photos/key");
-            assert_eq!(entry.error.as_deref(), Some("AccessDenied"));
-            entry.verdict.decision
-        };
         let allowed_read = ("alice", "s3:GetObject", Some("key"));
-        assert!(audit_failure(&[allowed_read]).is_allowed);
-        assert!(!audit_failure(&[("unknown", "s3:GetObject", Some("key"))]).is_allowed);
-        let decision = audit_failure(&[allowed_read, ("bob", "s3:ListBucket", None)]);
+        assert!(decision_recorded_for_failure(&[allowed_read]).is_allowed);
+        assert!(
+            !decision_recorded_for_failure(&[("unknown", "s3:GetObject", Some("key"))]).is_allowed
+        );
+        let decision =
+            decision_recorded_for_failure(&[allowed_read, ("bob", "s3:ListBucket", None)]);
         assert!(!decision.is_allowed && decision.reason.starts_with("s3:ListBucket"));
     }
 

@@ -130,7 +130,7 @@ pub(super) async fn wait_if_retention_just_expired(
     match retention.filter(|retention| retention.until_ms <= now_ms()) {
         Some(retention) => {
             backend
-                .wait_for_time(&lookup_authorizer, key, retention.until_ms)
+                .wait_for_cluster_time(&lookup_authorizer, key, retention.until_ms)
                 .await
         }
         None => false,

@@ -24,8 +24,8 @@ use thiserror::Error;
 use zeroize::Zeroizing;
 
 /// Name of the IAM document that holds the cluster's session secret.
-pub const KEY_DOCUMENT: &str = "sts/key";
-pub const ACCESS_KEY_PREFIX: &str = "ASIA";
+pub const SESSION_SECRET_DOCUMENT: &str = "sts/key";
+pub const SESSION_ACCESS_KEY_PREFIX: &str = "ASIA";
 /// Maximum length of a token's text form. It keeps request headers within the limits of common
 /// proxies, and lets an RDMA login fit in one message.
 pub const TOKEN_BYTES_MAX: usize = 7168;
@@ -37,7 +37,7 @@ const CONFIG_VERSIONS_AHEAD_MAX: u64 = 10_000;
 const TOKEN_FORMAT: u8 = 1;
 const HEADER_BYTES: usize = 9;
 const NONCE_BYTES: usize = 24;
-const TAG_BYTES: usize = 16;
+const AUTH_TAG_BYTES: usize = 16;
 const TOKEN_KEY_KDF_CONTEXT: &str = "tenfour 2026 session tokens v1";
 const SECRET_KEY_KDF_CONTEXT: &str = "tenfour 2026 secret keys of sessions v1";
 const DIGEST_KEY_KDF_CONTEXT: &str = "tenfour 2026 digests of secret keys in sessions v1";
@@ -75,13 +75,13 @@ pub struct SessionKeyring {
 
 /// JSON form of the IAM document that holds the session secret.
 #[derive(Serialize, Deserialize)]
-struct KeyDocument {
+struct SessionSecretDocument {
     secret: String,
 }
 
 /// Returns the IAM document that stores a new session secret.
-pub fn new_key_document(secret: [u8; 32]) -> String {
-    serde_json::to_string(&KeyDocument {
+pub fn new_session_secret_document(secret: [u8; 32]) -> String {
+    serde_json::to_string(&SessionSecretDocument {
         secret: hex::encode(secret),
     })
     .unwrap_or_default()
@@ -90,8 +90,8 @@ pub fn new_key_document(secret: [u8; 32]) -> String {
 /// Returns the keyring, or `None` if no session has ever been issued.
 pub fn session_keyring(config: &Config) -> Option<Arc<SessionKeyring>> {
     let keyring = config.version_cache.get_or_init(|| {
-        let text = config.identities.documents.get(KEY_DOCUMENT)?;
-        let document: KeyDocument = serde_json::from_str(text).ok()?;
+        let text = config.identities.documents.get(SESSION_SECRET_DOCUMENT)?;
+        let document: SessionSecretDocument = serde_json::from_str(text).ok()?;
         let secret: [u8; 32] = hex::decode(document.secret).ok()?.try_into().ok()?;
         Some(Arc::new(SessionKeyring::new(&secret)))
     });
@@ -100,7 +100,7 @@ pub fn session_keyring(config: &Config) -> Option<Arc<SessionKeyring>> {
 
 /// Whether `access_key` has the prefix of a session's access key.
 pub fn is_session_access_key(access_key: &str) -> bool {
-    access_key.starts_with(ACCESS_KEY_PREFIX)
+    access_key.starts_with(SESSION_ACCESS_KEY_PREFIX)
 }
 
 /// Decrypts a token, and checks its access key and expiry.
@@ -187,7 +187,7 @@ impl SessionKeyring {
         URL_SAFE_NO_PAD.encode(&hash.as_bytes()[..SECRET_KEY_BYTES])
     }
 
-    /// Creates the token for a session issued under `config`. Returns `None` if the token would be
+    /// Creates the token for a session issued under `config_with_secret`. Returns `None` if the token would be
     /// too long.
     pub fn issue_token(
         &self,
@@ -199,7 +199,7 @@ impl SessionKeyring {
         sealed_token.extend_from_slice(&config.version.0.to_le_bytes());
         let header = sealed_token.clone();
         let mut payload = serde_json::to_vec(session).ok()?;
-        let (cipher, short_nonce) = xchacha20_poly1305(&self.token_key, &nonce)?;
+        let (cipher, short_nonce) = xchacha_cipher_and_nonce(&self.token_key, &nonce)?;
         let tag = cipher
             .seal_in_place_separate_tag(short_nonce, Aad::from(header), &mut payload)
             .ok()?;
@@ -212,9 +212,9 @@ impl SessionKeyring {
     fn decrypt(&self, sealed_token: &[u8]) -> Option<Session> {
         let (header, rest) = sealed_token.split_first_chunk::<HEADER_BYTES>()?;
         let (nonce, rest) = rest.split_first_chunk::<NONCE_BYTES>()?;
-        let (payload, tag) = rest.split_last_chunk::<TAG_BYTES>()?;
+        let (payload, tag) = rest.split_last_chunk::<AUTH_TAG_BYTES>()?;
         let mut payload = payload.to_vec();
-        let (cipher, short_nonce) = xchacha20_poly1305(&self.token_key, nonce)?;
+        let (cipher, short_nonce) = xchacha_cipher_and_nonce(&self.token_key, nonce)?;
         cipher
             .open_in_place_separate_tag(short_nonce, Aad::from(header), tag, &mut payload)
             .ok()?;
@@ -226,7 +226,10 @@ impl SessionKeyring {
 
 /// Implements XChaCha20-Poly1305, which aws-lc-rs lacks, by deriving the equivalent
 /// ChaCha20-Poly1305 key and nonce (draft-irtf-cfrg-xchacha, section 2).
-fn xchacha20_poly1305(key: &[u8; 32], nonce: &[u8; NONCE_BYTES]) -> Option<(LessSafeKey, Nonce)> {
+fn xchacha_cipher_and_nonce(
+    key: &[u8; 32],
+    nonce: &[u8; NONCE_BYTES],
+) -> Option<(LessSafeKey, Nonce)> {
     let subkey = hchacha20(key, nonce.first_chunk()?);
     let mut short_nonce = [0; 12];
     short_nonce[4..].copy_from_slice(&nonce[16..]);
@@ -253,9 +256,11 @@ fn hchacha20(key: &[u8; 32], nonce: &[u8; 16]) -> Zeroizing<[u8; 32]> {
         .for_each(|(word, bytes)| *word = u32::from_le_bytes(*bytes));
     for _ in 0..10 {
         for [a, b, c, d] in COLUMNS.into_iter().chain(DIAGONALS) {
-            for (x, y, z, bits) in [(a, b, d, 16), (c, d, b, 12), (a, b, d, 8), (c, d, b, 7)] {
+            for (x, y, z, rotation_bits) in
+                [(a, b, d, 16), (c, d, b, 12), (a, b, d, 8), (c, d, b, 7)]
+            {
                 state[x] = state[x].wrapping_add(state[y]);
-                state[z] = (state[z] ^ state[x]).rotate_left(bits);
+                state[z] = (state[z] ^ state[x]).rotate_left(rotation_bits);
             }
         }
     }
@@ -277,13 +282,14 @@ mod tests {
     use tenfour_metadata_client::api::cluster::Identities;
     use tenfour_types::ConfigVersion;
 
-    fn config(version: u64, secret_byte: u8) -> Config {
+    fn config_with_secret(config_version: u64, secret_byte: u8) -> Config {
         let mut identities = Identities::default();
-        identities
-            .documents
-            .insert(KEY_DOCUMENT.into(), new_key_document([secret_byte; 32]));
+        identities.documents.insert(
+            SESSION_SECRET_DOCUMENT.into(),
+            new_session_secret_document([secret_byte; 32]),
+        );
         Config {
-            version: ConfigVersion(version),
+            version: ConfigVersion(config_version),
             identities: Arc::new(identities),
             ..Config::default()
         }
@@ -305,7 +311,7 @@ mod tests {
 
     #[test]
     fn token_round_trips_until_it_expires() {
-        let config = config(7, 1);
+        let config = config_with_secret(7, 1);
         let token = session_keyring(&config)
             .unwrap()
             .issue_token(&sample_session(), &config, [9; 24])
@@ -330,19 +336,19 @@ mod tests {
         let key = std::array::from_fn(|index| 0x80 + index as u8);
         let nonce = std::array::from_fn(|index| 0x40 + index as u8);
         let aad = Aad::from(b"PQRS\xc0\xc1\xc2\xc3\xc4\xc5\xc6\xc7");
-        let mut text =
+        let mut plaintext =
             *b"Ladies and Gentlemen of the class of '99: If I could offer you only one tip \
                           for the future, sunscreen would be it.";
-        let (cipher, nonce) = xchacha20_poly1305(&key, &nonce).unwrap();
+        let (cipher, short_nonce) = xchacha_cipher_and_nonce(&key, &nonce).unwrap();
         let tag = cipher
-            .seal_in_place_separate_tag(nonce, aad, &mut text)
+            .seal_in_place_separate_tag(short_nonce, aad, &mut plaintext)
             .unwrap();
         assert_eq!(hex::encode(tag), "c0875924c1c7987947deafd8780acf49");
     }
 
     #[test]
     fn tampered_token_is_rejected() {
-        let config = config(7, 1);
+        let config = config_with_secret(7, 1);
         let token = session_keyring(&config)
             .unwrap()
             .issue_token(&sample_session(), &config, [9; 24])
@@ -380,7 +386,7 @@ mod tests {
 
     #[test]
     fn new_secret_revokes_old_tokens_and_stale_gateway_reports_newer_config() {
-        let (old_config, new_config) = (config(7, 1), config(8, 2));
+        let (old_config, new_config) = (config_with_secret(7, 1), config_with_secret(8, 2));
         let token_for = |config: &Config| {
             session_keyring(config)
                 .unwrap()
@@ -419,7 +425,7 @@ mod tests {
 
     #[test]
     fn rotating_user_secret_revokes_session() {
-        let mut config = config(7, 1);
+        let mut config = config_with_secret(7, 1);
         let keyring = session_keyring(&config).unwrap();
         let subject = SessionSubject::User {
             access_key: "alice".into(),
@@ -454,7 +460,7 @@ mod tests {
 
     #[test]
     fn oversized_session_gets_no_token() {
-        let config = config(7, 1);
+        let config = config_with_secret(7, 1);
         let oversized_session = Session {
             policies: vec!["x".repeat(TOKEN_BYTES_MAX)],
             ..sample_session()

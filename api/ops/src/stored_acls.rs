@@ -41,7 +41,7 @@ pub fn bucket_acl(bucket: &Bucket, settings: &BucketSettings) -> Arc<Acl> {
             .filter(|_| are_enabled(settings));
         Acl::from_text(&bucket.owner, text.map(String::as_str))
     };
-    let cached_acl = settings.memo.get_or_init(parse_acl);
+    let cached_acl = settings.parsed_cache.get_or_init(parse_acl);
     // The cached ACL may name the bucket's previous owner: when a user is deleted, its buckets are
     // transferred to root without a change to their settings.
     if cached_acl.owner == bucket.owner {
@@ -74,17 +74,17 @@ pub fn find_grant(
         return None;
     }
     let ignores_public_acls = ignores_public_acls();
-    let requester = (&identity.principal, identity.owner.as_deref());
+    let principal_and_owner_id = (&identity.principal, identity.owner.as_deref());
     let bucket_grant = bucket_acl(bucket, settings).allow_reason(
         AclResource::Bucket,
-        requester,
+        principal_and_owner_id,
         action,
         ignores_public_acls,
     );
     bucket_grant.or_else(|| {
         object_acl(bucket, settings, object_attributes?).allow_reason(
             AclResource::Object,
-            requester,
+            principal_and_owner_id,
             action,
             ignores_public_acls,
         )
@@ -92,16 +92,16 @@ pub fn find_grant(
 }
 
 /// Sets the owner of a new version, according to the bucket's settings at commit time. The owner is
-/// `writer`, unless `attributes` already names an owner.
+/// `writer_id`, unless `attributes` already names an owner.
 pub fn assign_owner(
     attributes: &mut Attributes,
     bucket: &Bucket,
     settings: &BucketSettings,
-    writer: Option<&str>,
+    writer_id: Option<&str>,
 ) {
     let requested_acl = attributes.access.take().unwrap_or_default();
     if are_enabled(settings) {
-        let owner = requested_acl.owner.or_else(|| writer.map(str::to_owned));
+        let owner = requested_acl.owner.or_else(|| writer_id.map(str::to_owned));
         attributes.set_access(
             owner.filter(|owner| *owner != bucket.owner),
             requested_acl.grants,
@@ -115,7 +115,7 @@ mod tests {
     use tenfour_metadata_client::api::BucketState;
     use tenfour_types::{BucketId, BucketName};
 
-    fn bucket() -> Bucket {
+    fn test_bucket() -> Bucket {
         Bucket {
             id: BucketId(1),
             name: BucketName::new("photos").unwrap(),
@@ -125,8 +125,8 @@ mod tests {
         }
     }
 
-    fn settings_with(ownership: Option<&str>) -> BucketSettings {
-        let documents = ownership
+    fn settings_with_ownership(ownership_name: Option<&str>) -> BucketSettings {
+        let documents = ownership_name
             .map(|name| (OWNERSHIP_DOCUMENT.to_owned(), name.to_owned()))
             .into_iter()
             .collect();
@@ -147,7 +147,7 @@ mod tests {
             (Some(""), true),
         ] {
             assert_eq!(
-                are_enabled(&settings_with(ownership)),
+                are_enabled(&settings_with_ownership(ownership)),
                 is_enabled,
                 "{ownership:?}"
             );
@@ -161,8 +161,8 @@ mod tests {
             attributes.set_access(initial_owner.map(str::to_owned), Some("[]".into()));
             assign_owner(
                 &mut attributes,
-                &bucket(),
-                &settings_with(Some(ownership)),
+                &test_bucket(),
+                &settings_with_ownership(Some(ownership)),
                 writer,
             );
             assert_eq!(attributes.grants().is_some(), ownership == "ObjectWriter");

@@ -2,9 +2,9 @@
 //! `get` pipelines.
 
 use crate::direct::ClientRoute;
-use crate::notification::{DOCUMENT_NAME, NotificationRules, parse_arn};
+use crate::notification::{DOCUMENT_NAME, NotificationRules, parse_event_target_arn};
 use crate::stored_acls;
-use crate::transport::Transports;
+use crate::transport::TransportSet;
 use bytes::Bytes;
 use std::ops::Deref;
 use std::sync::Arc;
@@ -31,7 +31,7 @@ pub trait Authorize: Send + Sync {
     }
     /// Returns the name under which the request waits in the gateway's fair queues, which serve the
     /// names round-robin. Empty for the cluster's internal requests.
-    fn account(&self) -> &str {
+    fn fair_queue_name(&self) -> &str {
         ""
     }
     /// Returns the requester's details for bucket notification events. Called only for buckets with
@@ -107,15 +107,15 @@ impl AuthorizedBucket {
 
     /// Returns the event notification to send, if one of the bucket's notification rules matches
     /// the change.
-    pub fn notification(
+    pub fn notification_for_change(
         &self,
         kind: EventKind,
         key: &ObjectKey,
         timestamp_ms: u64,
     ) -> Option<EventNotification> {
-        let rules = NotificationRules::for_bucket(&self.settings)?;
-        let rule = rules.find(kind, key)?;
-        let (target_name, _) = parse_arn(&rule.arn)?;
+        let rules = NotificationRules::from_settings(&self.settings)?;
+        let rule = rules.find_matching_rule(kind, key)?;
+        let (target_name, _) = parse_event_target_arn(&rule.arn)?;
         let EventOrigin {
             access_key: user,
             address,
@@ -132,8 +132,8 @@ impl AuthorizedBucket {
             timestamp_ms,
             bucket,
             owner,
-            rule: rule.id.clone(),
-            target,
+            rule_id: rule.id.clone(),
+            target_name: target,
         })
     }
 
@@ -154,7 +154,8 @@ impl AuthorizedBucket {
         let default_retention = self.settings.object_lock.and_then(|lock| lock.default);
         let default_retention = default_retention.filter(|_| attributes.retention.is_none());
         if let Some(default_retention) = default_retention {
-            let until_ms = now_ms.saturating_add(default_retention.days().saturating_mul(DAY_MS));
+            let until_ms =
+                now_ms.saturating_add(default_retention.period_days().saturating_mul(DAY_MS));
             attributes.retention = Some(Retention {
                 mode: default_retention.mode,
                 until_ms,
@@ -171,16 +172,16 @@ impl AuthorizedBucket {
             .as_ref()
             .map(|event_origin| event_origin.event_kind)
             .unwrap_or_default();
-        let notification = self.notification(event_kind, key, now_ms);
-        let needs_no_version_parameters =
+        let notification = self.notification_for_change(event_kind, key, now_ms);
+        let is_plain_object =
             !self.is_versioned() && attributes == Attributes::default() && notification.is_none();
         let versioning = self.settings.versioning;
-        (!needs_no_version_parameters).then(|| NewVersion {
+        (!is_plain_object).then(|| NewVersion {
             versioning,
             nonce: rand::random(),
             attributes,
             notification,
-            is_retained_by_default: default_retention.is_some(),
+            has_default_retention: default_retention.is_some(),
         })
     }
 }
@@ -238,7 +239,7 @@ pub trait Source: Send {
         true
     }
     /// Whether the ETag must be random instead of the MD5, as with SSE-KMS and SSE-C.
-    fn hides_md5(&self) -> bool {
+    fn needs_random_etag(&self) -> bool {
         false
     }
     /// Returns the key with which to encrypt the data, if any. A wrapped (encrypted) copy of this
@@ -333,7 +334,7 @@ pub struct PutResult {
     pub modified_ms: u64,
     /// The transports (RDMA verbs, shared memory, TCP) that carried the shards to the storage
     /// nodes.
-    pub transports: Transports,
+    pub transports: TransportSet,
 }
 
 /// The portion of an object that a read requests.
@@ -380,14 +381,14 @@ pub struct OpenObject<B = Box<dyn BodyStream>> {
     pub range: (u64, u64),
     /// The transports to the storage nodes that the read will try first, as known when the object
     /// was opened. If the read falls back to other nodes, it may use other transports.
-    pub transports: Transports,
+    pub transports: TransportSet,
     /// Yields verified bytes in order, or an error. It never yields incorrect data.
     pub body: B,
 }
 
 /// Placeholder for `Manifest::version` in an object that has not been imported yet, and is read
 /// from the store being imported. No real command has this id.
-pub const PASSED_THROUGH_COMMAND_ID: CommandId = CommandId {
+pub const IMPORT_SOURCE_COMMAND_ID: CommandId = CommandId {
     lease: LeaseId(0),
     sequence: 0,
 };
@@ -395,7 +396,7 @@ pub const PASSED_THROUGH_COMMAND_ID: CommandId = CommandId {
 impl<B> OpenObject<B> {
     /// Whether the object has not been imported yet, and is read from the import's source.
     pub fn is_from_import_source(&self) -> bool {
-        self.manifest.version == PASSED_THROUGH_COMMAND_ID
+        self.manifest.version == IMPORT_SOURCE_COMMAND_ID
     }
 }
 
@@ -434,9 +435,9 @@ pub struct BatchLookup {
 }
 
 impl BatchLookup {
-    /// Returns a lookup in which none of `count` keys was looked up.
-    pub fn skipped(config: Arc<Config>, count: usize) -> Self {
-        let objects = (0..count).map(|_| None).collect();
+    /// Returns a lookup in which none of `key_count` keys was looked up.
+    pub fn skipped(config: Arc<Config>, key_count: usize) -> Self {
+        let objects = (0..key_count).map(|_| None).collect();
         Self { config, objects }
     }
 }
@@ -445,7 +446,7 @@ impl BatchLookup {
 #[async_trait::async_trait]
 pub trait BodyStream: Send {
     /// Supplies the data key of an encrypted object. Must be called before the first read.
-    fn unlock(&mut self, _: DataKey) {}
+    fn set_data_key(&mut self, _: DataKey) {}
     /// Lets a backend downcast a body to its concrete type in
     /// [`Backend::prefetch`](crate::Backend::prefetch).
     fn as_any(&mut self) -> Option<&mut dyn std::any::Any> {
@@ -465,7 +466,7 @@ pub trait BodyStream: Send {
     }
     /// Converts the unread body of a whole object into a [`PinnedBody`]. Returns `None` if the
     /// backend cannot pin versions. If `_keeps_key` is true, the pinned body keeps the data key, so
-    /// its readers need not call `unlock`.
+    /// its readers need not call `set_data_key`.
     fn into_pinned(self: Box<Self>, _keeps_key: bool) -> Option<Box<dyn PinnedBody>> {
         None
     }
@@ -475,7 +476,7 @@ pub trait BodyStream: Send {
 pub trait PinnedBody: Send + Sync {
     /// Starts to read a half-open range within the object. Also returns the value for
     /// [`OpenObject::transports`].
-    fn read(&self, range: (u64, u64)) -> (Box<dyn BodyStream>, Transports);
+    fn read(&self, range: (u64, u64)) -> (Box<dyn BodyStream>, TransportSet);
 }
 
 /// One step of a direct read: the requested bytes of one stripe, or as many of them as the read's
@@ -486,7 +487,7 @@ pub trait DirectStripe: Send + Sync {
     fn chunks(&self) -> &[Chunk];
 
     /// Returns what the client needs to connect to the node that holds this chunk.
-    fn client_access(&self, chunk_index: usize) -> Option<&Arc<DirectReadSupport>>;
+    fn node_connection_details(&self, chunk_index: usize) -> Option<&Arc<DirectReadSupport>>;
 
     /// Instructs the nodes to write chunks into the client's memory. `destinations` and the result
     /// have one entry per chunk. A chunk without a destination is skipped. Returns the digest of
@@ -537,7 +538,7 @@ pub enum WriteError {
     Unavailable(String),
     /// Too many disks are full. The message lists them.
     #[error("{0}")]
-    Full(String),
+    DisksFull(String),
     /// Too many requests are waiting for memory.
     #[error("the gateway is overloaded; try again")]
     Overloaded,

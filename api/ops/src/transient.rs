@@ -10,7 +10,7 @@ use xxhash_rust::xxh64::Xxh64;
 
 /// A checksum algorithm that is verified but not stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum TransientKind {
+pub enum TransientChecksumKind {
     Md5,
     Sha512,
     Xxhash64,
@@ -20,7 +20,7 @@ pub enum TransientKind {
     Xxhash128,
 }
 
-impl TransientKind {
+impl TransientChecksumKind {
     pub const ALL: [Self; 5] = [
         Self::Md5,
         Self::Sha512,
@@ -60,7 +60,7 @@ impl TransientKind {
 /// A checksum declared by the client.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TransientChecksum {
-    pub kind: TransientKind,
+    pub kind: TransientChecksumKind,
     /// `None` if the value arrives in a trailer.
     pub value: Option<Vec<u8>>,
 }
@@ -80,26 +80,23 @@ enum HasherState {
 
 impl TransientVerifier {
     pub fn new(expected: TransientChecksum) -> Self {
-        let state = match expected.kind {
-            TransientKind::Md5 => HasherState::Md5(Md5::new()),
-            TransientKind::Sha512 => HasherState::Sha512(Context::new(&SHA512)),
-            TransientKind::Xxhash64 => HasherState::Xxhash64(Xxh64::new(0)),
-            TransientKind::Xxhash3 | TransientKind::Xxhash128 => {
+        let hasher = match expected.kind {
+            TransientChecksumKind::Md5 => HasherState::Md5(Md5::new()),
+            TransientChecksumKind::Sha512 => HasherState::Sha512(Context::new(&SHA512)),
+            TransientChecksumKind::Xxhash64 => HasherState::Xxhash64(Xxh64::new(0)),
+            TransientChecksumKind::Xxhash3 | TransientChecksumKind::Xxhash128 => {
                 HasherState::Xxhash3(Box::new(Xxh3::new()))
             }
         };
-        Self {
-            expected,
-            hasher: state,
-        }
+        Self { expected, hasher }
     }
 
     pub fn update(&mut self, bytes: &[u8]) {
         match &mut self.hasher {
-            HasherState::Md5(digest) => digest.update(bytes),
-            HasherState::Sha512(digest) => digest.update(bytes),
-            HasherState::Xxhash64(digest) => digest.update(bytes),
-            HasherState::Xxhash3(digest) => digest.update(bytes),
+            HasherState::Md5(hasher) => hasher.update(bytes),
+            HasherState::Sha512(hasher) => hasher.update(bytes),
+            HasherState::Xxhash64(hasher) => hasher.update(bytes),
+            HasherState::Xxhash3(hasher) => hasher.update(bytes),
         }
     }
 
@@ -107,20 +104,20 @@ impl TransientVerifier {
     /// `read_trailer` is called to get it.
     pub fn finish(
         self,
-        read_trailer: impl FnOnce(TransientKind) -> Result<Vec<u8>, SourceError>,
+        read_trailer: impl FnOnce(TransientChecksumKind) -> Result<Vec<u8>, SourceError>,
     ) -> Result<(), SourceError> {
         let kind = self.expected.kind;
         let actual_digest = match self.hasher {
-            HasherState::Md5(digest) => digest.finish().to_vec(),
-            HasherState::Sha512(digest) => digest.finish().as_ref().to_vec(),
-            HasherState::Xxhash64(digest) => digest.digest().to_be_bytes().to_vec(),
-            HasherState::Xxhash3(digest) if kind == TransientKind::Xxhash128 => {
-                digest.digest128().to_be_bytes().to_vec()
+            HasherState::Md5(hasher) => hasher.finish().to_vec(),
+            HasherState::Sha512(hasher) => hasher.finish().as_ref().to_vec(),
+            HasherState::Xxhash64(hasher) => hasher.digest().to_be_bytes().to_vec(),
+            HasherState::Xxhash3(hasher) if kind == TransientChecksumKind::Xxhash128 => {
+                hasher.digest128().to_be_bytes().to_vec()
             }
-            HasherState::Xxhash3(digest) => digest.digest().to_be_bytes().to_vec(),
+            HasherState::Xxhash3(hasher) => hasher.digest().to_be_bytes().to_vec(),
         };
-        let expected = self.expected.value.map_or_else(|| read_trailer(kind), Ok)?;
-        if expected == actual_digest {
+        let expected_digest = self.expected.value.map_or_else(|| read_trailer(kind), Ok)?;
+        if expected_digest == actual_digest {
             Ok(())
         } else {
             Err(SourceError::ChecksumMismatch(kind.name()))
@@ -134,26 +131,35 @@ mod tests {
 
     /// Checksums of `123456789`, computed with `awscrt.checksums` and Python's hashlib, as boto3
     /// does.
-    const TEST_VECTORS: [(TransientKind, &str); 5] = [
-        (TransientKind::Md5, "25f9e794323b453885f5181f1b624d0b"),
+    const TEST_VECTORS: [(TransientChecksumKind, &str); 5] = [
         (
-            TransientKind::Sha512,
+            TransientChecksumKind::Md5,
+            "25f9e794323b453885f5181f1b624d0b",
+        ),
+        (
+            TransientChecksumKind::Sha512,
             "d9e6762dd1c8eaf6d61b3c6192fc408d4d6d5f1176d0c29169bc24e71c3f274ad27fcd5811b313d681f7e55ec02d73d499c95455b6b5bb503acf574fba8ffe85",
         ),
-        (TransientKind::Xxhash64, "8cb841db40e6ae83"),
-        (TransientKind::Xxhash3, "72dcb18b67a17dff"),
-        (TransientKind::Xxhash128, "33119477ede5dcd5e9716427681d5860"),
+        (TransientChecksumKind::Xxhash64, "8cb841db40e6ae83"),
+        (TransientChecksumKind::Xxhash3, "72dcb18b67a17dff"),
+        (
+            TransientChecksumKind::Xxhash128,
+            "33119477ede5dcd5e9716427681d5860",
+        ),
     ];
 
     fn verify(
-        kind: TransientKind,
-        value: Option<Vec<u8>>,
-        trailer: Vec<u8>,
+        kind: TransientChecksumKind,
+        header_digest: Option<Vec<u8>>,
+        trailer_digest: Vec<u8>,
     ) -> Result<(), SourceError> {
-        let mut verifier = TransientVerifier::new(TransientChecksum { kind, value });
+        let mut verifier = TransientVerifier::new(TransientChecksum {
+            kind,
+            value: header_digest,
+        });
         verifier.update(b"1234");
         verifier.update(b"56789");
-        verifier.finish(|_| Ok(trailer))
+        verifier.finish(|_| Ok(trailer_digest))
     }
 
     #[test]
@@ -163,7 +169,7 @@ mod tests {
             assert_eq!(
                 (
                     value.len(),
-                    TransientKind::parse(&kind.name().to_uppercase())
+                    TransientChecksumKind::parse(&kind.name().to_uppercase())
                 ),
                 (kind.digest_len(), Some(kind))
             );

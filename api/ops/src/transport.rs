@@ -17,16 +17,16 @@ const DIRECT_FLAG: u8 = 1 << 6;
 /// A set of transports between the gateway and the nodes. It can also record a cache hit or a
 /// direct read.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
-pub struct Transports(u8);
+pub struct TransportSet(u8);
 
-impl Transports {
+impl TransportSet {
     /// The set for data served from the gateway's cache.
-    pub fn cached() -> Self {
+    pub fn cache_hit() -> Self {
         Self(CACHE_FLAG)
     }
 
     /// The set for a direct read, in which nodes write straight to the client.
-    pub fn direct() -> Self {
+    pub fn direct_read() -> Self {
         Self(DIRECT_FLAG)
     }
 
@@ -44,7 +44,7 @@ impl Transports {
     }
 }
 
-impl FromIterator<Provider> for Transports {
+impl FromIterator<Provider> for TransportSet {
     fn from_iter<I: IntoIterator<Item = Provider>>(providers: I) -> Self {
         let mut set = Self::default();
         providers
@@ -54,8 +54,8 @@ impl FromIterator<Provider> for Transports {
     }
 }
 
-/// Formats as, for example, `shm`, `verbs,tcp`, `cache` or `direct`.
-impl fmt::Display for Transports {
+/// Formats as, for example, `shm`, `verbs,tcp`, `cache` or `direct_read`.
+impl fmt::Display for TransportSet {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let providers = PROVIDERS
             .iter()
@@ -73,7 +73,7 @@ impl fmt::Display for Transports {
 
 /// Traffic counters of one transport.
 #[derive(Debug, Default)]
-pub struct Traffic {
+pub struct TransportTraffic {
     /// Shards written to nodes, including hedged writes.
     pub stored_shards: AtomicU64,
     /// Bytes written, including headers.
@@ -84,10 +84,10 @@ pub struct Traffic {
 }
 
 #[derive(Debug, Default)]
-pub struct TrafficByTransport([Traffic; PROVIDERS.len()]);
+pub struct TrafficByTransport([TransportTraffic; PROVIDERS.len()]);
 
 impl TrafficByTransport {
-    pub fn get(&self, provider: Provider) -> &Traffic {
+    pub fn get(&self, provider: Provider) -> &TransportTraffic {
         let [verbs, shm, tcp] = &self.0;
         match provider {
             Provider::Verbs => verbs,
@@ -129,16 +129,16 @@ mod tests {
 
     #[test]
     fn transports_display_deduplicated_in_fixed_order() {
-        let empty_set = Transports::default();
+        let empty_set = TransportSet::default();
         assert!(empty_set.is_empty());
         assert_eq!(empty_set.to_string(), "");
-        let mut transports: Transports = [Provider::Tcp, Provider::Shm, Provider::Tcp]
+        let mut transports: TransportSet = [Provider::Tcp, Provider::Shm, Provider::Tcp]
             .into_iter()
             .collect();
         assert_eq!(transports.to_string(), "shm,tcp");
         transports.extend([Provider::Verbs].into_iter().collect());
         assert_eq!(transports.to_string(), "verbs,shm,tcp");
-        assert_eq!(Transports::cached().to_string(), "cache");
+        assert_eq!(TransportSet::cache_hit().to_string(), "cache");
         let traffic = TrafficByTransport::default();
         traffic.record_store(Provider::Tcp, 100);
         traffic.record_fetch(Provider::Tcp, 7);

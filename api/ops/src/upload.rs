@@ -34,12 +34,12 @@ pub async fn create(
     key: &ObjectKey,
     mut headers: Headers,
     write_encryption: &WriteEncryption,
-    checksum: Option<(ChecksumKind, bool)>,
+    checksum_setting: Option<(ChecksumKind, bool)>,
 ) -> Result<UploadId, OpError> {
     write_encryption.add_to_headers(&mut headers);
     attributes::check_feature_level(&headers, backend.feature_level())
         .map_err(|error| OpError::InsufficientFeatureLevel(error.to_string()))?;
-    let command_id = Mutex::new(None);
+    let last_command_id = Mutex::new(None);
     let created_ms = now_ms();
     // Record the initiator even if the bucket has ACLs disabled, because the initiator may list the
     // parts and abort the upload. The initiator is stored in the object's owner attribute. Without
@@ -48,13 +48,13 @@ pub async fn create(
         .writer(&backend.config())
         .filter(|_| backend.feature_level() >= OBJECT_VERSIONING_LEVEL);
     let build_command = |bucket: &AuthorizedBucket, id: CommandId| {
-        *command_id.lock() = Some(id);
+        *last_command_id.lock() = Some(id);
         let mut headers = headers.clone();
         // The object is owned by the upload's initiator, regardless of who completes it.
         let non_owner_initiator = initiator
             .as_deref()
             .filter(|initiator| *initiator != bucket.owner);
-        attributes::put_owner(
+        attributes::set_owner_if_absent(
             &mut headers,
             bucket.writer_id.as_deref().or(non_owner_initiator),
         );
@@ -62,11 +62,11 @@ pub async fn create(
             bucket: bucket.id,
             key: key.clone(),
             headers,
-            checksum,
+            checksum: checksum_setting,
             created_ms,
         }
     };
-    let authorizer = write_encryption.guard_authorizer(access_request);
+    let authorizer = write_encryption.wrap_authorizer(access_request);
     let result = backend.commit(&authorizer, key, &build_command).await;
     result.map_err(|error| {
         if authorizer.has_encryption_changed() {
@@ -75,8 +75,9 @@ pub async fn create(
             error
         }
     })?;
-    let id = command_id.lock().take();
-    id.map(UploadId)
+    let command_id = last_command_id.lock().take();
+    command_id
+        .map(UploadId)
         .ok_or_else(|| OpError::unexpected_response("CreateUpload"))
 }
 
@@ -114,29 +115,29 @@ pub async fn with_upload_context(
     backend: &dyn Backend,
     access_request: AccessRequest,
     key: &str,
-    upload_id: &str,
+    upload_id_text: &str,
 ) -> AccessRequest {
     if access_request.is_allowed(&backend.config()) {
         return access_request;
     }
-    let (Ok(key), Ok(upload)) = (ObjectKey::new(key), upload_id.parse()) else {
+    let (Ok(key), Ok(upload_id)) = (ObjectKey::new(key), upload_id_text.parse()) else {
         return access_request;
     };
     let parts_page = list_parts(
         backend,
         &LookupAuthorizer(&access_request),
         &key,
-        upload,
+        upload_id,
         0,
         1,
     )
     .await;
-    let headers = parts_page
+    let upload_headers = parts_page
         .map(|page| page.upload.headers)
         .unwrap_or_default();
     let encryption_headers =
-        response_headers::for_object(attributes::encryption(&headers).as_ref(), None);
-    let get_header = |name: &str| match attributes::kms_key_name(&headers) {
+        response_headers::for_object(attributes::encryption(&upload_headers).as_ref(), None);
+    let get_header = |name: &str| match attributes::kms_key_name(&upload_headers) {
         Some(key_name) if name == KEY_ID_HEADER => Some(key_name),
         _ => encryption_headers
             .iter()
@@ -145,7 +146,7 @@ pub async fn with_upload_context(
     };
     access_request
         .with_condition_keys(condition_keys::from_headers(get_header))
-        .with_initiator(initiator_id(&headers))
+        .with_upload_initiator(initiator_id(&upload_headers))
 }
 
 /// Returns the canonical id of the initiator recorded in an upload's headers. `None` means the
@@ -266,7 +267,7 @@ pub async fn complete(
     let write_encryption =
         WriteEncryption::for_completion(backend, access_request, attributes.encryption.as_deref())
             .await?;
-    let identity = VersionIdentity::from_headers(&headers);
+    let copied_version_identity = VersionIdentity::from_headers(&headers);
     // Set by `build_command`, so that it reflects the bucket settings of the last commit attempt.
     let is_bucket_versioned = AtomicBool::new(false);
     let build_command = |bucket: &AuthorizedBucket, completion_command_id: CommandId| {
@@ -276,8 +277,8 @@ pub async fn complete(
             headers: headers.clone(),
             ..manifest.clone()
         };
-        if let Some(identity) = &identity {
-            return identity.build_insert_command(
+        if let Some(copied_version_identity) = &copied_version_identity {
+            return copied_version_identity.build_insert_command(
                 bucket,
                 key.clone(),
                 manifest,
@@ -305,7 +306,7 @@ pub async fn complete(
             },
         }
     };
-    let authorizer = write_encryption.guard_authorizer(access_request);
+    let authorizer = write_encryption.wrap_authorizer(access_request);
     let commit_result = backend.commit(&authorizer, key, &build_command).await;
     let commit_outcome = commit_result.map_err(|error| {
         if authorizer.has_encryption_changed() {
@@ -316,7 +317,11 @@ pub async fn complete(
     })?;
     let (etag, committed_version_id) = match commit_outcome {
         IndexSuccess::Completed { etag, .. } => (etag, None),
-        IndexSuccess::CompletedVersion { etag, id, .. } => (etag, Some(id)),
+        IndexSuccess::CompletedVersion {
+            etag,
+            version_id: id,
+            ..
+        } => (etag, Some(id)),
         _ => return Err(OpError::unexpected_response("CompleteUpload")),
     };
     let version_id = committed_version_id.filter(|_| is_bucket_versioned.into_inner());
@@ -517,21 +522,21 @@ fn placeholder_manifest(upload_id: UploadId, completion: &CompleteUploadRequest)
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::checksum::Hasher;
+    use crate::checksum::ChecksumHasher;
 
     const UPLOAD_ID: UploadId = UploadId(CommandId {
         lease: LeaseId(1),
         sequence: 7,
     });
 
-    fn part(number: u32, content: &[u8], claimed_size: u64) -> Part {
-        let checksum = |kind| {
-            let mut hasher = Hasher::new(kind);
+    fn make_part(number: u32, content: &[u8], claimed_size: u64) -> Part {
+        let compute_checksum = |kind| {
+            let mut hasher = ChecksumHasher::new(kind);
             hasher.update(content);
             hasher.finish()
         };
         let checksums = [ChecksumKind::Crc64Nvme, ChecksumKind::Sha1]
-            .map(checksum)
+            .map(compute_checksum)
             .to_vec();
         let etag = ETag {
             md5: <md5::Md5 as md5::Digest>::digest(content).into(),
@@ -552,12 +557,12 @@ mod tests {
         }
     }
 
-    fn upload_view_with(checksum: Option<(ChecksumKind, bool)>) -> UploadView {
+    fn upload_view_with(checksum_setting: Option<(ChecksumKind, bool)>) -> UploadView {
         UploadView {
             key: "k".into(),
             upload: UPLOAD_ID,
             created_ms: 0,
-            checksum,
+            checksum: checksum_setting,
             headers: Headers::default(),
         }
     }
@@ -573,20 +578,26 @@ mod tests {
     fn validate_and_build(
         parts: &[Part],
         completion: &CompleteUploadRequest,
-        checksum: Option<(ChecksumKind, bool)>,
+        checksum_setting: Option<(ChecksumKind, bool)>,
     ) -> Result<Manifest, String> {
         let stored_parts = parts
             .iter()
             .map(|part| (part.number, part.clone()))
             .collect();
         check_part_count_and_order(&completion.parts)
-            .and_then(|()| build_manifest(&upload_view_with(checksum), &stored_parts, completion))
+            .and_then(|()| {
+                build_manifest(
+                    &upload_view_with(checksum_setting),
+                    &stored_parts,
+                    completion,
+                )
+            })
             .map_err(|error| error.to_string())
     }
 
     #[test]
     fn manifest_combines_size_etag_and_checksum_of_parts() {
-        let parts = [part(1, b"a", PART_BYTES_MIN), part(3, b"b", 5)];
+        let parts = [make_part(1, b"a", PART_BYTES_MIN), make_part(3, b"b", 5)];
         let completion = CompleteUploadRequest {
             parts: parts.iter().map(listed_part).collect(),
             ..CompleteUploadRequest::default()
@@ -605,7 +616,10 @@ mod tests {
 
     #[test]
     fn invalid_part_lists_are_rejected() {
-        let parts = [part(1, b"a", PART_BYTES_MIN - 1), part(2, b"b", 5)];
+        let parts = [
+            make_part(1, b"a", PART_BYTES_MIN - 1),
+            make_part(2, b"b", 5),
+        ];
         let listed_parts: Vec<ListedPart> = parts.iter().map(listed_part).collect();
         let completion_with = |parts: Vec<ListedPart>| CompleteUploadRequest {
             parts,
@@ -671,7 +685,7 @@ mod tests {
 
     #[test]
     fn declared_size_and_checksum_are_verified() {
-        let parts = [part(1, b"a", PART_BYTES_MIN), part(2, b"b", 5)];
+        let parts = [make_part(1, b"a", PART_BYTES_MIN), make_part(2, b"b", 5)];
         let base_completion = CompleteUploadRequest {
             parts: parts.iter().map(listed_part).collect(),
             ..CompleteUploadRequest::default()

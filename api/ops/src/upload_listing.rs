@@ -11,7 +11,7 @@ use tenfour_types::limits::LIST_KEYS_MAX;
 
 /// The parameters of ListMultipartUploads.
 #[derive(Debug, Clone, Default)]
-pub struct UploadsRequest {
+pub struct ListUploadsRequest {
     pub prefix: String,
     pub delimiter: Option<String>,
     /// The key marker and upload id marker. Without an upload id, all uploads of that key are
@@ -35,16 +35,16 @@ pub struct UploadsPage {
 pub async fn list(
     backend: &dyn Backend,
     access_request: &AccessRequest,
-    request: &UploadsRequest,
+    request: &ListUploadsRequest,
 ) -> Result<UploadsPage, OpError> {
     let limit = request.limit.min(LIST_KEYS_MAX as u32) as usize;
-    let mut listing = UploadsPage::default();
+    let mut page = UploadsPage::default();
     // If the marker is under a common prefix, skip that prefix: an earlier page returned it.
-    let previous_prefix = request
+    let marker_common_prefix = request
         .start_after
         .as_ref()
         .and_then(|(key, _)| common_prefix(key, request));
-    let mut start_after = previous_prefix
+    let mut start_after = marker_common_prefix
         .as_deref()
         .map(marker_after_prefix)
         .or_else(|| request.start_after.clone());
@@ -52,12 +52,12 @@ pub async fn list(
     loop {
         let batch = fetch_batch(backend, access_request, request, start_after.clone()).await?;
         if batch.is_empty() {
-            return Ok(listing);
+            return Ok(page);
         }
         for upload in batch {
             let prefix = common_prefix(&upload.key, request);
             let is_already_listed = |prefix: &String| {
-                previous_prefix.as_ref() == Some(prefix) || listing.prefixes.contains(prefix)
+                marker_common_prefix.as_ref() == Some(prefix) || page.prefixes.contains(prefix)
             };
             if prefix.as_ref().is_some_and(is_already_listed) {
                 if start_after
@@ -68,20 +68,20 @@ pub async fn list(
                 }
                 continue;
             }
-            if listing.uploads.len() + listing.prefixes.len() == limit {
-                listing.next_marker = last_listed_marker;
-                return Ok(listing);
+            if page.uploads.len() + page.prefixes.len() == limit {
+                page.next_marker = last_listed_marker;
+                return Ok(page);
             }
             match prefix {
                 Some(prefix) => {
                     start_after = Some(marker_after_prefix(&prefix));
                     last_listed_marker = Some((prefix.clone(), None));
-                    listing.prefixes.insert(prefix);
+                    page.prefixes.insert(prefix);
                 }
                 None => {
                     start_after = Some((upload.key.clone(), Some(upload.upload)));
                     last_listed_marker.clone_from(&start_after);
-                    listing.uploads.push(upload);
+                    page.uploads.push(upload);
                 }
             }
         }
@@ -94,7 +94,7 @@ fn marker_after_prefix(prefix: &str) -> (String, Option<UploadId>) {
     (format!("{prefix}\u{10ffff}"), None)
 }
 
-fn common_prefix(key: &str, request: &UploadsRequest) -> Option<String> {
+fn common_prefix(key: &str, request: &ListUploadsRequest) -> Option<String> {
     let delimiter = request
         .delimiter
         .as_deref()
@@ -108,11 +108,11 @@ fn common_prefix(key: &str, request: &UploadsRequest) -> Option<String> {
 async fn fetch_batch(
     backend: &dyn Backend,
     access_request: &AccessRequest,
-    request: &UploadsRequest,
+    request: &ListUploadsRequest,
     start_after: Option<(String, Option<UploadId>)>,
 ) -> Result<Vec<UploadView>, OpError> {
-    let (mut merged_uploads, groups) = (Vec::new(), backend.index_groups());
-    for group in groups.iter().copied() {
+    let (mut merged_uploads, group_ids) = (Vec::new(), backend.index_groups());
+    for group_id in group_ids.iter().copied() {
         let build_query = |bucket: &AuthorizedBucket| IndexQuery::Uploads {
             bucket: bucket.id,
             prefix: request.prefix.clone(),
@@ -120,7 +120,7 @@ async fn fetch_batch(
             limit: LIST_KEYS_MAX as u32,
         };
         match backend
-            .query(access_request, GroupSelector::Id(group), &build_query)
+            .query(access_request, GroupSelector::Id(group_id), &build_query)
             .await?
         {
             IndexResponse::Uploads(uploads) => merged_uploads.extend(uploads),
@@ -128,7 +128,7 @@ async fn fetch_batch(
         }
     }
     // If a metadata group was split during these queries, the uploads that moved could be missing.
-    if backend.index_groups() != groups {
+    if backend.index_groups() != group_ids {
         return Err(MetadataError::GroupSplit.into());
     }
     merged_uploads.sort_by(|a, b| (&a.key, a.upload).cmp(&(&b.key, b.upload)));

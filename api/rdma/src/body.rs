@@ -19,7 +19,7 @@ use crate::memory::{ClientAllocator, MemoryPermit};
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::time::Duration;
-use tenfour_ops::checksum::{Hashers, name};
+use tenfour_ops::checksum::{MultiChecksumHasher, name};
 use tenfour_ops::pace::SlowClientGuard;
 use tenfour_ops::rejection::Rejection;
 use tenfour_ops::transfer::{BodySummary, ComputedDigests, Source, SourceError, WriteError};
@@ -46,7 +46,7 @@ pub(super) const GRANT_TTL: Duration = Duration::from_secs(600);
 
 /// The digests and checksum that the client declared.
 pub(super) struct ExpectedDigests {
-    message_digest: [u8; 32],
+    body_digest: [u8; 32],
     md5: Option<[u8; 16]>,
     checksum: Option<Checksum>,
     checksum_kind: ChecksumKind,
@@ -69,14 +69,14 @@ impl ExpectedDigests {
             );
             return Err(Rejection::new("InvalidRequest", message));
         }
-        let kind = checksum
+        let checksum_kind = checksum
             .as_ref()
             .map_or(default_kind, |declared_checksum| declared_checksum.kind);
         Ok(Self {
-            message_digest: content.digest,
+            body_digest: content.digest,
             md5: content.md5,
             checksum,
-            checksum_kind: kind,
+            checksum_kind,
         })
     }
 }
@@ -88,7 +88,7 @@ pub(super) struct Body<'a> {
     bytes_read: u64,
     transfer: Transfer<'a>,
     slow_client_guard: SlowClientGuard,
-    checksum_hashers: Option<Hashers>,
+    checksum_hashers: Option<MultiChecksumHasher>,
     /// `None` if the request's data digest is a CRC-64 rather than BLAKE3. The pipeline derives
     /// that CRC from its block checksums.
     blake3_hasher: Option<blake3::Hasher>,
@@ -169,15 +169,15 @@ impl<'a> Body<'a> {
                 if ranges.len() > PULL_RANGES_MAX || offered_bytes != size {
                     return Err(SourceError::Truncated.into());
                 }
-                let ranges = ranges.into_iter().filter(|range| range.bytes > 0).collect();
+                let nonempty_ranges = ranges.into_iter().filter(|range| range.bytes > 0).collect();
                 Transfer::Pull(PullTransfer {
-                    remote_ranges: ranges,
+                    remote_ranges: nonempty_ranges,
                     pending_reads: VecDeque::new(),
                     current_chunk: None,
                 })
             }
         };
-        let uses_crc64 = context.accepts_crc64 && is_crc64_digest(&expected.message_digest);
+        let uses_crc64 = context.accepts_crc64 && is_crc64_digest(&expected.body_digest);
         Ok(Self {
             context,
             size,
@@ -187,7 +187,7 @@ impl<'a> Body<'a> {
                 context.server.idle_timeout.scaled(),
                 RATE_CHECK_WINDOW.scaled(),
             ),
-            checksum_hashers: Some(Hashers::new([expected.checksum_kind])),
+            checksum_hashers: Some(MultiChecksumHasher::new([expected.checksum_kind])),
             blake3_hasher: (!uses_crc64).then(blake3::Hasher::new),
             expected,
         })
@@ -199,7 +199,7 @@ impl<'a> Body<'a> {
     /// After a rejection, both sides revoke access to their memory: the gateway when it drops the
     /// body, and the client when it receives the rejection. Revoking access during a transfer would
     /// break the connection and fail all its other requests.
-    pub(super) async fn drain(&mut self) {
+    pub(super) async fn drain_transfers(&mut self) {
         let drain_future = async {
             match &mut self.transfer {
                 Transfer::Inline(..) => {}
@@ -250,7 +250,7 @@ impl PushTransfer<'_> {
                 .sender
                 .send(&ToClient::WriteHere {
                     id: request_id,
-                    chunk: chunk_index,
+                    chunk_number: chunk_index,
                     remote,
                 })
                 .await
@@ -262,10 +262,10 @@ impl PushTransfer<'_> {
     async fn next_received_chunk(
         &mut self,
         context: &SessionContext,
-        size: u64,
+        body_size: u64,
         slow_client_guard: &mut SlowClientGuard,
     ) -> Result<ReceivedChunk, SourceError> {
-        self.grant_chunks(context, size).await?;
+        self.grant_chunks(context, body_size).await?;
         let follow_up = slow_client_guard
             .wait(self.follow_ups.recv())
             .await
@@ -283,11 +283,11 @@ impl PushTransfer<'_> {
             ));
         };
         let sealed_grant = grant.seal().await;
-        let remaining = 0..sealed_grant.len();
+        let unread_range = 0..sealed_grant.len();
         Ok(ReceivedChunk {
             buffer: sealed_grant.into_buffer(),
             permit,
-            unread_range: remaining,
+            unread_range,
         })
     }
 
@@ -385,27 +385,27 @@ async fn allocate_chunk_buffer(
     }
 }
 
-/// Copies as much of the unread part of `input` as fits into `output`, and advances `remaining`
+/// Copies as much of the unread part of `input` as fits into `output`, and advances `unread_range`
 /// past it. Returns the number of bytes copied.
-fn copy_remaining(input: &[u8], remaining: &mut Range<usize>, output: &mut [u8]) -> usize {
-    let copy_len = remaining.len().min(output.len());
+fn copy_unread(input: &[u8], unread_range: &mut Range<usize>, output: &mut [u8]) -> usize {
+    let copy_len = unread_range.len().min(output.len());
     let source = input
-        .get(remaining.start..remaining.start + copy_len)
+        .get(unread_range.start..unread_range.start + copy_len)
         .unwrap_or_default();
     if let Some(output) = output.get_mut(..source.len()) {
         output.copy_from_slice(source);
     }
-    remaining.start += source.len();
+    unread_range.start += source.len();
     source.len()
 }
 
-/// Like `copy_remaining`, but copies from a chunk, and releases the chunk after its last byte.
+/// Like `copy_unread`, but copies from a chunk, and releases the chunk after its last byte.
 pub(super) fn copy_from_chunk(
     current_chunk: &mut Option<ReceivedChunk>,
     output: &mut [u8],
 ) -> usize {
     let Some(chunk) = current_chunk else { return 0 };
-    let copied_bytes = copy_remaining(&chunk.buffer, &mut chunk.unread_range, output);
+    let copied_bytes = copy_unread(&chunk.buffer, &mut chunk.unread_range, output);
     if chunk.unread_range.is_empty()
         && let Some(ReceivedChunk { buffer, permit, .. }) = current_chunk.take()
     {
@@ -425,7 +425,7 @@ impl Source for Body<'_> {
             return Ok(0);
         }
         let copied_bytes = match &mut self.transfer {
-            Transfer::Inline(buffer, remaining) => copy_remaining(buffer, remaining, output),
+            Transfer::Inline(buffer, unread_range) => copy_unread(buffer, unread_range, output),
             Transfer::Push(push) => {
                 if push.current_chunk.is_none() {
                     push.current_chunk = Some(
@@ -470,7 +470,7 @@ impl Source for Body<'_> {
             || self
                 .checksum_hashers
                 .as_ref()
-                .is_some_and(Hashers::needs_crc64)
+                .is_some_and(MultiChecksumHasher::needs_crc64)
     }
 
     async fn finish(&mut self, digests: ComputedDigests) -> Result<BodySummary, SourceError> {
@@ -488,7 +488,7 @@ impl Source for Body<'_> {
                 .map(blake3::Hash::from_bytes),
         };
         // `blake3::Hash` compares in constant time.
-        if digest != Some(blake3::Hash::from_bytes(self.expected.message_digest)) {
+        if digest != Some(blake3::Hash::from_bytes(self.expected.body_digest)) {
             return Err(SourceError::SignatureMismatch);
         }
         let checksums = hashers.finish(&digests);

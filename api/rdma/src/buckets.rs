@@ -3,7 +3,7 @@
 
 use crate::context::{RequestState, SessionContext};
 use crate::listing::{EntryStream, ListingParams, invalid_continuation_token_error};
-use crate::objects::{access_request, access_request_for_operation};
+use crate::objects::{access_request_for_operation, new_access_request};
 use tenfour_access::acl_request::RequestedAcl as Acl;
 use tenfour_metadata_client::api::Bucket;
 use tenfour_metadata_client::api::cluster::BucketSettings;
@@ -51,7 +51,7 @@ impl SessionContext {
                 headers, content, ..
             } if headers.0.is_empty() && content.size == 0 => self.create_bucket(bucket_name).await,
             Operation::Delete { .. } => {
-                let access = access_request(self, bucket_name, expected_owner)?;
+                let access = new_access_request(self, bucket_name, expected_owner)?;
                 let delete_request = access_request_for_operation(
                     &access,
                     "DeleteBucket",
@@ -77,7 +77,7 @@ impl SessionContext {
         let name = BucketName::new(name).map_err(invalid_name_error)?;
         let (backend, requester) = (&*self.server.backend, &self.requester);
         let mut settings = BucketSettings::default();
-        acls::init_bucket(
+        acls::authorize_and_init_bucket(
             backend,
             (requester, &name),
             None,
@@ -107,21 +107,21 @@ impl SessionContext {
         let (_, all_buckets) = buckets::list(&*self.server.backend, &self.requester).await?;
         let is_in_range =
             |name: &str| name.starts_with(&params.prefix) && name > start_after.as_str();
-        let mut page: Vec<_> = all_buckets
+        let mut names_and_creation_times: Vec<_> = all_buckets
             .into_iter()
             .filter(|bucket| is_in_range(bucket.name.as_str()))
             .map(name_and_creation_time)
             .collect();
         let limit = usize::try_from(params.limit).unwrap_or(usize::MAX);
-        let is_truncated = page.len() > limit;
-        page.truncate(limit);
-        let next_token = page
+        let is_truncated = names_and_creation_times.len() > limit;
+        names_and_creation_times.truncate(limit);
+        let continuation_token = names_and_creation_times
             .last()
             .filter(|_| is_truncated)
             .map(|(name, _)| name.clone());
-        let entry_count = page.len() as u64;
+        let entry_count = names_and_creation_times.len() as u64;
         let mut stream = EntryStream::new(self, params.initial_credit, state)?;
-        for (key, modified_ms) in page {
+        for (key, modified_ms) in names_and_creation_times {
             let entry = Entry::Object {
                 key,
                 size: 0,
@@ -134,7 +134,7 @@ impl SessionContext {
         stream.flush().await?;
         Ok(Response::Listed {
             entries: entry_count,
-            continuation_token: next_token,
+            continuation_token,
         })
     }
 }

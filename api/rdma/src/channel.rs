@@ -14,24 +14,24 @@ use tokio::sync::Mutex;
 /// The sending side of a client connection.
 pub(super) struct MessageSender {
     pub(super) connection: Connection,
-    sealer: Mutex<FrameSigner>,
+    signer: Mutex<FrameSigner>,
 }
 
 impl MessageSender {
     pub(super) fn new(connection: Connection, key: [u8; 32]) -> Self {
         Self {
             connection,
-            sealer: Mutex::new(FrameSigner::new(key)),
+            signer: Mutex::new(FrameSigner::new(key)),
         }
     }
 
     /// Posts a message without waiting for its completion; a failure surfaces as a connection
     /// error.
     pub(super) async fn send(&self, message: &ToClient) -> Result<(), OperationError> {
-        let mut sealer = self.sealer.lock().await;
-        let frame = encode_frame(&sealer, message)?;
+        let mut signer = self.signer.lock().await;
+        let frame = encode_frame(&signer, message)?;
         self.connection.post_send(frame).await?;
-        sealer.advance();
+        signer.advance_sequence();
         Ok(())
     }
 
@@ -43,27 +43,27 @@ impl MessageSender {
         destination: Remote,
         message: &ToClient,
     ) -> Result<Completion<()>, OperationError> {
-        let mut sealer = self.sealer.lock().await;
-        let frame = encode_frame(&sealer, message)?;
+        let mut signer = self.signer.lock().await;
+        let frame = encode_frame(&signer, message)?;
         let completion = self
             .connection
             .post_write_then_send(source, destination, frame)
             .await?;
-        sealer.advance();
+        signer.advance_sequence();
         Ok(completion)
     }
 }
 
-fn encode_frame(sealer: &FrameSigner, message: &ToClient) -> Result<Bytes, OperationError> {
-    let message = message.to_bytes();
-    if message.len() > FRAME_BODY_BYTES_MAX {
+fn encode_frame(signer: &FrameSigner, message: &ToClient) -> Result<Bytes, OperationError> {
+    let frame_body = message.to_bytes();
+    if frame_body.len() > FRAME_BODY_BYTES_MAX {
         return Err(OperationError::MessageTooLong);
     }
-    let header = sealer
-        .header(&message)
+    let header = signer
+        .header(&frame_body)
         .map_err(|_| OperationError::MessageTooLong)?;
-    let mut frame = BytesMut::with_capacity(HEADER_BYTES + message.len());
+    let mut frame = BytesMut::with_capacity(HEADER_BYTES + frame_body.len());
     frame.put_slice(&header);
-    frame.put_slice(&message);
+    frame.put_slice(&frame_body);
     Ok(frame.freeze())
 }

@@ -18,12 +18,12 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tenfour_kms::CustomerKey;
-use tenfour_ops::audit::{AuditLog, Record, UNAVAILABLE_MESSAGE};
+use tenfour_ops::audit::{AuditLog, AuditRecord, UNAVAILABLE_MESSAGE};
 use tenfour_ops::counters::RequestCounters;
 use tenfour_ops::key_usage::KeyUsageRecorder;
 use tenfour_ops::rejection::{Rejection, Retry};
 use tenfour_ops::requester::{RequestContext, Requester};
-use tenfour_ops::transport::Transports;
+use tenfour_ops::transport::TransportSet;
 use tenfour_ops::{Backend, now_ms};
 use tenfour_outbound::percent::percent_encode;
 use tenfour_rdma::{Buffer, Frozen, Remote};
@@ -35,7 +35,7 @@ pub(super) struct ServerState {
     pub(super) backend: Arc<dyn Backend>,
     pub(super) key_usage: KeyUsageRecorder,
     pub(super) users: ConnectedUsers,
-    pub(super) handle_accounts: Arc<HandleUsageTracker>,
+    pub(super) handle_usage_tracker: Arc<HandleUsageTracker>,
     pub(super) object_copies: Arc<ObjectCopies>,
     pub(super) idle_timeout: Duration,
     pub(super) shutdown_timeout: Duration,
@@ -54,14 +54,14 @@ pub(super) struct SessionContext {
     pub(super) accepts_crc64: bool,
     /// Set if the client was offered direct reads, in which storage nodes write straight into its
     /// memory.
-    pub(super) direct: Option<DirectSession>,
+    pub(super) direct_session: Option<DirectSession>,
     /// Limits how many CompleteUpload requests may be receiving their part lists at once.
     pub(super) part_list_permits: Semaphore,
     pub(super) request_slots: RequestSlots,
     pub(super) handles: HandleTable,
     /// Requests in flight, by id. The value is the queue for further client messages (follow-ups)
     /// that belong to the request, if it expects any.
-    pub(super) in_flight: Mutex<HashMap<u32, Option<FollowUpSender>>>,
+    pub(super) in_flight_requests: Mutex<HashMap<u32, Option<FollowUpSender>>>,
     pub(super) user_connection: UserConnection,
 }
 
@@ -83,7 +83,7 @@ pub(super) struct RequestState {
     /// The SSE-C key for the object.
     pub(super) customer_key: Option<CustomerKey>,
     /// The transports that carried the request's shards.
-    pub(super) transports: Transports,
+    pub(super) transports: TransportSet,
     pub(super) started_at: Instant,
     pub(super) audit: AuditInfo,
     pub(super) metrics: Option<RequestMetricsRecorder>,
@@ -98,42 +98,42 @@ pub(super) struct AuditInfo {
     pub(super) request_context: Option<RequestContext>,
     is_audit_log_unavailable: bool,
     /// The position of an item in its batch.
-    pub(super) entry_index: usize,
+    pub(super) item_index: usize,
 }
 
 impl RequestState {
-    pub(super) fn new(id: u32, slot_request: Option<OccupiedSlot>) -> Self {
+    pub(super) fn new(id: u32, slot: Option<OccupiedSlot>) -> Self {
         Self {
             id,
-            slot: slot_request,
+            slot,
             follow_ups: None,
             item_body: None,
             customer_key: None,
-            transports: Transports::default(),
+            transports: TransportSet::default(),
             started_at: Instant::now(),
             audit: AuditInfo::default(),
             metrics: None,
         }
     }
 
-    /// Reuses the state of one batch item for the item at index `position`. `context` holds the new
+    /// Reuses the state of one batch item for the item at index `item_index`. `item_context` holds the new
     /// item's authorization decisions, or is `None` if that item is invalid.
     pub(super) fn switch_to_item(
         &mut self,
-        position: usize,
+        item_index: usize,
         key: &str,
-        context: Option<&RequestContext>,
+        item_context: Option<&RequestContext>,
     ) {
         let Some(metrics) = &mut self.metrics else {
             return;
         };
         let path = metrics.set_key(key);
         if let Some(audit_context) = &mut self.audit.request_context {
-            *audit_context = match context {
-                Some(context) => context.clone(),
-                None => RequestContext::new(None, &audit_context.id),
+            *audit_context = match item_context {
+                Some(item_context) => item_context.clone(),
+                None => RequestContext::new(None, &audit_context.request_id),
             };
-            (self.audit.path, self.audit.entry_index) = (percent_encode(path), position);
+            (self.audit.path, self.audit.item_index) = (percent_encode(path), item_index);
         }
     }
 }
@@ -150,7 +150,7 @@ impl SessionContext {
         state: &mut RequestState,
         request: &Request,
     ) -> Result<(), Rejection> {
-        self.server.key_usage.record(&self.requester, "s3");
+        self.server.key_usage.record_use(&self.requester, "s3");
         let config = self.server.backend.config();
         state.metrics = Some(RequestMetricsRecorder::new(
             &self.server.request_counters,
@@ -160,7 +160,7 @@ impl SessionContext {
         if !self.server.audit.is_enabled() {
             return Ok(());
         }
-        let (bucket, selector) = VersionSelector::split(&request.bucket);
+        let (bucket, selector) = VersionSelector::split_bucket_field(&request.bucket);
         let bucket = native::buckets::parse_bucket_field(bucket).unwrap_or(bucket);
         let key_suffix = if request.key.is_empty() {
             String::new()
@@ -170,7 +170,7 @@ impl SessionContext {
         let path = percent_encode(&format!("/{bucket}{key_suffix}"));
         let is_audit_log_unavailable = !self.server.audit.accepts_requests();
         // The client's address is not known here.
-        let request_context = RequestContext::new(None, &self.request_id(state.id));
+        let request_context = RequestContext::new(None, &self.log_request_id(state.id));
         state.audit = AuditInfo {
             method: match selector {
                 VersionSelector::Open(_) => "OPEN",
@@ -179,7 +179,7 @@ impl SessionContext {
             path,
             request_context: Some(request_context),
             is_audit_log_unavailable,
-            entry_index: 0,
+            item_index: 0,
         };
         if is_audit_log_unavailable {
             return Err(
@@ -189,7 +189,7 @@ impl SessionContext {
         Ok(())
     }
 
-    fn request_id(&self, client_request_id: u32) -> String {
+    fn log_request_id(&self, client_request_id: u32) -> String {
         format!("{:08X}{client_request_id:08X}", self.sender.connection.id())
     }
 
@@ -209,16 +209,14 @@ impl SessionContext {
         let outcome = RequestOutcome::from_result(&result, state.started_at);
         let RequestState {
             id,
-            slot: slot_request,
+            slot,
             transports,
             started_at,
             metrics,
             ..
         } = state;
-        let slot_grant = slot_request.and_then(|slot_request| {
-            self.request_slots
-                .regrant(slot_request.index, slot_request.buffer)
-        });
+        let slot_grant =
+            slot.and_then(|slot| self.request_slots.grant_slot(slot.index, slot.buffer));
         let transport_names = transports.to_string();
         let reply = ToClient::Reply {
             id,
@@ -226,7 +224,7 @@ impl SessionContext {
             fabric: transport_names,
             result: result.map_err(native::Refusal::from),
         };
-        self.in_flight.lock().remove(&id);
+        self.in_flight_requests.lock().remove(&id);
         let send_result = match final_write {
             Some((source, destination, permit)) => {
                 match self
@@ -248,8 +246,8 @@ impl SessionContext {
             tracing::debug!(%error, "failed to send a response to an RDMA client");
         }
         if let Some(metrics) = metrics {
-            metrics.record(&self.server.request_counters, started_at, &outcome, || {
-                self.request_id(id)
+            metrics.record_completion(&self.server.request_counters, started_at, &outcome, || {
+                self.log_request_id(id)
             });
         }
     }
@@ -261,8 +259,8 @@ impl SessionContext {
         }
         if let Some(metrics) = &state.metrics {
             let outcome = RequestOutcome::from_result(result, state.started_at);
-            let request_id = || self.request_id(state.id);
-            metrics.record(
+            let request_id = || self.log_request_id(state.id);
+            metrics.record_completion(
                 &self.server.request_counters,
                 state.started_at,
                 &outcome,
@@ -290,17 +288,17 @@ impl SessionContext {
             _ => 0,
         };
         let request_context = audit.request_context.as_ref();
-        let verdict = request_context.and_then(|context| context.trail().take_verdict());
-        self.server.audit.write(&Record {
+        let verdict = request_context.and_then(|context| context.trail().take_first_verdict());
+        self.server.audit.write(&AuditRecord {
             time_ms: now_ms().saturating_sub(duration_ms),
-            request_id: request_context.map_or("", |request_context| &*request_context.id),
+            request_id: request_context.map_or("", |request_context| &*request_context.request_id),
             client_ip: None,
             transport: "rdma",
             access_key: Some(&self.requester.access_key),
             verdict: verdict.as_ref(),
-            entry_index: audit.entry_index,
+            entry_index: audit.item_index,
             version_id: None,
-            arguments: None,
+            admin_arguments: None,
             method: audit.method,
             path: &audit.path,
             status: result.is_ok().then_some(200),

@@ -35,7 +35,7 @@ const COPIES_MAX: u64 = 1024;
 /// READs in flight can finish. A READ that arrives after the revocation breaks the client's
 /// connection.
 const GRANT_GRACE_PERIOD: Duration = Duration::from_millis(200);
-/// Maximum time that `reserve` waits for other copies to release their memory.
+/// Maximum time that `get_or_reserve` waits for other copies to release their memory.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -54,10 +54,10 @@ pub(super) struct ObjectCopies {
     pool: Pool,
     counters: Arc<HandleCounters>,
     /// Never holds more than `COPIES_MAX` live copies.
-    entries: Mutex<BTreeMap<CopyKey, Weak<ObjectCopy>>>,
+    copies_by_key: Mutex<BTreeMap<CopyKey, Weak<ObjectCopy>>>,
     /// Number of dropped `CopyLease`s whose grants are not revoked yet. Their copies' memory may be
     /// released soon.
-    leases_in_grace_period: AtomicUsize,
+    pending_revocation_count: AtomicUsize,
 }
 
 pub(super) struct ObjectCopy {
@@ -65,11 +65,11 @@ pub(super) struct ObjectCopy {
     size: usize,
     /// Memory that clients can map or read remotely. It holds the object's data, followed by a
     /// table with the CRC of each block. Unset until the object is loaded.
-    export: OnceCell<Export>,
+    exported_memory: OnceCell<Export>,
     blake3_table: OnceCell<Frozen>,
     is_evicted: AtomicBool,
     charged_bytes: u64,
-    copies: Arc<ObjectCopies>,
+    owner: Arc<ObjectCopies>,
 }
 
 /// One handle's access to a copy.
@@ -89,14 +89,14 @@ impl ObjectCopies {
             capacity_bytes,
             pool,
             counters,
-            entries: Mutex::default(),
-            leases_in_grace_period: AtomicUsize::new(0),
+            copies_by_key: Mutex::default(),
+            pending_revocation_count: AtomicUsize::new(0),
         })
     }
 
     /// Returns the user's copy of a version. If there is none, reserves memory for one, which
     /// [`ObjectCopy::load`] then fills.
-    pub(super) async fn reserve(
+    pub(super) async fn get_or_reserve(
         self: &Arc<Self>,
         user: &str,
         version: &PinnedVersion,
@@ -112,12 +112,13 @@ impl ObjectCopies {
             + BlockChecksumKind::Blake3.table_bytes(size);
         let needed_bytes = (size + table_bytes).max(1).next_multiple_of(4096) as u64;
         let deadline = Instant::now() + RELEASE_TIMEOUT.scaled();
-        let can_fit = needed_bytes <= self.capacity_bytes.min(LOADED_OBJECT_BYTES_MAX);
-        while can_fit && Instant::now() < deadline {
-            if let Some(copy) = self.try_reserve(&key, size, needed_bytes) {
+        let is_within_size_limit = needed_bytes <= self.capacity_bytes.min(LOADED_OBJECT_BYTES_MAX);
+        while is_within_size_limit && Instant::now() < deadline {
+            if let Some(copy) = self.try_get_or_reserve(&key, size, needed_bytes) {
                 return Ok(copy);
             }
-            if self.leases_in_grace_period.load(Relaxed) == 0 && !self.evict_for(user, needed_bytes)
+            if self.pending_revocation_count.load(Relaxed) == 0
+                && !self.evict_from_largest_user(user, needed_bytes)
             {
                 break;
             }
@@ -125,7 +126,7 @@ impl ObjectCopies {
         }
         increment(&self.counters.declined_loads);
         let used_bytes = self.counters.open_loaded_bytes.load(Relaxed);
-        let reason = if can_fit && used_bytes + needed_bytes <= self.capacity_bytes {
+        let reason = if is_within_size_limit && used_bytes + needed_bytes <= self.capacity_bytes {
             format!(
                 "the gateway already holds its maximum of {COPIES_MAX} objects in memory for such \
                  reads"
@@ -140,20 +141,20 @@ impl ObjectCopies {
         Err(one_sided_unavailable_error(reason))
     }
 
-    fn try_reserve(
+    fn try_get_or_reserve(
         self: &Arc<Self>,
         key: &CopyKey,
         size: usize,
         charged_bytes: u64,
     ) -> Option<Arc<ObjectCopy>> {
-        let mut entries = self.entries.lock();
-        if let Some(copy) = entries.get(key).and_then(Weak::upgrade) {
+        let mut copies_by_key = self.copies_by_key.lock();
+        if let Some(copy) = copies_by_key.get(key).and_then(Weak::upgrade) {
             return (!copy.is_evicted()).then_some(copy);
         }
-        entries.retain(|_, copy| copy.strong_count() > 0);
+        copies_by_key.retain(|_, copy| copy.strong_count() > 0);
         let used_bytes = &self.counters.open_loaded_bytes;
         if used_bytes.load(Relaxed) + charged_bytes > self.capacity_bytes
-            || entries.len() as u64 >= COPIES_MAX
+            || copies_by_key.len() as u64 >= COPIES_MAX
         {
             return None;
         }
@@ -161,13 +162,13 @@ impl ObjectCopies {
         let copy = Arc::new(ObjectCopy {
             seed: rand::random(),
             size,
-            export: OnceCell::new(),
+            exported_memory: OnceCell::new(),
             blake3_table: OnceCell::new(),
             is_evicted: AtomicBool::new(false),
             charged_bytes,
-            copies: self.clone(),
+            owner: self.clone(),
         });
-        entries.insert(key.clone(), Arc::downgrade(&copy));
+        copies_by_key.insert(key.clone(), Arc::downgrade(&copy));
         Some(copy)
     }
 
@@ -176,13 +177,13 @@ impl ObjectCopies {
     /// eviction is still in progress.
     ///
     /// Returns whether any eviction is now in progress.
-    fn evict_for(&self, user: &str, needed_bytes: u64) -> bool {
+    fn evict_from_largest_user(&self, user: &str, needed_bytes: u64) -> bool {
         // Each copy counts as at least 1/`COPIES_MAX` of the capacity. Otherwise one user could
         // reach `COPIES_MAX` with small objects, and none of them would ever be evicted.
         let weighted_bytes = |bytes: u64| bytes.max(self.capacity_bytes / COPIES_MAX);
-        let entries = self.entries.lock();
+        let copies_by_key = self.copies_by_key.lock();
         let mut copies_by_user: BTreeMap<&str, Vec<Arc<ObjectCopy>>> = BTreeMap::new();
-        for (key, copy) in &*entries {
+        for (key, copy) in &*copies_by_key {
             let copies = copies_by_user.entry(&key.user).or_default();
             copies.extend(copy.upgrade());
         }
@@ -212,7 +213,7 @@ impl ObjectCopies {
             .and_then(|copies| copies.iter().max_by_key(|copy| copy.charged_bytes));
         if let Some(victim) = victim {
             victim.is_evicted.store(true, Relaxed);
-            increment(&self.counters.evictions);
+            increment(&self.counters.evicted_copies);
         }
         victim.is_some()
     }
@@ -230,11 +231,11 @@ impl ObjectCopy {
         backend: &dyn Backend,
         version: &PinnedVersion,
     ) -> Result<&Export, Rejection> {
-        let fill = || self.fill(backend, version);
-        self.export.get_or_try_init(fill).await
+        let fill = || self.read_into_memory(backend, version);
+        self.exported_memory.get_or_try_init(fill).await
     }
 
-    async fn fill(
+    async fn read_into_memory(
         &self,
         backend: &dyn Backend,
         version: &PinnedVersion,
@@ -269,11 +270,11 @@ impl ObjectCopy {
         let buffer = spawn_blocking(append_crc_table)
             .await
             .map_err(one_sided_unavailable_error)?;
-        increment(&self.copies.counters.loaded_copies);
-        Ok(buffer.freeze(&self.copies.pool))
+        increment(&self.owner.counters.loaded_copies);
+        Ok(buffer.freeze(&self.owner.pool))
     }
 
-    /// Returns the table of block checksums for `export`, which must be the result of
+    /// Returns the table of block checksums for `exported_memory`, which must be the result of
     /// [`ObjectCopy::load`].
     pub(super) async fn checksum_table(
         &self,
@@ -294,7 +295,7 @@ impl ObjectCopy {
             let table = spawn_blocking(compute_table)
                 .await
                 .map_err(one_sided_unavailable_error)?;
-            Ok(self.copies.pool.adopt_bytes(table).freeze())
+            Ok(self.owner.pool.adopt_bytes(table).freeze())
         };
         self.blake3_table.get_or_try_init(init_table).await.cloned()
     }
@@ -302,7 +303,7 @@ impl ObjectCopy {
 
 impl Drop for ObjectCopy {
     fn drop(&mut self) {
-        let used_bytes = &self.copies.counters.open_loaded_bytes;
+        let used_bytes = &self.owner.counters.open_loaded_bytes;
         used_bytes.fetch_sub(self.charged_bytes, Relaxed);
     }
 }
@@ -314,12 +315,12 @@ impl Drop for CopyLease {
             && let Ok(runtime) = tokio::runtime::Handle::try_current()
         {
             let (grants, copy) = (std::mem::take(&mut self.grants), self.copy.clone());
-            let copies = copy.copies.clone();
-            copies.leases_in_grace_period.fetch_add(1, Relaxed);
+            let owner = copy.owner.clone();
+            owner.pending_revocation_count.fetch_add(1, Relaxed);
             runtime.spawn(async move {
                 sleep(GRANT_GRACE_PERIOD.scaled()).await;
                 drop((grants, copy));
-                copies.leases_in_grace_period.fetch_sub(1, Relaxed);
+                owner.pending_revocation_count.fetch_sub(1, Relaxed);
             });
         }
     }

@@ -17,7 +17,7 @@ use tenfour_ops::transfer::{BodyStream, DirectStripe, ReadError};
 use tenfour_ops::{Backend, now_ms};
 use tenfour_rdma::Connection;
 use tenfour_types::NodeId;
-use tenfour_types::direct::{Chunk, DirectReadSupport, Offer};
+use tenfour_types::direct::{Chunk, DirectReadOffer, DirectReadSupport};
 use tenfour_types::native::SESSION_LIFETIME_MS_MAX;
 use tokio::sync::{Mutex, Semaphore};
 
@@ -27,9 +27,9 @@ const CLOCK_SKEW_MAX: Duration = Duration::from_hours(1);
 
 /// The state of a native session to which direct reads were offered.
 pub(crate) struct DirectSession {
-    pub(crate) offer: Offer,
+    pub(crate) offer: DirectReadOffer,
     pub(crate) route: ClientRoute,
-    pub(crate) window: Semaphore,
+    pub(crate) window_permits: Semaphore,
     /// The nodes whose connection details were already sent to the client.
     pub(crate) announced_nodes: Mutex<HashMap<NodeId, Arc<DirectReadSupport>>>,
 }
@@ -43,27 +43,27 @@ impl DirectSession {
         }
         let expires_s = (now_ms() + SESSION_LIFETIME_MS_MAX) / 1000 + CLOCK_SKEW_MAX.as_secs();
         Some(Self {
-            offer: Offer {
+            offer: DirectReadOffer {
                 ticket: backend.issue_ticket(rand::random(), expires_s)?,
                 min_bytes: settings.min_bytes,
             },
             // The client must reach the nodes over the session's transport, because the digest
             // algorithm and the decision not to encrypt were based on that transport.
-            route: ClientRoute::Listener(connection.provider()),
-            window: Semaphore::new(settings.window_bytes as usize),
+            route: ClientRoute::NodeListener(connection.provider()),
+            window_permits: Semaphore::new(settings.window_bytes as usize),
             announced_nodes: Mutex::default(),
         })
     }
 }
 
-/// Runs `transfer` for each stripe of a direct read, with as much concurrency as the client's
-/// `window` allows. The window has one permit per byte.
+/// Runs `transfer_stripe` for each stripe of a direct read, with as much concurrency as the client's
+/// `window_permits` allows. The window has one permit per byte.
 ///
 /// After a failure, waits for the transfers in progress, because their nodes may still be writing.
 pub(crate) async fn for_each_stripe<E, F>(
     body: &mut dyn BodyStream,
-    window: &Semaphore,
-    transfer: impl Fn(Box<dyn DirectStripe>) -> F,
+    window_permits: &Semaphore,
+    transfer_stripe: impl Fn(Box<dyn DirectStripe>) -> F,
 ) -> Result<(), E>
 where
     E: From<ReadError>,
@@ -76,7 +76,7 @@ where
                 return Ok(None);
             };
             let bytes = stripe.chunks().iter().map(|chunk| chunk.bytes).sum();
-            let permit = window.acquire_many(bytes).await;
+            let permit = window_permits.acquire_many(bytes).await;
             Ok::<_, ReadError>(Some((stripe, permit)))
         });
         let next_stripe = loop {
@@ -88,7 +88,7 @@ where
         };
         match next_stripe {
             Ok(Some((stripe, permit))) if result.is_ok() => {
-                let stripe_transfer = transfer(stripe);
+                let stripe_transfer = transfer_stripe(stripe);
                 transfers.push(async move {
                     let _permit = permit;
                     stripe_transfer.await
@@ -105,15 +105,15 @@ where
 }
 
 /// Returns the index ranges of consecutive chunks that were not delivered, and so have no digest.
-pub(crate) fn undelivered_chunk_ranges(digests: &[Option<[u8; 32]>]) -> Vec<Range<usize>> {
-    let (mut runs, mut start) = (Vec::new(), 0);
-    for run in digests.chunk_by(|left, right| left.is_some() == right.is_some()) {
+pub(crate) fn undelivered_chunk_ranges(chunk_digests: &[Option<[u8; 32]>]) -> Vec<Range<usize>> {
+    let (mut ranges, mut start) = (Vec::new(), 0);
+    for run in chunk_digests.chunk_by(|left, right| left.is_some() == right.is_some()) {
         if run[0].is_none() {
-            runs.push(start..start + run.len());
+            ranges.push(start..start + run.len());
         }
         start += run.len();
     }
-    runs
+    ranges
 }
 
 /// Returns the byte range that `chunks` cover. The chunks must be adjacent.
@@ -132,7 +132,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn adjacent_missing_chunks_form_one_run() {
+    fn adjacent_undelivered_chunks_form_one_range() {
         let digest = Some([0; 32]);
         assert_eq!(
             undelivered_chunk_ranges(&[None, digest, None, None]),

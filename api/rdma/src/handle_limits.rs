@@ -41,12 +41,12 @@ pub(super) struct HandleUsageTracker {
     limits: HandleLimits,
     pub(super) counters: Arc<HandleCounters>,
     /// The number of handles and the pinned bytes, by user.
-    usage: Mutex<BTreeMap<String, (u64, u64)>>,
+    usage_by_user: Mutex<BTreeMap<String, (u64, u64)>>,
 }
 
 /// Counts one handle against its user's limits until dropped.
 pub(super) struct HandleCharge {
-    accounts: Arc<HandleUsageTracker>,
+    tracker: Arc<HandleUsageTracker>,
     user: String,
     bytes: u64,
 }
@@ -56,17 +56,17 @@ impl HandleUsageTracker {
         Arc::new(Self {
             limits,
             counters,
-            usage: Mutex::default(),
+            usage_by_user: Mutex::default(),
         })
     }
 
-    pub(super) fn charge(
+    pub(super) fn try_charge(
         self: &Arc<Self>,
         user: &str,
         bytes: u64,
     ) -> Result<HandleCharge, Rejection> {
-        let mut usage = self.usage.lock();
-        let (handle_count, pinned_bytes) = usage.get(user).copied().unwrap_or_default();
+        let mut usage_by_user = self.usage_by_user.lock();
+        let (handle_count, pinned_bytes) = usage_by_user.get(user).copied().unwrap_or_default();
         if handle_count >= self.limits.handles_per_user
             || bytes > self.limits.pinned_bytes_per_user - pinned_bytes
         {
@@ -80,24 +80,29 @@ impl HandleUsageTracker {
             );
             return Err(Rejection::new("TooManyHandles", message));
         }
-        usage.insert(user.to_owned(), (handle_count + 1, pinned_bytes + bytes));
+        usage_by_user.insert(user.to_owned(), (handle_count + 1, pinned_bytes + bytes));
         increment(&self.counters.opened_handles);
         increment(&self.counters.open_handles);
         self.counters.open_pinned_bytes.fetch_add(bytes, Relaxed);
         Ok(HandleCharge {
-            accounts: self.clone(),
+            tracker: self.clone(),
             user: user.to_owned(),
             bytes,
         })
     }
 
-    fn snapshot(&self) -> HandleUsage {
-        let to_user_handles = |(user, &(handles, pinned_bytes)): (&String, _)| UserHandles {
+    fn usage_snapshot(&self) -> HandleUsage {
+        let to_user_handles = |(user, &(handle_count, pinned_bytes)): (&String, _)| UserHandles {
             user: user.clone(),
-            handles,
+            handles: handle_count,
             pinned_bytes,
         };
-        let mut top_users: Vec<_> = self.usage.lock().iter().map(to_user_handles).collect();
+        let mut top_users: Vec<_> = self
+            .usage_by_user
+            .lock()
+            .iter()
+            .map(to_user_handles)
+            .collect();
         top_users.sort_by_key(|user| Reverse((user.handles, user.pinned_bytes)));
         top_users.truncate(REPORTED_USERS_MAX);
         HandleUsage {
@@ -120,7 +125,7 @@ impl HandleUsageTracker {
         let mut had_handles = false;
         loop {
             tokio::time::sleep(REPORT_INTERVAL).await;
-            let usage = self.snapshot();
+            let usage = self.usage_snapshot();
             let has_handles = usage.handles > 0;
             if std::mem::replace(&mut had_handles, has_handles) || has_handles {
                 let gateway = admin.gateway_name.to_owned();
@@ -135,15 +140,15 @@ impl HandleUsageTracker {
 
 impl Drop for HandleCharge {
     fn drop(&mut self) {
-        let mut usage = self.accounts.usage.lock();
-        if let Some((handles, pinned_bytes)) = usage.get_mut(&self.user) {
-            *handles -= 1;
+        let mut usage_by_user = self.tracker.usage_by_user.lock();
+        if let Some((handle_count, pinned_bytes)) = usage_by_user.get_mut(&self.user) {
+            *handle_count -= 1;
             *pinned_bytes -= self.bytes;
-            if *handles == 0 {
-                usage.remove(&self.user);
+            if *handle_count == 0 {
+                usage_by_user.remove(&self.user);
             }
         }
-        let counters = &self.accounts.counters;
+        let counters = &self.tracker.counters;
         counters.open_handles.fetch_sub(1, Relaxed);
         counters.open_pinned_bytes.fetch_sub(self.bytes, Relaxed);
     }

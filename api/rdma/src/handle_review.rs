@@ -43,8 +43,8 @@ impl SessionContext {
         key: &str,
     ) -> Result<Arc<PinnedVersion>, Rejection> {
         let (backend, version) = (&*self.server.backend, self.handles.get(id, bucket, key)?);
-        let oldest_acceptable_lookup = Instant::now().checked_sub(REVIEW_INTERVAL);
-        if oldest_acceptable_lookup
+        let oldest_acceptable_lookup_time = Instant::now().checked_sub(REVIEW_INTERVAL);
+        if oldest_acceptable_lookup_time
             .is_none_or(|since| version.needs_attribute_refresh(&backend.config(), since))
         {
             Box::pin(version.refresh_attributes(backend)).await?;
@@ -69,8 +69,10 @@ impl SessionContext {
             while config_updates.changed().await.is_ok() {
                 // Review loaded handles first. The others are less urgent, because each request
                 // through them is authorized anyway.
-                self.revoke_denied(&self.handles.loaded_handles()).await;
-                self.revoke_denied(&self.handles.page(0, usize::MAX)).await;
+                self.revoke_denied_handles(&self.handles.loaded_handles())
+                    .await;
+                self.revoke_denied_handles(&self.handles.handles_after(0, usize::MAX))
+                    .await;
             }
         };
         tokio::join!(
@@ -84,7 +86,7 @@ impl SessionContext {
         let backend = &*self.server.backend;
         loop {
             self.handles.wait_until_not_empty().await;
-            let (started_at, next_review) = (Instant::now(), sleep(REVIEW_INTERVAL));
+            let (started_at, interval_timer) = (Instant::now(), sleep(REVIEW_INTERVAL));
             self.notify_withdrawn(self.handles.release_evicted_copies());
             let handles = self.handles.loaded_handles();
             let config = backend.config();
@@ -98,9 +100,9 @@ impl SessionContext {
                 }
             }
             self.notify_withdrawn(unreviewed_ids);
-            self.revoke_denied(&handles).await;
+            self.revoke_denied_handles(&handles).await;
             drop((handles, config));
-            next_review.await;
+            interval_timer.await;
         }
     }
 
@@ -110,7 +112,7 @@ impl SessionContext {
     /// The review also keeps the cached tags and ACLs fresh. Once a version is deleted, they can no
     /// longer be looked up, and only the cached values remain.
     async fn review_unloaded_handles(self: &Arc<Self>) {
-        let (mut cursor, mut round_end_id) = (0, 0);
+        let (mut cursor_id, mut round_end_id) = (0, 0);
         loop {
             self.handles.wait_until_not_empty().await;
             // `review_loaded_handles` refreshes the loaded handles during this pause, so they need
@@ -120,24 +122,29 @@ impl SessionContext {
             // A round (one pass over the table) covers only the handles that were open at its
             // start. Otherwise a client that keeps opening objects could prevent its older handles
             // from being reviewed again.
-            if cursor == 0 {
+            if cursor_id == 0 {
                 round_end_id = self.handles.last_id();
             }
-            let page = self.handles.page(cursor, HANDLES_PER_PAGE);
+            let page = self.handles.handles_after(cursor_id, HANDLES_PER_PAGE);
             let page_end_id = page.get(HANDLES_PER_PAGE - 1).map(|(id, _)| *id);
-            cursor = page_end_id.filter(|id| *id < round_end_id).unwrap_or(0);
+            cursor_id = page_end_id.filter(|id| *id < round_end_id).unwrap_or(0);
             let config = self.server.backend.config();
             self.refresh_attributes(&page, &config, paused_at).await;
-            self.revoke_denied(&page).await;
+            self.revoke_denied_handles(&page).await;
         }
     }
 
     /// Looks up the tags and ACLs of the handles whose authorization depends on them, except those
-    /// already looked up after `since`.
-    async fn refresh_attributes(&self, handles: &[HandleEntry], config: &Config, since: Instant) {
+    /// already looked up after `fresh_since`.
+    async fn refresh_attributes(
+        &self,
+        handles: &[HandleEntry],
+        config: &Config,
+        fresh_since: Instant,
+    ) {
         let mut versions: Vec<&PinnedVersion> = Vec::new();
         for (_, version) in handles {
-            if version.needs_attribute_refresh(config, since) {
+            if version.needs_attribute_refresh(config, fresh_since) {
                 versions.push(version);
             }
         }
@@ -150,12 +157,12 @@ impl SessionContext {
         }
     }
 
-    async fn revoke_denied(self: &Arc<Self>, handles: &[HandleEntry]) {
+    async fn revoke_denied_handles(self: &Arc<Self>, handles: &[HandleEntry]) {
         for page in handles.chunks(HANDLES_PER_PAGE) {
             let mut revoked_ids = Vec::new();
             for (id, version) in page {
                 if self.is_denied(version) && self.handles.remove(*id) {
-                    increment(&self.server.handle_accounts.counters.revocations);
+                    increment(&self.server.handle_usage_tracker.counters.revoked_handles);
                     revoked_ids.push(*id);
                 }
             }
@@ -173,8 +180,12 @@ impl SessionContext {
         let context = self.clone();
         tokio::spawn(async move {
             for chunk in ids.chunks(WITHDRAWALS_PER_MESSAGE_MAX) {
-                let handles = chunk.to_vec();
-                if let Err(error) = context.sender.send(&ToClient::Withdrawn { handles }).await {
+                let handle_ids = chunk.to_vec();
+                if let Err(error) = context
+                    .sender
+                    .send(&ToClient::Withdrawn { handle_ids })
+                    .await
+                {
                     return tracing::debug!(%error, "failed to notify a client that object handles were withdrawn");
                 }
             }

@@ -5,7 +5,9 @@ use crate::context::{RequestState, SessionContext};
 use crate::copies::{CopyLease, one_sided_unavailable_error};
 use crate::digest::Digester;
 use crate::encryption::with_customer_key_conditions;
-use crate::objects::{access_request_for_operation, build_read_request, object_info, object_key};
+use crate::objects::{
+    access_request_for_operation, build_read_request, object_key, to_object_info,
+};
 use std::sync::Arc;
 use std::time::Instant;
 use tenfour_ops::OpError;
@@ -16,7 +18,7 @@ use tenfour_ops::requester::{AccessRequest, LookupAuthorizer};
 use tenfour_ops::transfer::{AccessError, Authorize as _, OpenObject};
 use tenfour_rdma::{Frozen, Provider, ReadGrant, Remote, WHILE_CONNECTED};
 use tenfour_types::native::block_table::BlockChecksumKind;
-use tenfour_types::native::handles::{BYTES_PER_READ_GRANT, CopyAccess};
+use tenfour_types::native::handles::{BYTES_PER_READ_GRANT, LoadedObjectAccess};
 use tenfour_types::native::{
     HandleOperation, Operation, Range, Read, Request, Response, VersionSelector,
 };
@@ -54,7 +56,7 @@ impl SessionContext {
     pub(super) async fn open_handle(
         &self,
         access: &AccessRequest,
-        (key, version): (&str, Option<&str>),
+        (key, version_id): (&str, Option<&str>),
         read: Read,
         state: &mut RequestState,
     ) -> Result<Response, Rejection> {
@@ -63,7 +65,7 @@ impl SessionContext {
             return Err(Rejection::new("InvalidArgument", message));
         }
         let backend = &*self.server.backend;
-        let selector = version.map_or(VersionSelector::None, VersionSelector::Id);
+        let selector = version_id.map_or(VersionSelector::None, VersionSelector::Id);
         let headers = Headers::default();
         let access =
             access_request_for_operation(access, "GetObject", Some(key), selector, &headers);
@@ -76,17 +78,17 @@ impl SessionContext {
         if let ReadOutcome::Open(_, object) = &outcome
             && object.is_from_import_source()
         {
-            let version = object.attributes.id.to_ref();
+            let version_id = object.attributes.id.to_ref();
             drop(outcome);
             backend
-                .fetch_imported(&LookupAuthorizer(access), &key, version)
+                .fetch_imported(&LookupAuthorizer(access), &key, version_id)
                 .await?;
             outcome = request.get(backend, access, &key).await?;
         }
         match outcome {
             ReadOutcome::Open(_, object) => self.add_handle(access, key, object, state.started_at),
             ReadOutcome::NotModified(metadata) => {
-                let object = object_info(&metadata, None);
+                let object = to_object_info(&metadata, None);
                 Ok(Response::NotModified { object })
             }
         }
@@ -101,29 +103,33 @@ impl SessionContext {
         object: OpenObject,
         requested_at: Instant,
     ) -> Result<Response, Rejection> {
-        let (backend, accounts) = (&*self.server.backend, &self.server.handle_accounts);
-        let charge = accounts.charge(access.account(), object.manifest.size)?;
+        let (backend, usage_tracker) = (&*self.server.backend, &self.server.handle_usage_tracker);
+        let charge = usage_tracker.try_charge(access.fair_queue_name(), object.manifest.size)?;
         let version = PinnedVersion::new(backend, access, key, object, requested_at)?;
         let version = Arc::new(version);
-        let handle = self.handles.insert(version.clone(), charge);
+        let handle_id = self.handles.insert(version.clone(), charge);
         // Authorize again. A configuration change triggers a check of all open handles, and that
         // check may have run just before this handle was inserted.
         if !version.is_allowed(backend) {
-            self.handles.remove(handle);
+            self.handles.remove(handle_id);
             return Err(OpError::from(AccessError::Denied).into());
         }
         let metadata = version
             .metadata()
             .filter_for_requester(access, &backend.config());
-        let object = object_info(&metadata, None);
-        Ok(Response::Opened { handle, object })
+        let object = to_object_info(&metadata, None);
+        Ok(Response::Opened {
+            handle: handle_id,
+            object,
+        })
     }
 
     /// Closes a handle as soon as the request arrives, so that the handle does not leak if the
     /// request is rejected because of overload.
     pub(super) fn close_handle_if_requested(&self, request: &Request) {
         if let Operation::Handle(HandleOperation::Close) = request.operation
-            && let (_, VersionSelector::Handle(id)) = VersionSelector::split(&request.bucket)
+            && let (_, VersionSelector::Handle(id)) =
+                VersionSelector::split_bucket_field(&request.bucket)
         {
             self.handles.remove(id);
         }
@@ -142,12 +148,16 @@ impl SessionContext {
             HandleOperation::Close => Ok(Response::Closed),
             HandleOperation::Load => {
                 let version = self.authorize_handle(id, access.bucket(), key).await?;
-                self.load(id, &version).await
+                self.load_for_one_sided_reads(id, &version).await
             }
         }
     }
 
-    async fn load(&self, id: u64, version: &PinnedVersion) -> Result<Response, Rejection> {
+    async fn load_for_one_sided_reads(
+        &self,
+        handle_id: u64,
+        version: &PinnedVersion,
+    ) -> Result<Response, Rejection> {
         let connection = &self.sender.connection;
         if connection.is_encrypted() || version.needs_customer_key() {
             return Err(one_sided_unavailable_error(
@@ -155,24 +165,31 @@ impl SessionContext {
             ));
         }
         let copies = &self.server.object_copies;
-        let copy = copies.reserve(version.access().account(), version).await?;
+        let copy = copies
+            .get_or_reserve(version.access_request().fair_queue_name(), version)
+            .await?;
         let export = copy.load(&*self.server.backend, version).await?;
         let mut lease = CopyLease {
             copy: copy.clone(),
             grants: Vec::new(),
         };
-        let (kind, mut digester) = if self.accepts_crc64 {
+        let (checksum_kind, mut digester) = if self.accepts_crc64 {
             (BlockChecksumKind::Crc64, Digester::Crc64(0))
         } else {
             (BlockChecksumKind::Blake3, Digester::Blake3(Box::default()))
         };
         // Loading may take minutes, so authorize again before the client gets the data.
-        let authorize =
-            || self.authorize_handle(id, version.access().bucket(), version.key.as_str());
+        let authorize = || {
+            self.authorize_handle(
+                handle_id,
+                version.access_request().bucket(),
+                version.key.as_str(),
+            )
+        };
         let copy_access = if connection.provider() == Provider::Shm {
             authorize().await?;
-            self.handles.attach_lease(id, lease)?;
-            CopyAccess::Mapped {
+            self.handles.attach_lease(handle_id, lease)?;
+            LoadedObjectAccess::Mapped {
                 token: connection
                     .send_export(export)
                     .await
@@ -180,36 +197,40 @@ impl SessionContext {
                 bytes: export.data().len() as u64,
             }
         } else {
-            let table = copy.checksum_table(export, kind).await?;
-            digester.update(&table);
+            let checksum_table = copy.checksum_table(export, checksum_kind).await?;
+            digester.update(&checksum_table);
             authorize().await?;
             let size = version.manifest.size as usize;
-            let granted_access = CopyAccess::Granted {
+            let granted_access = LoadedObjectAccess::Granted {
                 data: self.grant_read_access(export.data(), size, &mut lease.grants)?,
-                table: self.grant_read_access(&table, table.len(), &mut lease.grants)?,
+                table_grants: self.grant_read_access(
+                    &checksum_table,
+                    checksum_table.len(),
+                    &mut lease.grants,
+                )?,
                 table_digest: digester.finish(),
             };
-            self.handles.attach_lease(id, lease)?;
+            self.handles.attach_lease(handle_id, lease)?;
             granted_access
         };
         let seed = copy.seed;
         Ok(Response::Loaded {
-            kind,
+            kind: checksum_kind,
             seed,
             access: copy_access,
         })
     }
 
-    /// Grants the client read access to the first `bytes` of `source`.
+    /// Grants the client read access to the first `len` of `source`.
     fn grant_read_access(
         &self,
         source: &Frozen,
-        bytes: usize,
+        len: usize,
         grants: &mut Vec<ReadGrant>,
     ) -> Result<Vec<Remote>, Rejection> {
         let (connection, mut remotes) = (&self.sender.connection, Vec::new());
-        for start in (0..bytes).step_by(BYTES_PER_READ_GRANT) {
-            let range = start..bytes.min(start + BYTES_PER_READ_GRANT);
+        for start in (0..len).step_by(BYTES_PER_READ_GRANT) {
+            let range = start..len.min(start + BYTES_PER_READ_GRANT);
             let grant = connection.grant_read(source.clone(), range, WHILE_CONNECTED);
             let grant = grant.map_err(one_sided_unavailable_error)?;
             remotes.push(grant.remote());

@@ -47,21 +47,23 @@ impl SessionContext {
         let mut start_after = match params.start {
             From::Start => None,
             From::After(key) => Some(key).filter(|key| !key.is_empty()),
-            From::Token(token) => {
-                Some(listing::parse_token(&token).ok_or_else(invalid_continuation_token_error)?)
-            }
+            From::Token(token) => Some(
+                listing::decode_continuation_token(&token)
+                    .ok_or_else(invalid_continuation_token_error)?,
+            ),
         };
         let mut entries_sent = 0;
         loop {
-            let limit = u32::try_from((params.limit - entries_sent).min(LIST_KEYS_MAX as u64))
+            let page_limit = u32::try_from((params.limit - entries_sent).min(LIST_KEYS_MAX as u64))
                 .unwrap_or(u32::MAX);
-            let request = PageRequest {
+            let page_request = PageRequest {
                 prefix: params.prefix.clone(),
                 delimiter: Some(params.delimiter.clone()).filter(|delimiter| !delimiter.is_empty()),
                 start_after: start_after.take(),
-                limit,
+                limit: page_limit,
             };
-            let page = listing::list_page(&*self.server.backend, access_request, &request).await?;
+            let page =
+                listing::list_page(&*self.server.backend, access_request, &page_request).await?;
             start_after = page.entries.last().map(|entry| entry.sort_key().to_owned());
             entries_sent += page.entries.len() as u64;
             for entry in page.entries {
@@ -69,14 +71,16 @@ impl SessionContext {
             }
             if !page.has_more || entries_sent >= params.limit {
                 stream.flush().await?;
-                let next_token = if page.has_more {
-                    start_after.as_deref().map(listing::encode_token)
+                let continuation_token = if page.has_more {
+                    start_after
+                        .as_deref()
+                        .map(listing::encode_continuation_token)
                 } else {
                     None
                 };
                 return Ok(Response::Listed {
                     entries: entries_sent,
-                    continuation_token: next_token,
+                    continuation_token,
                 });
             }
         }
@@ -100,18 +104,18 @@ impl SessionContext {
         };
         let mut entries_sent = 0;
         loop {
-            let limit = u32::try_from((params.limit - entries_sent).min(LIST_KEYS_MAX as u64))
+            let page_limit = u32::try_from((params.limit - entries_sent).min(LIST_KEYS_MAX as u64))
                 .unwrap_or(u32::MAX);
-            let request = PageRequest {
+            let page_request = PageRequest {
                 prefix: params.prefix.clone(),
                 delimiter: Some(params.delimiter.clone()).filter(|delimiter| !delimiter.is_empty()),
                 start_after: None,
-                limit,
+                limit: page_limit,
             };
             let page = listing::list_versions(
                 &*self.server.backend,
                 access_request,
-                &request,
+                &page_request,
                 start_after.take(),
             )
             .await?;
@@ -127,12 +131,12 @@ impl SessionContext {
             }
             if !page.is_truncated || entries_sent >= params.limit {
                 stream.flush().await?;
-                let next_token = start_after
+                let continuation_token = start_after
                     .filter(|_| page.is_truncated)
                     .map(|(key, version)| encode_version_token(&key, version));
                 return Ok(Response::Listed {
                     entries: entries_sent,
-                    continuation_token: next_token,
+                    continuation_token,
                 });
             }
         }
@@ -141,7 +145,7 @@ impl SessionContext {
 
 fn listing_access_request(
     access_request: &AccessRequest,
-    operation: &str,
+    operation_name: &str,
     params: &ListingParams,
 ) -> AccessRequest {
     let condition_keys = [
@@ -159,7 +163,7 @@ fn listing_access_request(
         .collect();
     access_request_for_operation(
         access_request,
-        operation,
+        operation_name,
         None,
         VersionSelector::None,
         &Headers::default(),
@@ -231,12 +235,12 @@ fn to_wire_version_entry(entry: VersionListEntry) -> VersionEntry {
             attributes,
             ..
         }) => {
-            let (version, is_marker) = (attributes.id.to_string(), attributes.is_marker);
+            let (version_id, is_delete_marker) = (attributes.id.to_string(), attributes.is_marker);
             VersionEntry::Version {
                 key,
-                version,
+                version: version_id,
                 is_latest,
-                is_marker,
+                is_marker: is_delete_marker,
                 size,
                 etag,
                 modified_ms,
@@ -286,7 +290,7 @@ pub(super) struct EntryStream<'a, E> {
     follow_ups: &'a mut mpsc::Receiver<FollowUp>,
     /// Number of messages that may be sent before more credit is needed.
     message_credits: u32,
-    entries: Vec<E>,
+    buffered_entries: Vec<E>,
     buffered_bytes: usize,
 }
 
@@ -305,7 +309,7 @@ impl<'a, E: ListingEntry> EntryStream<'a, E> {
             request_id,
             follow_ups,
             message_credits: 0,
-            entries: Vec::new(),
+            buffered_entries: Vec::new(),
             buffered_bytes: 0,
         };
         stream.add_credit(initial_credit);
@@ -321,7 +325,7 @@ impl<'a, E: ListingEntry> EntryStream<'a, E> {
 
     pub(super) async fn push(&mut self, entry: E) -> Result<(), Rejection> {
         self.buffered_bytes += entry.name().len() + ENTRY_OVERHEAD_BYTES;
-        self.entries.push(entry);
+        self.buffered_entries.push(entry);
         if self.buffered_bytes > FLUSH_THRESHOLD_BYTES {
             self.flush().await
         } else {
@@ -330,7 +334,7 @@ impl<'a, E: ListingEntry> EntryStream<'a, E> {
     }
 
     pub(super) async fn flush(&mut self) -> Result<(), Rejection> {
-        if self.entries.is_empty() {
+        if self.buffered_entries.is_empty() {
             return Ok(());
         }
         while self.message_credits == 0 {
@@ -353,7 +357,7 @@ impl<'a, E: ListingEntry> EntryStream<'a, E> {
         }
         self.message_credits -= 1;
         self.buffered_bytes = 0;
-        let message = E::to_message(self.request_id, std::mem::take(&mut self.entries));
+        let message = E::to_message(self.request_id, std::mem::take(&mut self.buffered_entries));
         self.context
             .sender
             .send(&message)

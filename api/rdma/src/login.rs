@@ -59,7 +59,7 @@ pub(super) enum LoginError {
 /// Verifies logins.
 pub(super) struct Authenticator {
     backend: Arc<dyn Backend>,
-    refresher: ConfigRefresher,
+    config_refresher: ConfigRefresher,
     region: String,
     /// Used in place of an unknown user's secret key, so that the check takes the same time.
     dummy_secret: String,
@@ -68,7 +68,7 @@ pub(super) struct Authenticator {
 impl Authenticator {
     pub(super) fn new(backend: Arc<dyn Backend>, region: &str) -> Self {
         Self {
-            refresher: ConfigRefresher::new(backend.clone()),
+            config_refresher: ConfigRefresher::new(backend.clone()),
             backend,
             region: region.to_owned(),
             dummy_secret: hex::encode(rand::random::<[u8; 20]>()),
@@ -108,7 +108,10 @@ impl Authenticator {
             greetings.0,
         );
         let transport_binding = transport_binding.ok_or(LoginError::EncryptionDowngraded)?;
-        match self.verify(&login, greetings, transport_binding).await {
+        match self
+            .verify_login(&login, greetings, transport_binding)
+            .await
+        {
             Ok((client, secrets)) => {
                 send_login_response(
                     connection,
@@ -124,16 +127,16 @@ impl Authenticator {
         }
     }
 
-    async fn verify(
+    async fn verify_login(
         &self,
         login: &Login,
         greetings: (&Greeting, &Greeting),
         transport_binding: TransportBinding,
     ) -> Result<(Client, LoginSecrets), native::Refusal> {
-        let today = i64::try_from(now_ms() / MS_PER_DAY).unwrap_or(i64::MAX);
+        let today_epoch_days = i64::try_from(now_ms() / MS_PER_DAY).unwrap_or(i64::MAX);
         let is_date_recent = parse_date_to_epoch_days(&login.date)
-            .is_some_and(|day| (day - today).abs() <= DATE_SKEW_DAYS_MAX);
-        let are_format_date_and_region_valid =
+            .is_some_and(|day| (day - today_epoch_days).abs() <= DATE_SKEW_DAYS_MAX);
+        let are_login_fields_valid =
             login.is_well_formed() && is_date_recent && login.region == self.region;
         let check_proof = |config: &Config| {
             self.check_proof(
@@ -141,14 +144,14 @@ impl Authenticator {
                 login,
                 greetings,
                 transport_binding,
-                are_format_date_and_region_valid,
+                are_login_fields_valid,
             )
         };
         if let Ok(client_and_secrets) = check_proof(&self.backend.config()) {
             return Ok(client_and_secrets);
         }
         let refreshed_config = self
-            .refresher
+            .config_refresher
             .refresh()
             .await
             .map_err(|error: OpError| Rejection::from(error))?;
@@ -161,52 +164,55 @@ impl Authenticator {
         login: &Login,
         greetings: (&Greeting, &Greeting),
         transport_binding: TransportBinding,
-        are_format_date_and_region_valid: bool,
+        are_login_fields_valid: bool,
     ) -> Result<(Client, LoginSecrets), Rejection> {
-        let (access_key, token) = login.credentials();
+        let (access_key, session_token) = login.access_key_and_token();
         let user = config
             .users
             .get(&login.access_key)
             .filter(|user| user.enabled);
-        let session_secret =
-            token.and_then(|_| Some(sessions::session_keyring(config)?.secret_key(access_key)));
-        let known_secret = user.map(|user| user.secret_key.clone()).or(session_secret);
-        let secret = known_secret.as_ref().unwrap_or(&self.dummy_secret);
-        let signing_key = SigningKey::derive(secret, &login.date, &login.region);
+        let sts_secret_key = session_token
+            .and_then(|_| Some(sessions::session_keyring(config)?.secret_key(access_key)));
+        let known_secret_key = user.map(|user| user.secret_key.clone()).or(sts_secret_key);
+        let secret_key = known_secret_key.as_ref().unwrap_or(&self.dummy_secret);
+        let signing_key = SigningKey::derive_for_s3(secret_key, &login.date, &login.region);
         let credential_scope = (
             login.access_key.as_str(),
             login.date.as_str(),
             login.region.as_str(),
         );
-        let secrets = LoginSecrets::new(
+        let login_secrets = LoginSecrets::new(
             signing_key,
             greetings.0,
             greetings.1,
             transport_binding,
             credential_scope,
         );
-        let is_proof_valid = secrets.verify_client_proof(login.proof);
-        if !(is_proof_valid && are_format_date_and_region_valid && known_secret.is_some()) {
+        let is_proof_valid = login_secrets.verify_client_proof(login.proof);
+        if !(is_proof_valid && are_login_fields_valid && known_secret_key.is_some()) {
             return Err(invalid_credentials_error());
         }
-        let session = match token.filter(|_| user.is_none()) {
-            Some(token) => Some(verify_session_token(config, token, access_key)?),
+        let sts_session = match session_token.filter(|_| user.is_none()) {
+            Some(session_token) => Some(verify_session_token(config, session_token, access_key)?),
             None => None,
         };
-        let access_key = if session.is_some() {
+        let access_key = if sts_session.is_some() {
             access_key
         } else {
             &login.access_key
         };
         let region_condition = vec![("aws:RequestedRegion".to_owned(), self.region.clone())];
-        let requester = Requester::new(access_key, secret)
-            .with_session(session.as_ref())
+        let requester = Requester::new(access_key, secret_key)
+            .with_session(sts_session.as_ref())
             .with_condition_keys(region_condition);
-        let client = Client { requester, session };
+        let client = Client {
+            requester,
+            session: sts_session,
+        };
         client
             .check_still_valid(config)
             .map_err(|_| invalid_credentials_error())?;
-        Ok((client, secrets))
+        Ok((client, login_secrets))
     }
 }
 

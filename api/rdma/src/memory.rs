@@ -58,31 +58,34 @@ impl ClientMemoryManager {
             0
         };
         let handshake_key = ClusterKey::from_bytes(PUBLIC_HANDSHAKE_KEY);
-        let mut shared_config = DomainConfig::with_providers(
+        let mut shared_domain_config = DomainConfig::with_providers(
             providers,
             "door",
             handshake_key.clone(),
             shared_pool_bytes.max(ACCOUNTING_UNIT_BYTES),
         );
-        shared_config.tunables = config.tunables.clone();
-        (shared_config.encryption, shared_config.encrypts_payloads) = (config.encryption, true);
-        let mut private_pool_config = DomainConfig::new(
+        shared_domain_config.tunables = config.tunables.clone();
+        (
+            shared_domain_config.encryption,
+            shared_domain_config.encrypts_payloads,
+        ) = (config.encryption, true);
+        let mut private_domain_config = DomainConfig::new(
             Provider::Shm,
             "client",
             handshake_key,
             config.shm_client_pool_bytes,
         );
-        private_pool_config.tunables = config.tunables.clone();
+        private_domain_config.tunables = config.tunables.clone();
         (
-            private_pool_config.encryption,
-            private_pool_config.encrypts_payloads,
+            private_domain_config.encryption,
+            private_domain_config.encrypts_payloads,
         ) = (config.encryption, true);
         Ok(Self {
-            shared_domain: Domain::open_with_fallback(shared_config, &optional_providers)?,
+            shared_domain: Domain::open_with_fallback(shared_domain_config, &optional_providers)?,
             private_pool_bytes: config.shm_client_pool_bytes,
             max_private_pools,
             private_pool_permits: Arc::new(Semaphore::new(max_private_pools)),
-            private_domain_config: private_pool_config,
+            private_domain_config,
         })
     }
 
@@ -172,10 +175,10 @@ pub(super) fn user_share_bytes(pool: &Pool) -> usize {
 
 impl ClientAllocator {
     /// `user_share_permits` limits how much of a shared pool the user may hold.
-    pub(super) fn new(pool: Pool, user_share: Option<Arc<Semaphore>>) -> Self {
+    pub(super) fn new(pool: Pool, user_share_permits: Option<Arc<Semaphore>>) -> Self {
         Self {
             pool,
-            user_share_permits: user_share,
+            user_share_permits,
         }
     }
 
@@ -185,7 +188,7 @@ impl ClientAllocator {
         &self,
         bytes: usize,
     ) -> Result<(Buffer, MemoryPermit), MemoryExhausted> {
-        let lease_future = async {
+        let allocation = async {
             let permit = match self.user_share_permits.clone() {
                 Some(user_share) => Some(
                     user_share
@@ -198,7 +201,7 @@ impl ClientAllocator {
             let buffer = self.pool.lease(bytes).await.map_err(|_| MemoryExhausted)?;
             Ok((buffer, permit))
         };
-        timeout(ACQUIRE_TIMEOUT.scaled(), lease_future)
+        timeout(ACQUIRE_TIMEOUT.scaled(), allocation)
             .await
             .map_err(|_| MemoryExhausted)?
     }

@@ -35,9 +35,9 @@ impl RequestMetricsRecorder {
         request: &Request,
         config: &Config,
     ) -> Self {
-        let (bucket_name, _) = VersionSelector::split(&request.bucket);
-        let bucket_name_if_bucket_request = native::buckets::parse_bucket_field(bucket_name);
-        let counted_bucket_name = bucket_name_if_bucket_request.unwrap_or(bucket_name);
+        let (bucket_name, _) = VersionSelector::split_bucket_field(&request.bucket);
+        let addressed_bucket_name = native::buckets::parse_bucket_field(bucket_name);
+        let counted_bucket_name = addressed_bucket_name.unwrap_or(bucket_name);
         let bucket_exists =
             |name: &str| BucketName::new(name).is_ok_and(|name| config.buckets.contains_key(&name));
         let has_bucket_counters =
@@ -48,10 +48,7 @@ impl RequestMetricsRecorder {
             _ => 0,
         };
         Self {
-            operation: Operation::from_native(
-                &request.operation,
-                bucket_name_if_bucket_request.is_some(),
-            ),
+            operation: Operation::from_native(&request.operation, addressed_bucket_name.is_some()),
             bucket: has_bucket_counters
                 .then(|| request_counters.bucket_counters(counted_bucket_name, bucket_exists))
                 .flatten(),
@@ -70,7 +67,7 @@ impl RequestMetricsRecorder {
     }
 
     /// Records the request after its response was sent.
-    pub(super) fn record(
+    pub(super) fn record_completion(
         &self,
         request_counters: &RequestCounters,
         started_at: Instant,
@@ -104,7 +101,7 @@ impl RequestMetricsRecorder {
 
 impl RequestOutcome {
     pub(super) fn from_result(result: &Result<Response, Rejection>, started_at: Instant) -> Self {
-        let (status, error, bytes_sent) = match result {
+        let (status, error_code, bytes_sent) = match result {
             Ok(Response::Read {
                 range: (start, end),
                 ..
@@ -114,7 +111,7 @@ impl RequestOutcome {
         };
         Self {
             status,
-            error_code: error,
+            error_code,
             bytes_sent,
             time_to_first_byte: started_at.elapsed(),
         }
@@ -122,8 +119,8 @@ impl RequestOutcome {
 }
 
 /// Approximates the HTTP status that S3 would return, for metrics.
-fn http_status(error: &Rejection) -> u16 {
-    error.status().unwrap_or(match error.code() {
+fn http_status(rejection: &Rejection) -> u16 {
+    rejection.status().unwrap_or(match rejection.code() {
         "InternalError" => 500,
         "NotImplemented" => 501,
         "ServiceUnavailable" | "SlowDown" => 503,

@@ -7,7 +7,7 @@ use crate::encryption;
 use tenfour_kms::CustomerKey;
 use tenfour_metadata_client::api::{Precondition, index as metadata};
 use tenfour_ops::conditions::{Conditions, ETagMatch, IfRange};
-use tenfour_ops::delete::{self, DeleteOutcome, Deletion};
+use tenfour_ops::delete::{self, DeleteOutcome, DeleteRequest};
 use tenfour_ops::encryption::{WriteEncryption, may_reveal_checksums, response_headers};
 use tenfour_ops::headers::{is_stored, validate};
 use tenfour_ops::reading::{self, ObjectMetadata, ReadOutcome};
@@ -26,7 +26,7 @@ use tenfour_types::{BucketName, ChecksumKind, Headers, ObjectKey, VersionRef};
 const DEFAULT_CHECKSUM_KIND: ChecksumKind = ChecksumKind::Crc64Nvme;
 
 /// Builds an access request for a bucket, on behalf of this session's requester.
-pub(super) fn access_request(
+pub(super) fn new_access_request(
     context: &SessionContext,
     bucket_name: &str,
     expected_owner: Option<&str>,
@@ -40,7 +40,7 @@ pub(super) fn access_request(
 /// authorized identically over RDMA and HTTP.
 pub(super) fn access_request_for_operation(
     access: &AccessRequest,
-    operation: &str,
+    operation_name: &str,
     key: Option<&str>,
     version_selector: VersionSelector<'_>,
     headers: &Headers,
@@ -51,14 +51,14 @@ pub(super) fn access_request_for_operation(
         None
     };
     let get_header = |name: &str| headers.get(name);
-    let actions = actions::for_operation(operation, version_id.is_some()).unwrap_or_default();
+    let actions = actions::for_operation(operation_name, version_id.is_some()).unwrap_or_default();
     let actions = [actions, &actions::for_put_headers(get_header)].concat();
-    let mut condition_values = condition_keys::from_version(version_id);
-    condition_values.extend(condition_keys::from_headers(get_header));
-    condition_values.extend(condition_keys::from_operation(operation));
+    let mut conditions = condition_keys::from_version_id(version_id);
+    conditions.extend(condition_keys::from_headers(get_header));
+    conditions.extend(condition_keys::from_operation(operation_name));
     access
         .for_actions(&actions, key)
-        .with_condition_keys(condition_values)
+        .with_condition_keys(conditions)
 }
 
 pub(super) fn object_key(key: &str) -> Result<ObjectKey, Rejection> {
@@ -70,7 +70,7 @@ pub(super) fn validate_headers(headers: Headers) -> Result<Headers, Rejection> {
     if let Some((name, _)) = headers
         .0
         .iter()
-        .find(|(name, _)| !is_stored(name) || !is_header_name(name))
+        .find(|(name, _)| !is_stored(name) || !is_valid_header_name(name))
     {
         let message = format!(
             "The header {name:?} cannot be stored with an object. Use lower-case x-amz-meta-* or \
@@ -94,7 +94,7 @@ pub(super) fn validate_headers(headers: Headers) -> Result<Headers, Rejection> {
 
 /// Returns whether `name` is a valid lower-case HTTP field name (RFC 9110, section 5.1). This is
 /// required because a header stored over RDMA may later be returned over HTTP.
-fn is_header_name(name: &str) -> bool {
+fn is_valid_header_name(name: &str) -> bool {
     name.bytes().all(|byte| {
         byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"!#$%&'*+-.^_`|~".contains(&byte)
     })
@@ -151,8 +151,10 @@ pub(super) fn build_read_request(
             ));
         }
         Range::From(start, end) => ReadRange::From(start, end),
-        Range::Last(bytes) => ReadRange::Suffix(bytes),
-        Range::Part(number) if (1..=PARTS_MAX).contains(&number) => ReadRange::Part(number),
+        Range::Last(suffix_len) => ReadRange::Suffix(suffix_len),
+        Range::Part(part_number) if (1..=PARTS_MAX).contains(&part_number) => {
+            ReadRange::Part(part_number)
+        }
         Range::Part(_) => {
             let message = "Part number must be an integer between 1 and 10000, inclusive";
             return Err(Rejection::new("InvalidArgument", message));
@@ -169,7 +171,7 @@ pub(super) fn build_read_request(
     })
 }
 
-pub(super) fn object_info(
+pub(super) fn to_object_info(
     ObjectMetadata {
         manifest,
         attributes,
@@ -200,7 +202,7 @@ impl SessionContext {
         &self,
         access: &AccessRequest,
         (key, version_selector): (&str, VersionSelector<'_>),
-        read: Read,
+        wire_read: Read,
         state: &mut RequestState,
     ) -> Result<Response, Rejection> {
         let access = access_request_for_operation(
@@ -212,7 +214,8 @@ impl SessionContext {
         );
         let access = &encryption::with_customer_key_conditions(access, state.customer_key.as_ref());
         let key = object_key(key)?;
-        let read_request = build_read_request(read, version_selector, state.customer_key.take())?;
+        let read_request =
+            build_read_request(wire_read, version_selector, state.customer_key.take())?;
         let backend = &*self.server.backend;
         let outcome = match version_selector {
             VersionSelector::Handle(id) => {
@@ -228,22 +231,22 @@ impl SessionContext {
                 object: self.object_info_without_data(access, &object_metadata, None),
             }),
             ReadOutcome::Open(requested_range, open_object) => {
-                let (part_count, range) = (
+                let (part_count, opened_range) = (
                     part_count_if_part_requested(requested_range, open_object.part_count),
                     open_object.range,
                 );
                 let object_metadata = ObjectMetadata::from_open_object(open_object)
                     .filter_for_requester(access, &self.server.backend.config());
                 let size = object_metadata.manifest.size;
-                let range = match requested_range {
-                    ReadRange::Part(_) => range,
+                let opened_range = match requested_range {
+                    ReadRange::Part(_) => opened_range,
                     _ => requested_range
                         .resolve(size)
                         .ok_or(ReadError::InvalidRange { size })?,
                 };
                 Ok(Response::Object {
                     object: self.object_info_without_data(access, &object_metadata, part_count),
-                    range,
+                    range: opened_range,
                 })
             }
         }
@@ -257,7 +260,7 @@ impl SessionContext {
         object_metadata: &ObjectMetadata,
         part_count: Option<u32>,
     ) -> ObjectInfo {
-        let mut object = object_info(object_metadata, part_count);
+        let mut object = to_object_info(object_metadata, part_count);
         if !may_reveal_checksums(
             &*self.server.backend,
             access,
@@ -288,7 +291,7 @@ impl SessionContext {
         &self,
         access: &AccessRequest,
         (key, version_selector): (&str, VersionSelector<'_>),
-        (read, destination, uses_crc64): (Read, Option<Remote>, bool),
+        (wire_read, destination, uses_crc64): (Read, Option<Remote>, bool),
         state: &mut RequestState,
     ) -> Result<(Response, FinalWrite), Rejection> {
         let access = access_request_for_operation(
@@ -300,7 +303,8 @@ impl SessionContext {
         );
         let access = &encryption::with_customer_key_conditions(access, state.customer_key.as_ref());
         let key = object_key(key)?;
-        let read_request = build_read_request(read, version_selector, state.customer_key.take())?;
+        let read_request =
+            build_read_request(wire_read, version_selector, state.customer_key.take())?;
         let backend = &*self.server.backend;
         let outcome = match version_selector {
             VersionSelector::Handle(id) => {
@@ -333,17 +337,17 @@ impl SessionContext {
             mut body,
         } = open_object;
         state.transports = transports;
-        let range_bytes = range.1 - range.0;
+        let range_len = range.1 - range.0;
         let buffer_capacity = destination.map_or(0, |destination| u64::from(destination.bytes));
-        if range_bytes > buffer_capacity {
+        if range_len > buffer_capacity {
             let message = format!(
-                "The requested range has {range_bytes} bytes, but the client's buffer holds only {buffer_capacity} bytes. Provide a \
+                "The requested range has {range_len} bytes, but the client's buffer holds only {buffer_capacity} bytes. Provide a \
                  larger buffer, or request a smaller range."
             );
             return Err(Rejection::new("InvalidRequest", message));
         }
         let (digest, final_write) = self
-            .send_body(&mut *body, (destination, range_bytes), digester, state)
+            .send_body(&mut *body, (destination, range_len), digester, state)
             .await?;
         let object_metadata = ObjectMetadata {
             manifest,
@@ -353,7 +357,7 @@ impl SessionContext {
         .filter_for_requester(access, &self.server.backend.config());
         Ok((
             Response::Read {
-                object: object_info(
+                object: to_object_info(
                     &object_metadata,
                     part_count_if_part_requested(requested_range, part_count),
                 ),
@@ -406,17 +410,17 @@ impl SessionContext {
             let message = "A PUT creates a new version and cannot specify a version id.";
             return Err(Rejection::new("InvalidArgument", message));
         }
-        let checksum_kind = content.checksum_kind.unwrap_or(DEFAULT_CHECKSUM_KIND);
+        let default_checksum_kind = content.checksum_kind.unwrap_or(DEFAULT_CHECKSUM_KIND);
         let PutResult {
             summary,
             version_id,
             ..
         } = self
-            .store(
+            .receive_and_store_body(
                 access,
                 (destination, &write_encryption),
                 content,
-                checksum_kind,
+                default_checksum_kind,
                 state,
             )
             .await?;
@@ -434,23 +438,23 @@ impl SessionContext {
         })
     }
 
-    /// Receives and stores a body. `checksum_kind` is the checksum algorithm to store if the client
+    /// Receives and stores a body. `default_checksum_kind` is the checksum algorithm to store if the client
     /// gives no checksum.
-    pub(super) async fn store(
+    pub(super) async fn receive_and_store_body(
         &self,
         access: &AccessRequest,
         (destination, write_encryption): (WriteDestination, &WriteEncryption),
         content: Content,
-        checksum_kind: ChecksumKind,
+        default_checksum_kind: ChecksumKind,
         state: &mut RequestState,
     ) -> Result<PutResult, Rejection> {
-        let expected_digests = ExpectedDigests::from_content(&content, checksum_kind)?;
+        let expected_digests = ExpectedDigests::from_content(&content, default_checksum_kind)?;
         let mut body = Body::open(self, content, expected_digests, state)?;
         let store_result = write_encryption
             .store(&*self.server.backend, access, destination, &mut body)
             .await;
         if store_result.is_err() {
-            body.drain().await;
+            body.drain_transfers().await;
         }
         drop(body);
         let put_result = store_result?;
@@ -479,10 +483,10 @@ impl SessionContext {
         let access =
             &access.with_condition_keys(condition_keys::from_precondition(&conditions.object));
         let version = parse_version(version_selector)?;
-        let deletion = Deletion {
+        let deletion = DeleteRequest {
             version,
             conditions,
-            ..Deletion::unconditional(object_key(key)?)
+            ..DeleteRequest::unconditional(object_key(key)?)
         };
         let DeleteOutcome {
             version_id,

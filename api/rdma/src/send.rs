@@ -19,7 +19,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use tenfour_erasure::crc64_combine;
 use tenfour_ops::rejection::Rejection;
 use tenfour_ops::transfer::{BodyStream, DirectStripe, ReadError};
-use tenfour_ops::transport::Transports;
+use tenfour_ops::transport::TransportSet;
 use tenfour_rdma::Remote;
 use tenfour_types::Scaled;
 use tenfour_types::direct::{Chunk, ChunkGrant, Destination, DigestKind, NODE_ENDPOINTS_MAX};
@@ -48,7 +48,7 @@ impl SessionContext {
         }
         let mut writer = ClientMemoryWriter::new(self, destination, range_bytes, digester);
         while writer.remaining_bytes() > 0 {
-            writer.push(&next_data(body).await?).await?;
+            writer.push(&next_body_bytes(body).await?).await?;
         }
         Ok(writer.finish())
     }
@@ -62,13 +62,14 @@ impl SessionContext {
         digester: &Digester,
         state: &mut RequestState,
     ) -> Result<bool, Rejection> {
-        let (Some(session), Some(follow_ups)) = (&self.direct, &mut state.follow_ups) else {
+        let (Some(session), Some(follow_ups)) = (&self.direct_session, &mut state.follow_ups)
+        else {
             return Ok(false);
         };
         if !body.start_direct(session.route).await {
             return Ok(false);
         }
-        let read = DirectRead {
+        let direct_read = DirectRead {
             context: self,
             session,
             request_id: state.id,
@@ -81,13 +82,13 @@ impl SessionContext {
             range_crc: AtomicU64::new(0),
             has_any_node_delivered: AtomicBool::new(false),
         };
-        let transfer = |stripe| read.transfer_stripe(stripe);
-        Box::pin(for_each_stripe(body, &session.window, transfer)).await?;
-        if read.has_any_node_delivered.load(Ordering::Relaxed) {
-            state.transports = Transports::direct();
+        let transfer = |stripe| direct_read.transfer_stripe(stripe);
+        Box::pin(for_each_stripe(body, &session.window_permits, transfer)).await?;
+        if direct_read.has_any_node_delivered.load(Ordering::Relaxed) {
+            state.transports = TransportSet::direct_read();
         }
         match digester {
-            Digester::StoredCrc64(crc) if *crc != read.range_crc.load(Ordering::Relaxed) => {
+            Digester::StoredCrc64(crc) if *crc != direct_read.range_crc.load(Ordering::Relaxed) => {
                 let message = "the object's data does not match its stored checksum";
                 Err(ReadError::Unavailable(message.to_owned()).into())
             }
@@ -120,9 +121,12 @@ impl DirectRead<'_> {
         let mut grants = self.request_grants(chunks.to_vec()).await?;
         let to_destination = |grant: &ChunkGrant| match *grant {
             ChunkGrant::Gateway(_) => None,
-            ChunkGrant::Node { connection, remote } => Some(Destination::Connection {
+            ChunkGrant::Node {
+                connection_id: connection,
+                remote,
+            } => Some(Destination::Connection {
                 session: self.session.offer.ticket.session,
-                connection,
+                connection_id: connection,
                 remote,
             }),
         };
@@ -132,27 +136,31 @@ impl DirectRead<'_> {
             self.has_any_node_delivered.store(true, Ordering::Relaxed);
         }
 
-        let failed_indexes: Vec<usize> = (0..chunks.len())
+        let failed_chunk_indexes: Vec<usize> = (0..chunks.len())
             .filter(|index| destinations[*index].is_some() && digests[*index].is_none())
             .collect();
-        if !failed_indexes.is_empty() {
-            let failed_chunks = failed_indexes.iter().map(|index| Chunk {
+        if !failed_chunk_indexes.is_empty() {
+            let failed_chunks = failed_chunk_indexes.iter().map(|index| Chunk {
                 node: None,
                 ..chunks[*index]
             });
             let new_grants = self.request_grants(failed_chunks.collect()).await?;
-            for (index, grant) in failed_indexes.into_iter().zip(new_grants) {
+            for (index, grant) in failed_chunk_indexes.into_iter().zip(new_grants) {
                 grants[index] = grant;
             }
         }
         for undelivered_indexes in undelivered_chunk_ranges(&digests) {
-            let mut source = stripe.read(byte_range(&chunks[undelivered_indexes.clone()]));
+            let mut chunk_stream = stripe.read(byte_range(&chunks[undelivered_indexes.clone()]));
             let mut unsent_data = Bytes::new();
             for index in undelivered_indexes {
                 let ChunkGrant::Gateway(destination) = grants[index] else {
                     return Err(mismatched_grants_error());
                 };
-                let write = self.write_chunk(&mut *source, &mut unsent_data, destination);
+                let write = self.write_chunk_from_gateway(
+                    &mut *chunk_stream,
+                    &mut unsent_data,
+                    destination,
+                );
                 digests[index] = Some(write.await?);
             }
         }
@@ -171,14 +179,15 @@ impl DirectRead<'_> {
     async fn announce_nodes(&self, stripe: &dyn DirectStripe) -> Result<(), Rejection> {
         let mut announced_nodes = self.session.announced_nodes.lock().await;
         for (index, chunk) in stripe.chunks().iter().enumerate() {
-            if let Some((node, access)) = chunk.node.zip(stripe.client_access(index))
-                && announced_nodes.get(&node) != Some(access)
+            if let Some((node, node_support)) =
+                chunk.node.zip(stripe.node_connection_details(index))
+                && announced_nodes.get(&node) != Some(node_support)
             {
-                let endpoints = self.session.route.endpoints(access);
+                let endpoints = self.session.route.endpoints(node_support);
                 let endpoints = endpoints.take(NODE_ENDPOINTS_MAX).cloned().collect();
                 self.send(&ToClient::NodeEndpoints { node, endpoints })
                     .await?;
-                announced_nodes.insert(node, access.clone());
+                announced_nodes.insert(node, node_support.clone());
             }
         }
         Ok(())
@@ -186,10 +195,14 @@ impl DirectRead<'_> {
 
     /// Tells the client who will send each chunk, and waits for one write grant per chunk.
     async fn request_grants(&self, chunks: Vec<Chunk>) -> Result<Vec<ChunkGrant>, Rejection> {
-        let lengths: Vec<u32> = chunks.iter().map(|chunk| chunk.bytes).collect();
+        let chunk_lengths: Vec<u32> = chunks.iter().map(|chunk| chunk.bytes).collect();
         let mut follow_ups = self.follow_ups.lock().await;
-        let id = self.request_id;
-        self.send(&ToClient::Assign { id, chunks }).await?;
+        let request_id = self.request_id;
+        self.send(&ToClient::Assign {
+            id: request_id,
+            chunks,
+        })
+        .await?;
         let idle_timeout = self.context.server.idle_timeout.scaled();
         let Ok(Some(FollowUp::Grants(grants))) = timeout(idle_timeout, follow_ups.recv()).await
         else {
@@ -206,17 +219,17 @@ impl DirectRead<'_> {
         let granted_lengths = grants.iter().map(|grant| match grant {
             ChunkGrant::Gateway(remote) | ChunkGrant::Node { remote, .. } => remote.bytes,
         });
-        if !granted_lengths.eq(lengths) {
+        if !granted_lengths.eq(chunk_lengths) {
             return Err(mismatched_grants_error());
         }
         Ok(grants)
     }
 
     /// Writes one chunk to `destination` and returns its digest. Uses up `unsent_data` first, then
-    /// reads from `source`. Data beyond the chunk is left in `unsent_data`.
-    async fn write_chunk(
+    /// reads from `chunk_stream`. Data beyond the chunk is left in `unsent_data`.
+    async fn write_chunk_from_gateway(
         &self,
-        source: &mut dyn BodyStream,
+        chunk_stream: &mut dyn BodyStream,
         unsent_data: &mut Bytes,
         destination: Remote,
     ) -> Result<[u8; 32], Rejection> {
@@ -229,7 +242,7 @@ impl DirectRead<'_> {
             ClientMemoryWriter::new(self.context, Some(destination), chunk_bytes, digester);
         while writer.remaining_bytes() > 0 {
             if unsent_data.is_empty() {
-                *unsent_data = next_data(source).await?;
+                *unsent_data = next_body_bytes(chunk_stream).await?;
             }
             let data =
                 unsent_data.split_to(unsent_data.len().min(writer.remaining_bytes() as usize));
@@ -249,8 +262,11 @@ impl DirectRead<'_> {
 
     /// Adds the chunks' CRCs to `range_crc`. A CRC is linear: each chunk contributes its own CRC,
     /// shifted past the bytes that follow it. Stripes can therefore be added in any order.
-    fn add_to_range_crc(&self, chunks: &[Chunk], digests: &[[u8; 32]]) {
-        for (chunk, crc) in chunks.iter().zip(digests.iter().map_while(extract_crc64)) {
+    fn add_to_range_crc(&self, chunks: &[Chunk], chunk_digests: &[[u8; 32]]) {
+        for (chunk, crc) in chunks
+            .iter()
+            .zip(chunk_digests.iter().map_while(extract_crc64))
+        {
             let following_bytes = self.range_bytes - chunk.offset - u64::from(chunk.bytes);
             self.range_crc
                 .fetch_xor(crc64_combine(crc, 0, following_bytes), Ordering::Relaxed);
@@ -268,7 +284,7 @@ fn mismatched_grants_error() -> Rejection {
     Rejection::new("InvalidRequest", message)
 }
 
-async fn next_data(body: &mut dyn BodyStream) -> Result<Bytes, ReadError> {
+async fn next_body_bytes(body: &mut dyn BodyStream) -> Result<Bytes, ReadError> {
     let data = body.next().await;
     data.unwrap_or_else(|| {
         Err(ReadError::Unavailable(

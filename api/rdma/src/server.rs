@@ -45,9 +45,9 @@ impl RdmaServerError {
 
 /// Serves S3 over RDMA.
 pub struct RdmaServer {
-    shared: Arc<ServerState>,
+    server_state: Arc<ServerState>,
     authenticator: Arc<Authenticator>,
-    memory: Arc<ClientMemoryManager>,
+    memory_manager: Arc<ClientMemoryManager>,
     listeners: Vec<Listener>,
     config: RdmaConfig,
     connection_permits: Arc<Semaphore>,
@@ -56,7 +56,7 @@ pub struct RdmaServer {
 /// A live view of the server's resource usage, for tests and status reports.
 #[derive(Clone)]
 pub struct RdmaServerStatus {
-    memory: Arc<ClientMemoryManager>,
+    memory_manager: Arc<ClientMemoryManager>,
     connection_permits: Arc<Semaphore>,
     max_connections: usize,
 }
@@ -64,7 +64,7 @@ pub struct RdmaServerStatus {
 impl RdmaServerStatus {
     /// Returns the bytes of registered memory that clients hold.
     pub fn used_bytes(&self) -> usize {
-        self.memory.used_bytes()
+        self.memory_manager.used_bytes()
     }
 
     /// Returns the number of connections, including unauthenticated ones.
@@ -96,11 +96,11 @@ impl RdmaServer {
             .await
             .map_err(|(_, error)| error)?;
         let authenticator = Arc::new(Authenticator::new(backend.clone(), &config.region));
-        let shared = Arc::new(ServerState {
+        let server_state = Arc::new(ServerState {
             key_usage: KeyUsageRecorder::new(backend.clone(), &config.region),
             backend,
             users: ConnectedUsers::new(user_share_units(memory_manager.shared_domain.pool())),
-            handle_accounts: HandleUsageTracker::new(
+            handle_usage_tracker: HandleUsageTracker::new(
                 config.handle_limits,
                 config.handle_counters.clone(),
             ),
@@ -116,9 +116,9 @@ impl RdmaServer {
         });
         let connection_permits = Arc::new(Semaphore::new(config.max_connections));
         Ok(Self {
-            shared,
+            server_state,
             authenticator,
-            memory: memory_manager,
+            memory_manager,
             listeners,
             config,
             connection_permits,
@@ -136,42 +136,43 @@ impl RdmaServer {
     /// Returns a status handle that stays valid while the server runs.
     pub fn status(&self) -> RdmaServerStatus {
         RdmaServerStatus {
-            memory: self.memory.clone(),
+            memory_manager: self.memory_manager.clone(),
             connection_permits: self.connection_permits.clone(),
             max_connections: self.config.max_connections,
         }
     }
 
-    /// Serves until `shutdown` resolves, then lets requests in flight finish.
+    /// Serves until `shutdown_signal` resolves, then lets requests in flight finish.
     pub fn run(
         self,
-        shutdown: impl Future<Output = ()> + Send + 'static,
+        shutdown_signal: impl Future<Output = ()> + Send + 'static,
     ) -> BoxFuture<'static, ()> {
-        self.run_boxed(Box::pin(shutdown))
+        self.run_boxed(Box::pin(shutdown_signal))
     }
 
     /// Boxed and not generic, so that the server's code is compiled once in this crate instead of
     /// in each caller.
     #[inline(never)]
-    fn run_boxed(self, shutdown: BoxFuture<'static, ()>) -> BoxFuture<'static, ()> {
-        Box::pin(self.run_until(shutdown))
+    fn run_boxed(self, shutdown_signal: BoxFuture<'static, ()>) -> BoxFuture<'static, ()> {
+        Box::pin(self.run_until(shutdown_signal))
     }
 
-    async fn run_until(self, mut shutdown: BoxFuture<'static, ()>) {
+    async fn run_until(self, mut shutdown_signal: BoxFuture<'static, ()>) {
         let Self {
-            shared,
+            server_state,
             authenticator,
-            memory,
+            memory_manager,
             listeners,
             config,
             connection_permits,
         } = self;
         let (stop_sender, stop_receiver) = watch::channel(false);
-        let (config_sender, config_updates) = watch::channel(shared.backend.config());
-        let config_watcher = tokio::spawn(watch_config(shared.backend.clone(), config_sender));
-        let handle_accounts = shared.handle_accounts.clone();
+        let (config_sender, config_updates) = watch::channel(server_state.backend.config());
+        let config_watcher =
+            tokio::spawn(watch_config(server_state.backend.clone(), config_sender));
+        let handle_usage_tracker = server_state.handle_usage_tracker.clone();
         let usage_reporter =
-            tokio::spawn(handle_accounts.report_usage_loop(shared.backend.clone()));
+            tokio::spawn(handle_usage_tracker.report_usage_loop(server_state.backend.clone()));
         let (incoming_sender, mut incoming_receiver) = mpsc::channel(1);
         let mut accept_tasks = JoinSet::new();
         for listener in listeners {
@@ -185,42 +186,44 @@ impl RdmaServer {
         let (mut sessions, mut log_limiter) = (JoinSet::new(), LogLimiter::default());
         loop {
             let incoming = tokio::select! {
-                () = &mut shutdown => break,
+                () = &mut shutdown_signal => break,
                 incoming = incoming_receiver.recv() => incoming,
                 Some(_) = sessions.join_next() => continue,
             };
             let Some(incoming) = incoming else { break };
-            let permit = connection_permits.clone().try_acquire_owned().ok();
-            let rejection_reason = match permit {
+            let connection_permit = connection_permits.clone().try_acquire_owned().ok();
+            let rejection_reason = match connection_permit {
                 None => "too many connections",
                 Some(_) => "no memory is left for another shm client; raise `rdma_memory`",
             };
-            let Some((permit, client_memory)) =
-                permit.zip(memory.allocate_for_client(incoming.provider()))
+            let Some((connection_permit, client_memory)) =
+                connection_permit.zip(memory_manager.allocate_for_client(incoming.provider()))
             else {
-                if let Some(repeats) = log_limiter.should_log(rejection_reason, Instant::now()) {
+                if let Some(repeats) =
+                    log_limiter.record_occurrence(rejection_reason, Instant::now())
+                {
                     tracing::warn!(repeats, "rejected an RDMA client: {rejection_reason}");
                 }
                 sessions.spawn(incoming.reject());
                 continue;
             };
-            let (shared, authenticator, peer) = (
-                shared.clone(),
+            let (server_state, authenticator, unauthenticated_peer) = (
+                server_state.clone(),
                 authenticator.clone(),
                 unauthenticated_peers.admit(),
             );
             let encryption = config.encryption;
             let accepts_crc64 = config.trusts_network || incoming.provider() == Provider::Shm;
             let pending_client = PendingClient {
-                shared,
+                server_state,
                 authenticator,
                 encryption,
                 accepts_crc64,
                 client_memory,
-                connection_permit: permit,
-                unauthenticated_peer: peer,
+                connection_permit,
+                unauthenticated_peer,
             };
-            sessions.spawn(pending_client.run(
+            sessions.spawn(pending_client.authenticate_and_serve(
                 incoming,
                 stop_receiver.clone(),
                 config_updates.clone(),
@@ -247,7 +250,7 @@ async fn forward_incoming_connections(
 
 /// A client that has not logged in yet.
 struct PendingClient {
-    shared: Arc<ServerState>,
+    server_state: Arc<ServerState>,
     authenticator: Arc<Authenticator>,
     encryption: WireEncryption,
     accepts_crc64: bool,
@@ -258,7 +261,7 @@ struct PendingClient {
 }
 
 impl PendingClient {
-    async fn run(
+    async fn authenticate_and_serve(
         self,
         incoming: IncomingConnection,
         mut stop_receiver: watch::Receiver<bool>,
@@ -292,7 +295,7 @@ impl PendingClient {
             }
         };
         let is_authenticated = AtomicBool::new(false);
-        let authenticate_future = self.authenticate(
+        let authenticate_future = self.authenticate_and_start_session(
             &connection,
             (&client_greeting, &server_greeting),
             &is_authenticated,
@@ -322,13 +325,17 @@ impl PendingClient {
         );
     }
 
-    async fn authenticate(
+    async fn authenticate_and_start_session(
         &self,
         connection: &Connection,
         greetings: (&Greeting, &Greeting),
         is_authenticated: &AtomicBool,
     ) -> Option<Session> {
-        let (client, keys) = match self.authenticator.authenticate(connection, greetings).await {
+        let (client, session_keys) = match self
+            .authenticator
+            .authenticate(connection, greetings)
+            .await
+        {
             Ok(client_and_keys) => client_and_keys,
             Err(LoginError::Rejected) => {
                 tracing::info!(
@@ -348,10 +355,10 @@ impl PendingClient {
         };
         is_authenticated.store(true, Ordering::Relaxed);
         Session::start(
-            self.shared.clone(),
+            self.server_state.clone(),
             connection.clone(),
             client,
-            keys,
+            session_keys,
             &self.client_memory,
             self.accepts_crc64,
             greetings.0.supports_direct_reads(),

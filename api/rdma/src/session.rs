@@ -36,13 +36,13 @@ use tokio::time::{sleep, timeout};
 
 /// Maximum number of a session's requests that are running or waiting to send their response. At
 /// this limit, no more frames are read.
-const TASKS_MAX: usize = 2 * REQUESTS_MAX;
+const REQUEST_TASKS_MAX: usize = 2 * REQUESTS_MAX;
 /// Time that a client has to read the `Closing` message and disconnect.
 const CLOSE_NOTICE_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Why a session ends.
 #[derive(Debug, Error)]
-enum SessionEnd {
+enum SessionEndReason {
     #[error("protocol violation by the client: {0}")]
     Protocol(&'static str),
     #[error("the gateway panicked while handling a request from this client")]
@@ -102,12 +102,12 @@ impl Session {
         server: Arc<ServerState>,
         connection: Connection,
         client: Client,
-        keys: SessionKeys,
+        session_keys: SessionKeys,
         memory: &ClientMemory,
         accepts_crc64: bool,
         supports_direct_reads: bool,
     ) -> Option<Self> {
-        let sender = MessageSender::new(connection.clone(), keys.to_client);
+        let sender = MessageSender::new(connection.clone(), session_keys.to_client);
         let Some(user_connection) = server.users.register_connection(&client.accounting_name())
         else {
             let rejection = overloaded("this user has too many RDMA connections");
@@ -115,20 +115,22 @@ impl Session {
             return None;
         };
         let has_private_pool = connection.provider() == Provider::Shm;
-        let user_share = (!has_private_pool).then(|| user_connection.memory_permits.clone());
-        let allocator = ClientAllocator::new(memory.pool().clone(), user_share);
-        let (slots, granted_slots) = RequestSlots::create_and_grant(connection.clone(), &allocator);
+        let user_share_permits =
+            (!has_private_pool).then(|| user_connection.memory_permits.clone());
+        let allocator = ClientAllocator::new(memory.pool().clone(), user_share_permits);
+        let (request_slots, granted_slots) =
+            RequestSlots::create_and_grant(connection.clone(), &allocator);
         let welcome = Welcome {
             slots: granted_slots,
             requests_max: REQUESTS_MAX as u32,
             transport: connection.provider().to_string(),
         };
-        let direct = supports_direct_reads
+        let direct_session = supports_direct_reads
             .then(|| DirectSession::new(&*server.backend, &connection))
             .flatten();
-        if let Some(direct) = &direct {
+        if let Some(direct_session) = &direct_session {
             sender
-                .send(&ToClient::DirectReads(direct.offer))
+                .send(&ToClient::DirectReads(direct_session.offer))
                 .await
                 .ok()?;
         }
@@ -142,19 +144,19 @@ impl Session {
             sender,
             allocator,
             accepts_crc64,
-            direct,
+            direct_session,
             part_list_permits: Semaphore::new(super::uploads::CONCURRENT_PART_LISTS_MAX),
-            request_slots: slots,
+            request_slots,
             handles: HandleTable::default(),
-            in_flight: Mutex::default(),
+            in_flight_requests: Mutex::default(),
             user_connection,
         };
-        let frame_opener = FrameVerifier::new(keys.to_gateway);
+        let frame_verifier = FrameVerifier::new(session_keys.to_gateway);
         let context = Arc::new(context);
         Some(Self {
             context,
             client,
-            frame_verifier: frame_opener,
+            frame_verifier,
             request_tasks: JoinSet::new(),
             is_stopping: false,
         })
@@ -170,14 +172,14 @@ impl Session {
         let connection_id = self.context.sender.connection.id();
         let mut handle_review_task = JoinSet::new();
         handle_review_task.spawn(self.context.clone().review_handles(config_updates.clone()));
-        let end_reason = self.serve(stop_receiver, config_updates).await;
+        let end_reason = self.receive_loop(stop_receiver, config_updates).await;
         handle_review_task.shutdown().await;
         // Abort running requests. A metadata commit that was already sent is not affected, since it
         // runs in its own task.
         self.request_tasks.shutdown().await;
         self.context.handles.clear();
         match end_reason {
-            SessionEnd::Terminated(error) => {
+            SessionEndReason::Terminated(error) => {
                 tracing::info!(
                     connection = connection_id,
                     reason = error.message(),
@@ -185,10 +187,10 @@ impl Session {
                 );
                 send_close_notice(&self.context.sender, error).await;
             }
-            end_reason @ (SessionEnd::Protocol(_)
-            | SessionEnd::HandlerPanicked
-            | SessionEnd::Frame(_)
-            | SessionEnd::Decode(_)) => {
+            end_reason @ (SessionEndReason::Protocol(_)
+            | SessionEndReason::HandlerPanicked
+            | SessionEndReason::Frame(_)
+            | SessionEndReason::Decode(_)) => {
                 tracing::warn!(
                     connection = connection_id,
                     user = self.context.requester.access_key,
@@ -202,26 +204,26 @@ impl Session {
         }
     }
 
-    async fn serve(
+    async fn receive_loop(
         &mut self,
         mut stop_receiver: watch::Receiver<bool>,
         mut config_updates: watch::Receiver<Arc<Config>>,
-    ) -> SessionEnd {
+    ) -> SessionEndReason {
         let connection = self.context.sender.connection.clone();
-        let mut max_age_timer =
+        let mut session_lifetime_timer =
             std::pin::pin!(sleep(Duration::from_millis(SESSION_LIFETIME_MS_MAX)));
         let mut shutdown_deadline = std::pin::pin!(sleep(Duration::MAX));
-        let mut expiry_timer =
+        let mut credential_expiry_timer =
             std::pin::pin!(sleep(self.client.time_to_expiry().unwrap_or(Duration::MAX)));
         loop {
             let result = tokio::select! {
-                received = connection.recv(), if self.request_tasks.len() < TASKS_MAX => match received {
-                    Ok(Received::Message(frame)) => self.handle_message(&frame),
+                received = connection.recv(), if self.request_tasks.len() < REQUEST_TASKS_MAX => match received {
+                    Ok(Received::Message(frame)) => self.handle_frame(&frame),
                     Ok(Received::Immediate { value, bytes }) => self.handle_slot_write(value, bytes).await,
                     Err(error) => Err(error.into()),
                 },
                 Some(join_result) = self.request_tasks.join_next() => match join_result {
-                    Err(error) if error.is_panic() => Err(SessionEnd::HandlerPanicked),
+                    Err(error) if error.is_panic() => Err(SessionEndReason::HandlerPanicked),
                     _ => Ok(()),
                 },
                 // Check against the backend's current configuration. The one in the watch channel
@@ -230,35 +232,35 @@ impl Session {
                     config_updates.mark_unchanged();
                     self.check_still_authorized(&self.context.server.backend.config())
                 }
-                () = &mut max_age_timer => Err(SessionEnd::Terminated(Rejection::new("ExpiredToken", "The session has reached its maximum age. Reconnect."))),
-                () = &mut expiry_timer => Err(SessionEnd::Terminated(expired_token_error())),
+                () = &mut session_lifetime_timer => Err(SessionEndReason::Terminated(Rejection::new("ExpiredToken", "The session has reached its maximum age. Reconnect."))),
+                () = &mut credential_expiry_timer => Err(SessionEndReason::Terminated(expired_token_error())),
                 () = wait_for_stop(&mut stop_receiver), if !self.is_stopping => {
                     self.is_stopping = true;
                     shutdown_deadline.as_mut().reset(tokio::time::Instant::now() + self.context.server.shutdown_timeout.scaled());
                     Ok(())
                 }
-                () = &mut shutdown_deadline, if self.is_stopping => Err(SessionEnd::Terminated(shutting_down_error())),
+                () = &mut shutdown_deadline, if self.is_stopping => Err(SessionEndReason::Terminated(shutting_down_error())),
             };
             if let Err(end_reason) = result {
                 return end_reason;
             }
             if self.is_stopping && self.request_tasks.is_empty() {
-                return SessionEnd::Terminated(shutting_down_error());
+                return SessionEndReason::Terminated(shutting_down_error());
             }
         }
     }
 
     /// Ends the session if its credentials are no longer valid.
-    fn check_still_authorized(&self, config: &Config) -> Result<(), SessionEnd> {
+    fn check_still_authorized(&self, config: &Config) -> Result<(), SessionEndReason> {
         self.client
             .check_still_valid(config)
-            .map_err(|error| SessionEnd::Terminated(error.into()))
+            .map_err(|error| SessionEndReason::Terminated(error.into()))
     }
 
-    fn handle_message(&mut self, frame: &[u8]) -> Result<(), SessionEnd> {
+    fn handle_frame(&mut self, frame: &[u8]) -> Result<(), SessionEndReason> {
         let (message, trailing_bytes) = self.frame_verifier.open(frame)?;
         if !trailing_bytes.is_empty() {
-            return Err(SessionEnd::Protocol("trailing bytes after a message"));
+            return Err(SessionEndReason::Protocol("trailing bytes after a message"));
         }
         match native::request::decode(message)? {
             ToGateway::Request { request, .. }
@@ -266,7 +268,7 @@ impl Session {
             | ToGateway::DirectRequest { request, .. }
                 if has_inline_body(&request.operation) =>
             {
-                Err(SessionEnd::Protocol(
+                Err(SessionEndReason::Protocol(
                     "a PUT declares inline data, but was not sent in a request slot",
                 ))
             }
@@ -280,9 +282,10 @@ impl Session {
                 self.spawn_request(id, (request, None), None, Some(kind))
             }
             ToGateway::Grants { id, grants } => self.handle_follow_up(id, FollowUp::Grants(grants)),
-            ToGateway::Written { id, chunk } => {
-                self.handle_follow_up(id, FollowUp::ChunkWritten(chunk))
-            }
+            ToGateway::Written {
+                id,
+                chunk_number: chunk,
+            } => self.handle_follow_up(id, FollowUp::ChunkWritten(chunk)),
             ToGateway::MoreParts { id, parts } => self.handle_follow_up(id, FollowUp::Parts(parts)),
             ToGateway::ReadItems { id, items } => {
                 self.handle_follow_up(id, FollowUp::ReadItems(items))
@@ -290,9 +293,10 @@ impl Session {
             ToGateway::WriteItems { id, items } => {
                 self.handle_follow_up(id, FollowUp::WriteItems(items))
             }
-            ToGateway::MoreEntries { id, messages } => {
-                self.handle_follow_up(id, FollowUp::ListingCredit(messages))
-            }
+            ToGateway::MoreEntries {
+                id,
+                message_count: message_credits,
+            } => self.handle_follow_up(id, FollowUp::ListingCredit(message_credits)),
         }
     }
 
@@ -300,22 +304,26 @@ impl Session {
         &mut self,
         slot_index: u32,
         frame_len: u32,
-    ) -> Result<(), SessionEnd> {
+    ) -> Result<(), SessionEndReason> {
         let sealed_slot = self.context.request_slots.seal(slot_index).await;
-        let sealed_slot = sealed_slot.ok_or(SessionEnd::Protocol(
+        let sealed_slot = sealed_slot.ok_or(SessionEndReason::Protocol(
             "the client wrote to a request slot that was not granted to it",
         ))?;
         let frame = sealed_slot
             .get(..frame_len as usize)
-            .ok_or(SessionEnd::Protocol(
+            .ok_or(SessionEndReason::Protocol(
                 "the client's write is larger than the request slot",
             ))?;
         let (message, _) = self.frame_verifier.open(frame)?;
         let body_start = slot_body_offset(message.len());
-        let (request_id, request, sse_c_key) = match native::request::decode(message)? {
+        let (request_id, request, customer_key) = match native::request::decode(message)? {
             ToGateway::Request { id, request } => (id, request, None),
             ToGateway::RequestWithKey { id, request, key } => (id, request, Some(key)),
-            _ => return Err(SessionEnd::Protocol("the client wrote a message other than a request to a request slot")),
+            _ => {
+                return Err(SessionEndReason::Protocol(
+                    "the client wrote a message other than a request to a request slot",
+                ));
+            }
         };
         let content_range = if has_inline_body(&request.operation) {
             body_start..frame.len()
@@ -323,27 +331,29 @@ impl Session {
             0..0
         };
         if content_range.start > content_range.end {
-            return Err(SessionEnd::Protocol("the request in the slot is truncated"));
+            return Err(SessionEndReason::Protocol(
+                "the request in the slot is truncated",
+            ));
         }
-        let slot_request = OccupiedSlot {
+        let occupied_slot = OccupiedSlot {
             index: slot_index as u16,
             buffer: sealed_slot.into_buffer(),
             content_range,
         };
-        self.handle_request(request_id, (request, sse_c_key), Some(slot_request))
+        self.handle_request(request_id, (request, customer_key), Some(occupied_slot))
     }
 
     fn handle_request(
         &mut self,
         request_id: u32,
-        (request, sse_c_key): (Request, Option<CustomerKey>),
-        slot_request: Option<OccupiedSlot>,
-    ) -> Result<(), SessionEnd> {
+        (request, customer_key): (Request, Option<CustomerKey>),
+        occupied_slot: Option<OccupiedSlot>,
+    ) -> Result<(), SessionEndReason> {
         let follow_up_kind = FollowUpKind::for_operation(&request.operation);
         self.spawn_request(
             request_id,
-            (request, sse_c_key),
-            slot_request,
+            (request, customer_key),
+            occupied_slot,
             follow_up_kind,
         )
     }
@@ -351,10 +361,10 @@ impl Session {
     fn spawn_request(
         &mut self,
         request_id: u32,
-        (request, sse_c_key): (Request, Option<CustomerKey>),
-        slot_request: Option<OccupiedSlot>,
+        (request, customer_key): (Request, Option<CustomerKey>),
+        occupied_slot: Option<OccupiedSlot>,
         follow_up_kind: Option<FollowUpKind>,
-    ) -> Result<(), SessionEnd> {
+    ) -> Result<(), SessionEndReason> {
         let (follow_up_sender, follow_up_receiver) = match follow_up_kind {
             Some(kind) => {
                 let (sender, follow_up_receiver) = mpsc::channel(kind.queue_capacity());
@@ -363,13 +373,15 @@ impl Session {
             None => (None, None),
         };
         {
-            let mut requests_in_flight = self.context.in_flight.lock();
-            if requests_in_flight.len() >= REQUESTS_MAX {
-                return Err(SessionEnd::Protocol("too many concurrent requests"));
+            let mut in_flight_requests = self.context.in_flight_requests.lock();
+            if in_flight_requests.len() >= REQUESTS_MAX {
+                return Err(SessionEndReason::Protocol("too many concurrent requests"));
             }
-            match requests_in_flight.entry(request_id) {
+            match in_flight_requests.entry(request_id) {
                 Entry::Occupied(_) => {
-                    return Err(SessionEnd::Protocol("the request id is already in use"));
+                    return Err(SessionEndReason::Protocol(
+                        "the request id is already in use",
+                    ));
                 }
                 Entry::Vacant(entry) => entry.insert(follow_up_sender),
             };
@@ -380,7 +392,7 @@ impl Session {
         let task = async move {
             let mut state = RequestState {
                 follow_ups: follow_up_receiver,
-                ..RequestState::new(request_id, slot_request)
+                ..RequestState::new(request_id, occupied_slot)
             };
             if request.bucket == native::batch::PROBE_BUCKET_NAME {
                 return context.finish(state, Ok(Response::BatchDone), None).await;
@@ -388,7 +400,7 @@ impl Session {
             if let Err(error) = context.start_request(&mut state, &request) {
                 return context.finish(state, Err(error), None).await;
             }
-            let Ok(permit) = context
+            let Ok(request_permit) = context
                 .user_connection
                 .request_permits
                 .clone()
@@ -401,32 +413,36 @@ impl Session {
                     .finish(state, Err(shutting_down_error()), None)
                     .await;
             }
-            match context.validate_customer_key(&request, sse_c_key) {
-                Ok(sse_c_key) => state.customer_key = sse_c_key,
+            match context.validate_customer_key(&request, customer_key) {
+                Ok(customer_key) => state.customer_key = customer_key,
                 Err(error) => return context.finish(state, Err(error), None).await,
             }
             let (result, final_write) = context.dispatch(request, &mut state).await;
             context.finish(state, result, final_write).await;
-            drop(permit);
+            drop(request_permit);
         };
         self.request_tasks.spawn(task);
         Ok(())
     }
 
-    fn handle_follow_up(&self, request_id: u32, follow_up: FollowUp) -> Result<(), SessionEnd> {
-        match self.context.in_flight.lock().get(&request_id) {
-            Some(Some((kind, _))) if !kind.accepts(&follow_up) => Err(SessionEnd::Protocol(
+    fn handle_follow_up(
+        &self,
+        request_id: u32,
+        follow_up: FollowUp,
+    ) -> Result<(), SessionEndReason> {
+        match self.context.in_flight_requests.lock().get(&request_id) {
+            Some(Some((kind, _))) if !kind.accepts(&follow_up) => Err(SessionEndReason::Protocol(
                 "wrong kind of follow-up message for this request",
             )),
             Some(Some((_, sender))) => match sender.try_send(follow_up) {
                 // A closed queue means that the request needs no more input, and is about to
                 // respond.
                 Ok(()) | Err(mpsc::error::TrySendError::Closed(_)) => Ok(()),
-                Err(mpsc::error::TrySendError::Full(_)) => Err(SessionEnd::Protocol(
+                Err(mpsc::error::TrySendError::Full(_)) => Err(SessionEndReason::Protocol(
                     "too many follow-up messages for a request",
                 )),
             },
-            Some(None) => Err(SessionEnd::Protocol(
+            Some(None) => Err(SessionEndReason::Protocol(
                 "follow-up message for a request that accepts none",
             )),
             // The request is no longer in flight: it was rejected while the client was sending this
@@ -456,14 +472,15 @@ impl SessionContext {
                 None,
             );
         }
-        let (bucket, version_selector) = VersionSelector::split(&bucket);
+        let (bucket, version_selector) = VersionSelector::split_bucket_field(&bucket);
         if let Err(error) = super::handles::validate_selector(version_selector, &operation) {
             return (Err(error), None);
         }
-        let access = match super::objects::access_request(self, bucket, expected_owner.as_deref()) {
-            Ok(access) => access.with_request_context(state.audit.request_context.as_ref()),
-            Err(error) => return (Err(error), None),
-        };
+        let access =
+            match super::objects::new_access_request(self, bucket, expected_owner.as_deref()) {
+                Ok(access) => access.with_request_context(state.audit.request_context.as_ref()),
+                Err(error) => return (Err(error), None),
+            };
         let uses_crc64 = self.accepts_crc64 && matches!(operation, Operation::GetCrc64 { .. });
         // Box each operation's future. Otherwise every request's task would be as large as the
         // largest of these futures.
@@ -483,8 +500,8 @@ impl SessionContext {
                 Box::pin(self.put_many(&access, version_selector, count, state)).await
             }
             Operation::Head(read) => match version_selector {
-                VersionSelector::Open(version) => {
-                    Box::pin(self.open_handle(&access, (&key, version), read, state)).await
+                VersionSelector::Open(version_id) => {
+                    Box::pin(self.open_handle(&access, (&key, version_id), read, state)).await
                 }
                 _ => Box::pin(self.head(&access, (&key, version_selector), read, state)).await,
             },

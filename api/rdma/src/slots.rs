@@ -9,7 +9,9 @@ use crate::memory::ClientAllocator;
 use parking_lot::Mutex;
 use std::time::Duration;
 use tenfour_rdma::{Buffer, Connection, Grant, Open, SealedBuffer};
-use tenfour_types::native::{REQUEST_SLOT_BYTES, RequestSlot, SESSION_LIFETIME_MS_MAX, SLOTS_MAX};
+use tenfour_types::native::{
+    REQUEST_SLOT_BYTES, REQUEST_SLOTS_MAX, RequestSlot, SESSION_LIFETIME_MS_MAX,
+};
 
 /// Lifetime of a slot's grant, chosen to outlast any session.
 const GRANT_TTL: Duration = Duration::from_millis(SESSION_LIFETIME_MS_MAX + 3_600_000);
@@ -31,7 +33,7 @@ impl RequestSlots {
             grants: Mutex::default(),
         };
         let mut granted_slots = Vec::new();
-        for index in 0..SLOTS_MAX {
+        for index in 0..REQUEST_SLOTS_MAX {
             let Some(mut buffer) = allocator.try_lease_slot(REQUEST_SLOT_BYTES) else {
                 break;
             };
@@ -39,7 +41,7 @@ impl RequestSlots {
             // on only this client writes to the slot.
             buffer.fill(0);
             slots.grants.lock().push(None);
-            granted_slots.extend(slots.regrant(index as u16, buffer));
+            granted_slots.extend(slots.grant_slot(index as u16, buffer));
         }
         (slots, granted_slots)
     }
@@ -56,7 +58,7 @@ impl RequestSlots {
     }
 
     /// Grants the client write access to a slot. Returns `None` if the connection is broken.
-    pub(super) fn regrant(&self, index: u16, buffer: Buffer) -> Option<RequestSlot> {
+    pub(super) fn grant_slot(&self, index: u16, buffer: Buffer) -> Option<RequestSlot> {
         let grant = self
             .connection
             .grant_write(buffer, 0..REQUEST_SLOT_BYTES, GRANT_TTL)

@@ -44,10 +44,10 @@ impl SessionContext {
         access_request: &AccessRequest,
         key: &str,
         mut headers: Headers,
-        checksum: Option<(ChecksumKind, bool)>,
+        checksum_options: Option<(ChecksumKind, bool)>,
         state: &mut RequestState,
     ) -> Result<Response, Rejection> {
-        match checksum {
+        match checksum_options {
             Some((kind, true)) if !is_combinable(kind) => {
                 let message = "A full-object checksum is supported only for CRC algorithms.";
                 return Err(Rejection::new("InvalidRequest", message));
@@ -81,7 +81,7 @@ impl SessionContext {
             &key,
             headers,
             &write_encryption,
-            checksum,
+            checksum_options,
         )
         .await?;
         Ok(Response::UploadCreated {
@@ -137,7 +137,7 @@ impl SessionContext {
             number: part_number,
         };
         let put_result = self
-            .store(
+            .receive_and_store_body(
                 access_request,
                 (destination, &write_encryption),
                 content,
@@ -179,11 +179,11 @@ impl SessionContext {
             let message = "You must specify at least one part, and at most 10,000.";
             return Err(Rejection::new("InvalidRequest", message));
         }
-        let first_parts = self
+        let all_parts = self
             .receive_part_list(params.part_count as usize, first_parts, state)
             .await?;
-        let completion = CompleteUploadRequest {
-            parts: first_parts.into_iter().map(to_listed_part).collect(),
+        let complete_request = CompleteUploadRequest {
+            parts: all_parts.into_iter().map(to_listed_part).collect(),
             precondition,
             checksum: params.checksum,
             is_full_object_checksum: params.is_full_object_checksum,
@@ -194,7 +194,7 @@ impl SessionContext {
             access_request,
             &key,
             upload_id,
-            &completion,
+            &complete_request,
         )
         .await?;
         let upload::CompletedUpload {

@@ -16,12 +16,12 @@ const CONNECTIONS_PER_USER_MAX: usize = 256;
 /// Maximum number of requests in flight per user, across all connections.
 const REQUESTS_PER_USER_MAX: usize = 1024;
 /// Interval between checks of the gateway's cached configuration. The cache itself is refreshed
-/// every `REFRESH_INTERVAL`.
+/// every `CONFIG_REFRESH_INTERVAL`.
 ///
 /// Revoking credentials must end their sessions within one second, so the sum of the two intervals
 /// must stay well below that.
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
-const REFRESH_INTERVAL: Duration = Duration::from_millis(400);
+const CONFIG_POLL_INTERVAL: Duration = Duration::from_millis(50);
+const CONFIG_REFRESH_INTERVAL: Duration = Duration::from_millis(400);
 
 /// One user's resource limits.
 pub(super) struct UserLimits {
@@ -33,7 +33,7 @@ pub(super) struct UserLimits {
 
 /// The limits of each user who has a connection.
 pub(super) struct ConnectedUsers {
-    limits: Mutex<HashMap<String, Weak<UserLimits>>>,
+    limits_by_user: Mutex<HashMap<String, Weak<UserLimits>>>,
     memory_units_per_user: usize,
 }
 
@@ -57,14 +57,14 @@ impl Drop for UserConnection {
 impl ConnectedUsers {
     pub(super) fn new(memory_units_per_user: usize) -> Self {
         Self {
-            limits: Mutex::default(),
+            limits_by_user: Mutex::default(),
             memory_units_per_user,
         }
     }
 
     /// Registers a connection of a user; `None` if the user has too many.
     pub(super) fn register_connection(&self, user: &str) -> Option<UserConnection> {
-        let mut limits_by_user = self.limits.lock();
+        let mut limits_by_user = self.limits_by_user.lock();
         let user_limits = match limits_by_user.get(user).and_then(Weak::upgrade) {
             Some(user_limits) => user_limits,
             None => {
@@ -96,13 +96,15 @@ pub(super) async fn watch_config(
 ) {
     let mut last_refresh_at = Instant::now();
     while !config_sender.is_closed() {
-        sleep(POLL_INTERVAL).await;
+        sleep(CONFIG_POLL_INTERVAL).await;
         // The server itself holds one receiver, so a higher count means that clients are connected.
-        if config_sender.receiver_count() > 1 && last_refresh_at.elapsed() >= REFRESH_INTERVAL {
+        if config_sender.receiver_count() > 1
+            && last_refresh_at.elapsed() >= CONFIG_REFRESH_INTERVAL
+        {
             last_refresh_at = Instant::now();
             // Time out, because a stalled refresh would otherwise stop this loop from forwarding
             // pushed updates to the sessions.
-            match timeout(REFRESH_INTERVAL, backend.refresh_config()).await {
+            match timeout(CONFIG_REFRESH_INTERVAL, backend.refresh_config()).await {
                 Ok(Ok(_)) => {}
                 Ok(Err(error)) => {
                     tracing::debug!(%error, "failed to refresh users from the metadata service");

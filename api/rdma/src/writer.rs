@@ -18,13 +18,13 @@ pub(crate) struct ClientMemoryWriter<'a> {
     total_bytes: u64,
     /// Bytes copied into chunks, including the current one.
     copied_bytes: u64,
-    current_chunk: Option<Chunk>,
+    current_chunk: Option<OutgoingChunk>,
     /// Posted WRITEs, oldest first.
     pending_writes: VecDeque<(Completion<()>, MemoryPermit)>,
     pub(crate) digester: Digester,
 }
 
-struct Chunk {
+struct OutgoingChunk {
     buffer: Buffer,
     permit: MemoryPermit,
     filled_bytes: usize,
@@ -35,13 +35,13 @@ impl<'a> ClientMemoryWriter<'a> {
     pub(crate) fn new(
         context: &'a SessionContext,
         destination: Option<Remote>,
-        bytes: u64,
+        total_bytes: u64,
         digester: Digester,
     ) -> Self {
         Self {
             context,
             destination,
-            total_bytes: bytes,
+            total_bytes,
             copied_bytes: 0,
             current_chunk: None,
             pending_writes: VecDeque::new(),
@@ -65,7 +65,7 @@ impl<'a> ClientMemoryWriter<'a> {
                 Some(chunk) if chunk.filled_bytes < chunk.buffer.len() => chunk,
                 previous_chunk => {
                     if let Some(previous_chunk) = previous_chunk {
-                        self.post(previous_chunk).await?;
+                        self.post_chunk(previous_chunk).await?;
                     }
                     self.allocate_chunk().await?
                 }
@@ -90,20 +90,20 @@ impl<'a> ClientMemoryWriter<'a> {
     /// Allocates a buffer for the next chunk. If no buffer is free, waits for this GET's own WRITEs
     /// to complete. Waits for other requests to free memory only when this GET has no WRITE in
     /// flight.
-    async fn allocate_chunk(&mut self) -> Result<Chunk, Rejection> {
+    async fn allocate_chunk(&mut self) -> Result<OutgoingChunk, Rejection> {
         let chunk_len = usize::try_from(self.remaining_bytes())
             .unwrap_or(usize::MAX)
             .min(CHUNK_BYTES);
-        let offset = self.copied_bytes;
+        let destination_offset = self.copied_bytes;
         loop {
             if self.pending_writes.len() < GRANTED_CHUNKS_MAX
                 && let Some((buffer, permit)) = self.context.allocator.try_lease(chunk_len)
             {
-                return Ok(Chunk {
+                return Ok(OutgoingChunk {
                     buffer,
                     permit,
                     filled_bytes: 0,
-                    destination_offset: offset,
+                    destination_offset,
                 });
             }
             let Some((completion, permit)) = self.pending_writes.pop_front() else {
@@ -113,11 +113,11 @@ impl<'a> ClientMemoryWriter<'a> {
                     .lease(chunk_len)
                     .await
                     .map_err(|_| slow_down())?;
-                return Ok(Chunk {
+                return Ok(OutgoingChunk {
                     buffer,
                     permit,
                     filled_bytes: 0,
-                    destination_offset: offset,
+                    destination_offset,
                 });
             };
             completion.await.map_err(connection_lost_error)?;
@@ -125,8 +125,8 @@ impl<'a> ClientMemoryWriter<'a> {
         }
     }
 
-    async fn post(&mut self, chunk: Chunk) -> Result<(), Rejection> {
-        let Some(destination) = self.remote_range(&chunk) else {
+    async fn post_chunk(&mut self, chunk: OutgoingChunk) -> Result<(), Rejection> {
+        let Some(destination) = self.chunk_destination(&chunk) else {
             return Err(connection_lost_error(OperationError::LocalProtection));
         };
         let completion = self
@@ -140,7 +140,7 @@ impl<'a> ClientMemoryWriter<'a> {
         Ok(())
     }
 
-    fn remote_range(&self, chunk: &Chunk) -> Option<Remote> {
+    fn chunk_destination(&self, chunk: &OutgoingChunk) -> Option<Remote> {
         self.destination?.subrange(
             u32::try_from(chunk.destination_offset).ok()?,
             u32::try_from(chunk.buffer.len()).ok()?,
@@ -150,7 +150,7 @@ impl<'a> ClientMemoryWriter<'a> {
     /// Posts the last chunk, and waits until the data is in the client's memory.
     pub(crate) async fn flush(mut self) -> Result<(), Rejection> {
         if let Some(chunk) = self.current_chunk.take() {
-            self.post(chunk).await?;
+            self.post_chunk(chunk).await?;
         }
         // WRITEs complete in order, so it is enough to wait for the last one.
         match self.pending_writes.back_mut() {
@@ -165,7 +165,7 @@ impl<'a> ClientMemoryWriter<'a> {
         let last_chunk = self.current_chunk.take();
         let destination = last_chunk
             .as_ref()
-            .and_then(|chunk| self.remote_range(chunk));
+            .and_then(|chunk| self.chunk_destination(chunk));
         let final_write = last_chunk
             .zip(destination)
             .map(|(chunk, destination)| (chunk.buffer.freeze(), destination, chunk.permit));

@@ -72,7 +72,7 @@ mod tests {
     use tenfour_ops::OpError;
     use tenfour_ops::transfer::{AccessError, ReadError, SourceError, WriteError};
 
-    fn code_and_status(error: impl Into<Rejection>) -> (String, u16) {
+    fn s3_code_and_status(error: impl Into<Rejection>) -> (String, u16) {
         let error = to_s3_error(error);
         (
             error.code().as_str().to_owned(),
@@ -85,104 +85,113 @@ mod tests {
         let assert_code_and_status = |(code, status_code): (String, u16), expected: (&str, u16)| {
             assert_eq!((code.as_str(), status_code), expected);
         };
-        assert_code_and_status(code_and_status(AccessError::Denied), ("AccessDenied", 403));
         assert_code_and_status(
-            code_and_status(AccessError::NoSuchBucket),
-            ("NoSuchBucket", 404),
-        );
-        assert_code_and_status(
-            code_and_status(AccessError::QuotaExceeded(String::new())),
-            ("QuotaExceeded", 403),
-        );
-        assert_code_and_status(
-            code_and_status(SourceError::Truncated),
-            ("IncompleteBody", 400),
-        );
-        assert_code_and_status(
-            code_and_status(SourceError::Md5Mismatch),
-            ("BadDigest", 400),
-        );
-        assert_code_and_status(
-            code_and_status(SourceError::ChecksumMismatch("crc32")),
-            ("BadDigest", 400),
-        );
-        assert_code_and_status(
-            code_and_status(SourceError::SignatureMismatch),
-            ("XAmzContentSHA256Mismatch", 400),
-        );
-        assert_code_and_status(
-            code_and_status(SourceError::TimedOut),
-            ("RequestTimeout", 400),
-        );
-        assert_code_and_status(
-            code_and_status(WriteError::PreconditionFailed),
-            ("PreconditionFailed", 412),
-        );
-        assert_code_and_status(
-            code_and_status(WriteError::Full(String::new())),
-            ("InsufficientStorage", 507),
-        );
-        assert_code_and_status(
-            code_and_status(WriteError::OutcomeUnknown),
-            ("InternalError", 500),
-        );
-        assert_code_and_status(code_and_status(WriteError::Overloaded), ("SlowDown", 503));
-        assert_code_and_status(
-            code_and_status(WriteError::Unavailable(String::new())),
-            ("ServiceUnavailable", 503),
-        );
-        assert_code_and_status(code_and_status(ReadError::NoSuchKey), ("NoSuchKey", 404));
-        assert_code_and_status(
-            code_and_status(ReadError::InvalidRange { size: 1 }),
-            ("InvalidRange", 416),
-        );
-        assert_code_and_status(code_and_status(ReadError::NoSuchPart), ("InvalidPart", 400));
-        assert_code_and_status(
-            code_and_status(ClusterRejection::BucketExists),
-            ("BucketAlreadyExists", 409),
-        );
-        assert_code_and_status(
-            code_and_status(ClusterRejection::BucketOwnedByYou),
-            ("BucketAlreadyOwnedByYou", 409),
-        );
-        assert_code_and_status(
-            code_and_status(OpError::BucketNotEmpty),
-            ("BucketNotEmpty", 409),
-        );
-        assert_code_and_status(
-            code_and_status(OpError::InvalidPartOrder),
-            ("InvalidPartOrder", 400),
-        );
-        assert_code_and_status(
-            code_and_status(OpError::PartTooSmall(1)),
-            ("EntityTooSmall", 400),
-        );
-        assert_code_and_status(
-            code_and_status(not_implemented("x")),
-            ("NotImplemented", 501),
-        );
-        assert_code_and_status(
-            code_and_status(KeyError::NoSuchKey("k".into())),
-            ("KMS.NotFoundException", 400),
-        );
-        assert_code_and_status(
-            code_and_status(KeyError::Disabled("k".into())),
-            ("KMS.DisabledException", 400),
-        );
-        assert_code_and_status(
-            code_and_status(KeyError::Unavailable("x".into())),
-            ("ServiceUnavailable", 503),
-        );
-        assert_code_and_status(
-            code_and_status(KeyError::WrongCustomerKey),
+            s3_code_and_status(AccessError::Denied),
             ("AccessDenied", 403),
         );
         assert_code_and_status(
-            code_and_status(KeyError::CustomerKeyNeeded),
+            s3_code_and_status(AccessError::NoSuchBucket),
+            ("NoSuchBucket", 404),
+        );
+        assert_code_and_status(
+            s3_code_and_status(AccessError::QuotaExceeded(String::new())),
+            ("QuotaExceeded", 403),
+        );
+        assert_code_and_status(
+            s3_code_and_status(SourceError::Truncated),
+            ("IncompleteBody", 400),
+        );
+        assert_code_and_status(
+            s3_code_and_status(SourceError::Md5Mismatch),
+            ("BadDigest", 400),
+        );
+        assert_code_and_status(
+            s3_code_and_status(SourceError::ChecksumMismatch("crc32")),
+            ("BadDigest", 400),
+        );
+        assert_code_and_status(
+            s3_code_and_status(SourceError::SignatureMismatch),
+            ("XAmzContentSHA256Mismatch", 400),
+        );
+        assert_code_and_status(
+            s3_code_and_status(SourceError::TimedOut),
+            ("RequestTimeout", 400),
+        );
+        assert_code_and_status(
+            s3_code_and_status(WriteError::PreconditionFailed),
+            ("PreconditionFailed", 412),
+        );
+        assert_code_and_status(
+            s3_code_and_status(WriteError::DisksFull(String::new())),
+            ("InsufficientStorage", 507),
+        );
+        assert_code_and_status(
+            s3_code_and_status(WriteError::OutcomeUnknown),
+            ("InternalError", 500),
+        );
+        assert_code_and_status(
+            s3_code_and_status(WriteError::Overloaded),
+            ("SlowDown", 503),
+        );
+        assert_code_and_status(
+            s3_code_and_status(WriteError::Unavailable(String::new())),
+            ("ServiceUnavailable", 503),
+        );
+        assert_code_and_status(s3_code_and_status(ReadError::NoSuchKey), ("NoSuchKey", 404));
+        assert_code_and_status(
+            s3_code_and_status(ReadError::InvalidRange { size: 1 }),
+            ("InvalidRange", 416),
+        );
+        assert_code_and_status(
+            s3_code_and_status(ReadError::NoSuchPart),
+            ("InvalidPart", 400),
+        );
+        assert_code_and_status(
+            s3_code_and_status(ClusterRejection::BucketExists),
+            ("BucketAlreadyExists", 409),
+        );
+        assert_code_and_status(
+            s3_code_and_status(ClusterRejection::BucketOwnedByYou),
+            ("BucketAlreadyOwnedByYou", 409),
+        );
+        assert_code_and_status(
+            s3_code_and_status(OpError::BucketNotEmpty),
+            ("BucketNotEmpty", 409),
+        );
+        assert_code_and_status(
+            s3_code_and_status(OpError::InvalidPartOrder),
+            ("InvalidPartOrder", 400),
+        );
+        assert_code_and_status(
+            s3_code_and_status(OpError::PartTooSmall(1)),
+            ("EntityTooSmall", 400),
+        );
+        assert_code_and_status(
+            s3_code_and_status(not_implemented("x")),
+            ("NotImplemented", 501),
+        );
+        assert_code_and_status(
+            s3_code_and_status(KeyError::NoSuchKey("k".into())),
+            ("KMS.NotFoundException", 400),
+        );
+        assert_code_and_status(
+            s3_code_and_status(KeyError::Disabled("k".into())),
+            ("KMS.DisabledException", 400),
+        );
+        assert_code_and_status(
+            s3_code_and_status(KeyError::Unavailable("x".into())),
+            ("ServiceUnavailable", 503),
+        );
+        assert_code_and_status(
+            s3_code_and_status(KeyError::WrongCustomerKey),
+            ("AccessDenied", 403),
+        );
+        assert_code_and_status(
+            s3_code_and_status(KeyError::CustomerKeyNeeded),
             ("InvalidRequest", 400),
         );
         assert_code_and_status(
-            code_and_status(KeyError::NoMasterKey),
+            s3_code_and_status(KeyError::NoMasterKey),
             ("NotImplemented", 501),
         );
     }

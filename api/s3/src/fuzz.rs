@@ -11,7 +11,7 @@ use crate::body::expected::{self, ExpectedDigests, parse_trailer_checksum};
 use crate::body::form_file::FormFileScanner;
 use crate::query::{Query, percent_decode, percent_encode};
 use crate::request::form::ParsedForm;
-use crate::request::guard::{AdmittedRequest, admit};
+use crate::request::guard::{AdmittedRequest, admit_request};
 use crate::request::normalize::xml::normalize;
 use crate::request::signature::{RequestRules, SigV2, SignatureKind};
 use crate::request::{headers, normalize};
@@ -23,7 +23,7 @@ use hyper::http::request::Parts;
 use hyper::{Method, Request, Uri};
 use tenfour_ops::checksum::KINDS;
 use tenfour_ops::conditions::parse_etag;
-use tenfour_ops::listing::{encode_token, parse_token};
+use tenfour_ops::listing::{decode_continuation_token, encode_continuation_token};
 use tenfour_types::limits::{HEADERS_BYTES_MAX, PUT_BYTES_MAX};
 
 /// Number of split points at the start of a fuzz input. Each is one byte: an offset at which the
@@ -31,8 +31,8 @@ use tenfour_types::limits::{HEADERS_BYTES_MAX, PUT_BYTES_MAX};
 const SPLIT_POINT_COUNT: usize = 4;
 const HEADERS_MAX: usize = 64;
 const SECRET_KEY: &str = "secret";
-const DATE: &str = "20261123T000000Z";
-const SCOPE: &str = "20261123/us-east-1/s3/aws4_request";
+const AMZ_DATE: &str = "20261123T000000Z";
+const CREDENTIAL_SCOPE: &str = "20261123/us-east-1/s3/aws4_request";
 const SEED_SIGNATURE: &str = "00";
 
 type DecodeResult = Result<(Vec<u8>, Vec<(String, String)>), FramingError>;
@@ -42,32 +42,42 @@ pub fn chunked(bytes: &[u8]) -> bool {
     let Some((split_points, body)) = bytes.split_first_chunk::<SPLIT_POINT_COUNT>() else {
         return false;
     };
-    let decoders: [fn() -> AwsChunkedDecoder; 3] = [
+    let decoder_factories: [fn() -> AwsChunkedDecoder; 3] = [
         || AwsChunkedDecoder::new(None, false),
         || {
             AwsChunkedDecoder::new(
-                Some(ChunkVerifier::new(SECRET_KEY, DATE, SCOPE, SEED_SIGNATURE)),
+                Some(ChunkVerifier::new(
+                    SECRET_KEY,
+                    AMZ_DATE,
+                    CREDENTIAL_SCOPE,
+                    SEED_SIGNATURE,
+                )),
                 false,
             )
         },
         || {
             AwsChunkedDecoder::new(
-                Some(ChunkVerifier::new(SECRET_KEY, DATE, SCOPE, SEED_SIGNATURE)),
+                Some(ChunkVerifier::new(
+                    SECRET_KEY,
+                    AMZ_DATE,
+                    CREDENTIAL_SCOPE,
+                    SEED_SIGNATURE,
+                )),
                 true,
             )
         },
     ];
     let mut any_decoded = false;
-    for new_decoder in decoders {
-        let unsplit_result = decode(new_decoder(), body, &[]);
+    for new_decoder in decoder_factories {
+        let unsplit_result = decode_in_frames(new_decoder(), body, &[]);
         assert_eq!(
-            decode(new_decoder(), body, split_points),
+            decode_in_frames(new_decoder(), body, split_points),
             unsplit_result,
             "the result differs when the body is split at {split_points:?}"
         );
         any_decoded |= unsplit_result.is_ok();
     }
-    if let Ok((data, trailers)) = decode(AwsChunkedDecoder::new(None, false), body, &[]) {
+    if let Ok((data, trailers)) = decode_in_frames(AwsChunkedDecoder::new(None, false), body, &[]) {
         assert!(data.len() <= body.len());
         let trailer_lines: Vec<String> = trailers
             .iter()
@@ -86,7 +96,7 @@ pub fn chunked(bytes: &[u8]) -> bool {
         });
         reencoded_body.extend_from_slice(trailer_lines.join("\n").as_bytes());
         assert_eq!(
-            decode(
+            decode_in_frames(
                 AwsChunkedDecoder::new(None, false),
                 &reencoded_body,
                 split_points
@@ -103,7 +113,11 @@ pub fn chunked(bytes: &[u8]) -> bool {
     any_decoded
 }
 
-fn decode(mut decoder: AwsChunkedDecoder, body: &[u8], split_points: &[u8]) -> DecodeResult {
+fn decode_in_frames(
+    mut decoder: AwsChunkedDecoder,
+    body: &[u8],
+    split_points: &[u8],
+) -> DecodeResult {
     let mut frame_ends: Vec<usize> = split_points
         .iter()
         .map(|split_point| usize::from(*split_point) % (body.len() + 1))
@@ -137,12 +151,12 @@ pub fn request(bytes: &[u8]) -> bool {
         domain: domain(),
     };
     let [v2_disabled, v2_presigned_only, v2_enabled] = [SigV2::Off, SigV2::Presigned, SigV2::On]
-        .map(|sigv2| admit(&mut parts.clone(), &rules(sigv2)).ok());
+        .map(|sigv2| admit_request(&mut parts.clone(), &rules(sigv2)).ok());
     for admitted_request in [&v2_disabled, &v2_presigned_only, &v2_enabled]
         .into_iter()
         .flatten()
     {
-        check_admitted(&parts, admitted_request);
+        assert_admission_invariants(&parts, admitted_request);
     }
     let is_v2 = |admitted_request: &AdmittedRequest| {
         matches!(
@@ -182,15 +196,15 @@ fn parse_request_head(bytes: &[u8]) -> Option<Parts> {
     Some(request.into_parts().0)
 }
 
-fn check_admitted(parts: &Parts, admitted_request: &AdmittedRequest) {
+fn assert_admission_invariants(parts: &Parts, admitted_request: &AdmittedRequest) {
     let query = Query::parse(parts.uri.query());
     let has_parameter = |name: &str| query.as_ref().is_some_and(|query| query.has(name));
-    let signature_locations = [
+    let has_signature_by_location = [
         parts.headers.contains_key(AUTHORIZATION),
         has_parameter("X-Amz-Signature"),
         has_parameter("Signature"),
     ];
-    let signature_count = signature_locations
+    let signature_count = has_signature_by_location
         .into_iter()
         .filter(|is_present| *is_present)
         .count();
@@ -231,11 +245,14 @@ fn check_admitted(parts: &Parts, admitted_request: &AdmittedRequest) {
     let signed_headers = match &admitted_request.signature {
         SignatureKind::HeaderV4(header) => header.signed_headers.clone(),
         _ => {
-            let names = query
+            let signed_header_list = query
                 .as_ref()
                 .and_then(|query| query.get("X-Amz-SignedHeaders"))
                 .unwrap_or_default();
-            names.split(';').map(str::to_ascii_lowercase).collect()
+            signed_header_list
+                .split(';')
+                .map(str::to_ascii_lowercase)
+                .collect()
         }
     };
     assert!(signed_headers.iter().any(|name| name == "host"));
@@ -336,9 +353,9 @@ pub fn text(bytes: &[u8]) -> bool {
         Some(text)
     );
     let is_query = Query::parse(Some(text)).is_some();
-    let is_continuation_token = parse_token(text).is_some_and(|start_after| {
+    let is_continuation_token = decode_continuation_token(text).is_some_and(|start_after| {
         assert_eq!(
-            encode_token(&start_after),
+            encode_continuation_token(&start_after),
             text,
             "token encoding is not canonical"
         );
@@ -385,30 +402,30 @@ mod tests {
     /// Builds a fuzz input: four split points, then an `aws-chunked` body with signed chunks, and
     /// signed trailers if there are any.
     fn signed_fuzz_input(chunks: &[&[u8]], trailers: &str) -> Vec<u8> {
-        let signer = ChunkVerifier::new(SECRET_KEY, DATE, SCOPE, SEED_SIGNATURE);
+        let signer = ChunkVerifier::new(SECRET_KEY, AMZ_DATE, CREDENTIAL_SCOPE, SEED_SIGNATURE);
         let sign = |text: String| hex::encode(signer.key().sign(text.as_bytes()));
         let empty_hash = sha256_hex(b"");
-        let (mut body, mut previous_signature) = (vec![9, 90, 40, 200], SEED_SIGNATURE.to_owned());
+        let (mut input, mut previous_signature) = (vec![9, 90, 40, 200], SEED_SIGNATURE.to_owned());
         for chunk in chunks {
             let data_hash = sha256_hex(chunk);
             previous_signature = sign(format!(
-                "AWS4-HMAC-SHA256-PAYLOAD\n{DATE}\n{SCOPE}\n{previous_signature}\n{empty_hash}\n{data_hash}"
+                "AWS4-HMAC-SHA256-PAYLOAD\n{AMZ_DATE}\n{CREDENTIAL_SCOPE}\n{previous_signature}\n{empty_hash}\n{data_hash}"
             ));
-            body.extend(
+            input.extend(
                 format!("{:x};chunk-signature={previous_signature}\r\n", chunk.len()).bytes(),
             );
-            body.extend_from_slice(chunk);
-            body.extend_from_slice(if chunk.is_empty() { b"" } else { b"\r\n" });
+            input.extend_from_slice(chunk);
+            input.extend_from_slice(if chunk.is_empty() { b"" } else { b"\r\n" });
         }
         if !trailers.is_empty() {
             let trailers_hash = sha256_hex(trailers.as_bytes());
             let signature = sign(format!(
-                "AWS4-HMAC-SHA256-TRAILER\n{DATE}\n{SCOPE}\n{previous_signature}\n{trailers_hash}"
+                "AWS4-HMAC-SHA256-TRAILER\n{AMZ_DATE}\n{CREDENTIAL_SCOPE}\n{previous_signature}\n{trailers_hash}"
             ));
-            body.extend(format!("{trailers}x-amz-trailer-signature:{signature}\r\n").bytes());
+            input.extend(format!("{trailers}x-amz-trailer-signature:{signature}\r\n").bytes());
         }
-        body.extend_from_slice(b"\r\n");
-        body
+        input.extend_from_slice(b"\r\n");
+        input
     }
 
     #[test]
@@ -493,9 +510,9 @@ mod tests {
     fn form_file_is_independent_of_framing() {
         let part_prefix = "--x\r\nContent-Disposition: form-data; name=";
         let form_suffix = "\r\nContent-Type: a/b\r\n\r\n\r\n--\r\n--x--\r\n";
-        let form_with_file = |file: &str| {
+        let form_with_file = |file_disposition: &str| {
             format!(
-                "{part_prefix}\"key\"\r\n\r\na/${{filename}}\r\n{part_prefix}{file}{form_suffix}"
+                "{part_prefix}\"key\"\r\n\r\na/${{filename}}\r\n{part_prefix}{file_disposition}{form_suffix}"
             )
             .into_bytes()
         };
@@ -540,7 +557,7 @@ mod tests {
     fn text_encodings_are_canonical() {
         let seeds = [
             ("query", b"list-type=2&prefix=a%2Fb+c&acl&&x=1=2".to_vec()),
-            ("token", encode_token("photos/ä").into_bytes()),
+            ("token", encode_continuation_token("photos/ä").into_bytes()),
             ("etag", b"abababababababababababababababab-12".to_vec()),
             ("crc32", b"NSRBwg==".to_vec()),
             ("copy-range", b"bytes=0-9".to_vec()),

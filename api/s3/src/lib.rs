@@ -32,7 +32,7 @@ use std::time::Duration;
 use tenfour_api_rdma::token::TokenConfig;
 use tenfour_ops::audit::AuditLog;
 use tenfour_ops::audit::buckets::DELIVERY_INTERVAL;
-use tenfour_ops::counters::{Counters, RequestCounters};
+use tenfour_ops::counters::{GatewayCounters, RequestCounters};
 use tenfour_ops::trace::Tracer;
 
 /// Default maximum number of concurrent connections.
@@ -61,7 +61,7 @@ pub struct HttpConfig {
     /// TLS certificate and key. Without them, plain HTTP is served.
     pub tls: Option<TlsFiles>,
     /// Load balancers that are trusted to report client addresses; none by default.
-    pub proxies: TrustedProxies,
+    pub trusted_proxies: TrustedProxies,
     /// Settings for RDMA transfers that clients request with a token in an HTTP header; disabled by
     /// default.
     pub rdma_tokens: TokenConfig,
@@ -78,7 +78,7 @@ pub struct HttpConfig {
 
 impl HttpConfig {
     /// Makes the server count its requests and RDMA token transfers in the gateway's `counters`.
-    pub fn with_counters(mut self, counters: &Counters) -> Self {
+    pub fn with_counters(mut self, counters: &GatewayCounters) -> Self {
         self.request_counters = counters.requests.clone();
         self.rdma_tokens.counters = counters.rdma_tokens.clone();
         self
@@ -95,7 +95,7 @@ impl Default for HttpConfig {
             max_connections: DEFAULT_MAX_CONNECTIONS,
             shutdown_timeout: Duration::from_secs(20),
             tls: None,
-            proxies: TrustedProxies::default(),
+            trusted_proxies: TrustedProxies::default(),
             rdma_tokens: TokenConfig::default(),
             audit: AuditLog::default(),
             request_counters: Arc::default(),

@@ -40,7 +40,7 @@ impl Query {
             .map(|(name, value)| (name.as_str(), value.as_str()))
     }
 
-    pub fn count(&self) -> usize {
+    pub fn parameter_count(&self) -> usize {
         self.0.len()
     }
 

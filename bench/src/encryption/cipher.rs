@@ -21,19 +21,19 @@ const RUN_DURATION: Duration = Duration::from_millis(250);
 /// Single-core AES-256-GCM throughput.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct CipherThroughput {
-    pub(super) encrypt_rate: f64,
-    pub(super) decrypt_rate: f64,
+    pub(super) encrypt_bytes_per_second: f64,
+    pub(super) decrypt_bytes_per_second: f64,
     /// `None` if `openssl` is not installed.
-    pub(super) openssl_rate: Option<f64>,
+    pub(super) openssl_bytes_per_second: Option<f64>,
 }
 
 impl CipherThroughput {
     /// Takes about 1.5 s on one core.
     pub(super) fn measure() -> Result<Self> {
         Ok(Self {
-            encrypt_rate: measure_encrypt()?,
-            decrypt_rate: measure_decrypt()?,
-            openssl_rate: measure_openssl(),
+            encrypt_bytes_per_second: measure_encrypt()?,
+            decrypt_bytes_per_second: measure_decrypt()?,
+            openssl_bytes_per_second: measure_openssl(),
         })
     }
 }
@@ -54,10 +54,14 @@ fn measure_encrypt() -> Result<f64> {
     let (key, plaintext) = (DataKey::random(), vec![7; PACKAGE_PLAINTEXT_BYTES]);
     let mut stripe = vec![1; STRIPE_DATA_BYTES_MAX];
     measure_rate(|| {
-        let mut sealer = key.extent_encryptor(STRIPE_ID, 0);
+        let mut encryptor = key.extent_encryptor(STRIPE_ID, 0);
         let mut package_buffers = stripe.chunks_mut(PACKAGE_BYTES).peekable();
         while let Some(package_buffer) = package_buffers.next() {
-            sealer.seal_into(&plaintext, package_buffers.peek().is_none(), package_buffer);
+            encryptor.encrypt_package_into(
+                &plaintext,
+                package_buffers.peek().is_none(),
+                package_buffer,
+            );
         }
         black_box(&stripe);
         Ok(())
@@ -69,7 +73,7 @@ fn measure_decrypt() -> Result<f64> {
     let key = DataKey::random();
     let stripe = key
         .extent_encryptor(STRIPE_ID, 0)
-        .seal_all(&vec![7; STRIPE_PLAINTEXT_BYTES]);
+        .encrypt_extent(&vec![7; STRIPE_PLAINTEXT_BYTES]);
     let extent = Extent {
         stripe: STRIPE_ID,
         offset: 0,

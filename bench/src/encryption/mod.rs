@@ -10,7 +10,7 @@ mod report;
 
 use super::gateway::{BenchGateway, GatewayArguments};
 use super::load::{self, Measurement, ObjectSet, Operation};
-use super::processes::Processes;
+use super::processes::MeasuredProcesses;
 use super::transport::{Transport, Worker};
 use anyhow::{Context, Result, bail};
 use bytes::Bytes;
@@ -62,7 +62,7 @@ struct BucketLoad {
 struct OperationResults {
     operation: Operation,
     transport: String,
-    rounds: Vec<[Measurement; 2]>,
+    measurements_by_round: Vec<[Measurement; 2]>,
 }
 
 pub async fn run(arguments: EncryptionArguments) -> Result<()> {
@@ -84,38 +84,47 @@ pub async fn run(arguments: EncryptionArguments) -> Result<()> {
     let encrypted_gateway =
         plain_gateway.with_bucket(format!("{}-sse", plain_gateway.bucket_name()));
     enable_default_encryption(&encrypted_gateway.create_bucket_and_client().await?).await?;
-    let (mut results_by_transport, mut loads) = (Vec::new(), Vec::new());
+    let (mut results_by_transport, mut loads_by_transport) = (Vec::new(), Vec::new());
     let plain_transports = connect_transports(&plain_gateway, &arguments).await?;
-    for plain_and_encrypted in plain_transports
+    for transport_pair in plain_transports
         .into_iter()
         .zip(connect_transports(&encrypted_gateway, &arguments).await?)
     {
         let empty_results = |operation| OperationResults {
             operation,
-            transport: plain_and_encrypted.0.name.clone(),
-            rounds: Vec::new(),
+            transport: transport_pair.0.name.clone(),
+            measurements_by_round: Vec::new(),
         };
         results_by_transport.push([Operation::Put, Operation::Get].map(empty_results));
-        loads.push([
-            BucketLoad::warm_up(&plain_and_encrypted.0, &arguments).await?,
-            BucketLoad::warm_up(&plain_and_encrypted.1, &arguments).await?,
+        loads_by_transport.push([
+            BucketLoad::warm_up(&transport_pair.0, &arguments).await?,
+            BucketLoad::warm_up(&transport_pair.1, &arguments).await?,
         ]);
     }
-    let (progress_bar, mut cipher_rates) = (ProgressBar::new(arguments.rounds.into()), Vec::new());
-    for round in progress_bar.wrap_iter(0..arguments.rounds) {
-        for (results_by_transport, loads) in results_by_transport.iter_mut().zip(&mut loads) {
-            for row in results_by_transport {
-                row.rounds.push(
-                    run_alternating(loads, row.operation, round, &plain_gateway.processes).await?,
+    let (progress_bar, mut cipher_throughputs) =
+        (ProgressBar::new(arguments.rounds.into()), Vec::new());
+    for round_index in progress_bar.wrap_iter(0..arguments.rounds) {
+        for (transport_results, loads_by_transport) in
+            results_by_transport.iter_mut().zip(&mut loads_by_transport)
+        {
+            for operation_results in transport_results {
+                operation_results.measurements_by_round.push(
+                    run_alternating(
+                        loads_by_transport,
+                        operation_results.operation,
+                        round_index,
+                        &plain_gateway.processes,
+                    )
+                    .await?,
                 );
             }
         }
-        cipher_rates.push(tokio::task::spawn_blocking(CipherThroughput::measure).await??);
+        cipher_throughputs.push(tokio::task::spawn_blocking(CipherThroughput::measure).await??);
     }
     progress_bar.finish_and_clear();
     let report = report::Report::new(
         results_by_transport.as_flattened(),
-        &cipher_rates,
+        &cipher_throughputs,
         arguments.size,
     );
     report.print();
@@ -127,9 +136,9 @@ pub async fn run(arguments: EncryptionArguments) -> Result<()> {
 }
 
 async fn enable_default_encryption(bucket_client: &S3) -> Result<()> {
-    let configuration = Bytes::from_static(DEFAULT_ENCRYPTION_XML.as_bytes());
+    let configuration_xml = Bytes::from_static(DEFAULT_ENCRYPTION_XML.as_bytes());
     let result = bucket_client
-        .ask("PUT", None, &[("encryption", "")], &[], configuration)
+        .ask("PUT", None, &[("encryption", "")], &[], configuration_xml)
         .await;
     result.map(drop).with_context(|| {
         format!(
@@ -165,15 +174,19 @@ async fn connect_transports(
     arguments: &EncryptionArguments,
 ) -> Result<Vec<Transport>> {
     let mut transports = vec![Transport::http(gateway.create_bucket_and_client().await?)];
-    let buffer_requirements = (arguments.concurrency.into(), arguments.size.as_usize());
+    let buffer_count_and_size = (arguments.concurrency.into(), arguments.size.as_usize());
     for endpoint in gateway
         .rdma_endpoints
         .iter()
         .filter(|_| arguments.gateway.requests_rdma())
     {
-        let transport =
-            Transport::connect_native(gateway, endpoint, buffer_requirements, WireEncryption::Auto)
-                .await;
+        let transport = Transport::connect_native(
+            gateway,
+            endpoint,
+            buffer_count_and_size,
+            WireEncryption::Auto,
+        )
+        .await;
         transports.push(transport.with_context(|| format!("failed to connect to {endpoint}"))?);
     }
     Ok(transports)
@@ -184,10 +197,10 @@ async fn connect_transports(
 async fn run_alternating(
     [plain_load, encrypted_load]: &mut [BucketLoad; 2],
     operation: Operation,
-    round: u32,
-    processes: &Processes,
+    round_index: u32,
+    processes: &MeasuredProcesses,
 ) -> Result<[Measurement; 2]> {
-    if round.is_multiple_of(2) {
+    if round_index.is_multiple_of(2) {
         return Ok([
             plain_load.run(operation, processes).await?,
             encrypted_load.run(operation, processes).await?,
@@ -211,13 +224,18 @@ impl BucketLoad {
         let objects = objects.limited_to(STORED_BYTES_MAX);
         let mut load = Self {
             objects,
-            workers: transport.workers(arguments.concurrency.into()),
+            workers: transport.create_workers(arguments.concurrency.into()),
         };
-        load.run(Operation::Put, &Processes::default()).await?;
+        load.run(Operation::Put, &MeasuredProcesses::default())
+            .await?;
         Ok(load)
     }
 
-    async fn run(&mut self, operation: Operation, processes: &Processes) -> Result<Measurement> {
+    async fn run(
+        &mut self,
+        operation: Operation,
+        processes: &MeasuredProcesses,
+    ) -> Result<Measurement> {
         let workers = std::mem::take(&mut self.workers);
         let (measurement, workers) =
             load::run(operation, &self.objects, workers, RUN_DURATION, processes).await?;

@@ -38,26 +38,34 @@ struct ReportRow {
 }
 
 impl Report {
-    /// `rates` has one entry for each round.
+    /// `cipher_throughputs` has one entry for each round.
     pub(super) fn new(
-        rows: &[OperationResults],
-        rates: &[CipherThroughput],
-        size: ByteSize,
+        operation_results: &[OperationResults],
+        cipher_throughputs: &[CipherThroughput],
+        object_size: ByteSize,
     ) -> Self {
-        let openssl_rates: Option<Vec<f64>> = rates
+        let openssl_rates: Option<Vec<f64>> = cipher_throughputs
             .iter()
-            .map(|throughput| throughput.openssl_rate)
+            .map(|throughput| throughput.openssl_bytes_per_second)
             .collect();
         let openssl_rates = openssl_rates.as_deref();
         Self {
-            object_bytes: size.0,
-            encrypt_gb_per_s: median(rates.iter().map(|throughput| throughput.encrypt_rate / 1e9)),
-            decrypt_gb_per_s: median(rates.iter().map(|throughput| throughput.decrypt_rate / 1e9)),
+            object_bytes: object_size.0,
+            encrypt_gb_per_s: median(
+                cipher_throughputs
+                    .iter()
+                    .map(|throughput| throughput.encrypt_bytes_per_second / 1e9),
+            ),
+            decrypt_gb_per_s: median(
+                cipher_throughputs
+                    .iter()
+                    .map(|throughput| throughput.decrypt_bytes_per_second / 1e9),
+            ),
             openssl_gb_per_s: openssl_rates
-                .map(|rates| median(rates.iter().map(|rate| rate / 1e9))),
-            rows: rows
+                .map(|cipher_throughputs| median(cipher_throughputs.iter().map(|rate| rate / 1e9))),
+            rows: operation_results
                 .iter()
-                .map(|row| ReportRow::new(row, openssl_rates, size.0 as f64))
+                .map(|results| ReportRow::new(results, openssl_rates, object_size.0 as f64))
                 .collect(),
         }
     }
@@ -109,23 +117,28 @@ impl Report {
 }
 
 impl ReportRow {
-    fn new(row: &OperationResults, openssl_rates: Option<&[f64]>, object_bytes: f64) -> Self {
-        let median_of = |pair_index: usize, metric: &dyn Fn(&Measurement) -> f64| {
-            median(row.rounds.iter().map(|pair| metric(&pair[pair_index])))
+    fn new(results: &OperationResults, openssl_rates: Option<&[f64]>, object_bytes: f64) -> Self {
+        let median_of = |bucket_index: usize, metric: &dyn Fn(&Measurement) -> f64| {
+            median(
+                results
+                    .measurements_by_round
+                    .iter()
+                    .map(|pair| metric(&pair[bucket_index])),
+            )
         };
         let mb_per_s =
             |measurement: &Measurement| measurement.operations_per_second() * object_bytes / 1e6;
         let added_ms = || {
-            row.rounds
-                .iter()
-                .map(|[plain_measurement, encrypted_measurement]| {
+            results.measurements_by_round.iter().map(
+                |[plain_measurement, encrypted_measurement]| {
                     gateway_cpu_ms(encrypted_measurement) - gateway_cpu_ms(plain_measurement)
-                })
+                },
+            )
         };
         let openssl_ms = || Some(openssl_rates?.iter().map(|rate| object_bytes / rate * 1e3));
         Self {
-            operation: row.operation.name(),
-            transport: row.transport.clone(),
+            operation: results.operation.name(),
+            transport: results.transport.clone(),
             plain_mb_per_s: median_of(0, &mb_per_s),
             encrypted_mb_per_s: median_of(1, &mb_per_s),
             plain_ms: median_of(0, &gateway_cpu_ms),
@@ -144,8 +157,8 @@ impl ReportRow {
     }
 
     fn to_table_cells(&self) -> Vec<String> {
-        let decimals = if self.plain_ms < 10.0 { 3 } else { 1 };
-        let format_ms = |ms: f64| format!("{ms:.decimals$}");
+        let decimal_places = if self.plain_ms < 10.0 { 3 } else { 1 };
+        let format_ms = |ms: f64| format!("{ms:.decimal_places$}");
         vec![
             self.operation.to_owned(),
             self.transport.clone(),
@@ -166,12 +179,12 @@ impl ReportRow {
 /// the same work for both buckets, and would only add noise. If no process is known to be a gateway
 /// (as with `--pids`), counts all measured processes.
 fn gateway_cpu_ms(measurement: &Measurement) -> f64 {
-    let seconds = measurement
+    let cpu_seconds = measurement
         .server_cpu_by_role
         .get(GATEWAY_ROLE)
         .copied()
-        .unwrap_or_else(|| measurement.cpu_seconds());
-    seconds * 1e3 / measurement.successful_operation_count().max(1) as f64
+        .unwrap_or_else(|| measurement.total_server_cpu_seconds());
+    cpu_seconds * 1e3 / measurement.successful_operation_count().max(1) as f64
 }
 
 fn median(values: impl Iterator<Item = f64>) -> f64 {
@@ -211,19 +224,19 @@ mod tests {
     fn differences_and_ratios_are_taken_within_a_round() {
         // The machine is twice as slow in the second round. In the third, noise affects only the
         // plaintext load.
-        let rounds = [(125.0, 250.0), (250.0, 500.0), (500.0, 250.0)];
-        let rounds = rounds.map(|(plain_ms, encrypted_ms)| {
+        let plain_and_encrypted_ms = [(125.0, 250.0), (250.0, 500.0), (500.0, 250.0)];
+        let plain_and_encrypted_ms = plain_and_encrypted_ms.map(|(plain_ms, encrypted_ms)| {
             [
                 measurement_with_cpu(plain_ms),
                 measurement_with_cpu(encrypted_ms),
             ]
         });
-        let row = OperationResults {
+        let results = OperationResults {
             operation: Operation::Put,
             transport: "http".into(),
-            rounds: rounds.into(),
+            measurements_by_round: plain_and_encrypted_ms.into(),
         };
-        let report_row = ReportRow::new(&row, Some(&[4e6, 2e6, 4e6]), 1e6);
+        let report_row = ReportRow::new(&results, Some(&[4e6, 2e6, 4e6]), 1e6);
         assert_eq!(
             (
                 report_row.plain_ms,
@@ -241,7 +254,7 @@ mod tests {
             (Some(250.0), Some(0.5))
         );
         assert_eq!(
-            ReportRow::new(&row, None, 1e6).to_table_cells()[8..],
+            ReportRow::new(&results, None, 1e6).to_table_cells()[8..],
             ["-", "-"]
         );
     }

@@ -14,7 +14,7 @@ pub(super) struct AffinityGuard {
 impl AffinityGuard {
     /// Pins this thread to its first allowed core, and picks the second one for the peer process.
     /// Returns `None` if only one core is allowed.
-    pub(super) fn pin() -> Result<Option<Self>> {
+    pub(super) fn pin_current_thread() -> Result<Option<Self>> {
         let previous_affinity = sched_getaffinity(None)?;
         let mut allowed_cores = (0..CpuSet::MAX_CPU).filter(|cpu| previous_affinity.is_set(*cpu));
         let (Some(own_core), Some(peer_core)) = (allowed_cores.next(), allowed_cores.next()) else {
@@ -36,8 +36,8 @@ impl Drop for AffinityGuard {
 }
 
 /// Pins this thread to a core.
-pub(super) fn pin_to_core(core: usize) -> Result<()> {
+pub(super) fn pin_to_core(core_id: usize) -> Result<()> {
     let mut cpu_set = CpuSet::new();
-    cpu_set.set(core);
+    cpu_set.set(core_id);
     Ok(sched_setaffinity(None, &cpu_set)?)
 }

@@ -51,29 +51,29 @@ impl Measurement {
 }
 
 /// Measures every kind of operation at every size, for one transport and one polling mode.
-pub(super) async fn run(config: RunConfig) -> Result<Vec<Measurement>> {
-    let mut bench = Bench::start(config).await?;
+pub(super) async fn measure_all(config: RunConfig) -> Result<Vec<Measurement>> {
+    let mut session = BenchSession::start(config).await?;
     let mut measurements = Vec::new();
-    for size in &bench.config.sizes {
+    for size in &session.config.sizes {
         for kind in OperationKind::ALL
             .into_iter()
             .filter(|kind| kind.supports_size(*size))
         {
             measurements.push(
-                bench.measure(kind, *size).await.with_context(|| {
+                session.measure(kind, *size).await.with_context(|| {
                     format!("failed to measure {} with size {size}", kind.name())
                 })?,
             );
         }
     }
-    bench.connection.close().await;
-    timeout(PEER_TIMEOUT.scaled(), bench.peer_process.wait())
+    session.connection.close().await;
+    timeout(PEER_TIMEOUT.scaled(), session.peer_process.wait())
         .await
         .context("timed out waiting for the benchmark's peer process to exit")??;
     Ok(measurements)
 }
 
-struct Bench {
+struct BenchSession {
     config: RunConfig,
     domain: Domain,
     connection: Connection,
@@ -87,13 +87,13 @@ struct Bench {
     _affinity_guard: Option<AffinityGuard>,
 }
 
-impl Bench {
+impl BenchSession {
     async fn start(config: RunConfig) -> Result<Self> {
-        let dir = tempfile::tempdir()?;
+        let socket_dir = tempfile::tempdir()?;
         let affinity_guard = if config.mode == PollMode::Event {
             None
         } else {
-            AffinityGuard::pin()?
+            AffinityGuard::pin_current_thread()?
         };
         let key_bytes: [u8; 32] = rand::random();
         let uses_legacy_records = config.encryption == Encryption::Legacy;
@@ -108,7 +108,9 @@ impl Bench {
             ClusterKey::from_bytes(key_bytes),
             wire_encryption,
         )?;
-        let mut listener = domain.listen(&listen_endpoint(&config, dir.path())).await?;
+        let mut listener = domain
+            .listen(&listen_endpoint(&config, socket_dir.path()))
+            .await?;
         let peer_process = spawn_peer(
             &listener.local_endpoint(),
             config.mode,
@@ -130,22 +132,22 @@ impl Bench {
         let Received::Message(setup_message) = connection.recv().await? else {
             bail!("the first message from the benchmark's peer process is not a setup message")
         };
-        let regions = setup_message.split_at_checked(ENCODED_REMOTE_BYTES);
-        let regions = regions.and_then(|(writable, readable)| {
+        let setup_halves = setup_message.split_at_checked(ENCODED_REMOTE_BYTES);
+        let setup_halves = setup_halves.and_then(|(writable, readable)| {
             Some((decode_remote(writable)?, decode_remote(readable)?))
         });
-        let regions =
-            regions.context("malformed setup message from the benchmark's peer process")?;
-        let source_buffer = lease_region_buffer(&domain).await?.freeze();
+        let setup_halves =
+            setup_halves.context("malformed setup message from the benchmark's peer process")?;
+        let send_buffer = lease_region_buffer(&domain).await?.freeze();
         Ok(Self {
             config,
             domain,
             connection,
             peer_process,
-            send_buffer: source_buffer,
-            peer_regions: regions,
+            send_buffer,
+            peer_regions: setup_halves,
             _local_region: local_region,
-            _socket_dir: dir,
+            _socket_dir: socket_dir,
             _affinity_guard: affinity_guard,
         })
     }
@@ -172,7 +174,7 @@ impl Bench {
             driver.run_one().await?;
         }
         let mut latency_ns = Histogram::new(3)?;
-        let initial_cpu_seconds = self.cpu_seconds()?;
+        let initial_cpu_seconds = self.combined_cpu_seconds()?;
         let start_time = Instant::now();
         while start_time.elapsed() < duration {
             let operation_start = Instant::now();
@@ -181,7 +183,7 @@ impl Bench {
                 operation_start.elapsed().as_nanos() as u64 / kind.operations_per_sample(),
             )?;
         }
-        let cpu_seconds = self.cpu_seconds()? - initial_cpu_seconds;
+        let cpu_seconds = self.combined_cpu_seconds()? - initial_cpu_seconds;
         let operations_per_second = if kind.measures_throughput() {
             Some(measure_throughput(duration, &mut driver).await?)
         } else {
@@ -201,7 +203,7 @@ impl Bench {
     }
 
     /// Returns the combined CPU time of both processes.
-    fn cpu_seconds(&self) -> Result<f64> {
+    fn combined_cpu_seconds(&self) -> Result<f64> {
         let peer_pid = self
             .peer_process
             .id()
@@ -216,7 +218,7 @@ async fn measure_throughput(duration: Duration, driver: &mut Driver) -> Result<f
     let mut operation_count = 0;
     while start_time.elapsed() < duration {
         for _ in 0..OPERATIONS_PER_CLOCK_CHECK {
-            driver.post().await?;
+            driver.post_next().await?;
         }
         operation_count += OPERATIONS_PER_CLOCK_CHECK;
     }

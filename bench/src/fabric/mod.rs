@@ -123,7 +123,7 @@ pub async fn run(arguments: FabricBenchArguments) -> Result<()> {
             ByteSize(OPERATION_BYTES_MAX)
         );
     }
-    let mut rows = Vec::new();
+    let mut all_measurements = Vec::new();
     for provider in providers {
         for (encryption, mode) in variants_to_measure(provider, arguments.spin) {
             let config = RunConfig {
@@ -137,9 +137,9 @@ pub async fn run(arguments: FabricBenchArguments) -> Result<()> {
             };
             // Run in a spawned task, because the runtime wakes a task faster than it wakes the
             // future passed to `block_on`.
-            let measurements = tokio::spawn(measure::run(config)).await?;
+            let measurements = tokio::spawn(measure::measure_all(config)).await?;
             let transport_name = transport_label(provider, encryption);
-            rows.extend(measurements.with_context(|| {
+            all_measurements.extend(measurements.with_context(|| {
                 format!(
                     "the benchmark failed for {transport_name} in {} mode",
                     mode.name()
@@ -148,11 +148,14 @@ pub async fn run(arguments: FabricBenchArguments) -> Result<()> {
             eprintln!("{transport_name}, {}: done", mode.name());
         }
     }
-    print_results(&rows);
+    print_results(&all_measurements);
     if let Some(path) = &arguments.json {
-        let rows: Vec<_> = rows.iter().map(to_json).collect();
-        std::fs::write(path, serde_json::to_vec_pretty(&json!({ "rows": rows }))?)
-            .with_context(|| format!("failed to write {}", path.display()))?;
+        let all_measurements: Vec<_> = all_measurements.iter().map(to_json).collect();
+        std::fs::write(
+            path,
+            serde_json::to_vec_pretty(&json!({ "rows": all_measurements }))?,
+        )
+        .with_context(|| format!("failed to write {}", path.display()))?;
     }
     Ok(())
 }
@@ -229,30 +232,33 @@ fn open_domain(
     Ok(Domain::open(config)?)
 }
 
-fn listen_endpoint(config: &RunConfig, dir: &std::path::Path) -> Endpoint {
+fn listen_endpoint(config: &RunConfig, socket_dir: &std::path::Path) -> Endpoint {
     let address = SocketAddr::new(config.listen_ip, 0);
     match config.provider {
-        Provider::Shm => Endpoint::Shm(dir.join("bench.sock")),
+        Provider::Shm => Endpoint::Shm(socket_dir.join("bench.sock")),
         Provider::Tcp => Endpoint::Tcp(address),
         Provider::Verbs => Endpoint::Verbs(address),
     }
 }
 
-fn print_results(rows: &[Measurement]) {
-    let format_row = |row: &Measurement| {
+fn print_results(measurements: &[Measurement]) {
+    let format_row = |measurement: &Measurement| {
         vec![
-            transport_label(row.provider, row.encryption),
-            row.mode.name().to_owned(),
-            row.kind.name().to_owned(),
-            row.size.to_string(),
-            format!("{:.2}", row.quantile_us(0.5)),
-            format!("{:.2}", row.quantile_us(0.99)),
-            format!("{:.2}", row.quantile_us(0.999)),
-            format!("{:.2}", row.cpu_us_per_operation()),
-            row.operations_per_second.map_or("-".to_owned(), |rate| {
-                format!("{:.0}", rate * row.size.0 as f64 / 1e6)
-            }),
-            row.operations_per_second
+            transport_label(measurement.provider, measurement.encryption),
+            measurement.mode.name().to_owned(),
+            measurement.kind.name().to_owned(),
+            measurement.size.to_string(),
+            format!("{:.2}", measurement.quantile_us(0.5)),
+            format!("{:.2}", measurement.quantile_us(0.99)),
+            format!("{:.2}", measurement.quantile_us(0.999)),
+            format!("{:.2}", measurement.cpu_us_per_operation()),
+            measurement
+                .operations_per_second
+                .map_or("-".to_owned(), |rate| {
+                    format!("{:.0}", rate * measurement.size.0 as f64 / 1e6)
+                }),
+            measurement
+                .operations_per_second
                 .map_or("-".to_owned(), |rate| format!("{rate:.0}")),
         ]
     };
@@ -268,7 +274,10 @@ fn print_results(rows: &[Measurement]) {
         "MB/s",
         "ops/s",
     ];
-    table::print(&header, &rows.iter().map(format_row).collect::<Vec<_>>());
+    table::print(
+        &header,
+        &measurements.iter().map(format_row).collect::<Vec<_>>(),
+    );
     println!(
         "\n  Latency of WRITE and READ: from posting the operation to its completion.\n  Latency \
          of WRITE+imm and SEND: half of the round trip.\n  Latency of grant: one full cycle, in \
@@ -279,20 +288,20 @@ fn print_results(rows: &[Measurement]) {
     );
 }
 
-fn to_json(row: &Measurement) -> serde_json::Value {
+fn to_json(measurement: &Measurement) -> serde_json::Value {
     json!({
-        "fabric": row.provider.to_string(),
-        "encrypted": row.encryption != Encryption::None,
-        "legacy_records": row.encryption == Encryption::Legacy,
-        "mode": row.mode.name(),
-        "operation": row.kind.name(),
-        "bytes": row.size.0,
-        "samples": row.latency_ns.len(),
-        "p50_us": row.quantile_us(0.5),
-        "p99_us": row.quantile_us(0.99),
-        "p999_us": row.quantile_us(0.999),
-        "cpu_us_per_operation": row.cpu_us_per_operation(),
-        "operations_per_second": row.operations_per_second,
-        "mb_per_s": row.operations_per_second.map(|rate| rate * row.size.0 as f64 / 1e6),
+        "fabric": measurement.provider.to_string(),
+        "encrypted": measurement.encryption != Encryption::None,
+        "legacy_records": measurement.encryption == Encryption::Legacy,
+        "mode": measurement.mode.name(),
+        "operation": measurement.kind.name(),
+        "bytes": measurement.size.0,
+        "samples": measurement.latency_ns.len(),
+        "p50_us": measurement.quantile_us(0.5),
+        "p99_us": measurement.quantile_us(0.99),
+        "p999_us": measurement.quantile_us(0.999),
+        "cpu_us_per_operation": measurement.cpu_us_per_operation(),
+        "operations_per_second": measurement.operations_per_second,
+        "mb_per_s": measurement.operations_per_second.map(|rate| rate * measurement.size.0 as f64 / 1e6),
     })
 }

@@ -49,14 +49,15 @@ pub struct PeerArguments {
 
 /// Connects, and serves requests until the other end closes the connection.
 pub async fn run(arguments: PeerArguments) -> Result<()> {
-    tokio::spawn(serve(arguments)).await?
+    tokio::spawn(connect_and_serve(arguments)).await?
 }
 
-async fn serve(arguments: PeerArguments) -> Result<()> {
+async fn connect_and_serve(arguments: PeerArguments) -> Result<()> {
     arguments.cpu.map(super::cores::pin_to_core).transpose()?;
     tenfour_rdma::handshake::use_legacy_records(arguments.legacy_records);
     let endpoint: Endpoint = arguments.at.parse()?;
-    let key = std::env::var(KEY_ENV_VAR).with_context(|| format!("{KEY_ENV_VAR} is not set"))?;
+    let key_hex =
+        std::env::var(KEY_ENV_VAR).with_context(|| format!("{KEY_ENV_VAR} is not set"))?;
     // The measuring process decides whether the connection is encrypted.
     let (spin_duration, encryption) = (
         Duration::from_micros(arguments.spin_us),
@@ -65,15 +66,19 @@ async fn serve(arguments: PeerArguments) -> Result<()> {
     let domain = open_domain(
         endpoint.provider(),
         spin_duration,
-        ClusterKey::from_hex(&key)?,
+        ClusterKey::from_hex(&key_hex)?,
         encryption,
     )?;
     let connection = domain.connect(&endpoint, ConnectOptions::default()).await?;
     let write_region = lease_region_buffer(&domain).await?;
     let length = write_region.len();
     let write_region = connection.grant_write(write_region, 0..length, GRANT_TTL)?;
-    let source = lease_region_buffer(&domain).await?.freeze();
-    let read_grant = connection.grant_read(source.clone(), 0..source.len(), GRANT_TTL)?;
+    let echo_payload_buffer = lease_region_buffer(&domain).await?.freeze();
+    let read_grant = connection.grant_read(
+        echo_payload_buffer.clone(),
+        0..echo_payload_buffer.len(),
+        GRANT_TTL,
+    )?;
     connection
         .send(
             [
@@ -90,13 +95,13 @@ async fn serve(arguments: PeerArguments) -> Result<()> {
              message"
         )
     };
-    let remote_region = decode_remote(&setup_message)
+    let measuring_process_region = decode_remote(&setup_message)
         .context("malformed setup message from the measuring process")?;
     let mut peer = Peer {
         domain,
         connection,
-        echo_payload_buffer: source,
-        measuring_process_region: remote_region,
+        echo_payload_buffer,
+        measuring_process_region,
         pending_grant: None,
     };
     while let Ok(received) = peer.connection.recv().await {

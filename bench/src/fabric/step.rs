@@ -84,8 +84,8 @@ impl Driver {
         config: &RunConfig,
         domain: &Domain,
         connection: &Connection,
-        source: &Frozen,
-        (write_region, read_region): (Remote, Remote),
+        source_buffer: &Frozen,
+        (peer_writable_region, peer_readable_region): (Remote, Remote),
     ) -> Result<Self> {
         let mut free_read_buffers = Vec::new();
         while kind == OperationKind::Read && free_read_buffers.len() < config.queue_depth {
@@ -103,11 +103,11 @@ impl Driver {
             kind,
             queue_depth: config.queue_depth,
             connection: connection.clone(),
-            write_payload: source
+            write_payload: source_buffer
                 .slice(0..size.as_usize())
                 .context("the operation size exceeds the source buffer")?,
-            peer_writable_region: write_region,
-            peer_readable_region: read_region
+            peer_writable_region,
+            peer_readable_region: peer_readable_region
                 .subrange(0, size.0 as u32)
                 .context("the operation size exceeds the peer's readable region")?,
             ping_message: build_message(PING),
@@ -167,11 +167,11 @@ impl Driver {
         let Received::Message(grant_message) = self.connection.recv().await? else {
             bail!("the benchmark's peer process did not respond with a memory access grant")
         };
-        let remote = decode_remote(&grant_message)
+        let granted_region = decode_remote(&grant_message)
             .context("malformed memory access grant from the benchmark's peer process")?;
         let write_completion = self
             .connection
-            .post_write(self.write_payload.clone(), remote, Some(9))
+            .post_write(self.write_payload.clone(), granted_region, Some(9))
             .await?;
         let acknowledgement = self.connection.recv().await?;
         drop((send_completion, write_completion));
@@ -182,7 +182,7 @@ impl Driver {
     }
 
     /// Waits until fewer than `queue_depth` operations are outstanding, and then posts another.
-    pub(super) async fn post(&mut self) -> Result<()> {
+    pub(super) async fn post_next(&mut self) -> Result<()> {
         if self.kind == OperationKind::Read {
             let buffer = match self.free_read_buffers.pop() {
                 Some(buffer) => buffer,

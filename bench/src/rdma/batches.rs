@@ -2,7 +2,7 @@
 //! Compares the servers' CPU time per object with that of unbatched requests over the same
 //! protocol.
 
-use super::{Bench, RdmaArguments, Row};
+use super::{BenchContext, RdmaArguments, Row};
 use crate::load::{ObjectSet, Operation};
 use anyhow::Result;
 use serde::Serialize;
@@ -20,19 +20,19 @@ const GOAL_BATCH_SIZE_AND_CONCURRENCY: (u16, usize) = (256, 16);
 const CPU_RATIO_GOALS: [(u64, f64); 2] = [(4 << 10, 0.25), (100 << 10, 0.5)];
 
 /// Returns the registered memory that all batches in flight need.
-pub(super) fn buffer_bytes(arguments: &RdmaArguments) -> usize {
+pub(super) fn batch_buffer_bytes(arguments: &RdmaArguments) -> usize {
     let sizes = arguments
         .sizes
         .iter()
         .filter(|size| **size <= BATCHED_OBJECT_SIZE_MAX);
-    let max_bytes = sizes.max().map_or(0, |size| size.as_usize());
-    BATCHES_IN_FLIGHT * usize::from(arguments.batch) * max_bytes
+    let max_object_bytes = sizes.max().map_or(0, |size| size.as_usize());
+    BATCHES_IN_FLIGHT * usize::from(arguments.batch) * max_object_bytes
 }
 
 /// Measures `operations` in batches. In the returned rows, one operation is a whole batch. Batched
 /// GETs read `objects`, the same set as the unbatched GETs.
 pub(super) async fn measure(
-    bench: &Bench<'_>,
+    bench: &BenchContext<'_>,
     operations: &[Operation],
     size: ByteSize,
     objects: &ObjectSet,
@@ -42,7 +42,7 @@ pub(super) async fn measure(
         return Ok(rows);
     }
     // Skip the first transport, HTTP, which does not support batches.
-    let native_bench = Bench {
+    let native_bench = BenchContext {
         transports: &bench.transports[1..],
         ..*bench
     };
@@ -55,7 +55,7 @@ pub(super) async fn measure(
         };
         rows.extend(
             native_bench
-                .measure(operation, size, BATCHES_IN_FLIGHT, &objects)
+                .measure_each_transport(operation, size, BATCHES_IN_FLIGHT, &objects)
                 .await?,
         );
         eprintln!("{} {size} in batches: done", operation.name());
@@ -86,13 +86,13 @@ pub(super) struct BatchComparison {
     aim: Option<f64>,
 }
 
-pub(super) fn compare(
+pub(super) fn compare_with_unbatched(
     batch_rows: &[Row],
     single_rows: &[Row],
-    objects_per_batch: u16,
+    batch_size: u16,
 ) -> Vec<BatchComparison> {
-    let per_object = |per_batch: f64| per_batch / f64::from(objects_per_batch);
-    let server_cpu_us = |row: &Row| row.us_per_op(row.measurement.cpu_seconds());
+    let per_object = |per_batch: f64| per_batch / f64::from(batch_size);
+    let server_cpu_us = |row: &Row| row.us_per_op(row.measurement.total_server_cpu_seconds());
     let compare_row = |row: &Row| {
         let candidates = single_rows.iter().filter(|single_row| {
             (single_row.operation, single_row.size, &single_row.transport)
@@ -100,61 +100,63 @@ pub(super) fn compare(
         });
         let single_row = candidates.max_by_key(|single_row| single_row.concurrency)?;
         let has_goal = row.operation == Operation::Get
-            && (objects_per_batch, single_row.concurrency) == GOAL_BATCH_SIZE_AND_CONCURRENCY;
+            && (batch_size, single_row.concurrency) == GOAL_BATCH_SIZE_AND_CONCURRENCY;
         let goal = CPU_RATIO_GOALS
             .iter()
             .find(|(bytes, _)| has_goal && *bytes == row.size.0);
         let roles = row.measurement.server_cpu_by_role.keys();
-        let (batch_us, single_us) = (per_object(server_cpu_us(row)), server_cpu_us(single_row));
+        let (batched_cpu_us, single_cpu_us) =
+            (per_object(server_cpu_us(row)), server_cpu_us(single_row));
         Some(BatchComparison {
             operation: row.operation.name(),
             object_bytes: row.size.0,
             over: row.transport.clone(),
-            batch: objects_per_batch,
+            batch: batch_size,
             failures: row.measurement.failure_count,
-            objects_per_second: row.measurement.operations_per_second()
-                * f64::from(objects_per_batch),
+            objects_per_second: row.measurement.operations_per_second() * f64::from(batch_size),
             batch_p50_us: row.measurement.quantile_us(0.5),
             cached_percent: row.cache_hit_percent().map(per_object),
             client_cpu_us: per_object(row.client_cpu_us()),
-            server_cpu_us: batch_us,
+            server_cpu_us: batched_cpu_us,
             server_cpu_us_by_role: roles
                 .map(|role| (role.clone(), per_object(row.role_cpu_us(role))))
                 .collect(),
             single_concurrency: single_row.concurrency,
-            single_server_cpu_us: single_us,
-            ratio: (single_us > 0.0).then(|| batch_us / single_us),
+            single_server_cpu_us: single_cpu_us,
+            ratio: (single_cpu_us > 0.0).then(|| batched_cpu_us / single_cpu_us),
             aim: goal.map(|(_, ratio)| *ratio),
         })
     };
     batch_rows.iter().filter_map(compare_row).collect()
 }
 
-pub(super) fn print(comparisons: &[BatchComparison]) {
+pub(super) fn print_comparisons(comparisons: &[BatchComparison]) {
     let Some(first_comparison) = comparisons.first() else {
         return;
     };
-    let format_row = |row: &BatchComparison| {
-        let roles = row.server_cpu_us_by_role.iter();
-        let roles: Vec<_> = roles.map(|(role, us)| format!("{role} {us:.1}")).collect();
-        let verdict = row.aim.zip(row.ratio).map(|(aim, ratio)| {
-            format!("≤ {aim}: {}", if ratio <= aim { "met" } else { "missed" })
+    let format_row = |comparison: &BatchComparison| {
+        let roles = comparison.server_cpu_us_by_role.iter();
+        let role_cells: Vec<_> = roles.map(|(role, us)| format!("{role} {us:.1}")).collect();
+        let goal_cell = comparison.aim.zip(comparison.ratio).map(|(goal, ratio)| {
+            format!("≤ {goal}: {}", if ratio <= goal { "met" } else { "missed" })
         });
         let optional_cells = [
-            row.ratio.map(|ratio| format!("{ratio:.2}")),
-            verdict,
-            row.cached_percent.map(|percent| format!("{percent:.0}")),
+            comparison.ratio.map(|ratio| format!("{ratio:.2}")),
+            goal_cell,
+            comparison
+                .cached_percent
+                .map(|percent| format!("{percent:.0}")),
         ];
         let cells = [
-            row.operation.to_owned(),
-            ByteSize(row.object_bytes).to_string(),
-            row.over.clone(),
-            format!("{:.0}", row.objects_per_second),
-            format!("{:.1}", row.batch_p50_us / 1e3),
-            format!("{:.1}", row.client_cpu_us),
-            format!("{:.1}", row.server_cpu_us),
-            roles.join(", "),
-            format!("{:.1}", row.single_server_cpu_us),
+            comparison.operation.to_owned(),
+            ByteSize(comparison.object_bytes).to_string(),
+            comparison.over.clone(),
+            format!("{:.0}", comparison.objects_per_second),
+            format!("{:.1}", comparison.batch_p50_us / 1e3),
+            format!("{:.1}", comparison.client_cpu_us),
+            format!("{:.1}", comparison.server_cpu_us),
+            role_cells.join(", "),
+            format!("{:.1}", comparison.single_server_cpu_us),
         ];
         let optional_cells = optional_cells.map(|cell| cell.unwrap_or_else(|| "–".to_owned()));
         cells.into_iter().chain(optional_cells).collect()

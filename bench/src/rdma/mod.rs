@@ -16,7 +16,7 @@ mod report;
 
 use super::gateway::{BenchGateway, GatewayArguments};
 use super::load::{self, Length, Measurement, ObjectSet, Operation};
-use super::processes::{GATEWAY_ROLE, Processes};
+use super::processes::{GATEWAY_ROLE, MeasuredProcesses};
 use super::transport::{HTTP_TRANSPORT_NAME, Transport};
 use anyhow::{Context, Result, bail};
 use std::path::PathBuf;
@@ -93,7 +93,7 @@ struct Row {
     concurrency: usize,
     measurement: Measurement,
     /// Increase of the gateways' counters during the measurement.
-    counters: Counters,
+    counter_increases: Counters,
 }
 
 pub async fn run(arguments: RdmaArguments) -> Result<()> {
@@ -116,18 +116,18 @@ pub async fn run(arguments: RdmaArguments) -> Result<()> {
     let gateway = BenchGateway::resolve(&arguments.gateway)?;
     gateway.require_rdma()?;
     if let Some(object_size) = arguments.open {
-        let arguments = open::OpenArguments {
+        let open_arguments = open::OpenArguments {
             object_size,
-            sizes: &arguments.sizes,
-            in_flight: arguments.max_concurrency(),
+            range_sizes: &arguments.sizes,
+            concurrency: arguments.max_concurrency(),
             seconds: arguments.seconds,
-            rounds: arguments.rounds,
-            json: arguments.json.as_deref(),
+            round_count: arguments.rounds,
+            json_path: arguments.json.as_deref(),
         };
-        return open::run(&arguments, &gateway).await;
+        return open::run(&open_arguments, &gateway).await;
     }
     let transports = connect_transports(&arguments, &gateway).await?;
-    let bench = Bench {
+    let bench = BenchContext {
         arguments: &arguments,
         gateway: &gateway,
         transports: &transports,
@@ -148,7 +148,7 @@ pub async fn run(arguments: RdmaArguments) -> Result<()> {
             for &operation in operations {
                 rows.extend(
                     bench
-                        .measure(operation, *size, concurrency, &objects)
+                        .measure_each_transport(operation, *size, concurrency, &objects)
                         .await?,
                 );
                 eprintln!("{} {size} ×{concurrency}: done", operation.name());
@@ -163,8 +163,8 @@ pub async fn run(arguments: RdmaArguments) -> Result<()> {
         }
     }
     report::print(&rows, &gateway.processes);
-    let comparisons = batches::compare(&batch_rows, &rows, arguments.batch);
-    batches::print(&comparisons);
+    let comparisons = batches::compare_with_unbatched(&batch_rows, &rows, arguments.batch);
+    batches::print_comparisons(&comparisons);
     if let Some(path) = &arguments.json {
         let mut document = report::to_json(&rows);
         document["batches"] = serde_json::to_value(&comparisons)?;
@@ -195,7 +195,7 @@ async fn connect_transports(
     let max_size = arguments.sizes.iter().max().copied().unwrap_or_default();
     let buffer_bytes = max_size
         .as_usize()
-        .max(batches::buffer_bytes(arguments).div_ceil(max_concurrency));
+        .max(batches::batch_buffer_bytes(arguments).div_ceil(max_concurrency));
     for endpoint in &gateway.rdma_endpoints {
         let initial_transport_count = transports.len();
         // Over TCP, try both plaintext and encrypted connections. One may fail: older gateways
@@ -233,13 +233,13 @@ async fn connect_transports(
     }
 }
 
-struct Bench<'a> {
+struct BenchContext<'a> {
     arguments: &'a RdmaArguments,
     gateway: &'a BenchGateway,
     transports: &'a [Transport],
 }
 
-impl Bench<'_> {
+impl BenchContext<'_> {
     /// Stores the objects over HTTP, and reads each twice, because the gateway's cache admits data
     /// on its second read.
     async fn prepare_data_set(&self, objects: &ObjectSet, concurrency: usize) -> Result<()> {
@@ -248,7 +248,10 @@ impl Bench<'_> {
             .first()
             .context("no transport is connected")?;
         for operation in [Operation::Put, Operation::Get, Operation::Get] {
-            let (workers, processes) = (transport.workers(concurrency), Processes::default());
+            let (workers, processes) = (
+                transport.create_workers(concurrency),
+                MeasuredProcesses::default(),
+            );
             let (measurement, _) =
                 load::run(operation, objects, workers, Length::OnePass, &processes).await?;
             if let Some(failure) = measurement.first_failure {
@@ -258,27 +261,27 @@ impl Bench<'_> {
         Ok(())
     }
 
-    async fn measure(
+    async fn measure_each_transport(
         &self,
         operation: Operation,
         size: ByteSize,
         concurrency: usize,
         objects: &ObjectSet,
     ) -> Result<Vec<Row>> {
-        let rounds = self.arguments.rounds;
-        let slice_duration = Duration::from_secs(self.arguments.seconds) / rounds;
+        let round_count = self.arguments.rounds;
+        let slice_duration = Duration::from_secs(self.arguments.seconds) / round_count;
         let mut rows = Vec::new();
-        let mut workers = Vec::new();
+        let mut workers_by_transport = Vec::new();
         for transport in self.transports {
             let (_, warmed_up_workers) = load::run(
                 operation,
                 objects,
-                transport.workers(concurrency),
+                transport.create_workers(concurrency),
                 WARM_UP_DURATION,
-                &Processes::default(),
+                &MeasuredProcesses::default(),
             )
             .await?;
-            workers.push(warmed_up_workers);
+            workers_by_transport.push(warmed_up_workers);
             let (transport_name, measurement, counters) = (
                 transport.name.clone(),
                 Measurement::empty()?,
@@ -290,17 +293,19 @@ impl Bench<'_> {
                 size,
                 concurrency,
                 measurement,
-                counters,
+                counter_increases: counters,
             });
         }
-        for round in 0..rounds as usize {
-            for index in round_order(round, self.transports.len()) {
-                let (Some(row), Some(workers)) = (rows.get_mut(index), workers.get_mut(index))
-                else {
+        for round_index in 0..round_count as usize {
+            for transport_index in round_order(round_index, self.transports.len()) {
+                let (Some(row), Some(workers_by_transport)) = (
+                    rows.get_mut(transport_index),
+                    workers_by_transport.get_mut(transport_index),
+                ) else {
                     continue;
                 };
                 let initial_counters = self.gateway.read_counter_totals().await?;
-                let slice_workers = std::mem::take(workers);
+                let slice_workers = std::mem::take(workers_by_transport);
                 let (measurement, idle_workers) = load::run(
                     operation,
                     objects,
@@ -309,10 +314,10 @@ impl Bench<'_> {
                     &self.gateway.processes,
                 )
                 .await?;
-                *workers = idle_workers;
+                *workers_by_transport = idle_workers;
                 row.measurement.merge(measurement)?;
-                counters::add_delta(
-                    &mut row.counters,
+                counters::add_counter_increases(
+                    &mut row.counter_increases,
                     &initial_counters,
                     &self.gateway.read_counter_totals().await?,
                 );
@@ -324,9 +329,9 @@ impl Bench<'_> {
 
 /// Returns the order of the transports in a round. Every odd round reverses the order of the round
 /// before it, so that no transport always runs first or always has the same predecessor.
-fn round_order(round: usize, transport_count: usize) -> Vec<usize> {
-    let order = (0..transport_count).map(|position| (round / 2 + position) % transport_count);
-    if round.is_multiple_of(2) {
+fn round_order(round_index: usize, transport_count: usize) -> Vec<usize> {
+    let order = (0..transport_count).map(|position| (round_index / 2 + position) % transport_count);
+    if round_index.is_multiple_of(2) {
         order.collect()
     } else {
         order.rev().collect()
@@ -345,8 +350,8 @@ impl Row {
     }
 
     /// Converts a total in seconds to microseconds per operation.
-    fn us_per_op(&self, seconds: f64) -> f64 {
-        seconds * 1e6 / self.measurement.successful_operation_count().max(1) as f64
+    fn us_per_op(&self, total_seconds: f64) -> f64 {
+        total_seconds * 1e6 / self.measurement.successful_operation_count().max(1) as f64
     }
 
     /// CPU microseconds per operation, summed over the servers with this role.
@@ -367,7 +372,7 @@ impl Row {
     /// Percentage of the bytes served from the gateways' cache.
     fn cache_hit_percent(&self) -> Option<f64> {
         let hit_bytes = *self
-            .counters
+            .counter_increases
             .get("cache_hit_bytes")
             .filter(|_| self.operation == Operation::Get)?;
         Some(
@@ -390,7 +395,7 @@ impl Row {
     }
 
     fn total_cpu_us(&self) -> f64 {
-        self.client_cpu_us() + self.us_per_op(self.measurement.cpu_seconds())
+        self.client_cpu_us() + self.us_per_op(self.measurement.total_server_cpu_seconds())
     }
 }
 
@@ -401,27 +406,32 @@ mod tests {
     #[test]
     fn round_order_favours_no_transport() {
         for transport_count in 1..5 {
-            let rounds: Vec<_> = (0..2 * transport_count)
+            let orders: Vec<_> = (0..2 * transport_count)
                 .map(|round| round_order(round, transport_count))
                 .collect();
-            for transport in 0..transport_count {
+            for transport_index in 0..transport_count {
                 assert_eq!(
-                    rounds.iter().filter(|round| round[0] == transport).count(),
+                    orders
+                        .iter()
+                        .filter(|round| round[0] == transport_index)
+                        .count(),
                     2,
-                    "{rounds:?}"
+                    "{orders:?}"
                 );
-                for other_transport in (0..transport_count).filter(|other| *other != transport) {
+                for other_transport in
+                    (0..transport_count).filter(|other| *other != transport_index)
+                {
                     let count_adjacent = |first: usize, second: usize| {
-                        rounds
+                        orders
                             .iter()
-                            .flat_map(|round| round.windows(2))
+                            .flat_map(|order| order.windows(2))
                             .filter(|pair| **pair == [first, second])
                             .count()
                     };
                     assert_eq!(
-                        count_adjacent(transport, other_transport),
-                        count_adjacent(other_transport, transport),
-                        "{transport} and {other_transport}: {rounds:?}"
+                        count_adjacent(transport_index, other_transport),
+                        count_adjacent(other_transport, transport_index),
+                        "{transport_index} and {other_transport}: {orders:?}"
                     );
                 }
             }

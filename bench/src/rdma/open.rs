@@ -30,22 +30,22 @@ const COPIES_PER_SAMPLE: u64 = 16;
 
 pub(super) struct OpenArguments<'a> {
     pub(super) object_size: ByteSize,
-    pub(super) sizes: &'a [ByteSize],
+    pub(super) range_sizes: &'a [ByteSize],
     /// Number of concurrent reads, for the methods that send requests.
-    pub(super) in_flight: usize,
+    pub(super) concurrency: usize,
     pub(super) seconds: u64,
-    pub(super) rounds: u32,
-    pub(super) json: Option<&'a Path>,
+    pub(super) round_count: u32,
+    pub(super) json_path: Option<&'a Path>,
 }
 
-enum Reader {
+enum RangeReader {
     Memcpy(Bytes, Vec<u8>),
     Http(Box<Worker>),
     Copy(ObjectHandle, Vec<u8>),
     HandleView(ObjectHandle, Bytes),
 }
 
-impl Reader {
+impl RangeReader {
     async fn read(&mut self, offset: u64, length: usize) -> Result<&[u8]> {
         match self {
             Self::Memcpy(source, buffer) => {
@@ -72,7 +72,7 @@ impl Reader {
 /// A way to read the object, with one reader for each read in flight.
 struct ReadMethod {
     name: String,
-    readers: Vec<Reader>,
+    readers: Vec<RangeReader>,
     reads_local_memory: bool,
 }
 
@@ -90,7 +90,7 @@ struct Row {
 /// The totals of one method over all rounds.
 struct MethodTotals {
     read_count: u64,
-    seconds: f64,
+    elapsed_seconds: f64,
     gateway_cpu_seconds: Option<f64>,
     latency_ns: Histogram<u64>,
 }
@@ -99,26 +99,26 @@ pub(super) async fn run(arguments: &OpenArguments<'_>, gateway: &BenchGateway) -
     let object_size = arguments.object_size;
     let is_valid_size = |size: &ByteSize| (1..=object_size.0).contains(&size.0);
     ensure!(
-        object_size <= ByteSize::mib(4096) && arguments.sizes.iter().all(is_valid_size),
+        object_size <= ByteSize::mib(4096) && arguments.range_sizes.iter().all(is_valid_size),
         "invalid --open {object_size} or --sizes: --open must be at most 4GiB, and each of \
          --sizes between 1B and the --open size"
     );
-    let (bucket, content) = (
+    let (bucket_client, content) = (
         gateway.create_bucket_and_client().await?,
         Pattern::new(1, object_size.0),
     );
-    bucket.put(OBJECT_KEY, content).await?;
+    bucket_client.put(OBJECT_KEY, content).await?;
     // The cache admits data on its second read.
     for _ in 0..2 {
-        bucket.get_compare(OBJECT_KEY, &content).await?;
+        bucket_client.get_compare(OBJECT_KEY, &content).await?;
     }
-    let in_flight = arguments.in_flight;
-    let http_workers = Transport::http(bucket.clone()).workers(in_flight);
-    let to_reader = |worker| Reader::Http(Box::new(worker));
+    let concurrency = arguments.concurrency;
+    let http_workers = Transport::http(bucket_client.clone()).create_workers(concurrency);
+    let to_reader = |worker| RangeReader::Http(Box::new(worker));
     let mut methods = vec![
         ReadMethod {
             name: "memcpy".to_owned(),
-            readers: vec![Reader::Memcpy(content.to_bytes(), Vec::new())],
+            readers: vec![RangeReader::Memcpy(content.to_bytes(), Vec::new())],
             reads_local_memory: true,
         },
         ReadMethod {
@@ -127,24 +127,32 @@ pub(super) async fn run(arguments: &OpenArguments<'_>, gateway: &BenchGateway) -
             reads_local_memory: false,
         },
     ];
-    methods.extend(open_handle_read_methods(gateway, in_flight).await?);
+    methods.extend(open_handle_read_methods(gateway, concurrency).await?);
 
-    let round_duration = Duration::from_secs(arguments.seconds) / arguments.rounds;
-    let initial_cpu_seconds = gateway_cpu_seconds(gateway)?;
+    let round_duration = Duration::from_secs(arguments.seconds) / arguments.round_count;
+    let cpu_seconds_before_idle = gateway_cpu_seconds(gateway)?;
     let idle_duration = Duration::from_secs(arguments.seconds);
     tokio::time::sleep(idle_duration).await;
-    let idle_cpu_percent = (initial_cpu_seconds.zip(gateway_cpu_seconds(gateway)?))
+    let idle_cpu_percent = (cpu_seconds_before_idle.zip(gateway_cpu_seconds(gateway)?))
         .map(|(start, end)| (end - start) * 100.0 / idle_duration.as_secs_f64());
     let mut rows = Vec::new();
-    for size in arguments.sizes {
-        let schedule = (arguments.rounds, round_duration);
-        rows.extend(measure(gateway, &mut methods, (content, size.as_usize()), schedule).await?);
+    for size in arguments.range_sizes {
+        let round_count_and_duration = (arguments.round_count, round_duration);
+        rows.extend(
+            measure_read_methods(
+                gateway,
+                &mut methods,
+                (content, size.as_usize()),
+                round_count_and_duration,
+            )
+            .await?,
+        );
         eprintln!("ranges of {size}: done");
     }
     drop(methods);
-    bucket.delete(OBJECT_KEY).await?;
+    bucket_client.delete(OBJECT_KEY).await?;
     print(&rows, object_size, idle_cpu_percent);
-    if let Some(path) = arguments.json {
+    if let Some(path) = arguments.json_path {
         let results =
             serde_json::json!({ "idle_gateway_cpu_percent": idle_cpu_percent, "rows": rows });
         std::fs::write(path, serde_json::to_vec_pretty(&results)?)
@@ -155,7 +163,7 @@ pub(super) async fn run(arguments: &OpenArguments<'_>, gateway: &BenchGateway) -
 
 async fn open_handle_read_methods(
     gateway: &BenchGateway,
-    in_flight: usize,
+    concurrency: usize,
 ) -> Result<Vec<ReadMethod>> {
     let mut methods = Vec::new();
     for endpoint in &gateway.rdma_endpoints {
@@ -171,17 +179,17 @@ async fn open_handle_read_methods(
             }
         };
         let (transport, options) = (endpoint.provider(), OpenOptions::default());
-        let open = || client.open(gateway.bucket_name(), OBJECT_KEY, &options);
-        let (request_handle, one_sided_handle) = (open().await?, open().await?);
-        let new_copy_reader = |handle: &ObjectHandle| Reader::Copy(handle.clone(), Vec::new());
-        let mut add_method = |name: &str, readers, is_local| {
+        let open_handle = || client.open(gateway.bucket_name(), OBJECT_KEY, &options);
+        let (request_handle, one_sided_handle) = (open_handle().await?, open_handle().await?);
+        let new_copy_reader = |handle: &ObjectHandle| RangeReader::Copy(handle.clone(), Vec::new());
+        let mut add_method = |name: &str, readers, reads_local_memory| {
             methods.push(ReadMethod {
                 name: format!("{transport}, {name}"),
                 readers,
-                reads_local_memory: is_local,
+                reads_local_memory,
             });
         };
-        let readers = (0..in_flight)
+        let readers = (0..concurrency)
             .map(|_| new_copy_reader(&request_handle))
             .collect();
         add_method(request_handle.mode().name(), readers, false);
@@ -192,7 +200,7 @@ async fn open_handle_read_methods(
                     vec![new_copy_reader(&one_sided_handle)],
                     true,
                 );
-                let view_reader = Reader::HandleView(one_sided_handle, Bytes::new());
+                let view_reader = RangeReader::HandleView(one_sided_handle, Bytes::new());
                 add_method("one-sided view", vec![view_reader], true);
             }
             Ok(()) => add_method(
@@ -211,18 +219,18 @@ async fn open_handle_read_methods(
 }
 
 fn gateway_cpu_seconds(gateway: &BenchGateway) -> Result<Option<f64>> {
-    let seconds = gateway.processes.cpu_seconds_by_role()?;
-    Ok(seconds
+    let cpu_seconds_by_role = gateway.processes.cpu_seconds_by_role()?;
+    Ok(cpu_seconds_by_role
         .get(GATEWAY_ROLE)
-        .or(seconds.get(SERVER_ROLE))
+        .or(cpu_seconds_by_role.get(SERVER_ROLE))
         .copied())
 }
 
-async fn measure(
+async fn measure_read_methods(
     gateway: &BenchGateway,
     methods: &mut [ReadMethod],
     (content, length): (Pattern, usize),
-    (rounds, round_duration): (u32, Duration),
+    (round_count, round_duration): (u32, Duration),
 ) -> Result<Vec<Row>> {
     let max_offset = content.len() - length as u64;
     let mut method_totals = Vec::new();
@@ -237,33 +245,34 @@ async fn measure(
         }
         method_totals.push(MethodTotals {
             read_count: 0,
-            seconds: 0.0,
+            elapsed_seconds: 0.0,
             gateway_cpu_seconds: None,
             latency_ns: Histogram::new(3)?,
         });
     }
-    for round in 0..u64::from(rounds) {
+    for round_index in 0..u64::from(round_count) {
         for (method, totals) in methods.iter_mut().zip(&mut method_totals) {
             let reads_per_sample = if method.reads_local_memory {
                 COPIES_PER_SAMPLE
             } else {
                 1
             };
-            let (cpu_start, started_at) = (gateway_cpu_seconds(gateway)?, Instant::now());
-            let read_loops = (round << 32..)
-                .zip(&mut method.readers)
-                .map(|(seed, reader)| {
-                    let range_generator = (StdRng::seed_from_u64(seed), max_offset, length);
-                    read_until(
-                        reader,
-                        range_generator,
-                        reads_per_sample,
-                        started_at + round_duration,
-                    )
-                });
+            let (initial_cpu_seconds, started_at) = (gateway_cpu_seconds(gateway)?, Instant::now());
+            let read_loops =
+                (round_index << 32..)
+                    .zip(&mut method.readers)
+                    .map(|(seed, reader)| {
+                        let range_generator = (StdRng::seed_from_u64(seed), max_offset, length);
+                        read_until(
+                            reader,
+                            range_generator,
+                            reads_per_sample,
+                            started_at + round_duration,
+                        )
+                    });
             let histograms = try_join_all(read_loops).await?;
-            totals.seconds += started_at.elapsed().as_secs_f64();
-            if let Some((start, end)) = cpu_start.zip(gateway_cpu_seconds(gateway)?) {
+            totals.elapsed_seconds += started_at.elapsed().as_secs_f64();
+            if let Some((start, end)) = initial_cpu_seconds.zip(gateway_cpu_seconds(gateway)?) {
                 *totals.gateway_cpu_seconds.get_or_insert(0.0) += end - start;
             }
             for histogram in histograms {
@@ -276,12 +285,12 @@ async fn measure(
         method: method.name.clone(),
         range_bytes: length as u64,
         in_flight: method.readers.len(),
-        reads_per_second: totals.read_count as f64 / totals.seconds,
+        reads_per_second: totals.read_count as f64 / totals.elapsed_seconds,
         p50_us: totals.latency_ns.value_at_quantile(0.5) as f64 / 1e3,
         p99_us: totals.latency_ns.value_at_quantile(0.99) as f64 / 1e3,
         gateway_cpu_percent: totals
             .gateway_cpu_seconds
-            .map(|cpu| cpu * 100.0 / totals.seconds),
+            .map(|cpu_seconds| cpu_seconds * 100.0 / totals.elapsed_seconds),
     };
     Ok(methods.iter().zip(method_totals).map(to_row).collect())
 }
@@ -289,8 +298,8 @@ async fn measure(
 /// Reads random ranges until `deadline`, timing one read in every `reads_per_sample`. Returns the
 /// latencies of the timed reads.
 async fn read_until(
-    reader: &mut Reader,
-    (mut rng, last_offset, length): (StdRng, u64, usize),
+    reader: &mut RangeReader,
+    (mut rng, max_offset, length): (StdRng, u64, usize),
     reads_per_sample: u64,
     deadline: Instant,
 ) -> Result<Histogram<u64>> {
@@ -299,11 +308,11 @@ async fn read_until(
         for _ in 1..reads_per_sample {
             black_box(
                 reader
-                    .read(rng.random_range(0..=last_offset), length)
+                    .read(rng.random_range(0..=max_offset), length)
                     .await?,
             );
         }
-        let (offset, started_at) = (rng.random_range(0..=last_offset), Instant::now());
+        let (offset, started_at) = (rng.random_range(0..=max_offset), Instant::now());
         black_box(reader.read(offset, length).await?);
         let latency = started_at.elapsed();
         latency_ns.record(latency.as_nanos() as u64)?;
@@ -313,13 +322,15 @@ async fn read_until(
     }
 }
 
-fn print(rows: &[Row], object_size: ByteSize, idle_percent: Option<f64>) {
+fn print(rows: &[Row], object_size: ByteSize, idle_cpu_percent: Option<f64>) {
     let format_percent =
         |percent: Option<f64>| percent.map_or("–".to_owned(), |percent| format!("{percent:.1}"));
-    let mut cells = Vec::new();
-    for group in rows.chunk_by(|left, right| left.range_bytes == right.range_bytes) {
-        let [memcpy, http, ..] = group else { continue };
-        cells.extend(group.iter().map(|row| {
+    let mut table_rows = Vec::new();
+    for same_size_rows in rows.chunk_by(|left, right| left.range_bytes == right.range_bytes) {
+        let [memcpy, http, ..] = same_size_rows else {
+            continue;
+        };
+        table_rows.extend(same_size_rows.iter().map(|row| {
             vec![
                 row.method.clone(),
                 ByteSize(row.range_bytes).to_string(),
@@ -344,12 +355,12 @@ fn print(rows: &[Row], object_size: ByteSize, idle_percent: Option<f64>) {
         "rate / http",
         "gateway CPU %",
     ];
-    table::print(&header, &cells);
+    table::print(&header, &table_rows);
     println!(
         "\nRandom ranges of an object of {object_size}. Gateway CPU when idle: {} %.\nTarget for \
          4KiB on an RDMA NIC: 5 µs. The shm rows measure shared memory, not a NIC.\nTargets for \
          one-sided reads over shm: for 4KiB, time / memcpy ≤ 4 and rate / http ≥ 50;\nfor large \
          ranges, time / memcpy ≤ 2.2; gateway CPU no higher than when idle.",
-        format_percent(idle_percent)
+        format_percent(idle_cpu_percent)
     );
 }

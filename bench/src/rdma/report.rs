@@ -1,7 +1,7 @@
 //! Table and JSON output of `tenfour bench rdma`.
 
 use super::{GATEWAY_ROLE, Operation, Row};
-use crate::processes::{Processes, SERVER_ROLE};
+use crate::processes::{MeasuredProcesses, SERVER_ROLE};
 use serde_json::{Value, json};
 use std::ops::Add;
 use tenfour_daemon::report::counters::{self, StageUsage};
@@ -11,7 +11,7 @@ use tenfour_types::limits::STRIPE_DATA_BYTES_MAX;
 /// Columns that identify a row.
 const LABEL_COLUMNS: [&str; 4] = ["operation", "size", "in flight", "transport"];
 
-pub(super) fn print(rows: &[Row], processes: &Processes) {
+pub(super) fn print(rows: &[Row], processes: &MeasuredProcesses) {
     print_measurements(rows, processes);
     print_ratios_to_http(rows, processes);
     print_breakdown(rows);
@@ -26,7 +26,7 @@ fn label_cells(row: &Row) -> Vec<String> {
     ]
 }
 
-fn print_measurements(rows: &[Row], processes: &Processes) {
+fn print_measurements(rows: &[Row], processes: &MeasuredProcesses) {
     let mut header = [
         &LABEL_COLUMNS[..],
         &[
@@ -79,7 +79,7 @@ fn print_measurements(rows: &[Row], processes: &Processes) {
     }
 }
 
-fn print_ratios_to_http(rows: &[Row], processes: &Processes) {
+fn print_ratios_to_http(rows: &[Row], processes: &MeasuredProcesses) {
     let has_gateway = processes.roles().iter().any(|role| role == GATEWAY_ROLE);
     let mut header = [&LABEL_COLUMNS[..], &["ops/s", "p50", "p99", "CPU client"]].concat();
     if has_gateway {
@@ -142,7 +142,7 @@ struct LatencyBreakdown {
 
 impl LatencyBreakdown {
     fn from_row(row: &Row) -> Option<Self> {
-        let stages = counters::stage_usage(&counters::Counters::new(), &row.counters);
+        let stages = counters::stage_usage(&counters::Counters::new(), &row.counter_increases);
         if stages.is_empty() || row.size.0 > STRIPE_DATA_BYTES_MAX as u64 {
             return None;
         }
@@ -186,7 +186,7 @@ fn print_breakdown(rows: &[Row]) {
             copy_us,
             other_us,
         } = LatencyBreakdown::from_row(row)?;
-        let times = [
+        let latencies_us = [
             Some(mean_us),
             Some(metadata_us),
             Some(nodes_us),
@@ -198,11 +198,17 @@ fn print_breakdown(rows: &[Row]) {
             row.gateway_cpu_us(),
             row.cache_hit_percent(),
         ];
-        let format_cell = |us: Option<f64>| us.map_or("–".to_owned(), |us| format!("{us:.0}"));
+        let format_cell =
+            |value: Option<f64>| value.map_or("–".to_owned(), |value| format!("{value:.0}"));
         Some(
             label_cells(row)
                 .into_iter()
-                .chain(times.into_iter().chain(extra_columns).map(format_cell))
+                .chain(
+                    latencies_us
+                        .into_iter()
+                        .chain(extra_columns)
+                        .map(format_cell),
+                )
                 .collect(),
         )
     });
@@ -271,7 +277,7 @@ pub(super) fn to_json(rows: &[Row]) -> Value {
             "cpu_seconds_by_role": measurement.server_cpu_by_role,
             "breakdown": breakdown,
             "cached_percent": row.cache_hit_percent(),
-            "counted": row.counters,
+            "counted": row.counter_increases,
         })
     };
     json!({ "rows": rows.iter().map(row_to_json).collect::<Vec<_>>() })

@@ -20,7 +20,7 @@ use tenfour_types::{DiskId, Level, NodeId};
 /// Number of stripes simulated for each placement group that included the lost disk. Rebuilding one
 /// stripe reads only ten of the surviving disks, so it takes many stripes to spread the reads
 /// evenly.
-const SAMPLE_STRIPES: usize = 26;
+const SIMULATED_STRIPES_PER_GROUP: usize = 26;
 
 /// Cluster sizes and hardware for the model.
 #[derive(clap::Args, Clone, Debug)]
@@ -68,7 +68,7 @@ struct PeakLoad {
     network_fraction: f64,
     /// Number of nodes that hold surviving shards and share the work of reconstructing the lost
     /// ones.
-    helper_nodes: usize,
+    helper_node_count: usize,
 }
 
 /// Hours that the rebuild would take if limited by each resource alone.
@@ -82,7 +82,7 @@ struct RebuildHoursByResource {
 
 impl RebuildHoursByResource {
     /// The resources work in parallel, so the slowest determines the total.
-    fn total(&self) -> f64 {
+    fn bottleneck_hours(&self) -> f64 {
         self.disk_reads
             .max(self.disk_writes)
             .max(self.network)
@@ -126,8 +126,8 @@ fn simulate_disk_loss(
         &map,
         group_count.unwrap_or_else(|| recommended_group_count(map.disks.len(), Level::NEWEST)),
     );
-    let lost_disk = DiskId(0);
-    if let Some(disk) = map.disks.get_mut(&lost_disk) {
+    let lost_disk_id = DiskId(0);
+    if let Some(disk) = map.disks.get_mut(&lost_disk_id) {
         disk.state = DiskState::Poisoned;
     }
     let slot_moves = diff(&map.groups, &reassign_lost_slots(&map.groups, &map));
@@ -141,26 +141,26 @@ fn simulate_disk_loss(
     );
     let mut helper_nodes = BTreeSet::new();
     let data_share_per_slot = 1.0 / slot_moves.len().max(1) as f64;
-    let surviving_disks = |group| {
+    let surviving_disks = |group_id| {
         let slots = map
-            .placement_group(group)
+            .placement_group(group_id)
             .into_iter()
             .flat_map(|placement_group| &placement_group.slots);
         slots
             .map(|slot| slot.disk)
-            .filter(|disk| *disk != lost_disk)
+            .filter(|disk| *disk != lost_disk_id)
             .collect::<Vec<_>>()
     };
     for slot_move in &slot_moves {
-        *write_share_by_disk.entry(slot_move.to).or_default() += data_share_per_slot;
-        if let Some(destination_node) = map.node_of(slot_move.to) {
+        *write_share_by_disk.entry(slot_move.to_disk).or_default() += data_share_per_slot;
+        if let Some(destination_node) = map.node_of(slot_move.to_disk) {
             *inbound_share_by_node.entry(destination_node).or_default() += data_share_per_slot;
         }
         // Each node with a surviving shard (a helper) reconstructs an equal share of the lost
         // shards. For each lost shard, the helper reads one input shard locally, receives the other
         // nine, and sends out the result. On average, it also sends nine input shards to other
         // helpers, so it sends ten shards in all.
-        let source_disks = surviving_disks(slot_move.group);
+        let source_disks = surviving_disks(slot_move.group_id);
         let helper_share = data_share_per_slot / source_disks.len().max(1) as f64;
         for node in source_disks
             .iter()
@@ -175,18 +175,18 @@ fn simulate_disk_loss(
     for slot_move in slot_moves
         .iter()
         .cycle()
-        .take(slot_moves.len() * SAMPLE_STRIPES)
+        .take(slot_moves.len() * SIMULATED_STRIPES_PER_GROUP)
     {
-        let mut source_disks = surviving_disks(slot_move.group);
+        let mut source_disks = surviving_disks(slot_move.group_id);
         // Repair prefers the fastest source disks, which are modelled here as the least loaded
         // ones.
         let read_load = |disk: &DiskId| read_share_by_disk.get(disk).copied().unwrap_or_default();
         source_disks.sort_by(|left_disk, right_disk| {
             read_load(left_disk).total_cmp(&read_load(right_disk))
         });
-        for source in source_disks.into_iter().take(DATA_SHARDS) {
-            *read_share_by_disk.entry(source).or_default() +=
-                data_share_per_slot / SAMPLE_STRIPES as f64;
+        for source_disk in source_disks.into_iter().take(DATA_SHARDS) {
+            *read_share_by_disk.entry(source_disk).or_default() +=
+                data_share_per_slot / SIMULATED_STRIPES_PER_GROUP as f64;
         }
     }
     let max_load = |loads: Vec<f64>| loads.into_iter().fold(0.0, f64::max);
@@ -199,7 +199,7 @@ fn simulate_disk_loss(
                 .chain(outbound_share_by_node.into_values())
                 .collect(),
         ),
-        helper_nodes: helper_nodes.len(),
+        helper_node_count: helper_nodes.len(),
     }
 }
 
@@ -213,25 +213,26 @@ impl ModelArguments {
 
     /// Returns the hours to rebuild a lost disk in a cluster of `node_count` nodes.
     pub(crate) fn rebuild_hours(&self, node_count: u32) -> f64 {
-        self.hours_by_resource(node_count).total()
+        self.hours_by_resource(node_count).bottleneck_hours()
     }
 
     fn hours_by_resource(&self, node_count: u32) -> RebuildHoursByResource {
         let peak_load = simulate_disk_loss(node_count, self.disks, self.groups);
         let lost_bytes = self.disk_size.0 as f64;
-        let hours_for =
-            |fraction: f64, rate: ByteSize| fraction * lost_bytes / rate.0.max(1) as f64 / 3600.0;
-        let helper_cores = peak_load.helper_nodes as f64 * f64::from(self.cores.max(1));
+        let hours_for = |data_fraction: f64, bytes_per_second: ByteSize| {
+            data_fraction * lost_bytes / bytes_per_second.0.max(1) as f64 / 3600.0
+        };
+        let helper_core_count = peak_load.helper_node_count as f64 * f64::from(self.cores.max(1));
         RebuildHoursByResource {
             disk_reads: hours_for(peak_load.disk_read_fraction, self.disk_reads),
             disk_writes: hours_for(peak_load.disk_write_fraction, self.disk_write_rate),
             network: hours_for(peak_load.network_fraction, self.link),
-            cpu: lost_bytes / f64::from(1 << 30) * self.cpu / helper_cores.max(1.0) / 3600.0,
+            cpu: lost_bytes / f64::from(1 << 30) * self.cpu / helper_core_count.max(1.0) / 3600.0,
         }
     }
 
     /// Prints the estimated hours, by resource.
-    pub(super) fn print(&self) {
+    pub(super) fn print_estimates(&self) {
         let format_row = |&node_count: &u32| {
             let hours = self.hours_by_resource(node_count);
             let columns = [
@@ -239,7 +240,7 @@ impl ModelArguments {
                 hours.disk_writes,
                 hours.network,
                 hours.cpu,
-                hours.total(),
+                hours.bottleneck_hours(),
             ];
             let counts = [node_count, self.disks].map(|count| count.to_string());
             counts
@@ -301,18 +302,18 @@ mod tests {
             "{peak_load:?}"
         );
         assert!(
-            (0.99..1.01).contains(&peak_load.network_fraction) && peak_load.helper_nodes == 13,
+            (0.99..1.01).contains(&peak_load.network_fraction) && peak_load.helper_node_count == 13,
             "{peak_load:?}"
         );
         let hours = parse_model(&[]).hours_by_resource(14);
         assert!(
-            hours.total() < 12.0 && hours.total() == hours.disk_writes,
+            hours.bottleneck_hours() < 12.0 && hours.bottleneck_hours() == hours.disk_writes,
             "{hours:?}"
         );
         assert!(
             parse_model(&["--link", "1.1GiB"])
                 .hours_by_resource(14)
-                .total()
+                .bottleneck_hours()
                 < 12.0,
             "the rebuild should also take under 12 hours with 10 Gbit/s links"
         );
@@ -323,7 +324,7 @@ mod tests {
         let [small_cluster_hours, large_cluster_hours] = [14, 56].map(|node_count| {
             parse_model(&["--disks", "4"])
                 .hours_by_resource(node_count)
-                .total()
+                .bottleneck_hours()
         });
         assert!(
             large_cluster_hours < small_cluster_hours / 3.0,
@@ -335,7 +336,10 @@ mod tests {
     fn large_clusters_rebuild_a_disk_within_an_hour() {
         for node_count in [2400, 6000] {
             let hours = parse_model(&["--disks", "1"]).hours_by_resource(node_count);
-            assert!(hours.total() < 1.0, "{node_count} nodes: {hours:?}");
+            assert!(
+                hours.bottleneck_hours() < 1.0,
+                "{node_count} nodes: {hours:?}"
+            );
         }
     }
 }

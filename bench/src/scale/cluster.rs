@@ -45,48 +45,49 @@ const UPTIME_MARKED_OUT: Duration = Duration::from_secs(1200);
 
 /// Measures a cluster with `disk_count` disks.
 pub(super) fn measure(run: &ScaleRun<'_>, dir: &Path, disk_count: u32) -> Result<Vec<Measurement>> {
-    let mut group = ClusterGroup::open(dir)?;
+    let mut cluster_group = ClusterGroup::open(dir)?;
     let cluster_id = ClusterId([7; 16]);
-    group.apply(&[
+    cluster_group.apply(&[
         ClusterCommand::RaiseLevel {
             level: Level::NEWEST,
         },
         ClusterCommand::Bootstrap {
             cluster: cluster_id,
-            index_groups: METADATA_GROUP_COUNT,
-            root: None,
+            metadata_group_count: METADATA_GROUP_COUNT,
+            root_user: None,
         },
     ])?;
-    group.apply(
+    cluster_group.apply(
         &(0..disk_count)
             .map(register_node_command)
             .collect::<Vec<_>>(),
     )?;
     run.check_interrupted()?;
-    let build_time = group.apply(&[ClusterCommand::BuildGroups { count: None }])?;
+    let build_time =
+        cluster_group.apply(&[ClusterCommand::BuildPlacementGroups { count: None }])?;
     let mut measurements = vec![time_measurement(
         "creating the placement groups",
         build_time,
     )];
 
-    let (map, map_bytes) = fetch_newer_map(&group, Epoch(0))?;
+    let (map, map_bytes) = fetch_newer_map(&cluster_group, Epoch(0))?;
     measurements.push(Measurement::new(
         "cluster map size: kB",
         GrowthLimit::Counted,
         map_bytes as f64 / 1e3,
     ));
     let restart_time = median_time(COMMAND_REPEATS, || {
-        Ok(group.apply(&[register_node_command(0)])?)
+        Ok(cluster_group.apply(&[register_node_command(0)])?)
     })?;
     measurements.push(time_measurement("node restart", restart_time));
 
-    measurements.extend(measure_heartbeats(&group, disk_count)?);
+    measurements.extend(measure_heartbeats(&cluster_group, disk_count)?);
     run.check_interrupted()?;
-    measurements.extend(measure_disk_loss(&mut group, &map, disk_count)?);
+    measurements.extend(measure_disk_loss(&mut cluster_group, &map, disk_count)?);
     run.check_interrupted()?;
-    measurements.push(measure_node_addition(&mut group, disk_count)?);
+    measurements.push(measure_node_addition(&mut cluster_group, disk_count)?);
     run.check_interrupted()?;
-    measurements.push(measure_silent_nodes(&mut group, disk_count)?);
+    measurements.push(measure_silent_nodes(&mut cluster_group, disk_count)?);
     Ok(measurements)
 }
 
@@ -100,8 +101,13 @@ fn time_measurement(label: &str, elapsed: Duration) -> Measurement {
 }
 
 /// Runs `work` repeatedly, and returns the median of the durations that it reports.
-fn median_time(repeats: usize, mut work: impl FnMut() -> Result<Duration>) -> Result<Duration> {
-    let mut times = (0..repeats).map(|_| work()).collect::<Result<Vec<_>>>()?;
+fn median_time(
+    repeat_count: usize,
+    mut work: impl FnMut() -> Result<Duration>,
+) -> Result<Duration> {
+    let mut times = (0..repeat_count)
+        .map(|_| work())
+        .collect::<Result<Vec<_>>>()?;
     Ok(Duration::from_secs_f64(median_seconds(&mut times)))
 }
 
@@ -117,8 +123,11 @@ fn register_node_command(node_id: u32) -> ClusterCommand {
 
 /// Returns the map that is sent to a node or gateway whose map is at `known_epoch`, and the size of
 /// the response in bytes.
-fn fetch_newer_map(group: &ClusterGroup, known_epoch: Epoch) -> Result<(Arc<ClusterMap>, u64)> {
-    let reply = group.query(ClusterQuery::Map { known_epoch })?;
+fn fetch_newer_map(
+    cluster_group: &ClusterGroup,
+    known_epoch: Epoch,
+) -> Result<(Arc<ClusterMap>, u64)> {
+    let reply = cluster_group.query(ClusterQuery::Map { known_epoch })?;
     let ClusterResponse::Map(map) = reply.response else {
         bail!("unexpected response type from the metadata service to a cluster map query")
     };
@@ -129,7 +138,7 @@ fn fetch_newer_map(group: &ClusterGroup, known_epoch: Epoch) -> Result<(Arc<Clus
 }
 
 fn send_heartbeat_and_get_size(
-    group: &ClusterGroup,
+    cluster_group: &ClusterGroup,
     node_id: u32,
     leader_uptime: Duration,
 ) -> Result<u64> {
@@ -160,26 +169,26 @@ fn send_heartbeat_and_get_size(
         epoch: Epoch(1 << 20),
         disks: vec![status],
         clock_ms: 1_800_000_000_000,
-        metrics: vec![metrics],
+        disk_metrics: vec![metrics],
         ..Heartbeat::default()
     };
-    Ok(group.record_heartbeat(heartbeat, leader_uptime)?)
+    Ok(cluster_group.record_heartbeat(heartbeat, leader_uptime)?)
 }
 
 /// Measures heartbeats and their processing by the leader in a healthy cluster.
-fn measure_heartbeats(group: &ClusterGroup, disk_count: u32) -> Result<Vec<Measurement>> {
+fn measure_heartbeats(cluster_group: &ClusterGroup, disk_count: u32) -> Result<Vec<Measurement>> {
     let total_heartbeat_bytes = (0..disk_count)
-        .map(|node| send_heartbeat_and_get_size(group, node, UPTIME_ALL_REPORTED))
+        .map(|node_id| send_heartbeat_and_get_size(cluster_group, node_id, UPTIME_ALL_REPORTED))
         .sum::<Result<u64>>()? as f64;
     let detector_time = median_time(DETECTOR_REPEATS, || {
-        let (commands, elapsed) = group.run_failure_detector(UPTIME_ALL_REPORTED)?;
+        let (commands, elapsed) = cluster_group.run_failure_detector(UPTIME_ALL_REPORTED)?;
         ensure!(
             commands.is_empty(),
             "the failure detector tried to change the state of nodes that had sent heartbeats: {commands:?}"
         );
         Ok(elapsed)
     })?;
-    let status_reply = group.query(ClusterQuery::Status)?;
+    let status_reply = cluster_group.query(ClusterQuery::Status)?;
     let bytes_per_second = total_heartbeat_bytes * 1000.0 / NODE_HEARTBEAT_MS as f64;
     Ok(vec![
         Measurement::new(
@@ -204,30 +213,31 @@ fn measure_heartbeats(group: &ClusterGroup, disk_count: u32) -> Result<Vec<Measu
 /// Measures the handling of a disk loss: reassigning the disk's placement group slots, distributing
 /// the map changes, and recording the completed repairs.
 fn measure_disk_loss(
-    group: &mut ClusterGroup,
+    cluster_group: &mut ClusterGroup,
     previous_map: &ClusterMap,
     disk_count: u32,
 ) -> Result<Vec<Measurement>> {
-    let reassignment_time = group.apply(&[ClusterCommand::PoisonDisk { disk: DiskId(0) }])?;
-    let view_refresh_time = group.measure_view_refresh()?;
-    let changes_reply = group.query(ClusterQuery::MapSince {
+    let reassignment_time =
+        cluster_group.apply(&[ClusterCommand::PoisonDisk { disk: DiskId(0) }])?;
+    let view_refresh_time = cluster_group.measure_view_refresh()?;
+    let changes_reply = cluster_group.query(ClusterQuery::MapSince {
         known_epoch: previous_map.epoch,
     })?;
     ensure!(
         matches!(changes_reply.response, ClusterResponse::MapChanges(_)),
         "the query for map changes did not return incremental changes"
     );
-    let (map, _) = fetch_newer_map(group, previous_map.epoch)?;
+    let (map, _) = fetch_newer_map(cluster_group, previous_map.epoch)?;
     let mut reassigned_slots_by_disk: BTreeMap<DiskId, Vec<(PlacementGroupId, ShardIndex)>> =
         BTreeMap::new();
     for (placement_group_number, placement_group) in (0..).zip(&map.groups) {
-        for index in
+        for shard_index in
             ShardIndex::all().filter(|index| !placement_group.slot(*index).sources.is_empty())
         {
             reassigned_slots_by_disk
-                .entry(placement_group.slot(index).disk)
+                .entry(placement_group.slot(shard_index).disk)
                 .or_default()
-                .push((PlacementGroupId(placement_group_number), index));
+                .push((PlacementGroupId(placement_group_number), shard_index));
         }
     }
     ensure!(
@@ -239,7 +249,7 @@ fn measure_disk_loss(
         .into_iter()
         .map(|(disk, slots)| ClusterCommand::SlotsRepaired { disk, epoch, slots });
     let mut repair_times = repair_commands
-        .map(|command| Ok(group.apply(&[command])?))
+        .map(|command| Ok(cluster_group.apply(&[command])?))
         .collect::<Result<Vec<_>>>()?;
     Ok(vec![
         time_measurement("disk loss: reassigning its slots", reassignment_time),
@@ -257,14 +267,14 @@ fn measure_disk_loss(
 }
 
 /// Measures the balancer's computation for one step after a node is added.
-fn measure_node_addition(group: &mut ClusterGroup, disk_count: u32) -> Result<Measurement> {
-    group.apply(&[
+fn measure_node_addition(cluster_group: &mut ClusterGroup, disk_count: u32) -> Result<Measurement> {
+    cluster_group.apply(&[
         register_node_command(disk_count),
         ClusterCommand::AdmitNodes {
             nodes: vec![NodeId(disk_count)],
         },
     ])?;
-    let (map, _) = fetch_newer_map(group, Epoch(0))?;
+    let (map, _) = fetch_newer_map(cluster_group, Epoch(0))?;
     let start_time = Instant::now();
     let moves = next_moves(&map, map.max_concurrent_moves());
     let elapsed = start_time.elapsed();
@@ -280,11 +290,11 @@ fn measure_node_addition(group: &mut ClusterGroup, disk_count: u32) -> Result<Me
 
 /// Measures the failure detector when silent nodes are due to be marked out. Each pass must then
 /// check whether enough shards would remain without those nodes.
-fn measure_silent_nodes(group: &mut ClusterGroup, disk_count: u32) -> Result<Measurement> {
-    for node in SILENT_NODE_COUNT..=disk_count {
-        send_heartbeat_and_get_size(group, node, UPTIME_MARKED_DOWN)?;
+fn measure_silent_nodes(cluster_group: &mut ClusterGroup, disk_count: u32) -> Result<Measurement> {
+    for node_id in SILENT_NODE_COUNT..=disk_count {
+        send_heartbeat_and_get_size(cluster_group, node_id, UPTIME_MARKED_DOWN)?;
     }
-    let (commands, _) = group.run_failure_detector(UPTIME_MARKED_DOWN)?;
+    let (commands, _) = cluster_group.run_failure_detector(UPTIME_MARKED_DOWN)?;
     let is_mark_down = |command: &&ClusterCommand| {
         matches!(
             command,
@@ -300,12 +310,12 @@ fn measure_silent_nodes(group: &mut ClusterGroup, disk_count: u32) -> Result<Mea
         "only {down_count} of {SILENT_NODE_COUNT} nodes that stopped sending heartbeats were \
          marked down"
     );
-    group.apply(&commands)?;
-    for node in SILENT_NODE_COUNT..=disk_count {
-        send_heartbeat_and_get_size(group, node, UPTIME_MARKED_OUT)?;
+    cluster_group.apply(&commands)?;
+    for node_id in SILENT_NODE_COUNT..=disk_count {
+        send_heartbeat_and_get_size(cluster_group, node_id, UPTIME_MARKED_OUT)?;
     }
     let elapsed = median_time(COMMAND_REPEATS, || {
-        let (commands, elapsed) = group.run_failure_detector(UPTIME_MARKED_OUT)?;
+        let (commands, elapsed) = cluster_group.run_failure_detector(UPTIME_MARKED_OUT)?;
         ensure!(
             commands.len() == SILENT_NODE_COUNT as usize,
             "some nodes that stopped sending heartbeats were not marked out; the failure detector \

@@ -73,8 +73,11 @@ impl Measurement {
     /// Sets a noise floor: the growth check rounds smaller values up to it. A time of a few
     /// microseconds shows only that a small cluster fits in the CPU caches, not how much work was
     /// done.
-    pub(super) fn with_noise_floor(self, floor: f64) -> Self {
-        Self { floor, ..self }
+    pub(super) fn with_noise_floor(self, noise_floor: f64) -> Self {
+        Self {
+            floor: noise_floor,
+            ..self
+        }
     }
 }
 
@@ -89,7 +92,7 @@ struct Row {
 
 impl Row {
     /// An exponent of 0 means constant, and 1 means linear.
-    fn exponent(&self) -> f64 {
+    fn growth_exponent(&self) -> f64 {
         let [first_value, .., last_value] = self.values;
         if first_value <= 0.0 || last_value <= 0.0 {
             return 0.0;
@@ -134,13 +137,13 @@ impl ScalingTable {
         measurements: [Vec<Measurement>; SIZE_COUNT],
     ) -> Self {
         let [first_size_measurements, larger_size_measurements @ ..] = measurements;
-        let to_row = |(index, measurement): (usize, Measurement)| {
+        let to_row = |(row_index, measurement): (usize, Measurement)| {
             let [second_value, third_value] =
                 larger_size_measurements
                     .each_ref()
                     .map(|size_measurements| {
                         size_measurements
-                            .get(index)
+                            .get(row_index)
                             .map_or(f64::NAN, |other| other.value)
                     });
             let values = [measurement.value, second_value, third_value];
@@ -166,7 +169,7 @@ impl ScalingTable {
         self.rows.len()
     }
 
-    pub(super) fn violations(&self) -> impl Iterator<Item = &str> {
+    pub(super) fn labels_exceeding_limit(&self) -> impl Iterator<Item = &str> {
         self.rows
             .iter()
             .filter(|row| !row.is_within_limit())
@@ -193,7 +196,7 @@ impl ScalingTable {
             std::iter::once(row.label.clone())
                 .chain(values)
                 .chain([
-                    format!("{:.2}", row.exponent()),
+                    format!("{:.2}", row.growth_exponent()),
                     format!("{}{suffix}", row.growth_limit.name()),
                 ])
                 .collect::<Vec<_>>()
@@ -208,7 +211,7 @@ impl ScalingTable {
     pub(super) fn to_json(&self) -> Value {
         let row_to_json = |row: &Row| {
             json!({
-                "what": row.label, "values": row.values, "exponent": row.exponent(),
+                "what": row.label, "values": row.values, "exponent": row.growth_exponent(),
                 "may_be": row.growth_limit.name(), "grows_more": !row.is_within_limit(),
             })
         };
@@ -218,13 +221,13 @@ impl ScalingTable {
 
 /// Formats a value with three significant digits, or more if its integer part is longer.
 fn format_value(value: f64) -> String {
-    let decimals = match value {
+    let decimal_places = match value {
         value if value >= 99.95 => 0,
         value if value >= 9.995 => 1,
         value if value >= 0.9995 => 2,
         _ => 3,
     };
-    format!("{value:.decimals$}")
+    format!("{value:.decimal_places$}")
 }
 
 /// Formats a number with thousands separators.
@@ -296,7 +299,7 @@ mod tests {
 
     #[test]
     fn exponent_matches_growth_order() {
-        let exponent = |values| row(GrowthLimit::Fixed, values).exponent();
+        let exponent = |values| row(GrowthLimit::Fixed, values).growth_exponent();
         assert!((exponent([1.0, 10.0, 100.0]) - 1.0).abs() < 1e-9);
         assert!((exponent([3.0, 300.0, 30_000.0]) - 2.0).abs() < 1e-9);
         assert!(exponent([7.0, 7.0, 7.0]).abs() < 1e-9 && exponent([0.0, 0.0, 0.0]).abs() < 1e-9);

@@ -77,16 +77,16 @@ impl ScaleRun<'_> {
 /// Runs the benchmark, and fails if a measurement grows faster than allowed.
 pub async fn run(arguments: ScaleArguments) -> Result<()> {
     let stop_requested = Arc::new(AtomicBool::new(false));
-    let (mut interrupt, mut terminate) = (
+    let (mut sigint, mut sigterm) = (
         signal(SignalKind::interrupt())?,
         signal(SignalKind::terminate())?,
     );
     let (json_path, stop_flag) = (arguments.json.clone(), Arc::clone(&stop_requested));
-    let mut task = tokio::task::spawn_blocking(move || measure(&arguments, &stop_flag));
+    let mut task = tokio::task::spawn_blocking(move || measure_all(&arguments, &stop_flag));
     let tables = tokio::select! {
         result = &mut task => result??,
-        _ = interrupt.recv() => stop_and_wait(&stop_requested, task).await?,
-        _ = terminate.recv() => stop_and_wait(&stop_requested, task).await?,
+        _ = sigint.recv() => stop_and_wait(&stop_requested, task).await?,
+        _ = sigterm.recv() => stop_and_wait(&stop_requested, task).await?,
     };
     tables.iter().for_each(ScalingTable::print);
     if let Some(path) = json_path {
@@ -95,7 +95,10 @@ pub async fn run(arguments: ScaleArguments) -> Result<()> {
         std::fs::write(&path, serde_json::to_vec_pretty(&document)?)
             .with_context(|| format!("failed to write {}", path.display()))?;
     }
-    let violations: Vec<&str> = tables.iter().flat_map(ScalingTable::violations).collect();
+    let violations: Vec<&str> = tables
+        .iter()
+        .flat_map(ScalingTable::labels_exceeding_limit)
+        .collect();
     if !violations.is_empty() {
         let row_count: usize = tables.iter().map(ScalingTable::len).sum();
         bail!(
@@ -117,7 +120,7 @@ async fn stop_and_wait(
     task.await?
 }
 
-fn measure(arguments: &ScaleArguments, stop_flag: &AtomicBool) -> Result<Vec<ScalingTable>> {
+fn measure_all(arguments: &ScaleArguments, stop_flag: &AtomicBool) -> Result<Vec<ScalingTable>> {
     let parent_dir = arguments.data.clone().unwrap_or_else(std::env::temp_dir);
     if !arguments.only_users {
         objects::check_free_space(&parent_dir, arguments.objects)?;
@@ -149,10 +152,14 @@ fn measure(arguments: &ScaleArguments, stop_flag: &AtomicBool) -> Result<Vec<Sca
     run.progress_bar
         .set_style(ProgressStyle::with_template(SPINNER_TEMPLATE)?);
     let user_counts = tenfold_sizes(arguments.users);
-    let user_measurements = measure_each_size(user_counts, |size| {
+    let user_measurements = measure_each_size(user_counts, |user_count| {
         run.progress_bar
-            .set_message(format!("{} users", format_with_separators(size)));
-        settings::measure(&run, &dir.path().join(format!("users-{size}")), size)
+            .set_message(format!("{} users", format_with_separators(user_count)));
+        settings::measure(
+            &run,
+            &dir.path().join(format!("users-{user_count}")),
+            user_count,
+        )
     })?;
     tables.push(ScalingTable::new(
         "users with two buckets each, CPU time",
@@ -174,9 +181,9 @@ fn measure_objects_disks_and_nodes(
     run.progress_bar.set_message("objects");
     let (group_dir, mut stored_object_count) = (dir.join("index"), 0);
     let object_counts = tenfold_sizes(arguments.objects);
-    let object_measurements = measure_each_size(object_counts, |size| {
-        let measurements = objects::measure(run, &group_dir, stored_object_count, size)?;
-        stored_object_count = size;
+    let object_measurements = measure_each_size(object_counts, |object_count| {
+        let measurements = objects::measure(run, &group_dir, stored_object_count, object_count)?;
+        stored_object_count = object_count;
         Ok(measurements)
     })?;
     std::fs::remove_dir_all(&group_dir)?;
@@ -184,22 +191,26 @@ fn measure_objects_disks_and_nodes(
     run.progress_bar
         .set_style(ProgressStyle::with_template(SPINNER_TEMPLATE)?);
     let disk_counts = tenfold_sizes(arguments.disks.into());
-    let cluster_measurements = measure_each_size(disk_counts, |size| {
+    let cluster_measurements = measure_each_size(disk_counts, |disk_count| {
         run.progress_bar.set_message(format!(
             "a cluster of {} disks",
-            format_with_separators(size)
+            format_with_separators(disk_count)
         ));
-        cluster::measure(run, &dir.join(format!("cluster-{size}")), size as u32)
+        cluster::measure(
+            run,
+            &dir.join(format!("cluster-{disk_count}")),
+            disk_count as u32,
+        )
     })?;
 
     let default_model = model::ModelArguments::with_defaults()?;
-    let model_measurements = measure_each_size(MODEL_NODE_COUNTS, |size| {
+    let model_measurements = measure_each_size(MODEL_NODE_COUNTS, |node_count| {
         run.check_interrupted()?;
         run.progress_bar.set_message(format!(
             "modelling a disk rebuild with {} nodes",
-            format_with_separators(size)
+            format_with_separators(node_count)
         ));
-        let hours = default_model.rebuild_hours(size as u32);
+        let hours = default_model.rebuild_hours(node_count as u32);
         Ok(vec![Measurement::new(
             "time to rebuild a lost disk: h",
             GrowthLimit::Constant,
@@ -236,11 +247,11 @@ fn measure_each_size(
     ])
 }
 
-/// Returns the median of `times` in seconds.
-fn median_seconds(times: &mut [Duration]) -> f64 {
-    times.sort_unstable();
-    times
-        .get(times.len() / 2)
+/// Returns the median of `durations` in seconds.
+fn median_seconds(durations: &mut [Duration]) -> f64 {
+    durations.sort_unstable();
+    durations
+        .get(durations.len() / 2)
         .map_or(0.0, Duration::as_secs_f64)
 }
 

@@ -20,10 +20,10 @@ use tenfour_types::{
     Manifest, ObjectKey, PlacementGroupId, StripeId, StripeRow,
 };
 
-pub(super) const BUCKET: BucketId = BucketId(1);
+pub(super) const BUCKET_ID: BucketId = BucketId(1);
 pub(super) const PLACEMENT_GROUP_COUNT: u64 = 64;
 pub(super) const OBJECTS_PER_STRIPE: u64 = 10;
-const LEASE: LeaseId = LeaseId(1);
+const GATEWAY_LEASE_ID: LeaseId = LeaseId(1);
 const OBJECT_BYTES: u32 = 100 << 10;
 /// Each object's key encodes a position on a ring of size 2³². This is the distance between the
 /// positions of consecutive objects. It is an odd number close to 2³² divided by the golden ratio,
@@ -44,16 +44,18 @@ const COMPACTION_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const IDLE_CPU_SECONDS: f64 = 0.1;
 
 /// Returns a key's position on the ring.
-fn key_position(number: u64) -> u32 {
-    (number as u32).wrapping_mul(GOLDEN_RATIO_STEP)
+fn key_position(object_number: u64) -> u32 {
+    (object_number as u32).wrapping_mul(GOLDEN_RATIO_STEP)
 }
 
 pub(super) fn key_at_position(position: u32) -> String {
     format!("data/{:04x}/{:04x}.jpg", position >> 16, position & 0xffff)
 }
 
-pub(super) fn key(number: u64) -> Result<ObjectKey> {
-    Ok(ObjectKey::new(&key_at_position(key_position(number)))?)
+pub(super) fn key(object_number: u64) -> Result<ObjectKey> {
+    Ok(ObjectKey::new(&key_at_position(key_position(
+        object_number,
+    )))?)
 }
 
 /// Fails before anything is written if the objects would not fit on the disk.
@@ -86,50 +88,50 @@ fn free_bytes(dir: &Path) -> Result<u64> {
 pub(super) fn measure(
     run: &ScaleRun<'_>,
     dir: &Path,
-    start: u64,
-    end: u64,
+    first_number: u64,
+    end_number: u64,
 ) -> Result<Vec<Measurement>> {
     let pid = std::process::id();
     let (initial_cpu_seconds, mut elapsed) = (cpu_seconds(pid)?, Duration::ZERO);
     let mut group = ObjectGroup::open(dir)?;
-    if start == 0 {
+    if first_number == 0 {
         group.apply(&initial_commands())?;
     }
-    for batch_start in (start..end).step_by(BATCH_SIZE as usize) {
+    for batch_start in (first_number..end_number).step_by(BATCH_SIZE as usize) {
         run.check_interrupted()?;
         ensure!(
             free_bytes(dir)? > FREE_BYTES_MIN,
             "the file system that holds {} is nearly full",
             dir.display()
         );
-        let batch_end = end.min(batch_start + BATCH_SIZE);
+        let batch_end = end_number.min(batch_start + BATCH_SIZE);
         elapsed += store_objects(&mut group, batch_start, batch_end)?;
         run.progress_bar.inc(batch_end - batch_start);
     }
     wait_for_compaction(run)?;
     drop(group);
-    let (stored_object_count, used_cpu_seconds) = (
-        (end - start) as f64,
+    let (added_object_count, used_cpu_seconds) = (
+        (end_number - first_number) as f64,
         cpu_seconds(pid)? - initial_cpu_seconds,
     );
     let mut measurements = vec![
         Measurement::new(
             "PUT: µs",
             GrowthLimit::Constant,
-            elapsed.as_secs_f64() * 1e6 / stored_object_count,
+            elapsed.as_secs_f64() * 1e6 / added_object_count,
         ),
         Measurement::new(
             "PUT: CPU µs, including compaction",
             GrowthLimit::Constant,
-            used_cpu_seconds * 1e6 / stored_object_count,
+            used_cpu_seconds * 1e6 / added_object_count,
         ),
         Measurement::new(
             "disk: bytes per object",
             GrowthLimit::Constant,
-            disk_bytes(dir)? as f64 / end as f64,
+            disk_bytes(dir)? as f64 / end_number as f64,
         ),
     ];
-    measurements.extend(measure_reads_in_child(run, dir, end)?);
+    measurements.extend(measure_reads_in_child(run, dir, end_number)?);
     Ok(measurements)
 }
 
@@ -144,7 +146,7 @@ fn initial_commands() -> Vec<Envelope<IndexCommand>> {
         },
         IndexCommand::Fence {
             number: 2,
-            fence: Fence::LeaseGranted(LEASE),
+            fence: Fence::LeaseGranted(GATEWAY_LEASE_ID),
         },
         // The first `CountUsage` counts object versions, and the second counts multipart uploads.
         IndexCommand::CountUsage { limit },
@@ -177,34 +179,34 @@ pub(super) fn store_objects(group: &mut ObjectGroup, start: u64, end: u64) -> Re
     };
     let elapsed = group.apply(&commands)?;
     Ok(elapsed
-        + group.apply(&[internal_command(IndexCommand::Watermark {
-            lease: LEASE,
+        + group.apply(&[internal_command(IndexCommand::AdvanceWatermark {
+            lease: GATEWAY_LEASE_ID,
             watermark,
         })])?)
 }
 
 /// Builds the PUT command for a small object that shares a stripe with its neighbours.
-fn put_command(number: u64) -> Result<Envelope<IndexCommand>> {
+fn put_command(object_number: u64) -> Result<Envelope<IndexCommand>> {
     let command_id = CommandId {
-        lease: LEASE,
-        sequence: number + 1,
+        lease: GATEWAY_LEASE_ID,
+        sequence: object_number + 1,
     };
-    let stripe_number = number / OBJECTS_PER_STRIPE;
+    let stripe_number = object_number / OBJECTS_PER_STRIPE;
     let stripe = StripeId {
         meta_group: OBJECT_GROUP_ID,
-        lease: LEASE,
+        lease: GATEWAY_LEASE_ID,
         counter: stripe_number,
     };
-    let offset = (number % OBJECTS_PER_STRIPE) as u32 * OBJECT_BYTES;
+    let offset = (object_number % OBJECTS_PER_STRIPE) as u32 * OBJECT_BYTES;
     let stripe_row = StripeRow {
         id: stripe,
         group: PlacementGroupId((stripe_number % PLACEMENT_GROUP_COUNT) as u32),
         epoch: Epoch(0),
         data_bytes: OBJECTS_PER_STRIPE as u32 * OBJECT_BYTES,
         live_bytes: 0,
-        digests: std::array::from_fn(|shard| {
+        digests: std::array::from_fn(|shard_index| {
             Digest(fake_digest(
-                stripe_number * TOTAL_SHARDS as u64 + shard as u64,
+                stripe_number * TOTAL_SHARDS as u64 + shard_index as u64,
             ))
         }),
         overrides: Vec::new(),
@@ -213,10 +215,10 @@ fn put_command(number: u64) -> Result<Envelope<IndexCommand>> {
         version: command_id,
         size: OBJECT_BYTES.into(),
         etag: ETag {
-            md5: fake_digest(!number),
+            md5: fake_digest(!object_number),
             parts: None,
         },
-        modified_ms: 1_800_000_000_000 + number,
+        modified_ms: 1_800_000_000_000 + object_number,
         checksums: Vec::new(),
         headers: Headers(vec![("content-type".to_owned(), "image/jpeg".to_owned())]),
         body: Body::Extents(vec![Extent {
@@ -225,9 +227,9 @@ fn put_command(number: u64) -> Result<Envelope<IndexCommand>> {
             bytes: OBJECT_BYTES,
         }]),
     };
-    let (key, precondition) = (key(number)?, Precondition::None);
+    let (key, precondition) = (key(object_number)?, Precondition::None);
     let command = IndexCommand::PutObject {
-        bucket: BUCKET,
+        bucket: BUCKET_ID,
         key,
         precondition,
         manifest,
@@ -241,9 +243,9 @@ fn put_command(number: u64) -> Result<Envelope<IndexCommand>> {
 }
 
 /// Returns deterministic, incompressible bytes to use as a fake digest.
-fn fake_digest(number: u64) -> [u8; 16] {
+fn fake_digest(seed: u64) -> [u8; 16] {
     let mix = |salt: u64| {
-        let product = (number ^ salt).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        let product = (seed ^ salt).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         (product ^ (product >> 29)).wrapping_mul(0x94d0_49bb_1331_11eb)
     };
     let [low, high] = [mix(0x9e37_79b9_7f4a_7c15), mix(0x2545_f491_4f6c_dd1d)];

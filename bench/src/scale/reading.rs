@@ -6,7 +6,7 @@
 //! machine's speed.
 
 use super::growth::{GrowthLimit, Measurement, format_with_separators};
-use super::objects::{BUCKET, OBJECTS_PER_STRIPE, PLACEMENT_GROUP_COUNT, key, key_at_position};
+use super::objects::{BUCKET_ID, OBJECTS_PER_STRIPE, PLACEMENT_GROUP_COUNT, key, key_at_position};
 use crate::processes::peak_rss_kib;
 use anyhow::{Result, bail, ensure};
 use std::path::{Path, PathBuf};
@@ -181,13 +181,13 @@ pub(super) fn measure(dir: &Path, object_count: u64) -> Result<Vec<Measurement>>
 /// Runs the metadata lookup of a GET, for objects spread across the whole key range.
 fn measure_lookups(group: &ObjectGroup, object_count: u64) -> Result<QueryTotals> {
     let mut totals = QueryTotals::default();
-    for index in 0..LOOKUP_COUNT {
+    for lookup_index in 0..LOOKUP_COUNT {
         let (key, range) = (
-            key(index * object_count / LOOKUP_COUNT)?,
+            key(lookup_index * object_count / LOOKUP_COUNT)?,
             Some((0, u64::MAX)),
         );
         let reply = group.query(&IndexQuery::Object {
-            bucket: BUCKET,
+            bucket: BUCKET_ID,
             key,
             range,
         })?;
@@ -209,7 +209,7 @@ fn measure_list_pages(
     let mut totals = QueryTotals::default();
     for _ in 0..PAGES_PER_LISTING {
         let request = ListRequest {
-            bucket: BUCKET,
+            bucket: BUCKET_ID,
             prefix: "data/".to_owned(),
             delimiter: delimiter.map(str::to_owned),
             after: start_ring_position.map(key_at_position),
@@ -233,13 +233,13 @@ fn measure_list_pages(
 /// visits each version once, so the cost per version is reported.
 fn measure_lifecycle_scan(group: &ObjectGroup) -> Result<[Measurement; 3]> {
     let (mut totals, mut version_count) = (QueryTotals::default(), 0);
-    for index in 0..PAGES_PER_LISTING {
+    for page_index in 0..PAGES_PER_LISTING {
         let request = VersionsRequest {
-            bucket: BUCKET,
+            bucket: BUCKET_ID,
             prefix: String::new(),
             delimiter: None,
             after: Some((
-                key_at_position(u32::MAX / (PAGES_PER_LISTING + 1) * index),
+                key_at_position(u32::MAX / (PAGES_PER_LISTING + 1) * page_index),
                 None,
             )),
             limit: LIST_KEYS_MAX as u32,
@@ -293,10 +293,10 @@ fn measure_stripe_scan(group: &ObjectGroup, object_count: u64) -> Result<[Measur
     );
     // Check the row count directly. A full table scan also reads a constant number of rows per
     // stripe found, so the growth check alone would not detect one.
-    let max_rows =
+    let max_row_count =
         stripe_count * ROWS_PER_STRIPE + u64::from(totals.query_count) * EXTRA_ROWS_PER_PAGE;
     ensure!(
-        totals.rows <= max_rows,
+        totals.rows <= max_row_count,
         "{} rows were read to find {stripe_count} stripes: the index of stripes by placement \
          group was not used",
         totals.rows

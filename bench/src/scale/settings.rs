@@ -19,7 +19,7 @@ use tenfour_metadata::server::bench::{ClusterGroup, ObjectGroup};
 use tenfour_metadata::{MetadataServer, MetadataServerConfig};
 use tenfour_metadata_client::api::cluster::{BucketChange, BucketSettings, IdentityChange};
 use tenfour_metadata_client::api::{ClusterCommand, Config, User};
-use tenfour_metadata_client::backup::{Backup, Catalogue, Chain, GroupSnapshot, UsedIds};
+use tenfour_metadata_client::backup::{Backup, BackupChain, Catalogue, GroupSnapshot, UsedIds};
 use tenfour_metadata_client::{Metadata, MetadataConfig};
 use tenfour_ops::requester::{POLICY_DOCUMENT, Requester, iam_directory};
 use tenfour_ops::transfer::Authorize as _;
@@ -27,7 +27,7 @@ use tenfour_rdma::ClusterKey;
 use tenfour_types::{BucketName, ClusterId, Scaled};
 
 const CLUSTER_ID: ClusterId = ClusterId([7; 16]);
-const SECRET: &str = "a secret key as long as a real one: 40 B";
+const SECRET_KEY: &str = "a secret key as long as a real one: 40 B";
 const BUCKETS_PER_USER: u64 = 2;
 /// Number of users created per command.
 const USERS_PER_BATCH: u64 = 200;
@@ -64,7 +64,7 @@ pub(super) fn measure(run: &ScaleRun<'_>, dir: &Path, user_count: u64) -> Result
         ..credentials_for_user(user_count)
     });
     let bootstrap_config = MetadataServerConfig {
-        bootstrap: true,
+        may_bootstrap: true,
         root_user,
         ..replica_config.clone()
     };
@@ -85,7 +85,7 @@ pub(super) fn measure(run: &ScaleRun<'_>, dir: &Path, user_count: u64) -> Result
                 "a user cannot read its own bucket"
             );
             let gateway_start_measurement =
-                measure_cpu_time_since("gateway start", initial_cpu_time);
+                cpu_time_measurement_since("gateway start", initial_cpu_time);
             let mut measurements = vec![
                 measure_policy_change(
                     "user policy change",
@@ -107,7 +107,7 @@ pub(super) fn measure(run: &ScaleRun<'_>, dir: &Path, user_count: u64) -> Result
             run.check_interrupted()?;
             let initial_cpu_time = cpu_time();
             let backup = back_up(&metadata).await?;
-            measurements.push(measure_cpu_time_since("backup", initial_cpu_time));
+            measurements.push(cpu_time_measurement_since("backup", initial_cpu_time));
             let backup_bytes: u64 = backup
                 .0
                 .snapshots
@@ -136,15 +136,15 @@ pub(super) fn measure(run: &ScaleRun<'_>, dir: &Path, user_count: u64) -> Result
         &client_config,
         async |metadata| {
             let config = metadata.config();
-            let counts = (config.users.len() as u64, config.settings.len() as u64);
+            let user_and_bucket_counts = (config.users.len() as u64, config.settings.len() as u64);
             ensure!(
-                counts == (user_count + 1, user_count * BUCKETS_PER_USER),
-                "the restored replica has the wrong number of (users, buckets): {counts:?}"
+                user_and_bucket_counts == (user_count + 1, user_count * BUCKETS_PER_USER),
+                "the restored replica has the wrong number of (users, buckets): {user_and_bucket_counts:?}"
             );
             Ok(())
         },
     ))?;
-    measurements.push(measure_cpu_time_since(
+    measurements.push(cpu_time_measurement_since(
         "restore, replica start and first read",
         initial_cpu_time,
     ));
@@ -160,7 +160,7 @@ fn read_clock(clock: ClockId) -> Duration {
     clock_gettime(clock).try_into().unwrap_or_default()
 }
 
-fn measure_cpu_time_since(label: &str, initial_cpu_time: Duration) -> Measurement {
+fn cpu_time_measurement_since(label: &str, initial_cpu_time: Duration) -> Measurement {
     Measurement::new(
         format!("{label}: ms"),
         GrowthLimit::Proportional,
@@ -196,7 +196,7 @@ fn credentials_for_user(user_number: u64) -> User {
     );
     User {
         access_key,
-        secret_key: SECRET.to_owned(),
+        secret_key: SECRET_KEY.to_owned(),
         display_name,
         enabled: true,
         root: false,
@@ -221,11 +221,11 @@ fn build_policy(user_number: u64, denies_get: bool, principal_json_prefix: &str)
         },
         bucket_name(user_number, 0)?,
     );
-    let statement = format!(
+    let statement_fields = format!(
         r#"{principal_json_prefix}"Effect":"Deny","Action":"{action}","Resource":"arn:aws:s3:::{bucket}/*""#
     );
     Ok(format!(
-        r#"{{"Version":"2012-10-17","Statement":[{{{statement}}}]}}"#
+        r#"{{"Version":"2012-10-17","Statement":[{{{statement_fields}}}]}}"#
     ))
 }
 
@@ -236,11 +236,11 @@ fn bucket_policy(user_number: u64, denies_get: bool) -> Result<String> {
 /// Creates the users and buckets, each with a policy, directly in the tables of a stopped replica.
 /// Creating them through Raft would be slow, because each bucket would wait for a log flush.
 fn populate_replica(run: &ScaleRun<'_>, replica_dir: &Path, user_count: u64) -> Result<()> {
-    let (mut cluster_group, mut index_group) = (
+    let (mut cluster_group, mut object_group) = (
         ClusterGroup::open(replica_dir)?,
         ObjectGroup::open(replica_dir)?,
     );
-    for (identity_revision, first_user) in
+    for (identity_revision, first_user_number) in
         (0..).zip((0..user_count).step_by(USERS_PER_BATCH as usize))
     {
         run.check_interrupted()?;
@@ -251,7 +251,7 @@ fn populate_replica(run: &ScaleRun<'_>, replica_dir: &Path, user_count: u64) -> 
             },
             Vec::new(),
         );
-        for user_number in first_user..user_count.min(first_user + USERS_PER_BATCH) {
+        for user_number in first_user_number..user_count.min(first_user_number + USERS_PER_BATCH) {
             let credentials = credentials_for_user(user_number);
             let entity = Entity {
                 name: credentials.display_name.clone(),
@@ -297,15 +297,15 @@ fn populate_replica(run: &ScaleRun<'_>, replica_dir: &Path, user_count: u64) -> 
         }
         cluster_group.apply(&[ClusterCommand::ChangeIdentities { change }])?;
         cluster_group.apply(&bucket_commands)?;
-        cluster_group.apply_fences(&mut index_group)?;
+        cluster_group.apply_fences(&mut object_group)?;
     }
     cluster_group.checkpoint()?;
-    Ok(index_group.checkpoint()?)
+    Ok(object_group.checkpoint()?)
 }
 
 /// Returns whether the user may GET from its first bucket, using the same check as a gateway.
 fn may_read(config: &Config, user_number: u64) -> Result<bool> {
-    let access_request = Requester::new(&credentials_for_user(user_number).access_key, SECRET)
+    let access_request = Requester::new(&credentials_for_user(user_number).access_key, SECRET_KEY)
         .access_request(bucket_name(user_number, 0)?, None);
     Ok(access_request
         .for_actions(&["s3:GetObject"], Some("key"))
@@ -377,12 +377,12 @@ async fn measure_policy_change(
             "a policy change did not affect the user's access"
         );
     }
-    let milliseconds =
+    let cpu_ms_per_change =
         (cpu_time() - initial_cpu_time).as_secs_f64() * 1e3 / MEASURED_CHANGES as f64;
     Ok(Measurement::new(
         format!("{label}: ms"),
         GrowthLimit::Flat,
-        milliseconds,
+        cpu_ms_per_change,
     ))
 }
 
@@ -398,12 +398,13 @@ fn measure_authorization(config: &Config, user_count: u64) -> Result<Measurement
             "a user was denied a GET on its own bucket"
         );
     }
-    let microseconds = (read_clock(ClockId::ThreadCPUTime) - initial_cpu_time).as_secs_f64() * 1e6
+    let cpu_us_per_request = (read_clock(ClockId::ThreadCPUTime) - initial_cpu_time).as_secs_f64()
+        * 1e6
         / MEASURED_AUTHORIZATIONS as f64;
     Ok(Measurement::new(
         "GET authorization: µs",
         GrowthLimit::Constant,
-        microseconds,
+        cpu_us_per_request,
     ))
 }
 
@@ -418,8 +419,8 @@ async fn back_up(metadata: &Metadata) -> Result<(Catalogue, Vec<Vec<u8>>)> {
         let bytes = snapshot.len() as u64;
         catalogue_entries.push(GroupSnapshot {
             group: export.group,
-            applied: export.applied_index,
-            first_chunk: 1,
+            applied_index: export.applied_index,
+            first_chunk_number: 1,
             chunk_count: 1,
             bytes,
         });
@@ -441,7 +442,7 @@ fn restore_to(
     (catalogue, snapshots): (Catalogue, Vec<Vec<u8>>),
 ) -> Result<()> {
     let location = ReplicaLocation {
-        address: replica_config.listen.into(),
+        address: replica_config.listen_address.into(),
         dir: replica_config.dir.clone(),
     };
     let mut open_snapshot = |_: u64, group_snapshot: &GroupSnapshot| {
@@ -453,7 +454,7 @@ fn restore_to(
     };
     let restore_input = RestoreInput {
         source: RestoreSource::Backup {
-            chain: &Chain::from(Backup::from(catalogue)),
+            chain: &BackupChain::from(Backup::from(catalogue)),
             open_snapshot: &mut open_snapshot,
         },
         other_replicas: &BTreeMap::new(),

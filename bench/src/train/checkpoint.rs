@@ -11,7 +11,7 @@ use tokio::task::JoinSet;
 
 /// The keys and sizes of a checkpoint.
 #[derive(Clone, Debug)]
-pub(super) struct Checkpoint {
+pub(super) struct CheckpointLayout {
     pub(super) prefix: String,
     /// Size of each rank's state.
     pub(super) bytes_per_rank: u64,
@@ -24,21 +24,21 @@ pub(super) enum CheckpointPhase {
     Resume,
 }
 
-impl Checkpoint {
+impl CheckpointLayout {
     fn key(&self, rank: u16) -> String {
         format!("{}rank-{rank:05}", self.prefix)
     }
 
     /// Returns the offset and content of each part of a rank's state.
     fn parts(&self, rank: u16) -> impl Iterator<Item = (u64, Pattern)> {
-        let (bytes, part_bytes) = (self.bytes_per_rank, self.part_bytes.max(1));
-        (0..bytes.div_ceil(part_bytes)).map(move |part_index| {
+        let (total_bytes, part_bytes) = (self.bytes_per_rank, self.part_bytes.max(1));
+        (0..total_bytes.div_ceil(part_bytes)).map(move |part_index| {
             let offset = part_index * part_bytes;
             (
                 offset,
                 Pattern::new(
                     (u64::from(rank) << 32) | part_index,
-                    part_bytes.min(bytes - offset),
+                    part_bytes.min(total_bytes - offset),
                 ),
             )
         })
@@ -59,7 +59,7 @@ impl Checkpoint {
             worker.prepare(content).await?;
             let started_at = Instant::now();
             worker.put_part(&mut upload).await?;
-            stats.record(started_at.elapsed(), content.len())?;
+            stats.record_request(started_at.elapsed(), content.len())?;
             parts_saved += 1;
             if is_past(deadline) {
                 break;
@@ -90,7 +90,7 @@ impl Checkpoint {
                 "{key} does not match the saved data in the {} bytes at offset {offset}",
                 data.len()
             );
-            stats.record(started_at.elapsed(), content.len())?;
+            stats.record_request(started_at.elapsed(), content.len())?;
         }
         Ok(())
     }
@@ -98,7 +98,7 @@ impl Checkpoint {
     /// Runs all ranks concurrently, one per worker.
     pub(super) async fn run_all_ranks(
         &self,
-        direction: CheckpointPhase,
+        phase: CheckpointPhase,
         workers: Vec<Worker>,
     ) -> Result<RequestStats> {
         let mut rank_tasks = JoinSet::new();
@@ -106,7 +106,7 @@ impl Checkpoint {
             let checkpoint = self.clone();
             rank_tasks.spawn(async move {
                 let mut stats = RequestStats::new()?;
-                match direction {
+                match phase {
                     CheckpointPhase::Save => {
                         checkpoint.save(rank, None, &mut worker, &mut stats).await?;
                     }

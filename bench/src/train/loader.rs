@@ -25,7 +25,7 @@ const PREFETCH_BATCHES: usize = 1;
 /// Parameters for iterating over the data set.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct TrainingPlan {
-    pub(super) epochs: usize,
+    pub(super) epoch_count: usize,
     /// Images per batch.
     pub(super) batch_size: usize,
     /// GPU time per batch.
@@ -47,8 +47,8 @@ impl TrainingPlan {
             images.shuffle(&mut rng);
             images
         };
-        distribute(
-            &(0..self.epochs)
+        distribute_round_robin(
+            &(0..self.epoch_count)
                 .flat_map(shuffled_epoch)
                 .collect::<Vec<_>>(),
             self.batch_size,
@@ -62,8 +62,8 @@ impl TrainingPlan {
         data_set: &DataSet,
         worker_count: usize,
     ) -> Vec<Vec<Object>> {
-        distribute(
-            &(0..self.epochs)
+        distribute_round_robin(
+            &(0..self.epoch_count)
                 .flat_map(|_| data_set.shards())
                 .collect::<Vec<_>>(),
             1,
@@ -73,10 +73,14 @@ impl TrainingPlan {
 }
 
 /// Returns each worker's objects. Workers take turns receiving `chunk_size` objects.
-fn distribute(objects: &[Object], chunk_size: usize, worker_count: usize) -> Vec<Vec<Object>> {
+fn distribute_round_robin(
+    objects: &[Object],
+    chunk_size: usize,
+    worker_count: usize,
+) -> Vec<Vec<Object>> {
     let mut assignments = vec![Vec::new(); worker_count.max(1)];
-    for (index, chunk) in objects.chunks(chunk_size.max(1)).enumerate() {
-        let worker_index = index % assignments.len();
+    for (chunk_index, chunk) in objects.chunks(chunk_size.max(1)).enumerate() {
+        let worker_index = chunk_index % assignments.len();
         assignments[worker_index].extend_from_slice(chunk);
     }
     assignments
@@ -90,16 +94,16 @@ pub(super) struct TrainingResult {
 }
 
 /// Runs the workers over their objects, and feeds their batches to the simulated GPU.
-pub(super) async fn train(
+pub(super) async fn run_training(
     data_set: &Arc<DataSet>,
     plan: TrainingPlan,
     workers: Vec<(Worker, Vec<Object>)>,
 ) -> Result<TrainingResult> {
     let mut tasks = JoinSet::new();
-    let mut queues = VecDeque::new();
+    let mut batch_queues = VecDeque::new();
     for (worker, objects) in workers {
         let (sender, queue) = mpsc::channel(PREFETCH_BATCHES);
-        queues.push_back(queue);
+        batch_queues.push_back(queue);
         tasks.spawn(run_worker(
             data_set.clone(),
             worker,
@@ -108,7 +112,7 @@ pub(super) async fn train(
             BatchBuilder {
                 batch_size_sender: sender,
                 batch_size: plan.batch_size as u64,
-                pending_images: 0,
+                pending_image_count: 0,
             },
         ));
     }
@@ -118,13 +122,13 @@ pub(super) async fn train(
         idle_time: Duration::ZERO,
     };
     let mut image_count = 0;
-    while let Some(mut queue) = queues.pop_front() {
+    while let Some(mut queue) = batch_queues.pop_front() {
         let Some(batch_size_result) = queue.recv().await else {
             continue;
         };
         let images_in_batch = batch_size_result?;
         image_count += images_in_batch;
-        queues.push_back(queue);
+        batch_queues.push_back(queue);
         sleep_until(gpu.accept_batch(
             Instant::now(),
             images_in_batch as f64 / plan.batch_size as f64,
@@ -164,7 +168,7 @@ async fn run_worker(
         let mut cursor = ObjectCursor::new(&data_set, object);
         loop {
             match cursor.next(&mut worker, &mut stats).await {
-                Ok(Some(images)) => batch_builder.add(images).await,
+                Ok(Some(image_count)) => batch_builder.add_images(image_count).await,
                 Ok(None) => break,
                 Err(error) => {
                     batch_builder.send(Err(error)).await;
@@ -181,29 +185,29 @@ async fn run_worker(
 struct BatchBuilder {
     batch_size_sender: mpsc::Sender<Result<u64>>,
     batch_size: u64,
-    pending_images: u64,
+    pending_image_count: u64,
 }
 
 impl BatchBuilder {
-    async fn add(&mut self, image_count: u64) {
-        self.pending_images += image_count;
-        while self.pending_images >= self.batch_size {
-            self.pending_images -= self.batch_size;
+    async fn add_images(&mut self, image_count: u64) {
+        self.pending_image_count += image_count;
+        while self.pending_image_count >= self.batch_size {
+            self.pending_image_count -= self.batch_size;
             self.send(Ok(self.batch_size)).await;
         }
     }
 
     /// Sends the remaining images as a final, partial batch.
     async fn finish(self) {
-        if self.pending_images > 0 {
-            self.send(Ok(self.pending_images)).await;
+        if self.pending_image_count > 0 {
+            self.send(Ok(self.pending_image_count)).await;
         }
     }
 
-    async fn send(&self, batch: Result<u64>) {
+    async fn send(&self, batch_size_result: Result<u64>) {
         // Sending fails only if another worker has failed, which drops the receiver and also aborts
         // this task.
-        let _ = self.batch_size_sender.send(batch).await;
+        let _ = self.batch_size_sender.send(batch_size_result).await;
     }
 }
 
@@ -234,11 +238,11 @@ mod tests {
 
     #[test]
     fn gpu_is_idle_only_without_input() {
-        let started = Instant::now();
-        let at_ms = |ms| started + Duration::from_millis(ms);
+        let started_at = Instant::now();
+        let at_ms = |ms| started_at + Duration::from_millis(ms);
         let mut gpu = Gpu {
             step_time: Duration::from_millis(10),
-            busy_until: started,
+            busy_until: started_at,
             idle_time: Duration::ZERO,
         };
         // The first batch arrives at 3 ms. The second arrives while the first is being computed. A
@@ -262,7 +266,7 @@ mod tests {
     fn each_image_is_assigned_once_per_epoch() {
         let data_set = DataSet::new(1, 25, ByteSize(1000), ByteSize(5000));
         let plan = TrainingPlan {
-            epochs: 2,
+            epoch_count: 2,
             batch_size: 4,
             step_time: Duration::ZERO,
             uses_get_many: false,

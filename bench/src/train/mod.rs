@@ -29,7 +29,7 @@ use super::cost::Cost;
 use super::gateway::{BenchGateway, GatewayArguments};
 use super::transport::Transport;
 use anyhow::{Context, Result, bail, ensure};
-use checkpoint::{Checkpoint, CheckpointPhase};
+use checkpoint::{CheckpointLayout, CheckpointPhase};
 use clap::value_parser;
 use loader::TrainingPlan;
 use report::Row;
@@ -192,14 +192,14 @@ pub async fn run(arguments: TrainArguments) -> Result<()> {
         arguments.image_size,
         arguments.shard_size,
     );
-    let bench = Bench {
+    let runner = WorkloadRunner {
         arguments: &arguments,
         gateway: &gateway,
         data_set: Arc::new(data_set),
     };
-    let routes = bench.connect_routes().await?;
+    let routes = runner.connect_routes().await?;
     let upload_result =
-        store::upload_missing_objects(&bench.data_set, &gateway.create_bucket_and_client().await?)
+        store::upload_missing_objects(&runner.data_set, &gateway.create_bucket_and_client().await?)
             .await;
     let uploaded_count = upload_result
         .with_context(|| format!("failed to store the data set at {}", gateway.http_endpoint))?;
@@ -212,7 +212,7 @@ pub async fn run(arguments: TrainArguments) -> Result<()> {
             if workload == Workload::BatchedImageGets && route.is_none() {
                 continue;
             }
-            let row = bench.measure(workload, route, transport).await;
+            let row = runner.measure_workload(workload, route, transport).await;
             let address = route
                 .as_ref()
                 .map_or_else(|| gateway.http_endpoint.clone(), Endpoint::to_string);
@@ -228,7 +228,7 @@ pub async fn run(arguments: TrainArguments) -> Result<()> {
             rows.push(row);
         }
     }
-    report::print(&rows, &gateway.processes);
+    report::print_results_table(&rows, &gateway.processes);
     if let Some(path) = &arguments.json {
         let rows: Vec<Value> = rows.iter().map(report::to_json).collect();
         let document = json!({ "endpoint": gateway.http_endpoint, "stored_objects": uploaded_count, "rows": rows });
@@ -238,13 +238,13 @@ pub async fn run(arguments: TrainArguments) -> Result<()> {
     Ok(())
 }
 
-struct Bench<'a> {
+struct WorkloadRunner<'a> {
     arguments: &'a TrainArguments,
     gateway: &'a BenchGateway,
     data_set: Arc<DataSet>,
 }
 
-impl Bench<'_> {
+impl WorkloadRunner<'_> {
     /// Connects over HTTP and over every transport given by `--fabric`. Without that flag, uses
     /// HTTP and the first reachable RDMA endpoint, as a client would.
     async fn connect_routes(&self) -> Result<Vec<(Route, Transport)>> {
@@ -286,7 +286,7 @@ impl Bench<'_> {
         .with_context(|| format!("failed to connect to {endpoint}"))
     }
 
-    async fn measure(
+    async fn measure_workload(
         &self,
         workload: Workload,
         route: &Route,
@@ -310,13 +310,13 @@ impl Bench<'_> {
 
     async fn measure_epochs(&self, workload: Workload, transport: &Transport) -> Result<Row> {
         let arguments = self.arguments;
-        let (epochs, batch_size, step_time) = (
+        let (epoch_count, batch_size, step_time) = (
             usize::from(arguments.epochs),
             arguments.batch as usize,
             arguments.step.0,
         );
         let plan = TrainingPlan {
-            epochs,
+            epoch_count,
             batch_size,
             step_time,
             uses_get_many: workload == Workload::BatchedImageGets,
@@ -329,14 +329,15 @@ impl Bench<'_> {
             _ => plan.assign_shards_in_order(&self.data_set, worker_count),
         };
         let workers = transport
-            .workers(worker_count)
+            .create_workers(worker_count)
             .into_iter()
             .zip(assignments)
             .collect();
-        let hits_before = self.cache_hits().await?;
-        let training = loader::train(&self.data_set, plan, workers);
-        let (training_result, cost) = Cost::measure(&self.gateway.processes, training).await?;
-        let hits_after = self.cache_hits().await?;
+        let hits_before = self.read_cache_hit_count().await?;
+        let training_future = loader::run_training(&self.data_set, plan, workers);
+        let (training_result, cost) =
+            Cost::measure(&self.gateway.processes, training_future).await?;
+        let hits_after = self.read_cache_hit_count().await?;
         let cache_hits = hits_before
             .zip(hits_after)
             .map(|(hits_before, hits_after)| hits_after.saturating_sub(hits_before));
@@ -356,12 +357,12 @@ impl Bench<'_> {
     async fn measure_checkpoint(
         &self,
         workload: Workload,
-        direction: CheckpointPhase,
+        phase: CheckpointPhase,
         transport: &Transport,
     ) -> Result<Row> {
-        let workers = transport.workers(usize::from(self.arguments.ranks));
+        let workers = transport.create_workers(usize::from(self.arguments.ranks));
         let checkpoint = self.checkpoint_under_prefix("checkpoint");
-        let run_future = checkpoint.run_all_ranks(direction, workers);
+        let run_future = checkpoint.run_all_ranks(phase, workers);
         let (stats, cost) = Cost::measure(&self.gateway.processes, run_future).await?;
         Ok(Row {
             workload,
@@ -377,13 +378,14 @@ impl Bench<'_> {
     }
 
     async fn measure_tenants(&self, route: &Route, transport: &Transport) -> Result<Row> {
-        let mut transports = Vec::new();
+        let mut tenant_transports = Vec::new();
         for _ in 0..self.arguments.tenants {
-            transports.push(self.connect(route, tenants::WORKERS_PER_TENANT).await?);
+            tenant_transports.push(self.connect(route, tenants::WORKERS_PER_TENANT).await?);
         }
         let checkpoint = self.checkpoint_under_prefix("tenants");
         let duration = Duration::from_secs(self.arguments.seconds.max(1));
-        let run_future = tenants::run(&self.data_set, &checkpoint, &transports, duration);
+        let run_future =
+            tenants::run_tenants(&self.data_set, &checkpoint, &tenant_transports, duration);
         let (tenant_stats, cost) = Cost::measure(&self.gateway.processes, run_future).await?;
         let mut total_stats = RequestStats::new()?;
         for tenant in &tenant_stats {
@@ -408,10 +410,10 @@ impl Bench<'_> {
         })
     }
 
-    fn checkpoint_under_prefix(&self, name: &str) -> Checkpoint {
+    fn checkpoint_under_prefix(&self, directory_name: &str) -> CheckpointLayout {
         let (bytes_per_rank, part_bytes) = (self.arguments.checkpoint.0, self.arguments.part.0);
-        Checkpoint {
-            prefix: format!("train/{name}/"),
+        CheckpointLayout {
+            prefix: format!("train/{directory_name}/"),
             bytes_per_rank,
             part_bytes,
         }
@@ -419,7 +421,7 @@ impl Bench<'_> {
 
     /// Returns the total number of cache hits on all gateways, or `None` if the gateways do not
     /// report it.
-    async fn cache_hits(&self) -> Result<Option<u64>> {
+    async fn read_cache_hit_count(&self) -> Result<Option<u64>> {
         Ok(self
             .gateway
             .read_counter_totals()

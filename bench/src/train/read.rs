@@ -24,9 +24,9 @@ pub(super) async fn read_image_batch(
         Object::TarShard(_) => None,
     });
     let (objects, started_at): (Vec<_>, _) = (objects.collect(), Instant::now());
-    worker.batch(Operation::Get, &objects).await?;
+    worker.send_batch(Operation::Get, &objects).await?;
     let bytes = objects.iter().map(|(_, content)| content.len()).sum();
-    stats.record(started_at.elapsed(), bytes)
+    stats.record_request(started_at.elapsed(), bytes)
 }
 
 /// The read position in an object of the data set.
@@ -68,7 +68,7 @@ impl<'a> ObjectCursor<'a> {
         }
         let key = &self.key;
         let started_at = Instant::now();
-        let (bytes, completed_images) = match self.object {
+        let (received_bytes, completed_image_count) = match self.object {
             Object::Image(number) => {
                 let data = worker.read(key, None, remaining_bytes).await?;
                 ensure!(
@@ -82,12 +82,14 @@ impl<'a> ObjectCursor<'a> {
                 let data = worker.read(key, Some(self.position), bytes).await?;
                 (
                     bytes,
-                    self.verifier.verify(data).with_context(|| key.clone())?,
+                    self.verifier
+                        .verify_chunk(data)
+                        .with_context(|| key.clone())?,
                 )
             }
         };
-        stats.record(started_at.elapsed(), bytes)?;
-        self.position += bytes;
-        Ok(Some(completed_images))
+        stats.record_request(started_at.elapsed(), received_bytes)?;
+        self.position += received_bytes;
+        Ok(Some(completed_image_count))
     }
 }

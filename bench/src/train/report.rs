@@ -4,7 +4,7 @@ use super::Workload;
 use super::tally::RequestStats;
 use super::tenants::TenantStats;
 use crate::cost::Cost;
-use crate::processes::Processes;
+use crate::processes::MeasuredProcesses;
 use serde_json::{Value, json};
 use std::time::Duration;
 use tenfour_daemon::table;
@@ -39,8 +39,8 @@ impl Row {
     }
 
     /// Converts a total in seconds to milliseconds per operation.
-    fn ms_per_op(&self, seconds: f64) -> f64 {
-        seconds * 1e3 / self.operation_count.max(1) as f64
+    fn ms_per_op(&self, total_seconds: f64) -> f64 {
+        total_seconds * 1e3 / self.operation_count.max(1) as f64
     }
 
     fn gpu_idle_percent(&self) -> Option<f64> {
@@ -52,7 +52,7 @@ impl Row {
     }
 }
 
-pub(super) fn print(rows: &[Row], processes: &Processes) {
+pub(super) fn print_results_table(rows: &[Row], processes: &MeasuredProcesses) {
     let mut header = vec![
         "workload",
         "transport",
@@ -107,20 +107,20 @@ pub(super) fn print(rows: &[Row], processes: &Processes) {
         .iter()
         .filter(|row| row.workload == Workload::BatchedImageGets)
     {
-        let cpu_ms = |row: &Row| row.ms_per_op(row.cost.total_server_cpu_seconds());
+        let server_cpu_ms = |row: &Row| row.ms_per_op(row.cost.total_server_cpu_seconds());
         let is_baseline = |row: &&Row| {
             row.workload == Workload::SingleImageGets && row.transport == batch_row.transport
         };
         if let Some(single_get_row) = rows
             .iter()
             .find(is_baseline)
-            .filter(|row| cpu_ms(row) > 0.0)
+            .filter(|row| server_cpu_ms(row) > 0.0)
         {
             println!(
                 "  Over {}, batches use {:.2} times as much server CPU as single GETs. The goal is a ratio of at most 0.5, \
                  with --batch 256 --workers 16 and no cache.",
                 batch_row.transport,
-                cpu_ms(batch_row) / cpu_ms(single_get_row)
+                server_cpu_ms(batch_row) / server_cpu_ms(single_get_row)
             );
         }
     }

@@ -22,7 +22,7 @@ pub(super) struct DataSet {
     prefix: String,
     image_sizes: Vec<u64>,
     /// The range of image numbers in each tar shard (a tar archive of images).
-    shards: Vec<Range<usize>>,
+    shard_image_ranges: Vec<Range<usize>>,
 }
 
 impl DataSet {
@@ -31,20 +31,23 @@ impl DataSet {
     pub(super) fn new(
         seed: u64,
         image_count: usize,
-        image_size: ByteSize,
+        average_image_size: ByteSize,
         shard_size: ByteSize,
     ) -> Self {
         let mut rng = StdRng::seed_from_u64(seed);
-        let (min_bytes, max_bytes) = ((image_size.0 / 2).max(1), image_size.0 + image_size.0 / 2);
+        let (min_bytes, max_bytes) = (
+            (average_image_size.0 / 2).max(1),
+            average_image_size.0 + average_image_size.0 / 2,
+        );
         let image_sizes: Vec<u64> = (0..image_count)
             .map(|_| rng.random_range(min_bytes..=max_bytes))
             .collect();
-        let shards = split_into_shards(&image_sizes, shard_size.0);
+        let shard_image_ranges = split_into_shards(&image_sizes, shard_size.0);
         Self {
             seed,
-            prefix: format!("train/{seed}-{}/", image_size.0),
+            prefix: format!("train/{seed}-{}/", average_image_size.0),
             image_sizes,
-            shards,
+            shard_image_ranges,
         }
     }
 
@@ -58,7 +61,7 @@ impl DataSet {
     }
 
     pub(super) fn shards(&self) -> impl Iterator<Item = Object> {
-        (0..self.shards.len()).map(Object::TarShard)
+        (0..self.shard_image_ranges.len()).map(Object::TarShard)
     }
 
     pub(super) fn key(&self, object: Object) -> String {
@@ -66,7 +69,8 @@ impl DataSet {
         match object {
             Object::Image(number) => format!("{prefix}images/{number:08}"),
             Object::TarShard(number) => {
-                let (image_count, shard_count) = (self.image_sizes.len(), self.shards.len());
+                let (image_count, shard_count) =
+                    (self.image_sizes.len(), self.shard_image_ranges.len());
                 format!("{prefix}shards/{image_count}-in-{shard_count}/{number:05}.tar")
             }
         }
@@ -76,9 +80,13 @@ impl DataSet {
         match object {
             Object::Image(number) => self.image_content(number).len(),
             Object::TarShard(number) => {
-                let members = self.shards.get(number).cloned().unwrap_or_default();
+                let image_numbers = self
+                    .shard_image_ranges
+                    .get(number)
+                    .cloned()
+                    .unwrap_or_default();
                 shard_bytes(
-                    members
+                    image_numbers
                         .map(|number| member_bytes(self.image_content(number).len()))
                         .sum(),
                 )
@@ -92,8 +100,12 @@ impl DataSet {
     }
 
     pub(super) fn tar_members(&self, shard_number: usize) -> Vec<TarMember> {
-        let images = self.shards.get(shard_number).cloned().unwrap_or_default();
-        images
+        let image_numbers = self
+            .shard_image_ranges
+            .get(shard_number)
+            .cloned()
+            .unwrap_or_default();
+        image_numbers
             .map(|number| TarMember {
                 name: format!("{number:08}"),
                 content: self.image_content(number),
@@ -107,19 +119,19 @@ impl DataSet {
 fn split_into_shards(image_sizes: &[u64], shard_size: u64) -> Vec<Range<usize>> {
     let total_bytes: u64 = image_sizes.iter().copied().map(member_bytes).sum();
     let shard_count = (total_bytes.saturating_add(shard_size / 2) / shard_size.max(1)).max(1);
-    let mut shards = Vec::new();
-    let (mut first_image, mut cumulative_bytes) = (0, 0);
+    let mut shard_image_ranges = Vec::new();
+    let (mut first_image_number, mut cumulative_bytes) = (0, 0);
     for (number, image_size) in image_sizes.iter().enumerate() {
         cumulative_bytes += member_bytes(*image_size);
         // The offset at which this shard would end in an exactly even split.
-        let even_split_offset =
-            u128::from(total_bytes) * (shards.len() as u128 + 1) / u128::from(shard_count);
+        let even_split_offset = u128::from(total_bytes) * (shard_image_ranges.len() as u128 + 1)
+            / u128::from(shard_count);
         if u128::from(cumulative_bytes) >= even_split_offset {
-            shards.push(first_image..number + 1);
-            first_image = number + 1;
+            shard_image_ranges.push(first_image_number..number + 1);
+            first_image_number = number + 1;
         }
     }
-    shards
+    shard_image_ranges
 }
 
 #[cfg(test)]
@@ -149,8 +161,13 @@ mod tests {
     #[test]
     fn shards_partition_images_evenly() {
         let data_set = DataSet::new(1, 1000, ByteSize(100 << 10), ByteSize(10 << 20));
-        let images: Vec<usize> = data_set.shards.iter().cloned().flatten().collect();
-        assert_eq!(images, (0..1000).collect::<Vec<_>>());
+        let image_numbers: Vec<usize> = data_set
+            .shard_image_ranges
+            .iter()
+            .cloned()
+            .flatten()
+            .collect();
+        assert_eq!(image_numbers, (0..1000).collect::<Vec<_>>());
         for shard in data_set.shards() {
             let size_mib = data_set.object_size(shard) >> 20;
             assert!(

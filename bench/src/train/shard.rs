@@ -34,13 +34,14 @@ pub(super) fn build_shard(members: &[TarMember]) -> Result<Vec<u8>> {
         .map(|member| member_bytes(member.content.len()))
         .sum();
     let mut shard = vec![0; usize::try_from(shard_bytes(total_member_bytes))?];
-    let mut rest = shard.as_mut_slice();
+    let mut unwritten = shard.as_mut_slice();
     for TarMember { name, content } in members {
-        let (member, remainder) = rest.split_at_mut(usize::try_from(member_bytes(content.len()))?);
-        let (header_block, body) = member.split_at_mut(BLOCK_BYTES);
+        let (member_buffer, remainder) =
+            unwritten.split_at_mut(usize::try_from(member_bytes(content.len()))?);
+        let (header_block, body) = member_buffer.split_at_mut(BLOCK_BYTES);
         header_block.copy_from_slice(&header(name, usize::try_from(content.len())?, 0)?);
         content.copy_to(body);
-        rest = remainder;
+        unwritten = remainder;
     }
     Ok(shard)
 }
@@ -48,37 +49,37 @@ pub(super) fn build_shard(members: &[TarMember]) -> Result<Vec<u8>> {
 /// Verifies a shard chunk by chunk.
 pub(super) struct ShardVerifier {
     /// Members that have not been received completely.
-    members: VecDeque<TarMember>,
-    /// Number of bytes of the first entry in `members` that have been received.
+    remaining_members: VecDeque<TarMember>,
+    /// Number of bytes of the first entry in `sample_members` that have been received.
     offset_in_member: u64,
 }
 
 impl ShardVerifier {
     pub(super) fn new(members: Vec<TarMember>) -> Self {
         Self {
-            members: members.into(),
+            remaining_members: members.into(),
             offset_in_member: 0,
         }
     }
 
     /// Verifies the next chunk, and returns the number of images that end in it.
-    pub(super) fn verify(&mut self, mut chunk: &[u8]) -> Result<u64> {
-        let mut completed_images = 0;
+    pub(super) fn verify_chunk(&mut self, mut chunk: &[u8]) -> Result<u64> {
+        let mut completed_image_count = 0;
         while !chunk.is_empty() {
-            let Some(TarMember { name, content }) = self.members.front() else {
+            let Some(TarMember { name, content }) = self.remaining_members.front() else {
                 ensure!(
-                    is_zero(chunk),
+                    is_all_zeros(chunk),
                     "unexpected data after the last image of a tar shard"
                 );
-                return Ok(completed_images);
+                return Ok(completed_image_count);
             };
-            let member_size = member_bytes(content.len());
+            let member_len = member_bytes(content.len());
             let section_end = match self.offset_in_member {
                 ..TAR_BLOCK_BYTES => TAR_BLOCK_BYTES,
                 position if position < TAR_BLOCK_BYTES + content.len() => {
                     TAR_BLOCK_BYTES + content.len()
                 }
-                _ => member_size,
+                _ => member_len,
             };
             let (section, remainder) = chunk
                 .split_at(usize::try_from(section_end - self.offset_in_member)?.min(chunk.len()));
@@ -92,24 +93,24 @@ impl ShardVerifier {
                 position if position < TAR_BLOCK_BYTES + content.len() => {
                     content.matches(position - TAR_BLOCK_BYTES, section)
                 }
-                _ => is_zero(section),
+                _ => is_all_zeros(section),
             };
             ensure!(
                 is_intact,
                 "image {name} in the tar shard differs from the data that was written"
             );
             self.offset_in_member += section.len() as u64;
-            if self.offset_in_member == member_size {
-                (self.offset_in_member, completed_images) = (0, completed_images + 1);
-                self.members.pop_front();
+            if self.offset_in_member == member_len {
+                (self.offset_in_member, completed_image_count) = (0, completed_image_count + 1);
+                self.remaining_members.pop_front();
             }
             chunk = remainder;
         }
-        Ok(completed_images)
+        Ok(completed_image_count)
     }
 }
 
-fn is_zero(bytes: &[u8]) -> bool {
+fn is_all_zeros(bytes: &[u8]) -> bool {
     bytes.iter().all(|byte| *byte == 0)
 }
 
@@ -117,20 +118,20 @@ fn is_zero(bytes: &[u8]) -> bool {
 mod tests {
     use super::*;
 
-    fn members() -> Vec<TarMember> {
-        let sizes = [1, 512, 513, 70_000];
+    fn sample_members() -> Vec<TarMember> {
+        let image_sizes = [1, 512, 513, 70_000];
         let build_member = |(number, bytes)| TarMember {
             name: format!("{number}"),
             content: Pattern::new(number, bytes),
         };
-        (7..).zip(sizes).map(build_member).collect()
+        (7..).zip(image_sizes).map(build_member).collect()
     }
 
     #[test]
     fn tar_command_extracts_a_shard() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("shard.tar");
-        std::fs::write(&path, build_shard(&members()).unwrap()).unwrap();
+        std::fs::write(&path, build_shard(&sample_members()).unwrap()).unwrap();
         let status = std::process::Command::new("tar")
             .arg("-xf")
             .arg(&path)
@@ -138,33 +139,37 @@ mod tests {
             .arg(dir.path())
             .status();
         assert!(status.unwrap().success());
-        for TarMember { name, content } in members() {
+        for TarMember { name, content } in sample_members() {
             assert!(std::fs::read(dir.path().join(name)).unwrap() == content.to_bytes());
         }
     }
 
     #[test]
     fn shard_verifies_in_chunks_of_any_length() {
-        let shard = build_shard(&members()).unwrap();
-        for length in [1, 511, 512, 4096, shard.len()] {
-            let mut verifier = ShardVerifier::new(members());
-            let completed_images = shard
-                .chunks(length)
-                .map(|chunk| verifier.verify(chunk).unwrap());
-            assert_eq!(completed_images.sum::<u64>(), 4, "chunk length {length}");
+        let shard = build_shard(&sample_members()).unwrap();
+        for chunk_len in [1, 511, 512, 4096, shard.len()] {
+            let mut verifier = ShardVerifier::new(sample_members());
+            let completed_image_counts = shard
+                .chunks(chunk_len)
+                .map(|chunk| verifier.verify_chunk(chunk).unwrap());
+            assert_eq!(
+                completed_image_counts.sum::<u64>(),
+                4,
+                "chunk length {chunk_len}"
+            );
         }
     }
 
     #[test]
     fn any_corrupted_byte_is_detected() {
-        let shard = build_shard(&members()).unwrap();
+        let shard = build_shard(&sample_members()).unwrap();
         // Offsets in a header, an image, its padding, and the end marker.
         for offset in [0, 512, 600, shard.len() - 1] {
             let mut damaged_shard = shard.clone();
             damaged_shard[offset] ^= 1;
             assert!(
-                ShardVerifier::new(members())
-                    .verify(&damaged_shard)
+                ShardVerifier::new(sample_members())
+                    .verify_chunk(&damaged_shard)
                     .is_err(),
                 "corruption at offset {offset} was not detected"
             );

@@ -14,24 +14,30 @@ const IMAGE_CONCURRENCY: usize = 16;
 const SHARD_CONCURRENCY: usize = 2;
 
 /// Uploads the objects that are missing or have the wrong size. Returns how many it uploaded.
-pub(super) async fn upload_missing_objects(data_set: &DataSet, bucket: &S3) -> Result<usize> {
-    let existing_sizes = list_object_sizes(bucket, data_set.prefix()).await?;
+pub(super) async fn upload_missing_objects(
+    data_set: &DataSet,
+    bucket_client: &S3,
+) -> Result<usize> {
+    let existing_sizes = list_object_sizes(bucket_client, data_set.prefix()).await?;
     let is_missing = |object: &Object| {
         existing_sizes.get(&data_set.key(*object)) != Some(&data_set.object_size(*object))
     };
-    let images: Vec<Object> = data_set.images().filter(is_missing).collect();
-    let shards: Vec<Object> = data_set.shards().filter(is_missing).collect();
-    let missing_count = images.len() + shards.len();
+    let missing_images: Vec<Object> = data_set.images().filter(is_missing).collect();
+    let missing_shards: Vec<Object> = data_set.shards().filter(is_missing).collect();
+    let missing_count = missing_images.len() + missing_shards.len();
     if missing_count == 0 {
         return Ok(0);
     }
     eprintln!(
         "storing {} images and {} tar shards …",
-        images.len(),
-        shards.len()
+        missing_images.len(),
+        missing_shards.len()
     );
     let progress_bar = ProgressBar::new(missing_count as u64);
-    for (objects, concurrency) in [(images, IMAGE_CONCURRENCY), (shards, SHARD_CONCURRENCY)] {
+    for (objects, concurrency) in [
+        (missing_images, IMAGE_CONCURRENCY),
+        (missing_shards, SHARD_CONCURRENCY),
+    ] {
         let upload_object = |object: Object| async move {
             let body = match object {
                 Object::Image(number) => Body::from(data_set.image_content(number)),
@@ -39,7 +45,7 @@ pub(super) async fn upload_missing_objects(data_set: &DataSet, bucket: &S3) -> R
                     Body::from(Bytes::from(build_shard(&data_set.tar_members(number))?))
                 }
             };
-            bucket.put(&data_set.key(object), body).await?;
+            bucket_client.put(&data_set.key(object), body).await?;
             anyhow::Ok(())
         };
         let mut uploads = stream::iter(objects)
@@ -53,10 +59,10 @@ pub(super) async fn upload_missing_objects(data_set: &DataSet, bucket: &S3) -> R
     Ok(missing_count)
 }
 
-async fn list_object_sizes(bucket: &S3, prefix: &str) -> Result<HashMap<String, u64>> {
+async fn list_object_sizes(bucket_client: &S3, prefix: &str) -> Result<HashMap<String, u64>> {
     let (mut sizes, mut continuation_token) = (HashMap::new(), None);
     loop {
-        let page = bucket
+        let page = bucket_client
             .list(prefix, None, continuation_token.as_deref())
             .await?;
         sizes.extend(page.objects);

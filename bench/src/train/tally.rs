@@ -20,8 +20,8 @@ impl RequestStats {
         })
     }
 
-    pub(super) fn record(&mut self, elapsed: Duration, bytes: u64) -> Result<()> {
-        self.latency_ns.record(u64::try_from(elapsed.as_nanos())?)?;
+    pub(super) fn record_request(&mut self, latency: Duration, bytes: u64) -> Result<()> {
+        self.latency_ns.record(u64::try_from(latency.as_nanos())?)?;
         self.bytes += bytes;
         Ok(())
     }

@@ -2,7 +2,7 @@
 //! the same mix of jobs, so that their latencies can be compared. A shard here is a tar archive of
 //! images.
 
-use super::checkpoint::Checkpoint;
+use super::checkpoint::CheckpointLayout;
 use super::read::ObjectCursor;
 use super::set::{DataSet, Object};
 use super::tally::RequestStats;
@@ -14,16 +14,21 @@ use tokio::task::JoinSet;
 
 /// The task that a tenant's worker repeats until the deadline.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Job {
+enum WorkerJob {
     /// Reads images, one at a time.
-    Images,
-    Shards,
-    Checkpoints,
+    ReadImages,
+    ReadTarShards,
+    SaveAndReadCheckpoints,
 }
 
 /// The job of each of a tenant's workers.
-const JOBS: [Job; 4] = [Job::Images, Job::Images, Job::Shards, Job::Checkpoints];
-pub(super) const WORKERS_PER_TENANT: usize = JOBS.len();
+const WORKER_JOBS: [WorkerJob; 4] = [
+    WorkerJob::ReadImages,
+    WorkerJob::ReadImages,
+    WorkerJob::ReadTarShards,
+    WorkerJob::SaveAndReadCheckpoints,
+];
+pub(super) const WORKERS_PER_TENANT: usize = WORKER_JOBS.len();
 
 pub(super) struct TenantStats {
     pub(super) image_requests: RequestStats,
@@ -32,32 +37,35 @@ pub(super) struct TenantStats {
 }
 
 /// Runs all tenants concurrently for `duration`. `transports` holds one connection per tenant.
-pub(super) async fn run(
+pub(super) async fn run_tenants(
     data_set: &Arc<DataSet>,
-    checkpoint: &Checkpoint,
+    checkpoint: &CheckpointLayout,
     transports: &[Transport],
     duration: Duration,
 ) -> Result<Vec<TenantStats>> {
     let deadline = Instant::now() + duration;
     let mut tasks = JoinSet::new();
-    let mut tenants = Vec::new();
+    let mut tenant_stats = Vec::new();
     for (tenant_index, transport) in (0..).zip(transports) {
-        tenants.push(TenantStats {
+        tenant_stats.push(TenantStats {
             image_requests: RequestStats::new()?,
             other_requests: RequestStats::new()?,
         });
-        for (job, worker) in JOBS.into_iter().zip(transport.workers(WORKERS_PER_TENANT)) {
+        for (job, worker) in WORKER_JOBS
+            .into_iter()
+            .zip(transport.create_workers(WORKERS_PER_TENANT))
+        {
             let (data_set, checkpoint) = (data_set.clone(), checkpoint.clone());
             tasks.spawn(async move {
                 let stats = match job {
-                    Job::Images => {
+                    WorkerJob::ReadImages => {
                         read_random_objects(&data_set, data_set.images(), worker, deadline).await
                     }
-                    Job::Shards => {
+                    WorkerJob::ReadTarShards => {
                         read_random_objects(&data_set, data_set.shards(), worker, deadline).await
                     }
-                    Job::Checkpoints => {
-                        save_and_resume(&checkpoint, tenant_index, worker, deadline).await
+                    WorkerJob::SaveAndReadCheckpoints => {
+                        save_and_read_checkpoints(&checkpoint, tenant_index, worker, deadline).await
                     }
                 };
                 anyhow::Ok((tenant_index, job, stats?))
@@ -66,17 +74,17 @@ pub(super) async fn run(
     }
     while let Some(result) = tasks.join_next().await {
         let (tenant_index, job, stats) = result??;
-        let Some(tenant) = tenants.get_mut(usize::from(tenant_index)) else {
+        let Some(tenant) = tenant_stats.get_mut(usize::from(tenant_index)) else {
             continue;
         };
-        let totals = if job == Job::Images {
+        let totals = if job == WorkerJob::ReadImages {
             &mut tenant.image_requests
         } else {
             &mut tenant.other_requests
         };
         totals.merge(&stats)?;
     }
-    Ok(tenants)
+    Ok(tenant_stats)
 }
 
 /// Reads randomly chosen `objects` until the deadline.
@@ -97,21 +105,21 @@ async fn read_random_objects(
     Ok(stats)
 }
 
-async fn save_and_resume(
-    checkpoint: &Checkpoint,
+async fn save_and_read_checkpoints(
+    checkpoint: &CheckpointLayout,
     tenant_index: u16,
     mut worker: Worker,
     deadline: Instant,
 ) -> Result<RequestStats> {
     let mut stats = RequestStats::new()?;
     while Instant::now() < deadline {
-        let parts_saved = checkpoint
+        let saved_part_count = checkpoint
             .save(tenant_index, Some(deadline), &mut worker, &mut stats)
             .await?;
         checkpoint
             .read_back(
                 tenant_index,
-                parts_saved,
+                saved_part_count,
                 Some(deadline),
                 &mut worker,
                 &mut stats,

@@ -14,7 +14,7 @@ use tempfile::NamedTempFile;
 use tenfour_types::bugs::{ARE_COMPILED_IN, Bug};
 
 /// A bug, the simulator options that trigger it, and the violations that count as detecting it.
-/// Each violation is either [`CORRUPTION_LOG`] or the id of an invariant in `docs/TESTING.md`, such
+/// Each violation is either [`CORRUPTION_LOG_MESSAGE`] or the id of an invariant in `docs/TESTING.md`, such
 /// as I2.
 type BugScenario = (Bug, &'static str, &'static [&'static str]);
 
@@ -22,7 +22,7 @@ type BugScenario = (Bug, &'static str, &'static [&'static str]);
 /// Digest checks keep such data from reaching clients, so only the log reveals the corruption.
 /// Simulated memory and network links never corrupt data, so in a simulation this message indicates
 /// a bug.
-const CORRUPTION_LOG: &str = "shards arrived damaged but are intact";
+const CORRUPTION_LOG_MESSAGE: &str = "shards arrived damaged but are intact";
 
 const SCENARIOS: [BugScenario; 22] = [
     (
@@ -61,7 +61,7 @@ const SCENARIOS: [BugScenario; 22] = [
         Bug::BufferReuse,
         "--plain --load-s 1.5 --bytes-max 2MiB --clients 8 --faults \
          slow@8:300+1200,slow@9:300+1200,slow@10:300+1200",
-        &["I3", CORRUPTION_LOG],
+        &["I3", CORRUPTION_LOG_MESSAGE],
     ),
     // A gateway stores shards, but cannot commit the object's metadata until seconds later.
     (
@@ -199,28 +199,28 @@ pub fn search_for_bugs(arguments: &BugsArguments) -> Result<bool> {
             .only
             .is_none_or(|selected_bug| selected_bug == scenario.0)
     };
-    let scenarios = Mutex::new(SCENARIOS.iter().filter(is_selected));
+    let remaining_scenarios = Mutex::new(SCENARIOS.iter().filter(is_selected));
     let next_scenario = || {
-        scenarios
+        remaining_scenarios
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .next()
     };
     let run_worker = |cpu_index| {
-        cpus.pin(cpu_index);
+        cpus.pin_current_thread(cpu_index);
         let mut are_all_found = true;
         while let Some(scenario) = next_scenario() {
             let started_at = Instant::now();
             let detection_report = find_failing_seed(scenario, arguments.seeds)?;
             are_all_found &= detection_report.is_some();
-            let text = detection_report.unwrap_or_else(|| {
+            let result_line = detection_report.unwrap_or_else(|| {
                 format!(
                     "NOT FOUND: the planted bug was not detected with {} seeds; options: {}",
                     arguments.seeds, scenario.1
                 )
             });
             println!(
-                "{:<18} {:>3} s  {text}",
+                "{:<18} {:>3} s  {result_line}",
                 scenario.0.name(),
                 started_at.elapsed().as_secs()
             );
@@ -232,12 +232,12 @@ pub fn search_for_bugs(arguments: &BugsArguments) -> Result<bool> {
         let workers: Vec<_> = (0..cpus.count())
             .map(|cpu_index| scope.spawn(move || run_worker(cpu_index)))
             .collect();
-        let results = workers.into_iter().map(|worker| {
+        let join_results = workers.into_iter().map(|worker| {
             worker
                 .join()
                 .unwrap_or_else(|_| bail!("a worker thread panicked"))
         });
-        let worker_results: Vec<bool> = results.collect::<Result<_>>()?;
+        let worker_results: Vec<bool> = join_results.collect::<Result<_>>()?;
         Ok(worker_results
             .into_iter()
             .all(|are_all_found| are_all_found))
@@ -260,7 +260,7 @@ fn find_failing_seed(
                     ..arguments.clone()
                 },
                 seed,
-                expected_violations.contains(&CORRUPTION_LOG),
+                expected_violations.contains(&CORRUPTION_LOG_MESSAGE),
             )
         };
         let outcome_with_bug = run_with_bug(Some(*bug))?;
@@ -292,16 +292,16 @@ fn find_failing_seed(
 }
 
 /// Runs one seed. If `fail_on_corruption_log` is set, the run also fails if a gateway logs
-/// `CORRUPTION_LOG`.
+/// `CORRUPTION_LOG_MESSAGE`.
 fn run_seed(arguments: &Arguments, seed: u64, fail_on_corruption_log: bool) -> Result<SeedOutcome> {
     if !fail_on_corruption_log {
         return SeedProcess::start(arguments, seed, None)?.wait();
     }
     let trace_file = NamedTempFile::new()?;
     let mut outcome = SeedProcess::start(arguments, seed, Some(trace_file.path()))?.wait()?;
-    if String::from_utf8_lossy(&fs::read(trace_file.path())?).contains(CORRUPTION_LOG) {
+    if String::from_utf8_lossy(&fs::read(trace_file.path())?).contains(CORRUPTION_LOG_MESSAGE) {
         outcome.passed = false;
-        outcome.text += &format!("\n{CORRUPTION_LOG} (logged by a gateway)");
+        outcome.text += &format!("\n{CORRUPTION_LOG_MESSAGE} (logged by a gateway)");
     }
     Ok(outcome)
 }

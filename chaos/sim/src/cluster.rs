@@ -2,7 +2,7 @@
 //! file, as it does under `tenfour meta`, `tenfour node` or `tenfour gateway`. A server that exits
 //! is restarted, as it would be under a supervisor.
 
-use crate::kernel::{self, Machine};
+use crate::kernel::{self, MachineId};
 use anyhow::{Result, bail};
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -21,7 +21,7 @@ use tenfour_types::TimeScale;
 use tokio::time::{Instant, sleep};
 
 /// The port on which every server listens.
-const PORT: u16 = 9000;
+const SERVER_PORT: u16 = 9000;
 /// The port on which gateways serve clients of the native (non-S3) protocol. Nodes listen on it too
 /// if clients may read directly from them.
 const RDMA_PORT: u16 = 9100;
@@ -45,7 +45,7 @@ pub struct ClusterSize {
     pub meta_replica_count: usize,
     /// Whether there is a spare metadata replica to which metadata groups can move. The spare is
     /// the last machine, so that adding it does not renumber the other machines.
-    pub has_spare_meta: bool,
+    pub has_spare_replica: bool,
     pub node_count: usize,
     pub gateway_count: usize,
 }
@@ -57,9 +57,9 @@ pub struct Cluster {
     /// The `[cluster]` section of every configuration file.
     cluster_section: String,
     /// Machines that are stopped, or whose server has exited and is about to be restarted.
-    stopped_machines: RefCell<BTreeSet<Machine>>,
+    stopped_machines: RefCell<BTreeSet<MachineId>>,
     /// The stopped machines that `supervise` will restart, unless a fault stops them first.
-    pending_restarts: RefCell<BTreeSet<Machine>>,
+    pending_restarts: RefCell<BTreeSet<MachineId>>,
 }
 
 impl Cluster {
@@ -67,7 +67,7 @@ impl Cluster {
     pub async fn start(
         size: ClusterSize,
         time_scale: TimeScale,
-        direct_reads: bool,
+        has_direct_reads: bool,
     ) -> Result<(Self, Metadata)> {
         std::fs::create_dir("/common")?;
         write_private_text(Path::new("/common/cluster.key"), &"5a".repeat(32))?;
@@ -78,7 +78,7 @@ impl Cluster {
         write_private(Path::new("/common/credentials"), &credentials)?;
         write_private_text(Path::new("/common/master.key"), &"a5".repeat(32))?;
         let replica_addresses: Vec<String> = (1..=size.meta_replica_count)
-            .map(|machine| format!("\"{}\"", socket_address(machine, PORT)))
+            .map(|machine| format!("\"{}\"", socket_address(machine, SERVER_PORT)))
             .collect();
         let cluster_section = format!(
             "[cluster]\nid = \"{}\"\nkey_file = \"/common/cluster.key\"\nmetadata = \
@@ -90,13 +90,13 @@ impl Cluster {
         write_private_text(Path::new(CLUSTER_SECTION_FILE), &cluster_section)?;
         let cluster = Self {
             size,
-            has_direct_reads: direct_reads,
+            has_direct_reads,
             cluster_section,
             stopped_machines: RefCell::default(),
             pending_restarts: RefCell::default(),
         };
         for machine in cluster.machines() {
-            std::fs::create_dir(cluster.dir(machine))?;
+            std::fs::create_dir(cluster.machine_dir(machine))?;
             cluster.write_config(machine)?;
         }
         (1..=size.meta_replica_count).for_each(|machine| cluster.start_server(machine));
@@ -115,14 +115,14 @@ impl Cluster {
             sleep(POLL_INTERVAL).await;
         }
         match metadata
-            .cluster_command(ClusterCommand::BuildGroups { count: Some(64) })
+            .cluster_command(ClusterCommand::BuildPlacementGroups { count: Some(64) })
             .await?
         {
             Ok(_) | Err(ClusterRejection::PlacementGroupsExist) => {}
             Err(error) => bail!("failed to create the placement groups: {error}"),
         }
-        if size.has_spare_meta {
-            cluster.add_spare_meta(&metadata).await?;
+        if size.has_spare_replica {
+            cluster.add_spare_replica(&metadata).await?;
         }
         cluster
             .machines_with_role(Role::Gateway)
@@ -132,11 +132,11 @@ impl Cluster {
 
     /// Adds the spare replica. Disables automatic rebalancing of metadata groups, so that groups
     /// move to the spare only when a test requests it.
-    async fn add_spare_meta(&self, metadata: &Metadata) -> Result<()> {
+    async fn add_spare_replica(&self, metadata: &Metadata) -> Result<()> {
         let (machine, deadline) = (*self.machines().end(), Instant::now() + START_TIMEOUT);
         self.start_server(machine);
         if let Err(rejection) = metadata
-            .cluster_command(ClusterCommand::SpreadGroups { is_enabled: false })
+            .cluster_command(ClusterCommand::SetAutoSpread { is_enabled: false })
             .await?
         {
             bail!("failed to disable automatic rebalancing of metadata groups: {rejection}");
@@ -144,7 +144,7 @@ impl Cluster {
         while let Err(error) = metadata
             .add_non_voting_replica(
                 self.id_in_role(machine) as u64,
-                socket_address(machine, PORT),
+                socket_address(machine, SERVER_PORT),
             )
             .await
         {
@@ -161,29 +161,31 @@ impl Cluster {
         self.size.meta_replica_count
     }
 
-    pub fn machines(&self) -> std::ops::RangeInclusive<Machine> {
+    pub fn machines(&self) -> std::ops::RangeInclusive<MachineId> {
         1..=self.size.meta_replica_count
             + self.size.node_count
             + self.size.gateway_count
-            + usize::from(self.size.has_spare_meta)
+            + usize::from(self.size.has_spare_replica)
     }
 
-    pub fn role(&self, machine: Machine) -> Role {
+    pub fn role(&self, machine: MachineId) -> Role {
         match machine {
             machine if machine <= self.size.meta_replica_count => Role::Meta,
             machine if machine <= self.size.meta_replica_count + self.size.node_count => Role::Node,
-            machine if self.size.has_spare_meta && machine == *self.machines().end() => Role::Meta,
+            machine if self.size.has_spare_replica && machine == *self.machines().end() => {
+                Role::Meta
+            }
             _ => Role::Gateway,
         }
     }
 
-    pub fn machines_with_role(&self, role: Role) -> impl Iterator<Item = Machine> + use<'_> {
+    pub fn machines_with_role(&self, role: Role) -> impl Iterator<Item = MachineId> + use<'_> {
         self.machines()
             .filter(move |machine| self.role(*machine) == role)
     }
 
     /// Returns the machine's 1-based index within its role, which is also its node or replica id.
-    pub fn id_in_role(&self, machine: Machine) -> usize {
+    pub fn id_in_role(&self, machine: MachineId) -> usize {
         self.machines_with_role(self.role(machine))
             .take_while(|other_machine| *other_machine <= machine)
             .count()
@@ -192,7 +194,7 @@ impl Cluster {
     /// Returns the URL of each gateway's S3 endpoint.
     pub fn endpoints(&self) -> Vec<String> {
         self.machines_with_role(Role::Gateway)
-            .map(|machine| format!("http://{}", socket_address(machine, PORT)))
+            .map(|machine| format!("http://{}", socket_address(machine, SERVER_PORT)))
             .collect()
     }
 
@@ -205,7 +207,7 @@ impl Cluster {
 
     /// Returns the machine's directory. The disk check at the end of a run finds the nodes'
     /// directories by their `node-` prefix.
-    pub fn dir(&self, machine: Machine) -> String {
+    pub fn machine_dir(&self, machine: MachineId) -> String {
         let role = match self.role(machine) {
             Role::Meta => "meta",
             Role::Node => "node",
@@ -214,8 +216,8 @@ impl Cluster {
         format!("/{role}-{machine}")
     }
 
-    fn config_file(&self, machine: Machine) -> PathBuf {
-        Path::new(&self.dir(machine)).join("config.toml")
+    fn config_path(&self, machine: MachineId) -> PathBuf {
+        Path::new(&self.machine_dir(machine)).join("config.toml")
     }
 
     /// Reads the shared `[cluster]` section.
@@ -225,7 +227,7 @@ impl Cluster {
 
     /// Marks a machine as deliberately stopped, so that `supervise` does not restart its server.
     /// [`Cluster::start_server`] clears the mark.
-    pub fn mark_stopped(&self, machine: Machine) {
+    pub fn mark_stopped(&self, machine: MachineId) {
         self.stopped_machines.borrow_mut().insert(machine);
         self.pending_restarts.borrow_mut().remove(&machine);
     }
@@ -241,17 +243,17 @@ impl Cluster {
     /// Deletes each node's on-disk index, which the node can rebuild from its segment files.
     pub fn delete_node_indexes(&self) -> Result<()> {
         for machine in self.machines_with_role(Role::Node) {
-            std::fs::remove_dir_all(Path::new(&self.dir(machine)).join("target/index"))?;
+            std::fs::remove_dir_all(Path::new(&self.machine_dir(machine)).join("target/index"))?;
         }
         Ok(())
     }
 
     /// Restarts servers that exit without having been killed, and records each exit in `exit_log`.
     /// Never returns.
-    pub async fn supervise(&self, exit_log: &RefCell<Vec<(Machine, i32)>>) {
+    pub async fn supervise(&self, exit_log: &RefCell<Vec<(MachineId, i32)>>) {
         loop {
-            for (machine, status) in kernel::take_exited_processes() {
-                exit_log.borrow_mut().push((machine, status));
+            for (machine, exit_status) in kernel::take_exited_processes() {
+                exit_log.borrow_mut().push((machine, exit_status));
                 if self.stopped_machines.borrow().contains(&machine) {
                     continue;
                 }
@@ -267,9 +269,9 @@ impl Cluster {
     }
 
     /// Starts a machine's server.
-    pub fn start_server(&self, machine: Machine) {
+    pub fn start_server(&self, machine: MachineId) {
         self.stopped_machines.borrow_mut().remove(&machine);
-        let (role, config_path) = (self.role(machine), self.config_file(machine));
+        let (role, config_path) = (self.role(machine), self.config_path(machine));
         kernel::start_process(machine, move || {
             let arguments = ProcessArguments {
                 config: Some(config_path),
@@ -277,9 +279,11 @@ impl Cluster {
                 end_with_stdin: false,
             };
             let result = match role {
-                Role::Meta => process::run(1, process::meta::run(arguments)),
-                Role::Node => process::run(1, process::node::run(arguments)),
-                Role::Gateway => process::run(1, process::gateway::run(arguments, None)),
+                Role::Meta => process::run_on_new_runtime(1, process::meta::run(arguments)),
+                Role::Node => process::run_on_new_runtime(1, process::node::run(arguments)),
+                Role::Gateway => {
+                    process::run_on_new_runtime(1, process::gateway::run(arguments, None))
+                }
             };
             match result {
                 Ok(()) => 0,
@@ -293,9 +297,12 @@ impl Cluster {
 
     /// Writes a machine's configuration file as an operator would, leaving other options at their
     /// defaults.
-    fn write_config(&self, machine: Machine) -> Result<()> {
+    fn write_config(&self, machine: MachineId) -> Result<()> {
         let id = self.id_in_role(machine);
-        let (listen_address, dir) = (socket_address(machine, PORT), self.dir(machine));
+        let (listen_address, dir) = (
+            socket_address(machine, SERVER_PORT),
+            self.machine_dir(machine),
+        );
         let peers = self
             .machines_with_role(Role::Meta)
             .filter(|peer| *peer <= self.size.meta_replica_count || *peer == machine);
@@ -303,7 +310,7 @@ impl Cluster {
             format!(
                 "{} = \"{}\"\n",
                 self.id_in_role(peer),
-                socket_address(peer, PORT)
+                socket_address(peer, SERVER_PORT)
             )
         });
         let role_section = match self.role(machine) {
@@ -327,7 +334,7 @@ impl Cluster {
                  \"0s\"\nlifecycle_day = \"{}s\"\nmaster_key_file = \
                  \"/common/master.key\"\nencrypt = {}\nrdma_listen = [\"tcp:{}\"]\n\
                  rdma_memory = \"32MiB\"\nrdma_token_memory = \"0B\"\n",
-                expiry::DAY.as_secs(),
+                expiry::LIFECYCLE_DAY.as_secs(),
                 id % 2 == 1,
                 socket_address(machine, RDMA_PORT)
             ),
@@ -340,7 +347,7 @@ impl Cluster {
             _ => String::new(),
         };
         write_private_text(
-            &self.config_file(machine),
+            &self.config_path(machine),
             &format!(
                 "{direct_read_options}{role_section}{}",
                 self.cluster_section
@@ -349,6 +356,6 @@ impl Cluster {
     }
 }
 
-fn socket_address(machine: Machine, port: u16) -> SocketAddr {
+fn socket_address(machine: MachineId, port: u16) -> SocketAddr {
     SocketAddrV4::new(Ipv4Addr::from(kernel::ip_of(machine)), port).into()
 }

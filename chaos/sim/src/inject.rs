@@ -2,7 +2,7 @@
 
 use crate::cluster::{Cluster, Role};
 use crate::kernel::faults::{self, DiskFault};
-use crate::kernel::{self, Machine};
+use crate::kernel::{self, MachineId};
 use crate::plan::{Fault, SimFaultKind};
 use crate::replicas;
 use anyhow::{Context, Result};
@@ -13,7 +13,7 @@ use std::rc::Rc;
 use std::time::Duration;
 use tenfour_chaos::faults::corruption::{DiskSnapshot, flip_bits};
 use tenfour_metadata_client::Metadata;
-use tenfour_metadata_client::api::cluster::Splits;
+use tenfour_metadata_client::api::cluster::SplitStatus;
 use tenfour_metadata_client::api::{ClusterCommand, ClusterQuery, ClusterResponse};
 use tenfour_types::NodeId;
 use tokio::task::JoinSet;
@@ -31,11 +31,11 @@ pub async fn inject_faults(
     for fault in planned_faults {
         sleep_until(load_start + fault.start_offset).await;
         kernel::trace_message(&fault.to_string());
-        let (task, fault) = (
+        let (fault_future, fault) = (
             apply_fault(Rc::clone(cluster), metadata.clone(), *fault),
             *fault,
         );
-        tasks.spawn_local(async move { task.await.context(fault) });
+        tasks.spawn_local(async move { fault_future.await.context(fault) });
     }
     tasks
         .join_all()
@@ -55,14 +55,15 @@ async fn apply_fault(cluster: Rc<Cluster>, metadata: Metadata, fault: Fault) -> 
             cluster.start_server(machine);
         }
         SimFaultKind::PowerCut | SimFaultKind::Blackout => {
-            let is_affected = |other_machine: &Machine| {
+            let is_affected = |other_machine: &MachineId| {
                 *other_machine == machine || fault.kind == SimFaultKind::Blackout
             };
-            let affected_machines: Vec<Machine> = cluster.machines().filter(is_affected).collect();
+            let affected_machines: Vec<MachineId> =
+                cluster.machines().filter(is_affected).collect();
             for machine in &affected_machines {
                 cluster.mark_stopped(*machine);
                 set_reachable(&cluster, *machine, 0, false);
-                faults::cut_power(*machine, &cluster.dir(*machine));
+                faults::cut_power(*machine, &cluster.machine_dir(*machine));
             }
             sleep(fault.duration).await;
             for machine in affected_machines {
@@ -76,9 +77,9 @@ async fn apply_fault(cluster: Rc<Cluster>, metadata: Metadata, fault: Fault) -> 
             faults::freeze(machine, false);
         }
         SimFaultKind::Partition => {
-            set_reachable(&cluster, machine, fault.parameter, false);
+            set_reachable(&cluster, machine, fault.random_parameter, false);
             sleep(fault.duration).await;
-            set_reachable(&cluster, machine, fault.parameter, true);
+            set_reachable(&cluster, machine, fault.random_parameter, true);
         }
         SimFaultKind::NoMetadata => {
             let set_links_cut = |is_cut| {
@@ -96,9 +97,9 @@ async fn apply_fault(cluster: Rc<Cluster>, metadata: Metadata, fault: Fault) -> 
         }
         SimFaultKind::Drain => {
             let node_id = NodeId(cluster.id_in_role(machine) as u32);
-            run_admin_command(&metadata, ClusterCommand::DrainNode { node: node_id }).await;
+            send_cluster_command(&metadata, ClusterCommand::DrainNode { node: node_id }).await;
             sleep(fault.duration).await;
-            run_admin_command(
+            send_cluster_command(
                 &metadata,
                 ClusterCommand::AdmitNodes {
                     nodes: vec![node_id],
@@ -106,17 +107,21 @@ async fn apply_fault(cluster: Rc<Cluster>, metadata: Metadata, fault: Fault) -> 
             )
             .await;
         }
-        SimFaultKind::Split => split_group(&metadata, fault.parameter).await,
-        SimFaultKind::Move => replicas::move_group(&cluster, &metadata, fault.parameter).await?,
-        SimFaultKind::Rollback => replicas::roll_back(&cluster, machine, fault.duration).await?,
+        SimFaultKind::Split => split_group(&metadata, fault.random_parameter).await,
+        SimFaultKind::Move => {
+            replicas::move_group(&cluster, &metadata, fault.random_parameter).await?;
+        }
+        SimFaultKind::Rollback => {
+            replicas::roll_back_replica(&cluster, machine, fault.duration).await?;
+        }
         SimFaultKind::RaftPanic => replicas::panic_raft_cores(&cluster, machine).await?,
         SimFaultKind::Throttle => {
-            faults::limit_bandwidth(machine, 16_000 << (fault.parameter % 6));
+            faults::limit_bandwidth(machine, 16_000 << (fault.random_parameter % 6));
             sleep(fault.duration).await;
             faults::limit_bandwidth(machine, 0);
         }
         SimFaultKind::Slow => {
-            faults::set_extra_latency(machine, 1_000_000 + fault.parameter % 100_000_000);
+            faults::set_extra_latency(machine, 1_000_000 + fault.random_parameter % 100_000_000);
             sleep(fault.duration).await;
             faults::set_extra_latency(machine, 0);
         }
@@ -128,7 +133,7 @@ async fn apply_fault(cluster: Rc<Cluster>, metadata: Metadata, fault: Fault) -> 
         SimFaultKind::Reset => {
             let (deadline, reset_interval) = (
                 Instant::now() + fault.duration,
-                Duration::from_millis(3 + fault.parameter % 60),
+                Duration::from_millis(3 + fault.random_parameter % 60),
             );
             while Instant::now() < deadline {
                 faults::reset_connections(machine);
@@ -146,16 +151,20 @@ async fn apply_fault(cluster: Rc<Cluster>, metadata: Metadata, fault: Fault) -> 
             faults::set_disk_fault(machine, None);
         }
         SimFaultKind::FlipBits | SimFaultKind::LostWrite | SimFaultKind::StrayWrite => {
-            let description = corrupt_disk(&cluster, &fault)
+            let damage_description = corrupt_disk(&cluster, &fault)
                 .await
                 .unwrap_or_else(|error| format!("{error:#}"));
-            kernel::trace_message(&format!("machine {machine}: {description}"));
+            kernel::trace_message(&format!("machine {machine}: {damage_description}"));
         }
         SimFaultKind::Clock => {
             let hour_ns = Duration::from_secs(3600).as_nanos() as i64;
-            let skew_ns = (fault.parameter as i64) % hour_ns;
+            let skew_ns = (fault.random_parameter as i64) % hour_ns;
             // The clock runs at half to twice the normal speed. 1024 is the normal speed.
-            faults::set_clock(machine, skew_ns, 512 + (fault.parameter >> 32) % 1536);
+            faults::set_clock(
+                machine,
+                skew_ns,
+                512 + (fault.random_parameter >> 32) % 1536,
+            );
             sleep(fault.duration).await;
             faults::set_clock(machine, 0, 1024);
         }
@@ -166,8 +175,8 @@ async fn apply_fault(cluster: Rc<Cluster>, metadata: Metadata, fault: Fault) -> 
 
 /// Corrupts a node's stored data, and returns a description of the damage.
 async fn corrupt_disk(cluster: &Cluster, fault: &Fault) -> Result<String> {
-    let disk_dir = Path::new(&cluster.dir(fault.machine)).join("target");
-    let mut random = StdRng::seed_from_u64(fault.parameter);
+    let disk_dir = Path::new(&cluster.machine_dir(fault.machine)).join("target");
+    let mut random = StdRng::seed_from_u64(fault.random_parameter);
     if fault.kind == SimFaultKind::FlipBits {
         return flip_bits(&disk_dir, &mut random);
     }
@@ -178,7 +187,7 @@ async fn corrupt_disk(cluster: &Cluster, fault: &Fault) -> Result<String> {
 
 /// Sends a cluster command as an operator would, and retries until the metadata service responds. A
 /// rejection is ignored.
-async fn run_admin_command(metadata: &Metadata, command: ClusterCommand) {
+async fn send_cluster_command(metadata: &Metadata, command: ClusterCommand) {
     while let Err(error) = metadata.cluster_command(command.clone()).await {
         kernel::trace_message(&format!("{command:?}: {error}"));
         sleep(Duration::from_millis(100)).await;
@@ -188,18 +197,18 @@ async fn run_admin_command(metadata: &Metadata, command: ClusterCommand) {
 /// Splits the metadata group that `random_value` selects, and waits for the split to complete. That
 /// can take until all other faults have ended.
 async fn split_group(metadata: &Metadata, random_value: u64) {
-    let groups = metadata.index_groups();
-    let Some(group) = groups
-        .get(random_value as usize % groups.len().max(1))
+    let group_ids = metadata.index_groups();
+    let Some(group_id) = group_ids
+        .get(random_value as usize % group_ids.len().max(1))
         .copied()
     else {
         return;
     };
-    run_admin_command(metadata, ClusterCommand::SplitGroup { group }).await;
+    send_cluster_command(metadata, ClusterCommand::SplitGroup { group: group_id }).await;
     let is_split_complete = |response| {
         matches!(
             response,
-            Ok(ClusterResponse::Splits(Splits { current: None, .. }))
+            Ok(ClusterResponse::Splits(SplitStatus { current: None, .. }))
         )
     };
     while !is_split_complete(metadata.cluster_query(ClusterQuery::Splits).await) {
@@ -209,7 +218,12 @@ async fn split_group(metadata: &Metadata, random_value: u64) {
 
 /// Partitions a machine from all others, or reconnects it. `direction_selector % 3` is 0 for both
 /// directions, 1 for inbound only and 2 for outbound only.
-fn set_reachable(cluster: &Cluster, machine: Machine, direction_selector: u64, is_reachable: bool) {
+fn set_reachable(
+    cluster: &Cluster,
+    machine: MachineId,
+    direction_selector: u64,
+    is_reachable: bool,
+) {
     for other_machine in
         (0..=*cluster.machines().end()).filter(|other_machine| *other_machine != machine)
     {

@@ -104,7 +104,7 @@ enum SimCommand {
 impl Arguments {
     fn fault_spec(&self) -> FaultSpec {
         let default_spec = || FaultSpec {
-            random_kinds: SimFaultKind::defaults(),
+            random_kinds: SimFaultKind::default_kinds(),
             explicit_faults: Vec::new(),
         };
         self.faults
@@ -121,12 +121,12 @@ fn parse_faults(fault_list: &str) -> Result<(String, FaultSpec), String> {
 /// Entry point of `tenfour-sim`.
 pub fn main() -> ExitCode {
     let arguments = Arguments::parse();
-    let outcome = match &arguments.subcommand {
+    let result = match &arguments.subcommand {
         _ if arguments.world => world::run_in_process(&arguments),
         Some(SimCommand::Bugs(bugs_arguments)) => bugs::search_for_bugs(bugs_arguments),
         None => run_seeds(&arguments),
     };
-    match outcome {
+    match result {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
         Err(error) => {
@@ -159,7 +159,7 @@ fn run_seeds(arguments: &Arguments) -> Result<bool> {
     }
     let (started_at, cpus) = (Instant::now(), CpuList::from_affinity_mask());
     let spawn_seed = |seed, cpu_index, trace_path| {
-        cpus.pin(cpu_index);
+        cpus.pin_current_thread(cpu_index);
         SeedProcess::start(arguments, seed, trace_path)
     };
     // Check determinism first, by running the first seed twice.
@@ -192,19 +192,20 @@ fn run_seeds(arguments: &Arguments) -> Result<bool> {
     report_outcome(Ok(first_run));
     let (next_seed, end_seed) = (AtomicU64::new(first_seed + 1), first_seed + arguments.seeds);
     std::thread::scope(|scope| {
-        let (sender, outcome_receiver) = mpsc::channel();
+        let (outcome_sender, outcome_receiver) = mpsc::channel();
         for cpu_index in 0..arguments.jobs.map_or(cpus.count(), usize::from) {
-            let (sender, next_seed, spawn_seed) = (sender.clone(), &next_seed, &spawn_seed);
+            let (outcome_sender, next_seed, spawn_seed) =
+                (outcome_sender.clone(), &next_seed, &spawn_seed);
             scope.spawn(move || {
                 let seeds = std::iter::repeat_with(|| next_seed.fetch_add(1, Ordering::Relaxed));
                 for seed in seeds.take_while(|seed| *seed < end_seed) {
                     // The receiver outlives all senders, so this cannot fail.
-                    let _ =
-                        sender.send(spawn_seed(seed, cpu_index, None).and_then(SeedProcess::wait));
+                    let _ = outcome_sender
+                        .send(spawn_seed(seed, cpu_index, None).and_then(SeedProcess::wait));
                 }
             });
         }
-        drop(sender);
+        drop(outcome_sender);
         outcome_receiver.into_iter().for_each(&mut report_outcome);
     });
     let (seed_count, elapsed_seconds) = (arguments.seeds, started_at.elapsed().as_secs());

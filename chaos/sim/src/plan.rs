@@ -7,7 +7,7 @@
 //! must be served again.
 
 use crate::cluster::{Cluster, Role};
-use crate::kernel::{Machine, Random};
+use crate::kernel::{MachineId, Random};
 use crate::replicas::PANIC_RESTART_TIME;
 use clap::ValueEnum;
 use std::collections::BTreeSet;
@@ -25,7 +25,7 @@ const DATA_LOSS_NODES_MAX: usize = 2;
 /// Duration of the load before the first fault.
 const WARM_UP_DURATION: Duration = Duration::from_millis(300);
 
-/// The `Fault::parameter` of faults given on the command line. With this value, `slow` adds a 50 ms
+/// The `Fault::random_parameter` of faults given on the command line. With this value, `slow` adds a 50 ms
 /// delay, and `partition` cuts both directions.
 const EXPLICIT_FAULT_PARAMETER: u64 = 48_999_999;
 
@@ -85,7 +85,7 @@ pub enum SimFaultKind {
 
 impl SimFaultKind {
     /// Returns the kinds that are injected by default.
-    pub fn defaults() -> Vec<Self> {
+    pub fn default_kinds() -> Vec<Self> {
         Self::value_variants()
             .iter()
             .copied()
@@ -132,11 +132,11 @@ pub struct Fault {
     pub start_offset: Duration,
     /// How long the fault lasts. For a kill, this is the downtime.
     pub duration: Duration,
-    pub machine: Machine,
+    pub machine: MachineId,
     pub kind: SimFaultKind,
     /// A random value from which the fault's details are derived, such as a partition's direction
     /// or a delay.
-    pub parameter: u64,
+    pub random_parameter: u64,
 }
 
 impl fmt::Display for Fault {
@@ -182,8 +182,8 @@ impl FromStr for FaultSpec {
         {
             match fault_text.split_once('@') {
                 None => spec.random_kinds.push(parse_kind(fault_text)?),
-                Some((kind, schedule)) => {
-                    let fault = parse_fault(parse_kind(kind)?, schedule);
+                Some((kind_name, machine_and_times)) => {
+                    let fault = parse_fault(parse_kind(kind_name)?, machine_and_times);
                     spec.explicit_faults.push(fault.ok_or_else(|| {
                         format!(
                             "invalid fault {fault_text:?}: expected KIND@MACHINE:START+DURATION with times in \
@@ -210,17 +210,17 @@ fn parse_kind(name: &str) -> Result<SimFaultKind, String> {
     })
 }
 
-fn parse_fault(kind: SimFaultKind, schedule: &str) -> Option<Fault> {
-    let (machine, times) = schedule.split_once(':')?;
-    let (start_offset, duration) = times.split_once('+')?;
+fn parse_fault(kind: SimFaultKind, machine_and_times: &str) -> Option<Fault> {
+    let (machine_text, times) = machine_and_times.split_once(':')?;
+    let (start_text, duration_text) = times.split_once('+')?;
     let parse_millis = |text: &str| text.parse().ok().map(Duration::from_millis);
-    let (start_offset, duration) = (parse_millis(start_offset)?, parse_millis(duration)?);
+    let (start_text, duration_text) = (parse_millis(start_text)?, parse_millis(duration_text)?);
     Some(Fault {
-        start_offset,
-        duration,
-        machine: machine.parse().ok()?,
+        start_offset: start_text,
+        duration: duration_text,
+        machine: machine_text.parse().ok()?,
         kind,
-        parameter: EXPLICIT_FAULT_PARAMETER,
+        random_parameter: EXPLICIT_FAULT_PARAMETER,
     })
 }
 
@@ -257,7 +257,7 @@ fn random_faults(
         if start_offset >= load_duration {
             break;
         }
-        let machines: Vec<Machine> = cluster.machines().collect();
+        let machines: Vec<MachineId> = cluster.machines().collect();
         // Pick the role first, so that each role is chosen equally often even though storage nodes
         // outnumber the other machines.
         let role = [Role::Meta, Role::Node, Role::Gateway][random.below(3) as usize];
@@ -271,7 +271,7 @@ fn random_faults(
         } else {
             role
         };
-        let candidates: Vec<Machine> = machines
+        let candidates: Vec<MachineId> = machines
             .iter()
             .copied()
             .filter(|candidate| cluster.role(*candidate) == role)
@@ -286,7 +286,7 @@ fn random_faults(
             duration,
             machine,
             kind,
-            parameter: random.next_u64(),
+            random_parameter: random.next_u64(),
         };
         if is_within_budget(&faults, &fault, role, candidates.len(), cluster) {
             faults.push(fault);
@@ -300,10 +300,10 @@ fn random_faults(
 const RECOVERY_TIME: Duration = Duration::from_millis(700);
 
 fn is_within_budget(
-    faults: &[Fault],
+    planned_faults: &[Fault],
     new_fault: &Fault,
     role: Role,
-    machines_in_role: usize,
+    role_machine_count: usize,
     cluster: &Cluster,
 ) -> bool {
     // Moving a metadata group does not reduce availability, so it is always allowed. Moves are
@@ -316,13 +316,13 @@ fn is_within_budget(
             && fault.start_offset + fault.duration + fault.kind.recovery_time()
                 > new_fault.start_offset
     };
-    let mut overlapping_faults = faults.iter().filter(overlaps_new_fault);
-    let affected_machines: Vec<Machine> = overlapping_faults
+    let mut overlapping_faults = planned_faults.iter().filter(overlaps_new_fault);
+    let affected_machines: Vec<MachineId> = overlapping_faults
         .clone()
         .filter(|fault| cluster.role(fault.machine) == role)
         .map(|fault| fault.machine)
         .collect();
-    let data_loss_nodes: BTreeSet<Machine> = faults
+    let data_loss_nodes: BTreeSet<MachineId> = planned_faults
         .iter()
         .chain([new_fault])
         .filter(|fault| fault.kind.loses_data())
@@ -341,11 +341,11 @@ fn is_within_budget(
     let may_displace_shards = |fault: &Fault| {
         cluster.role(fault.machine) != Role::Meta || fault.kind == SimFaultKind::Blackout
     };
-    if is_small && new_fault.kind.loses_data() && faults.iter().any(may_displace_shards) {
+    if is_small && new_fault.kind.loses_data() && planned_faults.iter().any(may_displace_shards) {
         return false;
     }
     // For the same reason, allow no fault that displaces shards while a node is losing data.
-    let is_losing_data = faults
+    let is_losing_data = planned_faults
         .iter()
         .any(|fault| fault.kind.loses_data() && overlaps_new_fault(&fault));
     if is_small && is_losing_data && may_displace_shards(new_fault) {
@@ -358,7 +358,7 @@ fn is_within_budget(
         // raises the limit to 1, so that this machine can fail too. The cluster is then unavailable
         // until the machine recovers.
         Role::Meta => (cluster.voter_count() - 1) / 2,
-        Role::Gateway => machines_in_role - 1,
+        Role::Gateway => role_machine_count - 1,
     };
     !affected_machines.contains(&new_fault.machine)
         && affected_machines.len() < max_faulty_machines.max(1)

@@ -2,7 +2,7 @@
 //! moving a metadata group, and making a replica's Raft core tasks panic.
 
 use crate::cluster::{Cluster, Role};
-use crate::kernel::{self, Machine, faults};
+use crate::kernel::{self, MachineId, faults};
 use anyhow::{Context, Result};
 use std::fs::{self, File};
 use std::io;
@@ -20,13 +20,17 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Time allowed for a replica to notice an injected panic, exit and be restarted.
 pub const PANIC_RESTART_TIME: Duration = Duration::from_secs(2);
 
-fn data_directory(cluster: &Cluster, machine: Machine) -> PathBuf {
-    Path::new(&cluster.dir(machine)).join("data")
+fn data_directory(cluster: &Cluster, machine: MachineId) -> PathBuf {
+    Path::new(&cluster.machine_dir(machine)).join("data")
 }
 
 /// Takes a volume snapshot of a running replica, lets the replica run for `snapshot_age`, and
 /// restarts it from the snapshot.
-pub async fn roll_back(cluster: &Cluster, machine: Machine, snapshot_age: Duration) -> Result<()> {
+pub async fn roll_back_replica(
+    cluster: &Cluster,
+    machine: MachineId,
+    snapshot_age: Duration,
+) -> Result<()> {
     let data_dir = data_directory(cluster, machine);
     let snapshot_dir = data_dir.with_extension("snapshot");
     faults::freeze(machine, true);
@@ -38,7 +42,7 @@ pub async fn roll_back(cluster: &Cluster, machine: Machine, snapshot_age: Durati
     faults::kill(machine);
     fs::remove_dir_all(&data_dir)?;
     fs::rename(&snapshot_dir, &data_dir)?;
-    File::open(cluster.dir(machine))?.sync_all()?;
+    File::open(cluster.machine_dir(machine))?.sync_all()?;
     cluster.start_server(machine);
     Ok(())
 }
@@ -46,8 +50,8 @@ pub async fn roll_back(cluster: &Cluster, machine: Machine, snapshot_age: Durati
 /// Copies and flushes a file or directory tree. Preserves holes, because the replica's storage
 /// engines preallocate large files.
 fn copy_durably(source_path: &Path, destination_path: &Path) -> io::Result<()> {
-    let metadata = fs::metadata(source_path)?;
-    if metadata.is_dir() {
+    let file_metadata = fs::metadata(source_path)?;
+    if file_metadata.is_dir() {
         fs::create_dir(destination_path)?;
         for entry in fs::read_dir(source_path)? {
             let name = entry?.file_name();
@@ -56,7 +60,7 @@ fn copy_durably(source_path: &Path, destination_path: &Path) -> io::Result<()> {
         return File::open(destination_path)?.sync_all();
     }
     let (source, destination) = (File::open(source_path)?, File::create(destination_path)?);
-    destination.set_len(metadata.len())?;
+    destination.set_len(file_metadata.len())?;
     let zeros = vec![0; 64 << 10];
     let (mut buffer, mut offset) = (zeros.clone(), 0);
     while let bytes_read @ 1.. = source.read_at(&mut buffer, offset)? {
@@ -70,7 +74,7 @@ fn copy_durably(source_path: &Path, destination_path: &Path) -> io::Result<()> {
 
 /// Makes a replica's Raft core tasks panic, by creating `RAFT_PANIC_FILE` in its data directory.
 /// The replica should then exit, and its supervisor should restart it.
-pub async fn panic_raft_cores(cluster: &Cluster, machine: Machine) -> Result<()> {
+pub async fn panic_raft_cores(cluster: &Cluster, machine: MachineId) -> Result<()> {
     File::create(data_directory(cluster, machine).join(RAFT_PANIC_FILE))?;
     sleep(PANIC_RESTART_TIME).await;
     Ok(())
@@ -79,37 +83,37 @@ pub async fn panic_raft_cores(cluster: &Cluster, machine: Machine) -> Result<()>
 /// Moves the metadata group that `random_value` selects to a replica that does not host it, and
 /// waits for the move to finish. Does nothing if another move is in progress.
 pub async fn move_group(cluster: &Cluster, metadata: &Metadata, random_value: u64) -> Result<()> {
-    let (groups, deadline) = (metadata.index_groups(), Instant::now() + MOVE_TIMEOUT);
-    let group = *groups
-        .get(random_value as usize % groups.len().max(1))
+    let (group_ids, deadline) = (metadata.index_groups(), Instant::now() + MOVE_TIMEOUT);
+    let group_id = *group_ids
+        .get(random_value as usize % group_ids.len().max(1))
         .context("there is no metadata group to move")?;
     let mut was_move_requested = false;
     while Instant::now() < deadline {
-        if let Ok(Some(locations)) = metadata.locations().await {
+        if let Ok(Some(locations)) = metadata.group_locations().await {
             if was_move_requested && locations.current_move.is_none() {
                 return Ok(());
             }
-            if !was_move_requested && let Some(location) = locations.groups.get(&group) {
+            if !was_move_requested && let Some(location) = locations.groups.get(&group_id) {
                 let replica_ids = cluster
                     .machines_with_role(Role::Meta)
                     .map(|machine| cluster.id_in_role(machine) as u64);
-                let (voters, other_replicas): (Vec<u64>, Vec<u64>) =
+                let (voter_ids, other_replica_ids): (Vec<u64>, Vec<u64>) =
                     replica_ids.partition(|id| location.replicas.contains(id));
-                let source_replica = voters[(random_value >> 8) as usize % voters.len()];
-                let destination_replica = *other_replicas
+                let source_replica_id = voter_ids[(random_value >> 8) as usize % voter_ids.len()];
+                let destination_replica_id = *other_replica_ids
                     .first()
                     .context("cannot move the metadata group: every replica already hosts it")?;
-                let outcome = metadata
+                let move_result = metadata
                     .cluster_command(ClusterCommand::MoveGroup {
-                        group,
-                        from: source_replica,
-                        to: destination_replica,
+                        group: group_id,
+                        from: source_replica_id,
+                        destination_replica: destination_replica_id,
                     })
                     .await;
                 kernel::trace_message(&format!(
-                    "move of {group} from replica {source_replica} to {destination_replica}: {outcome:?}"
+                    "move of {group_id} from replica {source_replica_id} to {destination_replica_id}: {move_result:?}"
                 ));
-                if matches!(outcome, Ok(Err(_))) {
+                if matches!(move_result, Ok(Err(_))) {
                     return Ok(());
                 }
                 was_move_requested = true;
@@ -118,7 +122,7 @@ pub async fn move_group(cluster: &Cluster, metadata: &Metadata, random_value: u6
         sleep(POLL_INTERVAL).await;
     }
     anyhow::bail!(
-        "the move of metadata group {group} timed out after {} s",
+        "the move of metadata group {group_id} timed out after {} s",
         MOVE_TIMEOUT.as_secs()
     )
 }

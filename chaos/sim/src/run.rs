@@ -24,8 +24,8 @@ use tenfour_chaos::load::history::Record;
 use tenfour_chaos::load::permissions;
 use tenfour_chaos::load::sent::VersionRegistry;
 use tenfour_chaos::load::sharing;
-use tenfour_chaos::load::versioned::VersionedBucket;
-use tenfour_chaos::load::workload::{Journal, Worker};
+use tenfour_chaos::load::versioned::VersionedBucketClient;
+use tenfour_chaos::load::workload::{HistoryRecorder, WorkloadClient};
 use tenfour_client::S3;
 use tenfour_daemon::internal_gateway::start_internal_gateway;
 use tenfour_types::TimeScale;
@@ -45,7 +45,7 @@ pub struct RunOptions {
     pub max_object_bytes: u64,
     /// Whether clients also use a versioned bucket.
     pub use_versioned_bucket: bool,
-    pub direct_reads: bool,
+    pub use_direct_reads: bool,
     pub fault_spec: FaultSpec,
     /// Factor applied to the servers' timeouts and delays.
     pub time_scale: TimeScale,
@@ -62,12 +62,12 @@ pub struct RunResult {
 /// Runs one seed. Must be called from a simulated thread.
 pub fn run_seed(seed: u64, options: &RunOptions) -> Result<RunResult> {
     std::panic::set_hook(Box::new(|panic_info| {
-        let text = panic_info.to_string();
-        kernel::trace_message(&text);
+        let panic_message = panic_info.to_string();
+        kernel::trace_message(&panic_message);
         PANICS
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
-            .push(text);
+            .push(panic_message);
     }));
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -81,7 +81,7 @@ pub fn run_seed(seed: u64, options: &RunOptions) -> Result<RunResult> {
 
 async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
     let (cluster, metadata) =
-        Cluster::start(options.size, options.time_scale, options.direct_reads).await?;
+        Cluster::start(options.size, options.time_scale, options.use_direct_reads).await?;
     let cluster = Rc::new(cluster);
     let server_exits = Rc::new(RefCell::new(Vec::new()));
     let (supervised_cluster, supervisor_exits) = (Rc::clone(&cluster), Rc::clone(&server_exits));
@@ -90,75 +90,74 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
     let mut batch_endpoints = endpoints.clone();
     if options.use_versioned_bucket {
         for (endpoint, address) in batch_endpoints.iter_mut().zip(cluster.rdma_endpoints()) {
-            let (name, versions) = (endpoint.name.clone(), endpoint.version_registry.clone());
-            *endpoint = Endpoint::open(name, &address, versions).await?;
+            let (name, version_registry) =
+                (endpoint.name.clone(), endpoint.version_registry.clone());
+            *endpoint = Endpoint::open(name, &address, version_registry).await?;
         }
     }
     let mut direct_reader = None;
-    if options.direct_reads {
+    if options.use_direct_reads {
         // Use the second gateway: the first one encrypts objects, which rules out direct reads.
         let endpoint = cluster.rdma_endpoints().into_iter().nth(1);
         let endpoint = endpoint.context("--direct-reads needs at least two gateways")?;
         direct_reader = Some(DirectReader::prepare(&endpoint, seed).await?);
     }
     kernel::trace_message("the cluster is up; starting the load");
-    let (journal, load_start) = (Journal::default(), Instant::now());
-    let mut workers = JoinSet::new();
+    let (journal, load_start) = (HistoryRecorder::default(), Instant::now());
+    let mut client_tasks = JoinSet::new();
     let client_endpoints = endpoints
         .iter()
         .zip(&batch_endpoints)
         .flat_map(|pair| std::iter::repeat_n(pair, options.clients_per_gateway));
     for (client_id, (endpoint, batch_endpoint)) in (0..).zip(client_endpoints) {
-        let worker = Worker::new(client_id, endpoint.clone(), journal.clone(), seed)
+        let worker = WorkloadClient::new(client_id, endpoint.clone(), journal.clone(), seed)
             .with_batch_endpoint(batch_endpoint.clone())
             .with_max_object_bytes(options.max_object_bytes);
-        workers.spawn_local(worker.run(load_start + options.load_duration));
+        client_tasks.spawn_local(worker.run(load_start + options.load_duration));
     }
     let load_end = load_start + options.load_duration;
     let direct_read_task =
         direct_reader.map(|reader| tokio::task::spawn_local(reader.run(load_end)));
     // Test lifecycle expiry only if the load lasts long enough for objects to expire.
     let is_expiry_enabled =
-        options.use_versioned_bucket && options.load_duration >= 2 * expiry::DAY;
+        options.use_versioned_bucket && options.load_duration >= 2 * expiry::LIFECYCLE_DAY;
     let mut lifecycle_day_task = JoinSet::new();
     if is_expiry_enabled {
-        let address = cluster
+        let s3_address = cluster
             .endpoints()
             .into_iter()
             .next()
             .context("the simulated cluster has no gateway")?;
-        expiry::put_lifecycle_rule(&address).await?;
+        expiry::put_lifecycle_rule(&s3_address).await?;
         lifecycle_day_task.spawn_local(expiry::advance_days(metadata.clone()));
     }
     let (mut permission_tasks, mut handle_tasks) = (JoinSet::new(), JoinSet::new());
     if options.use_versioned_bucket {
-        let gateway_endpoints = || cluster.endpoints();
-        let addresses = gateway_endpoints()
-            .into_iter()
-            .zip(cluster.rdma_endpoints());
-        handle_tasks.spawn_local(handles::run(
+        let s3_addresses = || cluster.endpoints();
+        let s3_and_rdma_addresses = s3_addresses().into_iter().zip(cluster.rdma_endpoints());
+        handle_tasks.spawn_local(handles::run_handle_workload(
             metadata.clone(),
-            addresses.collect(),
+            s3_and_rdma_addresses.collect(),
             journal.clone(),
             seed,
             load_end,
         ));
         permission_tasks.spawn_local(permissions::run(
             metadata.clone(),
-            gateway_endpoints(),
+            s3_addresses(),
             journal.clone(),
             seed,
             load_end,
         ));
         permission_tasks.spawn_local(sharing::run(
             metadata.clone(),
-            gateway_endpoints(),
+            s3_addresses(),
             journal.clone(),
             seed,
             load_end,
         ));
     }
-    let election_monitor_future = ElectionMonitor::watch(
+    let election_monitor_future = ElectionMonitor::poll_replicas(
         metadata.clone(),
         options.size.meta_replica_count,
         journal.clone(),
@@ -167,7 +166,7 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
     let election_task = tokio::task::spawn_local(election_monitor_future);
     let faults = plan_faults(seed, options.load_duration, &options.fault_spec, &cluster);
     let injection_errors = inject_faults(&cluster, &metadata, &faults, load_start).await;
-    workers.join_all().await;
+    client_tasks.join_all().await;
     // Wait for the permission changes in flight. Otherwise, gateways could already enforce a change
     // that is not in the history yet.
     permission_tasks.join_all().await;
@@ -335,7 +334,7 @@ async fn open_endpoints(cluster: &Cluster, use_versioned_bucket: bool) -> Result
             continue;
         }
         if gateway_number == 1 {
-            VersionedBucket::create(&address).await?;
+            VersionedBucketClient::create(&address).await?;
         }
         endpoints.push(endpoint.with_versioned_bucket(&address));
     }
@@ -348,9 +347,10 @@ mod tests {
 
     #[test]
     fn checks_are_repeated_only_if_all_violations_are_garbage() {
-        let is_retried = |invariants: &[&'static str]| {
-            let to_violation = |invariant: &&'static str| Violation::new(invariant, String::new());
-            is_only_garbage(&invariants.iter().map(to_violation).collect::<Vec<_>>())
+        let is_retried = |invariant_ids: &[&'static str]| {
+            let to_violation =
+                |invariant_id: &&'static str| Violation::new(invariant_id, String::new());
+            is_only_garbage(&invariant_ids.iter().map(to_violation).collect::<Vec<_>>())
         };
         assert!(is_retried(&["I6"]) && is_retried(&["I6", "I6"]));
         assert!(

@@ -115,13 +115,13 @@ impl SeedProcess {
                 stderr.trim()
             );
         };
-        let text = stdout
+        let report = stdout
             .lines()
             .filter(|line| !line.starts_with(DIGEST_PREFIX))
             .collect::<Vec<_>>()
             .join("\n");
         Ok(SeedOutcome {
-            text,
+            text: report,
             digest: digest.to_owned(),
             passed: exit_code == 0,
         })
@@ -135,14 +135,14 @@ pub fn run_in_process(arguments: &Arguments) -> Result<bool> {
         load_duration: Duration::from_secs_f64(arguments.load_s),
         size: ClusterSize {
             meta_replica_count: arguments.metas.into(),
-            has_spare_meta: arguments.fault_spec().includes(SimFaultKind::Move),
+            has_spare_replica: arguments.fault_spec().includes(SimFaultKind::Move),
             node_count: arguments.nodes.into(),
             gateway_count: arguments.gateways.into(),
         },
         clients_per_gateway: arguments.clients.into(),
         max_object_bytes: arguments.bytes_max.0,
         use_versioned_bucket: !arguments.plain,
-        direct_reads: arguments.direct_reads,
+        use_direct_reads: arguments.direct_reads,
         fault_spec: arguments.fault_spec(),
         time_scale: arguments.timeout_scale,
     };
@@ -159,10 +159,13 @@ pub fn run_in_process(arguments: &Arguments) -> Result<bool> {
     aws_lc_rs::rand::fill(&mut [0]).context("failed to seed AWS-LC")?;
     kernel::init(seed).map_err(anyhow::Error::msg)?;
     let result = run_seed(seed, &options);
-    let (elapsed, step_count, digest) = kernel::finish();
+    let (simulated_duration, step_count, digest) = kernel::finish();
     let result = result?;
     println!("{DIGEST_PREFIX}{step_count} steps, {digest:016x}");
-    print!("{}", format_summary(seed, &result, elapsed, arguments));
+    print!(
+        "{}",
+        format_summary(seed, &result, simulated_duration, arguments)
+    );
     Ok(result.violations.is_empty())
 }
 
@@ -171,7 +174,7 @@ pub fn run_in_process(arguments: &Arguments) -> Result<bool> {
 fn format_summary(
     seed: u64,
     result: &RunResult,
-    elapsed: Duration,
+    simulated_duration: Duration,
     arguments: &Arguments,
 ) -> String {
     let unknown_count = result
@@ -179,11 +182,11 @@ fn format_summary(
         .iter()
         .filter(|record| matches!(record.outcome, OperationOutcome::Unknown(_)))
         .count();
-    let mut text = format!(
+    let mut summary = format!(
         "seed {seed}: {} operations, {unknown_count} with unknown outcome, {} faults, {:.1} s, {}\n",
         result.history.len(),
         result.faults.len(),
-        elapsed.as_secs_f64(),
+        simulated_duration.as_secs_f64(),
         if result.violations.is_empty() {
             "all invariants held"
         } else {
@@ -191,25 +194,26 @@ fn format_summary(
         }
     );
     if result.violations.is_empty() {
-        return text;
+        return summary;
     }
     for violation in &result.violations {
         let _ = writeln!(
-            text,
+            summary,
             "  {} at {} µs: {}",
             violation.invariant, violation.at, violation.text
         );
     }
     for fault in &result.faults {
-        let _ = writeln!(text, "  fault: {fault}");
+        let _ = writeln!(summary, "  fault: {fault}");
     }
     let mut records_by_key: BTreeMap<&str, Vec<&Record>> = BTreeMap::new();
     for record in &result.history {
         records_by_key.entry(&record.key).or_default().push(record);
     }
     for (key, records) in records_by_key {
-        let is_about_key = |text: &str| {
-            text.strip_prefix(key)
+        let is_about_key = |summary: &str| {
+            summary
+                .strip_prefix(key)
                 .is_some_and(|rest| rest.starts_with(':'))
         };
         let Some(violation) = result
@@ -219,7 +223,7 @@ fn format_summary(
         else {
             continue;
         };
-        let _ = writeln!(text, "  history of {key} up to the violation:");
+        let _ = writeln!(summary, "  history of {key} up to the violation:");
         let mut earlier_records: Vec<_> = records
             .into_iter()
             .filter(|record| record.start_us <= violation.at)
@@ -227,45 +231,53 @@ fn format_summary(
         earlier_records.sort_by_key(|record| record.start_us);
         for record in &earlier_records[earlier_records.len().saturating_sub(PRINTED_RECORDS_MAX)..]
         {
-            let (start_us, end_us, client, endpoint) = (
+            let (start_us, end_us, client_id, endpoint) = (
                 record.start_us,
                 record.end_us,
                 record.client,
                 &record.endpoint,
             );
             let _ = writeln!(
-                text,
-                "    {start_us:>9} - {end_us:>9} client {client} {endpoint}: {:?} -> {:?}",
+                summary,
+                "    {start_us:>9} - {end_us:>9} client {client_id} {endpoint}: {:?} -> {:?}",
                 record.action, record.outcome
             );
         }
     }
-    let mut options = format!("--seed {seed} --load-s {}", arguments.load_s);
+    let mut repro_options = format!("--seed {seed} --load-s {}", arguments.load_s);
     let _ = write!(
-        options,
+        repro_options,
         " --metas {} --nodes {}",
         arguments.metas, arguments.nodes
     );
     let _ = write!(
-        options,
+        repro_options,
         " --gateways {} --clients {}",
         arguments.gateways, arguments.clients
     );
-    let _ = write!(options, " --bytes-max {}", arguments.bytes_max.0);
+    let _ = write!(repro_options, " --bytes-max {}", arguments.bytes_max.0);
     if arguments.direct_reads {
-        options += " --direct-reads";
+        repro_options += " --direct-reads";
     }
-    let _ = write!(options, "{}", if arguments.plain { " --plain" } else { "" });
-    let _ = write!(options, " --timeout-scale {}", arguments.timeout_scale);
+    let _ = write!(
+        repro_options,
+        "{}",
+        if arguments.plain { " --plain" } else { "" }
+    );
+    let _ = write!(
+        repro_options,
+        " --timeout-scale {}",
+        arguments.timeout_scale
+    );
     if let Some(bug) = arguments.bug {
-        let _ = write!(options, " --bug {}", bug.name());
+        let _ = write!(repro_options, " --bug {}", bug.name());
     }
     if let Some((fault_list, _)) = &arguments.faults {
-        let _ = write!(options, " --faults {fault_list}");
+        let _ = write!(repro_options, " --faults {fault_list}");
     }
     let _ = writeln!(
-        text,
-        "  to reproduce with a trace: tenfour-sim {options} --trace steps.txt"
+        summary,
+        "  to reproduce with a trace: tenfour-sim {repro_options} --trace steps.txt"
     );
-    text
+    summary
 }

@@ -12,7 +12,7 @@ use crate::load::endpoint::Endpoint;
 use crate::load::history::{Action, Condition, Outcome, Record};
 use crate::load::value::Value;
 use crate::load::versioned;
-use crate::load::workload::{Journal, Worker, keys};
+use crate::load::workload::{HistoryRecorder, WorkloadClient, keys};
 use crate::schedule::FaultKind;
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -43,7 +43,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Finds the failed requests that no fault explains. If there are any, returns one violation that
 /// says how many failed and describes the first.
-pub fn check(history: &[Record], faults: &[InjectedFault]) -> Option<Violation> {
+pub fn check_availability(history: &[Record], faults: &[InjectedFault]) -> Option<Violation> {
     let is_failure = |record: &&Record| {
         record.client < FIRST_EXEMPT_CLIENT_ID
             && !matches!(record.action, Action::Expire(_))
@@ -108,13 +108,13 @@ fn overlaps_fault_or_recovery<'a>(
 /// reads, and a violation for each read that did not succeed in time.
 pub async fn read_all(
     endpoints: &[Endpoint],
-    journal: &Journal,
+    journal: &HistoryRecorder,
     seed: u64,
 ) -> (usize, Vec<Violation>) {
     let (mut verified_count, mut violations) = (0, Vec::new());
     let pass_deadline = Instant::now() + RECOVERY_TIMEOUT;
     for (endpoint_index, endpoint) in (0..).zip(endpoints) {
-        let mut reader = Worker::new(
+        let mut reader = WorkloadClient::new(
             FIRST_READER_ID + endpoint_index,
             endpoint.clone(),
             journal.clone(),
@@ -158,17 +158,21 @@ fn reads_of_listed_versions(outcome: Outcome) -> Vec<(String, Action)> {
 
 /// Stores an object through every endpoint, since a cluster that can only serve reads has not fully
 /// recovered. Returns a violation for each write that did not succeed in time.
-pub async fn write_all(endpoints: &[Endpoint], journal: &Journal, seed: u64) -> Vec<Violation> {
+pub async fn write_all(
+    endpoints: &[Endpoint],
+    journal: &HistoryRecorder,
+    seed: u64,
+) -> Vec<Violation> {
     let mut violations = Vec::new();
     let pass_deadline = Instant::now() + RECOVERY_TIMEOUT;
     for ((endpoint_index, endpoint), key) in (0..).zip(endpoints).zip(keys().iter().cycle()) {
-        let mut writer = Worker::new(
+        let mut writer = WorkloadClient::new(
             FIRST_WRITER_ID + endpoint_index,
             endpoint.clone(),
             journal.clone(),
             seed,
         );
-        let make_put = |writer: &mut Worker| writer.small_put_action(Condition::None);
+        let make_put = |writer: &mut WorkloadClient| writer.small_put_action(Condition::None);
         violations.extend(
             retry_until_deadline(
                 &mut writer,
@@ -185,14 +189,14 @@ pub async fn write_all(endpoints: &[Endpoint], journal: &Journal, seed: u64) -> 
 
 /// Retries an action until it succeeds or the deadline passes.
 async fn retry_until_deadline(
-    worker: &mut Worker,
+    worker: &mut WorkloadClient,
     key: &str,
-    mut make_action: impl FnMut(&mut Worker) -> Action,
+    mut make_action: impl FnMut(&mut WorkloadClient) -> Action,
     deadline: Instant,
 ) -> Result<Outcome, Violation> {
     loop {
         let action = make_action(worker);
-        match worker.perform(key, action.clone()).await {
+        match worker.perform_and_record(key, action.clone()).await {
             Outcome::Failed(_) | Outcome::Unknown(_) if Instant::now() < deadline => {
                 sleep(RETRY_DELAY).await;
             }
@@ -234,7 +238,7 @@ mod tests {
             was_injected: true,
         };
         let is_violation = |endpoint, start_us, fault| {
-            check(&[failed_record(endpoint, start_us)], &[fault]).is_some()
+            check_availability(&[failed_record(endpoint, start_us)], &[fault]).is_some()
         };
         assert!(!is_violation(
             "gateway-1 http",
@@ -265,7 +269,7 @@ mod tests {
             client: 2000,
             ..failed_record("gateway-1 http", 1)
         };
-        assert!(check(&[exempt_client_record], &[]).is_none());
+        assert!(check_availability(&[exempt_client_record], &[]).is_none());
     }
 
     #[tokio::test]
@@ -279,8 +283,9 @@ mod tests {
         let endpoint = Endpoint::open("gateway-1".to_owned(), &address, VersionRegistry::default())
             .await
             .unwrap();
-        let mut writer = Worker::new(FIRST_WRITER_ID, endpoint, Journal::default(), 1);
-        let make_put = |writer: &mut Worker| writer.small_put_action(Condition::None);
+        let mut writer =
+            WorkloadClient::new(FIRST_WRITER_ID, endpoint, HistoryRecorder::default(), 1);
+        let make_put = |writer: &mut WorkloadClient| writer.small_put_action(Condition::None);
         let violation = retry_until_deadline(&mut writer, "hot/0", make_put, Instant::now())
             .await
             .unwrap_err();

@@ -19,7 +19,7 @@ use tenfour_metadata_client::api::index::PendingRelease;
 use tenfour_metadata_client::api::{ClusterQuery, ClusterResponse, IndexQuery, IndexResponse};
 use tenfour_placement::ClusterMap;
 use tenfour_rdma::Fabric;
-use tenfour_report::stripes::all_stripes;
+use tenfour_report::stripes::fetch_all_stripes;
 use tenfour_types::limits::PARITY_SHARDS;
 use tenfour_types::{NodeId, StripeRow};
 use tokio::time::{Instant, sleep};
@@ -46,7 +46,7 @@ impl StripeTable {
         let map = metadata.refresh_map().await?;
         Ok(Self {
             map: ClusterMap::clone(&map),
-            rows: all_stripes(metadata).await?,
+            rows: fetch_all_stripes(metadata).await?,
         })
     }
 }
@@ -156,8 +156,8 @@ fn describe_lagging_node(
 
 /// If a metadata group still retains overwritten data, returns a description of that data.
 async fn describe_pending_release(metadata: &Metadata) -> Result<Option<String>> {
-    for group in metadata.index_groups() {
-        let response = metadata.query(group, IndexQuery::PendingRelease).await?;
+    for group_id in metadata.index_groups() {
+        let response = metadata.query(group_id, IndexQuery::PendingRelease).await?;
         if let IndexResponse::PendingRelease(Some(PendingRelease {
             replaced_at_index: replaced_log_index,
             is_releasable,
@@ -168,9 +168,9 @@ async fn describe_pending_release(metadata: &Metadata) -> Result<Option<String>>
             } else {
                 "reads in progress"
             };
-            let applied_index = response.applied;
+            let applied_index = response.applied_index;
             return Ok(Some(format!(
-                "{group} has not released the data that was overwritten or deleted at log index \
+                "{group_id} has not released the data that was overwritten or deleted at log index \
                  {replaced_log_index} for garbage collection (waiting for {blocker}; applied \
                  index {applied_index})"
             )));
@@ -185,7 +185,7 @@ async fn fetch_gc_pass_counts(metadata: &Metadata) -> Result<BTreeMap<NodeId, u6
         ClusterResponse::Status(status) => Ok(status
             .gc
             .iter()
-            .map(|(node, progress)| (*node, progress.rounds))
+            .map(|(node_id, progress)| (*node_id, progress.rounds))
             .collect()),
         _ => bail!("unexpected response type from the metadata service"),
     }
@@ -218,20 +218,21 @@ pub async fn wait_until_intact(cluster: &Cluster, timeout: Duration) -> Result<D
 /// Waits until the stripe table can be read and the reachable nodes hold enough intact shards to
 /// read each stripe. The check bypasses the gateways' caches.
 pub async fn wait_until_readable(cluster: &Cluster, timeout: Duration) -> Result<Duration> {
-    let cluster_config = read_local_cluster_section(&cluster.dir)?;
+    let cluster_section = read_local_cluster_section(&cluster.dir)?;
     wait_while_pending(timeout, async || {
         // Start a new gateway in each attempt, because gateway startup also needs the metadata
         // service and may fail.
-        let gateway = start_internal_gateway(&cluster_config, Fabric::Auto).await?;
+        let gateway = start_internal_gateway(&cluster_section, Fabric::Auto).await?;
         let shard_stats =
-            async { verify_stripes(&gateway, &all_stripes(gateway.metadata()).await?).await }.await;
+            async { verify_stripes(&gateway, &fetch_all_stripes(gateway.metadata()).await?).await }
+                .await;
         gateway.shutdown().await;
         let shard_stats = shard_stats?;
-        let is_unreadable = shard_stats.max_missing > PARITY_SHARDS;
+        let is_unreadable = shard_stats.max_missing_shards > PARITY_SHARDS;
         Ok(is_unreadable.then(|| {
             format!(
                 "a stripe is unreadable: {} of its shards are missing",
-                shard_stats.max_missing
+                shard_stats.max_missing_shards
             )
         }))
     })
@@ -280,17 +281,17 @@ async fn describe_pending_repair(gateway: &Gateway) -> Result<Option<String>> {
         )));
     }
     let shard_stats = verify_stripes(gateway, &rows).await?;
-    if shard_stats.full_width_stripes == shard_stats.stripes {
+    if shard_stats.full_width_stripe_count == shard_stats.stripes {
         return Ok(None);
     }
 
-    let (full_stripes, total_stripes, max_missing) = (
-        shard_stats.full_width_stripes,
+    let (intact_stripe_count, total_stripe_count, max_missing_shards) = (
+        shard_stats.full_width_stripe_count,
         shard_stats.stripes,
-        shard_stats.max_missing,
+        shard_stats.max_missing_shards,
     );
     Ok(Some(format!(
-        "{full_stripes} of {total_stripes} stripes have all shards intact; the most degraded \
-         stripe is missing {max_missing} shards"
+        "{intact_stripe_count} of {total_stripe_count} stripes have all shards intact; the most degraded \
+         stripe is missing {max_missing_shards} shards"
     )))
 }

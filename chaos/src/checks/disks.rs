@@ -14,10 +14,10 @@ use std::path::{Path, PathBuf};
 use tenfour_erasure::{crc64, verify_blocks};
 use tenfour_node::store::record::{Tombstone, decode_tombstones};
 use tenfour_node::store::{
-    FIRST_RECORD_OFFSET, SegmentHeader, ShardKey, Superblock, read_superblock_in,
+    FIRST_RECORD_OFFSET, SegmentHeader, ShardKey, Superblock, read_superblock_from_dir,
 };
 use tenfour_types::DiskId;
-use tenfour_types::record::{ShardHeader, Stamp, payload_offset_bytes};
+use tenfour_types::record::{RecordStamp, ShardHeader, payload_offset_bytes};
 
 /// Alignment of records and segment headers within a segment file.
 const BLOCK_BYTES: usize = 4096;
@@ -28,7 +28,7 @@ const REPORTED_PROBLEMS_MAX: usize = 8;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct ShardCopy {
     segment_generation: u64,
-    sequence: u64,
+    record_sequence: u64,
     record_bytes: usize,
     /// Whether every block matches its checksum in the header.
     is_intact: bool,
@@ -76,7 +76,7 @@ pub fn compare_disks(cluster_dir: &Path, table: &StripeTable) -> Result<DiskRepo
     std::thread::scope(|scope| {
         let readers: Vec<_> = disk_dirs(cluster_dir)?
             .into_iter()
-            .filter_map(|dir| Some((read_superblock_in(&dir).ok()??, dir)))
+            .filter_map(|dir| Some((read_superblock_from_dir(&dir).ok()??, dir)))
             .map(|(superblock, dir)| {
                 (
                     superblock.disk_id,
@@ -99,8 +99,8 @@ pub fn compare_disks(cluster_dir: &Path, table: &StripeTable) -> Result<DiskRepo
 /// Returns the disk directories of all nodes.
 fn disk_dirs(cluster_dir: &Path) -> Result<Vec<PathBuf>> {
     let mut directories = Vec::new();
-    for node in std::fs::read_dir(cluster_dir)? {
-        let node_dir = node?.path();
+    for dir_entry in std::fs::read_dir(cluster_dir)? {
+        let node_dir = dir_entry?.path();
         if node_dir
             .file_name()
             .is_some_and(|name| name.to_string_lossy().starts_with("node-"))
@@ -130,17 +130,17 @@ fn build_report(
         .map(|copy| copy.record_bytes as u64)
         .sum();
     for row in &table.rows {
-        let mut intact_shards = 0;
-        for index in row.shards() {
-            let digest = row.digests[index.get()];
+        let mut intact_shard_count = 0;
+        for shard_index in row.shards() {
+            let digest = row.digests[shard_index.get()];
             let key = ShardKey {
                 stripe: row.id,
-                index,
+                index: shard_index,
                 digest,
             };
             let Some(disk_id) = row
-                .override_for(index)
-                .or_else(|| table.map.home_disk_of(row, index))
+                .override_for(shard_index)
+                .or_else(|| table.map.home_disk_of(row, shard_index))
             else {
                 continue;
             };
@@ -149,7 +149,7 @@ fn build_report(
                 .map(|copies| copies.remove(&key))
             {
                 Some(Some(copy)) if copy.is_intact => {
-                    intact_shards += 1;
+                    intact_shard_count += 1;
                     continue;
                 }
                 Some(Some(_)) => "is damaged",
@@ -159,12 +159,12 @@ fn build_report(
             if report.shard_problems.len() < REPORTED_PROBLEMS_MAX {
                 report.shard_problems.push(format!(
                     "shard {} of stripe {} on {disk_id} {problem}",
-                    index.get(),
+                    shard_index.get(),
                     row.id
                 ));
             }
         }
-        report.intact_stripe_count += usize::from(intact_shards == row.shape().total_shards());
+        report.intact_stripe_count += usize::from(intact_shard_count == row.shape().total_shards());
     }
     // A disk that is marked as lost gets no more writes, not even tombstones, so its leftover
     // shards do not count as orphans.
@@ -184,7 +184,7 @@ fn build_report(
 impl fmt::Display for DiskReport {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let to_mib = |bytes: u64| bytes >> 20;
-        let (total_stripe_count, intact_count, orphans) = (
+        let (total_stripe_count, intact_count, orphan_count) = (
             self.stripe_count,
             self.intact_stripe_count,
             self.orphan_count,
@@ -192,7 +192,7 @@ impl fmt::Display for DiskReport {
         let (total_mib, orphaned_mib) = (to_mib(self.total_bytes), to_mib(self.orphan_bytes));
         write!(
             formatter,
-            "on disk: {intact_count} of {total_stripe_count} stripes intact; {orphans} orphaned shards occupy \
+            "on disk: {intact_count} of {total_stripe_count} stripes intact; {orphan_count} orphaned shards occupy \
              {orphaned_mib} of {total_mib} MiB"
         )
     }
@@ -226,31 +226,31 @@ enum SegmentRecord {
 /// Returns a disk's shard copies that are not tombstoned. These are the copies that a node would
 /// find when it rebuilds its index.
 fn read_disk_shards(dir: &Path, superblock: &Superblock) -> Result<HashMap<ShardKey, ShardCopy>> {
-    let mut events = BTreeMap::new();
+    let mut records_by_sequence = BTreeMap::new();
     for entry in std::fs::read_dir(dir)? {
         let path = entry?.path();
         if path
             .file_name()
             .is_some_and(|name| name.to_string_lossy().starts_with("segment-"))
         {
-            let segment = std::fs::read(&path)
+            let segment_bytes = std::fs::read(&path)
                 .with_context(|| format!("failed to read {}", path.display()))?;
-            read_segment(&segment, superblock, &mut events);
+            read_segment(&segment_bytes, superblock, &mut records_by_sequence);
         }
     }
     let mut copies = HashMap::new();
-    for event in events.into_values() {
-        match event {
+    for record in records_by_sequence.into_values() {
+        match record {
             SegmentRecord::Stored(key, copy) => drop(copies.insert(key, copy)),
             SegmentRecord::Tombstoned(tombstones) => {
                 for Tombstone {
                     key,
-                    generation,
+                    segment_generation_id: generation,
                     sequence,
                 } in tombstones
                 {
                     let is_tombstoned_copy = |copy: &ShardCopy| {
-                        (copy.segment_generation, copy.sequence) == (generation, sequence)
+                        (copy.segment_generation, copy.record_sequence) == (generation, sequence)
                     };
                     if copies.get(&key).is_some_and(is_tombstoned_copy) {
                         copies.remove(&key);
@@ -262,52 +262,52 @@ fn read_disk_shards(dir: &Path, superblock: &Superblock) -> Result<HashMap<Shard
     Ok(copies)
 }
 
-/// Adds a segment's records to `events`, keyed by sequence number. Skips records with a damaged
+/// Adds a segment's records to `records_by_sequence`, keyed by sequence number. Skips records with a damaged
 /// header, as a node does. Such a record is not an orphan: a node can no longer find it, and its
 /// space is freed together with its segment.
 fn read_segment(
-    segment: &[u8],
+    segment_bytes: &[u8],
     superblock: &Superblock,
-    events: &mut BTreeMap<u64, SegmentRecord>,
+    records_by_sequence: &mut BTreeMap<u64, SegmentRecord>,
 ) {
     let headers = [0, BLOCK_BYTES]
         .into_iter()
-        .filter_map(|offset| SegmentHeader::from_bytes(segment.get(offset..)?));
-    let current_generation_headers =
+        .filter_map(|offset| SegmentHeader::from_bytes(segment_bytes.get(offset..)?));
+    let headers_of_this_disk =
         headers.filter(|header| header.disk_generation == superblock.generation);
-    let Some(header) = current_generation_headers.max_by_key(|header| header.order) else {
+    let Some(segment_header) = headers_of_this_disk.max_by_key(|header| header.order) else {
         return;
     };
     let (mut next_offset, mut last_sequence) = (
         FIRST_RECORD_OFFSET as usize,
-        header.min_sequence.checked_sub(1),
+        segment_header.min_sequence.checked_sub(1),
     );
-    while let Some(record) = segment
+    while let Some(raw_record) = segment_bytes
         .get(next_offset..)
         .filter(|rest| rest.len() >= BLOCK_BYTES)
     {
         let offset = next_offset;
         next_offset += BLOCK_BYTES;
-        let Ok(stamp) = Stamp::read(record, crc64) else {
+        let Ok(stamp) = RecordStamp::read(raw_record, crc64) else {
             continue;
         };
-        let is_at_expected_position =
-            stamp.segment == header.generation_id && stamp.matches_offset(offset as u32);
+        let is_at_expected_position = stamp.segment_generation == segment_header.generation_id
+            && stamp.matches_offset(offset as u32);
         if !is_at_expected_position
-            || last_sequence.is_some_and(|last_sequence| stamp.sequence <= last_sequence)
+            || last_sequence.is_some_and(|last_sequence| stamp.sequence_number <= last_sequence)
         {
             continue;
         }
-        let event = if let Some(tombstones) = decode_tombstones(record) {
+        let parsed_record = if let Some(tombstones) = decode_tombstones(raw_record) {
             SegmentRecord::Tombstoned(tombstones)
-        } else if let Ok(shard_header) = ShardHeader::read(record, crc64)
-            && shard_header.read_block_crcs(record).is_ok()
+        } else if let Ok(shard_header) = ShardHeader::read(raw_record, crc64)
+            && shard_header.read_block_crcs(raw_record).is_ok()
         {
             let copy = ShardCopy {
-                segment_generation: header.generation_id,
-                sequence: stamp.sequence,
+                segment_generation: segment_header.generation_id,
+                record_sequence: stamp.sequence_number,
                 record_bytes: shard_header.record_bytes(),
-                is_intact: is_intact(&shard_header, record),
+                is_intact: is_payload_intact(&shard_header, raw_record),
             };
             if copy.is_intact {
                 next_offset = offset + copy.record_bytes;
@@ -316,17 +316,17 @@ fn read_segment(
         } else {
             continue;
         };
-        events.insert(stamp.sequence, event);
-        last_sequence = Some(stamp.sequence);
+        records_by_sequence.insert(stamp.sequence_number, parsed_record);
+        last_sequence = Some(stamp.sequence_number);
     }
 }
 
-fn is_intact(shard_header: &ShardHeader, record: &[u8]) -> bool {
+fn is_payload_intact(shard_header: &ShardHeader, raw_record: &[u8]) -> bool {
     let payload_len = shard_header.payload_bytes as usize;
     let payload_start = payload_offset_bytes(payload_len);
     match (
-        shard_header.read_block_crcs(record),
-        record.get(payload_start..payload_start + payload_len),
+        shard_header.read_block_crcs(raw_record),
+        raw_record.get(payload_start..payload_start + payload_len),
     ) {
         (Ok(checksums), Some(payload)) => verify_blocks(payload, 0, &checksums).is_ok(),
         _ => false,

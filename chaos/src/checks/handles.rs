@@ -11,7 +11,7 @@
 use crate::cluster::ROOT_CREDENTIALS;
 use crate::load::endpoint::BUCKET;
 use crate::load::value::Value;
-use crate::load::workload::Journal;
+use crate::load::workload::HistoryRecorder;
 use crate::violation::Violation;
 use anyhow::{Context as _, Result, ensure};
 use futures::future::join_all;
@@ -40,28 +40,28 @@ const LONG_LIVED_HANDLE_COUNT: u32 = 16;
 #[derive(Default)]
 pub struct HandleReport {
     violations: Vec<Violation>,
-    pub verified_reads: u64,
-    pub verified_revocations: u64,
+    pub verified_read_count: u64,
+    pub verified_revocation_count: u64,
     /// Errors of failed operations. They are acceptable only in a run with injected faults.
-    pub failures: Vec<String>,
+    pub operation_errors: Vec<String>,
 }
 
 impl HandleReport {
     /// Returns the violations. In a run without faults, failed operations are violations too.
     pub fn into_violations(mut self, had_faults: bool) -> Vec<Violation> {
-        let failures = self.failures.into_iter().filter(|_| !had_faults);
+        let failures = self.operation_errors.into_iter().filter(|_| !had_faults);
         let to_violation = |error| Violation::new("I7", format!("handle workload: {error}"));
         self.violations.extend(failures.map(to_violation));
         self.violations
     }
 }
 
-/// Runs the workload until `deadline`. `gateways` holds the HTTP address and the RDMA address of
+/// Runs the workload until `deadline`. `gateway_addresses` holds the HTTP address and the RDMA address of
 /// each gateway.
-pub async fn run(
+pub async fn run_handle_workload(
     metadata: Metadata,
-    gateways: Vec<(String, String)>,
-    journal: Journal,
+    gateway_addresses: Vec<(String, String)>,
+    journal: HistoryRecorder,
     seed: u64,
     deadline: Instant,
 ) -> HandleReport {
@@ -72,16 +72,19 @@ pub async fn run(
             http_and_rdma_address: addresses,
             journal: &journal,
             random: StdRng::seed_from_u64(seed ^ u64::from(client_id) << 40),
-            sequence: 0,
+            last_sequence_number: 0,
             report: HandleReport::default(),
         };
         holder.run(&metadata, deadline)
     };
-    for holder_report in join_all((FIRST_CLIENT_ID..).zip(&gateways).map(run_holder)).await {
+    for holder_report in join_all((FIRST_CLIENT_ID..).zip(&gateway_addresses).map(run_holder)).await
+    {
         report.violations.extend(holder_report.violations);
-        report.verified_reads += holder_report.verified_reads;
-        report.verified_revocations += holder_report.verified_revocations;
-        report.failures.extend(holder_report.failures);
+        report.verified_read_count += holder_report.verified_read_count;
+        report.verified_revocation_count += holder_report.verified_revocation_count;
+        report
+            .operation_errors
+            .extend(holder_report.operation_errors);
     }
     report
 }
@@ -89,14 +92,14 @@ pub async fn run(
 struct HandleHolder<'a> {
     client_id: u16,
     http_and_rdma_address: &'a (String, String),
-    journal: &'a Journal,
+    journal: &'a HistoryRecorder,
     random: StdRng,
-    sequence: u32,
+    last_sequence_number: u32,
     report: HandleReport,
 }
 
 /// The state that a holder keeps between rounds.
-struct Session {
+struct HolderSession {
     root_s3_client: S3,
     holder_client: Client,
     long_lived_handles: Vec<(ObjectHandle, Value)>,
@@ -117,7 +120,7 @@ impl HandleHolder<'_> {
             };
             let result = timeout(ROUND_TIMEOUT, step_future).await;
             if let Err(error) = result.unwrap_or_else(|elapsed| Err(elapsed.into())) {
-                self.report.failures.push(format!("{error:#}"));
+                self.report.operation_errors.push(format!("{error:#}"));
                 sleep(STEP_INTERVAL).await;
             }
         }
@@ -129,7 +132,7 @@ impl HandleHolder<'_> {
         self.report
     }
 
-    async fn set_up(&mut self, metadata: &Metadata) -> Result<Session> {
+    async fn set_up(&mut self, metadata: &Metadata) -> Result<HolderSession> {
         let (access_key, secret_key) = HOLDER_CREDENTIALS;
         let user = User {
             access_key: access_key.to_owned(),
@@ -142,67 +145,68 @@ impl HandleHolder<'_> {
         metadata.cluster_command(command).await??;
         let bucket_suffix = self.next_sequence();
         let bucket_name = format!("{BUCKET}-handles-{}-{bucket_suffix}", self.client_id);
-        let bucket = S3::new(
+        let root_s3_client = S3::new(
             &self.http_and_rdma_address.0,
             "us-east-1",
             &bucket_name,
             ROOT_CREDENTIALS.0,
             ROOT_CREDENTIALS.1,
         )?;
-        bucket.create_bucket().await?;
-        allow_reads_only_of(&bucket, "none").await?;
-        let mut config = ClientConfig::new(access_key, secret_key);
-        config.endpoints = vec![self.http_and_rdma_address.1.parse()?];
-        (config.pool_bytes, config.encryption) = (4 << 20, WireEncryption::Never);
-        config.retry.patience = Duration::from_secs(2);
-        let mut session = Session {
-            root_s3_client: bucket,
-            holder_client: Client::connect(config).await?,
+        root_s3_client.create_bucket().await?;
+        allow_reads_only_of(&root_s3_client, "none").await?;
+        let mut client_config = ClientConfig::new(access_key, secret_key);
+        client_config.endpoints = vec![self.http_and_rdma_address.1.parse()?];
+        (client_config.pool_bytes, client_config.encryption) = (4 << 20, WireEncryption::Never);
+        client_config.retry.patience = Duration::from_secs(2);
+        let mut session = HolderSession {
+            root_s3_client,
+            holder_client: Client::connect(client_config).await?,
             long_lived_handles: Vec::new(),
         };
         for number in 0..LONG_LIVED_HANDLE_COUNT {
             let key = format!("kept/{number}");
-            let object = self.store_and_open(&session, &key, 64 << 10, false).await?;
-            session.long_lived_handles.push(object);
+            let handle_and_value = self.store_and_open(&session, &key, 64 << 10, false).await?;
+            session.long_lived_handles.push(handle_and_value);
         }
         Ok(session)
     }
 
-    async fn run_round(&mut self, session: &Session) -> Result<()> {
+    async fn run_round(&mut self, session: &HolderSession) -> Result<()> {
         let key = format!("round-{}", self.next_sequence());
         allow_reads_only_of(&session.root_s3_client, &key).await?;
-        let size = self.random.random_range(8..400 << 10);
-        let mut objects = Vec::new();
+        let object_bytes = self.random.random_range(8..400 << 10);
+        let mut handles_and_values = Vec::new();
         for _ in 0..3 {
             let is_one_sided = self.random.random_bool(0.7);
-            objects.push(
-                self.store_and_open(session, &key, size, is_one_sided)
+            handles_and_values.push(
+                self.store_and_open(session, &key, object_bytes, is_one_sided)
                     .await?,
             );
         }
         session.root_s3_client.delete(&key).await?;
         for _ in 0..3 {
-            for (handle, value) in objects.iter().chain(&session.long_lived_handles) {
+            for (handle, value) in handles_and_values.iter().chain(&session.long_lived_handles) {
                 if let Err(error) = self.verify_read(handle, *value).await {
-                    self.report.failures.push(format!("{error:#}"));
+                    self.report.operation_errors.push(format!("{error:#}"));
                 }
             }
             sleep(STEP_INTERVAL).await;
         }
         if self.random.random_bool(0.5) {
-            self.verify_revocation(session, &key, &objects).await?;
+            self.verify_revocation(session, &key, &handles_and_values)
+                .await?;
         }
         Ok(())
     }
 
     async fn store_and_open(
         &mut self,
-        session: &Session,
+        session: &HolderSession,
         key: &str,
-        size: u64,
+        object_bytes: u64,
         is_one_sided: bool,
     ) -> Result<(ObjectHandle, Value)> {
-        let value = Value::new(self.client_id, self.next_sequence(), size);
+        let value = Value::new(self.client_id, self.next_sequence(), object_bytes);
         session
             .root_s3_client
             .put(key, value.pattern().to_bytes())
@@ -212,14 +216,15 @@ impl HandleHolder<'_> {
             emulates_one_sided: true,
             ..OpenOptions::default()
         };
-        let handle = session
-            .holder_client
-            .open(session.root_s3_client.bucket(), key, &options);
-        let handle = handle.await?;
-        if handle.object().etag.to_string() != value.etag() {
-            self.add_violation("I2", &handle, "did not open the latest version");
+        let open_future =
+            session
+                .holder_client
+                .open(session.root_s3_client.bucket(), key, &options);
+        let open_future = open_future.await?;
+        if open_future.object().etag.to_string() != value.etag() {
+            self.add_violation("I2", &open_future, "did not open the latest version");
         }
-        Ok((handle, value))
+        Ok((open_future, value))
     }
 
     async fn verify_read(&mut self, handle: &ObjectHandle, value: Value) -> Result<()> {
@@ -246,15 +251,15 @@ impl HandleHolder<'_> {
                 "read data from the gateway's memory that failed validation",
             );
         }
-        self.report.verified_reads += 1;
+        self.report.verified_read_count += 1;
         Ok(())
     }
 
     async fn verify_revocation(
         &mut self,
-        session: &Session,
+        session: &HolderSession,
         key: &str,
-        objects: &[(ObjectHandle, Value)],
+        handles_and_values: &[(ObjectHandle, Value)],
     ) -> Result<()> {
         allow_reads_only_of(&session.root_s3_client, "none").await?;
         // A paused or partitioned gateway cannot revoke handles, so count only the time during
@@ -269,7 +274,7 @@ impl HandleHolder<'_> {
             ensure!(error.code() == Some("AccessDenied"), error);
             sleep(STEP_INTERVAL).await;
         }
-        for (handle, _) in objects {
+        for (handle, _) in handles_and_values {
             if handle.read_at(0, &mut [0; 8]).await.is_ok() {
                 self.add_violation(
                     "I12",
@@ -278,18 +283,18 @@ impl HandleHolder<'_> {
                 );
             }
         }
-        self.report.verified_revocations += 1;
+        self.report.verified_revocation_count += 1;
         Ok(())
     }
 
     fn next_sequence(&mut self) -> u32 {
-        self.sequence += 1;
-        self.sequence
+        self.last_sequence_number += 1;
+        self.last_sequence_number
     }
 
-    fn add_violation(&mut self, invariant: &'static str, handle: &ObjectHandle, problem: &str) {
+    fn add_violation(&mut self, invariant_id: &'static str, handle: &ObjectHandle, problem: &str) {
         self.report.violations.push(Violation {
-            invariant,
+            invariant: invariant_id,
             text: format!(
                 "{handle:?} through {} {problem}",
                 self.http_and_rdma_address.1
@@ -302,9 +307,9 @@ impl HandleHolder<'_> {
 /// Replaces the bucket's policy with one that lets the holder read only `key` and the objects under
 /// `kept/`. The policy also grants `s3:ListBucket`, so that a missing key is not reported as
 /// `AccessDenied`.
-async fn allow_reads_only_of(bucket: &S3, key: &str) -> Result<()> {
+async fn allow_reads_only_of(root_s3_client: &S3, key: &str) -> Result<()> {
     let (arn, user) = (
-        format!("arn:aws:s3:::{}", bucket.bucket()),
+        format!("arn:aws:s3:::{}", root_s3_client.bucket()),
         HOLDER_CREDENTIALS.0,
     );
     let policy = serde_json::json!({
@@ -317,7 +322,7 @@ async fn allow_reads_only_of(bucket: &S3, key: &str) -> Result<()> {
         }],
     });
     let query = [("policy", "")];
-    bucket
+    root_s3_client
         .ask("PUT", None, &query, &[], policy.to_string())
         .await?;
     Ok(())

@@ -2,9 +2,9 @@
 //! overstate how many failures the cluster can survive, and must never be `ok` while all writes
 //! fail.
 //!
-//! [`watch`] samples the report during the faults. With each sample, it computes an independent
+//! [`sample_health_reports`] samples the report during the faults. With each sample, it computes an independent
 //! upper bound on the fault tolerance. The bound is derived from the stripe metadata, and from the
-//! processes that `/proc` shows as dead or stopped. [`check`] compares the report with that bound.
+//! processes that `/proc` shows as dead or stopped. [`check_health_samples`] compares the report with that bound.
 //! A heavily loaded machine causes no false alarms, because delays can only lower the reported
 //! tolerance and raise the bound.
 //!
@@ -17,7 +17,7 @@ use crate::checks::convergence::{self, StripeTable};
 use crate::cluster::{Cluster, META_REPLICA_COUNT};
 use crate::faults::InjectedFault;
 use crate::load::history::{Action, Outcome, Record};
-use crate::load::workload::Journal;
+use crate::load::workload::HistoryRecorder;
 use anyhow::{Context, Result, bail};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
@@ -27,7 +27,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tenfour_metadata_client::Metadata;
 use tenfour_placement::ClusterMap;
-use tenfour_report::model::{Health, TimeBudget};
+use tenfour_report::model::{Health, HealthTimeLimits};
 use tenfour_report::verdict::{State, Verdict};
 use tenfour_types::limits::PARITY_SHARDS;
 use tenfour_types::{DiskId, NodeId, Shape, StripeRow};
@@ -45,17 +45,17 @@ const OUTAGE_DURATION_MIN_US: u64 = 10_000_000;
 /// have already occurred.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct FailureTolerance {
-    pub nodes: Option<usize>,
-    pub disks: Option<usize>,
-    pub replicas: Option<usize>,
+    pub node_failures: Option<usize>,
+    pub disk_failures: Option<usize>,
+    pub replica_failures: Option<usize>,
 }
 
 impl FailureTolerance {
     /// For every kind of failure, the tolerance is either unknown or already exceeded.
     pub const NONE: Self = Self {
-        nodes: None,
-        disks: None,
-        replicas: None,
+        node_failures: None,
+        disk_failures: None,
+        replica_failures: None,
     };
 
     fn from_health(health: &Health) -> Self {
@@ -64,13 +64,13 @@ impl FailureTolerance {
         let tolerance = health
             .tolerance
             .filter(|_| health.stripes.has_scanned_all_misplaced);
-        let (nodes, disks) = tolerance
+        let (node_failures, disk_failures) = tolerance
             .map(|tolerance| (tolerance.nodes, tolerance.disks))
             .unzip();
         Self {
-            nodes,
-            disks,
-            replicas: health.tolerated_replica_failures(),
+            node_failures,
+            disk_failures,
+            replica_failures: health.tolerated_replica_failures(),
         }
     }
 
@@ -86,37 +86,38 @@ impl FailureTolerance {
             .iter()
             .filter(|name| name.starts_with("meta-"))
             .count();
-        let tolerated_replicas = (META_REPLICA_COUNT as usize / 2).checked_sub(down_replica_count);
+        let tolerated_replica_failures =
+            (META_REPLICA_COUNT as usize / 2).checked_sub(down_replica_count);
         let parse_node_id = |name: &String| Some(NodeId(name.strip_prefix("node-")?.parse().ok()?));
-        let nodes_down: BTreeSet<NodeId> =
+        let down_node_ids: BTreeSet<NodeId> =
             down_processes.iter().filter_map(parse_node_id).collect();
         let is_disk_available = |disk_id: &DiskId| {
             !map.is_lost(*disk_id)
                 && map
                     .node_of(*disk_id)
-                    .is_some_and(|node| !nodes_down.contains(&node))
+                    .is_some_and(|node| !down_node_ids.contains(&node))
         };
         let mut bound = Self {
-            nodes: Some(PARITY_SHARDS),
-            disks: Some(PARITY_SHARDS),
-            replicas: tolerated_replicas,
+            node_failures: Some(PARITY_SHARDS),
+            disk_failures: Some(PARITY_SHARDS),
+            replica_failures: tolerated_replica_failures,
         };
         for row in rows {
-            let copies = row.shards().map(|index| {
-                map.shard_locations(row, index)
+            let available_locations = row.shards().map(|shard_index| {
+                map.shard_locations(row, shard_index)
                     .filter(is_disk_available)
                     .collect()
             });
-            let copies_per_shard: Vec<Vec<DiskId>> = copies
-                .filter(|copies: &Vec<DiskId>| !copies.is_empty())
+            let disks_per_shard: Vec<Vec<DiskId>> = available_locations
+                .filter(|available_locations: &Vec<DiskId>| !available_locations.is_empty())
                 .collect();
-            bound.nodes = bound.nodes.min(tolerated_losses(
-                &copies_per_shard,
+            bound.node_failures = bound.node_failures.min(tolerated_losses(
+                &disks_per_shard,
                 row.shape(),
                 |disk_id| map.node_of(disk_id),
             ));
-            bound.disks = bound.disks.min(tolerated_losses(
-                &copies_per_shard,
+            bound.disk_failures = bound.disk_failures.min(tolerated_losses(
+                &disks_per_shard,
                 row.shape(),
                 |disk_id| disk_id,
             ));
@@ -125,7 +126,9 @@ impl FailureTolerance {
     }
 
     fn exceeds(self, bound: Self) -> bool {
-        self.nodes > bound.nodes || self.disks > bound.disks || self.replicas > bound.replicas
+        self.node_failures > bound.node_failures
+            || self.disk_failures > bound.disk_failures
+            || self.replica_failures > bound.replica_failures
     }
 }
 
@@ -133,20 +136,22 @@ impl FailureTolerance {
 /// or `None` if it is already unreadable. Assumes the worst case, in which the domains with the
 /// most shards are lost first. A shard that may be on more than one disk is assumed to survive.
 fn tolerated_losses<D: Ord>(
-    copies_per_shard: &[Vec<DiskId>],
+    disks_per_shard: &[Vec<DiskId>],
     shape: Shape,
     domain_of: impl Fn(DiskId) -> D,
 ) -> Option<usize> {
     let mut shards_per_domain: BTreeMap<D, usize> = BTreeMap::new();
-    for copies in copies_per_shard {
-        if let [only_copy] = copies[..] {
-            *shards_per_domain.entry(domain_of(only_copy)).or_default() += 1;
+    for disk_ids in disks_per_shard {
+        if let [only_disk_id] = disk_ids[..] {
+            *shards_per_domain
+                .entry(domain_of(only_disk_id))
+                .or_default() += 1;
         }
     }
     let mut sorted_shard_counts: Vec<usize> = shards_per_domain.into_values().collect();
     sorted_shard_counts.sort_unstable();
     let shards_remaining_after = |losses| {
-        copies_per_shard.len() - sorted_shard_counts.iter().rev().take(losses).sum::<usize>()
+        disks_per_shard.len() - sorted_shard_counts.iter().rev().take(losses).sum::<usize>()
     };
     (0..=PARITY_SHARDS)
         .take_while(|losses| shards_remaining_after(*losses) >= shape.data_shards())
@@ -169,17 +174,17 @@ pub struct HealthSample {
 }
 
 /// Samples the health report until `deadline`.
-pub async fn watch(
+pub async fn sample_health_reports(
     cluster: &Cluster,
     metadata: &Metadata,
-    journal: &Journal,
+    journal: &HistoryRecorder,
     deadline: Instant,
 ) -> Vec<HealthSample> {
     let mut samples = Vec::new();
     let mut earlier_table = StripeTable::read(metadata).await.ok();
     while Instant::now() < deadline {
         let (query_start_us, down_before_query) = (journal.now_us(), down_processes(cluster));
-        let health = Health::collect(metadata, TimeBudget::for_check())
+        let health = Health::collect(metadata, HealthTimeLimits::for_monitoring_check())
             .await
             .ok();
         let (query_end_us, down_after_query) = (journal.now_us(), down_processes(cluster));
@@ -203,14 +208,14 @@ pub async fn watch(
         let is_ok = health
             .as_ref()
             .is_some_and(|health| Verdict::new(health).worst_severity == State::Ok);
-        let reported_tolerance = health
+        let claimed_tolerance = health
             .as_ref()
             .map_or(FailureTolerance::NONE, FailureTolerance::from_health);
         samples.push(HealthSample {
             started_us: query_start_us,
             ended_us: query_end_us,
             is_ok,
-            claimed_tolerance: reported_tolerance,
+            claimed_tolerance,
             upper_bound: bound,
         });
         earlier_table = later_table;
@@ -265,7 +270,7 @@ fn down_processes(cluster: &Cluster) -> BTreeSet<(String, String)> {
 
 /// Returns up to two violations: the first time that the health report overstated the fault
 /// tolerance, and the first write outage during which the report said `ok`.
-pub fn check(
+pub fn check_health_samples(
     samples: &[HealthSample],
     history: &[Record],
     faults: &[InjectedFault],
@@ -393,15 +398,15 @@ pub async fn verify_claimed_tolerance(
 async fn wait_for_claimed_tolerance(metadata: &Metadata) -> Result<(usize, usize)> {
     let deadline = Instant::now() + RECOVERY_TIMEOUT;
     loop {
-        let claimed_tolerance = Health::collect(metadata, TimeBudget::for_check())
+        let claimed_tolerance = Health::collect(metadata, HealthTimeLimits::for_monitoring_check())
             .await
             .map(|health| FailureTolerance::from_health(&health));
         match claimed_tolerance {
             Ok(FailureTolerance {
-                nodes: Some(nodes),
-                replicas: Some(replicas),
+                node_failures: Some(node_failures),
+                replica_failures: Some(replica_failures),
                 ..
-            }) => return Ok((nodes, replicas)),
+            }) => return Ok((node_failures, replica_failures)),
             last_result if Instant::now() > deadline => {
                 bail!(
                     "all stripes are intact, but the health report still shows no fault tolerance: {last_result:?}"

@@ -11,7 +11,7 @@ use crate::load::endpoint::BUCKET;
 use crate::load::history::{Action, Condition, Outcome, Record};
 use crate::load::sent::VersionRegistry;
 use crate::load::value::Value;
-use crate::load::workload::{Journal, keys};
+use crate::load::workload::{HistoryRecorder, keys};
 use anyhow::{Context, Result};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
@@ -38,17 +38,17 @@ const FIRST_INTRUDER_ID: u16 = 2000;
 #[derive(Clone, Debug, Default)]
 pub struct IntruderReport {
     /// Number of requests that were correctly rejected.
-    pub rejected_requests: usize,
+    pub rejected_request_count: usize,
     /// Number of uploads that were aborted mid-body.
-    pub aborted_uploads: usize,
+    pub aborted_upload_count: usize,
     /// Requests that should have been rejected but were not.
     pub violations: Vec<Violation>,
 }
 
 impl IntruderReport {
     pub fn merge(&mut self, other: Self) {
-        self.rejected_requests += other.rejected_requests;
-        self.aborted_uploads += other.aborted_uploads;
+        self.rejected_request_count += other.rejected_request_count;
+        self.aborted_upload_count += other.aborted_upload_count;
         self.violations.extend(other.violations);
     }
 }
@@ -57,25 +57,25 @@ impl IntruderReport {
 pub struct Intruder {
     client_id: u16,
     bucket: Bucket,
-    journal: Journal,
+    journal: HistoryRecorder,
     version_registry: VersionRegistry,
     random: StdRng,
-    sequence: u32,
+    last_upload_sequence: u32,
     report: IntruderReport,
 }
 
 impl Intruder {
     /// Creates an intruder for the gateway at `address`. Its client id is `FIRST_INTRUDER_ID` plus
-    /// `number`.
+    /// `intruder_index`.
     pub fn new(
-        number: u16,
+        intruder_index: u16,
         address: &str,
-        journal: Journal,
+        journal: HistoryRecorder,
         version_registry: VersionRegistry,
         seed: u64,
     ) -> Result<Self> {
         let bucket = Bucket::new(address.parse()?, UrlStyle::Path, BUCKET, "us-east-1")?;
-        let client_id = FIRST_INTRUDER_ID + number;
+        let client_id = FIRST_INTRUDER_ID + intruder_index;
         let random = StdRng::seed_from_u64(seed ^ u64::from(client_id) << 40);
         Ok(Self {
             client_id,
@@ -83,7 +83,7 @@ impl Intruder {
             journal,
             version_registry,
             random,
-            sequence: 0,
+            last_upload_sequence: 0,
             report: IntruderReport::default(),
         })
     }
@@ -120,12 +120,17 @@ impl Intruder {
 
     /// Sends a request with an invalid presigned URL, and checks that it is rejected. With a
     /// non-zero `send_delay`, the URL expires before it is sent.
-    async fn send_unauthorized(&mut self, description: &str, secret: &str, send_delay: Duration) {
+    async fn send_unauthorized(
+        &mut self,
+        defect_description: &str,
+        secret_key: &str,
+        send_delay: Duration,
+    ) {
         let (key, credentials) = (
             self.random_key(),
-            Credentials::new(ROOT_CREDENTIALS.0, secret),
+            Credentials::new(ROOT_CREDENTIALS.0, secret_key),
         );
-        let validity = Duration::from_secs(if send_delay.is_zero() { 60 } else { 1 });
+        let url_lifetime = Duration::from_secs(if send_delay.is_zero() { 60 } else { 1 });
         let method = *["GET", "PUT", "DELETE"]
             .choose(&mut self.random)
             .unwrap_or(&"GET");
@@ -133,15 +138,15 @@ impl Intruder {
             "GET" => self
                 .bucket
                 .get_object(Some(&credentials), &key)
-                .sign(validity),
+                .sign(url_lifetime),
             "PUT" => self
                 .bucket
                 .put_object(Some(&credentials), &key)
-                .sign(validity),
+                .sign(url_lifetime),
             _ => self
                 .bucket
                 .delete_object(Some(&credentials), &key)
-                .sign(validity),
+                .sign(url_lifetime),
         };
         sleep(send_delay).await;
         let body: &[u8] = if method == "PUT" { b"intruded" } else { b"" };
@@ -155,7 +160,7 @@ impl Intruder {
             // exists.
             Ok(Ok(status)) if status < 400 || status == 404 => {
                 let text = format!(
-                    "{method} {key} {description} should have been denied, but returned status {status}"
+                    "{method} {key} {defect_description} should have been denied, but returned status {status}"
                 );
                 let violation_time_us = self.journal.now_us();
                 self.report.violations.push(Violation {
@@ -164,20 +169,20 @@ impl Intruder {
                     at: violation_time_us,
                 });
             }
-            Ok(Ok(403)) => self.report.rejected_requests += 1,
+            Ok(Ok(403)) => self.report.rejected_request_count += 1,
             _ => {}
         }
     }
 
     /// Starts a PUT, and disconnects before the body is complete. The object must never appear.
     async fn abort_upload(&mut self) {
-        self.sequence += 1;
+        self.last_upload_sequence += 1;
         let (key, object_size) = (
             self.random_key(),
             self.random.random_range(1000..ABORTED_UPLOAD_BYTES_MAX),
         );
-        let value = Value::new(self.client_id, self.sequence, object_size);
-        self.version_registry.add(&key, value, value.etag());
+        let value = Value::new(self.client_id, self.last_upload_sequence, object_size);
+        self.version_registry.register(&key, value, value.etag());
         let url = self
             .bucket
             .put_object(
@@ -186,8 +191,8 @@ impl Intruder {
             )
             .sign(REQUEST_TIMEOUT);
         let content = value.pattern().to_bytes();
-        let initial_bytes = self.random.random_range(0..content.len());
-        let trickled_bytes = if self.random.random_ratio(1, 4) {
+        let initial_byte_count = self.random.random_range(0..content.len());
+        let trickled_byte_count = if self.random.random_ratio(1, 4) {
             TRICKLE_BYTES_AND_PAUSE.0
         } else {
             0
@@ -196,21 +201,21 @@ impl Intruder {
         let request = async {
             let mut stream = send_request_head("PUT", url.as_str(), object_size).await?;
             stream
-                .write_all(content.get(..initial_bytes).unwrap_or_default())
+                .write_all(content.get(..initial_byte_count).unwrap_or_default())
                 .await?;
             // The last byte is never sent.
             for byte in content
                 .iter()
                 .take(content.len() - 1)
-                .skip(initial_bytes)
-                .take(trickled_bytes as usize)
+                .skip(initial_byte_count)
+                .take(trickled_byte_count as usize)
             {
                 stream.write_all(&[*byte]).await?;
                 sleep(TRICKLE_BYTES_AND_PAUSE.1).await;
             }
             anyhow::Ok(())
         };
-        self.report.aborted_uploads += usize::from(matches!(
+        self.report.aborted_upload_count += usize::from(matches!(
             timeout(REQUEST_TIMEOUT, request).await,
             Ok(Ok(()))
         ));

@@ -9,16 +9,16 @@
 //! For operations that overlap the listing or have an unknown outcome, either result is accepted.
 
 use crate::checks::versions::{
-    is_removed, is_unanswered_forbidden_removal, latest_effect_time, may_be_removed,
+    is_certainly_removed, is_unanswered_forbidden_removal, latest_effect_time_us, may_be_removed,
 };
 use crate::load::history::{Action, Outcome, Record};
 use crate::load::value::Value;
-use crate::load::versioned::is_versioned;
+use crate::load::versioned::is_versioned_key;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Checks every listing in a history. Returns a description of each error, together with the
 /// history entry of the faulty listing.
-pub fn check(history: &[Record]) -> Vec<(String, Record)> {
+pub fn check_listings(history: &[Record]) -> Vec<(String, Record)> {
     let mut writes_by_key: BTreeMap<&str, Vec<&Record>> = BTreeMap::new();
     for record in history
         .iter()
@@ -38,7 +38,7 @@ pub fn check(history: &[Record]) -> Vec<(String, Record)> {
             }
         }
         let is_in_listed_bucket =
-            |key: &&str| is_versioned(key) == (listing.action == Action::ListLatest);
+            |key: &&str| is_versioned_key(key) == (listing.action == Action::ListLatest);
         let written_keys = writes_by_key.keys().copied().filter(is_in_listed_bucket);
         let keys: BTreeSet<&str> = written_keys
             .chain(listed_versions.keys().copied())
@@ -64,7 +64,7 @@ fn is_possibly_applied_write(record: &Record) -> bool {
 fn check_unlisted_key(writes: &[&Record], listing: &Record) -> Option<String> {
     let is_stored_before_listing_and_not_removed = |put: &&&Record| match put.action {
         Action::Put { value, .. } => {
-            latest_effect_time(put) < listing.start_us && !may_be_removed(writes, value, listing)
+            latest_effect_time_us(put) < listing.start_us && !may_be_removed(writes, value, listing)
         }
         _ => false,
     };
@@ -75,12 +75,12 @@ fn check_unlisted_key(writes: &[&Record], listing: &Record) -> Option<String> {
     let may_delete_latest_put = |write: &&Record| match write.action {
         Action::Delete => true,
         Action::Expire(value) => latest_put.action.added_version() == Some(value),
-        Action::Mark(marker) => !is_removed(writes, marker, listing),
+        Action::Mark(delete_marker) => !is_certainly_removed(writes, delete_marker, listing),
         _ => false,
     };
     let may_be_deleted = writes.iter().any(|write| {
         may_delete_latest_put(write)
-            && latest_effect_time(write) >= latest_put.start_us
+            && latest_effect_time_us(write) >= latest_put.start_us
             && write.start_us <= listing.end_us
     });
     (!may_be_deleted).then(|| {
@@ -98,7 +98,7 @@ fn check_listed_key(writes: &[&Record], listing: &Record, listed_version: Value)
     else {
         return Some("is listed with a version that was never stored under this key".to_owned());
     };
-    if is_removed(writes, listed_version, listing) {
+    if is_certainly_removed(writes, listed_version, listing) {
         return Some("is listed with a version that had been removed".to_owned());
     }
     let supersedes_put = |write: &Record| match write.action.added_version() {
@@ -106,7 +106,8 @@ fn check_listed_key(writes: &[&Record], listing: &Record, listed_version: Value)
         None => write.action == Action::Delete,
     };
     let is_between_put_and_listing = |write: &Record| {
-        write.start_us > latest_effect_time(put) && latest_effect_time(write) < listing.start_us
+        write.start_us > latest_effect_time_us(put)
+            && latest_effect_time_us(write) < listing.start_us
     };
     let superseding_write = writes
         .iter()

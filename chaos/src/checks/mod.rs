@@ -46,18 +46,21 @@ pub fn check(history: &[Record]) -> Vec<Violation> {
         records_by_key.entry(&record.key).or_default().push(record);
     }
     for (key, records) in records_by_key {
-        violations.extend(to_violation(key, register::check(&records)));
+        violations.extend(verdict_to_violation(
+            key,
+            register::check_linearizability(&records),
+        ));
     }
     for (key, version, records) in versions::version_histories(history) {
         let records: Vec<&Record> = records.iter().collect();
-        violations.extend(to_violation(
+        violations.extend(verdict_to_violation(
             &format!("{key}: {version:?}"),
-            register::check(&records),
+            register::check_linearizability(&records),
         ));
     }
-    violations.extend(versions::check(history));
-    violations.extend(permissions::check(history));
-    let listing_errors = listing::check(history).into_iter();
+    violations.extend(versions::check_removals_and_listings(history));
+    violations.extend(permissions::check_permissions(history));
+    let listing_errors = listing::check_listings(history).into_iter();
     violations.extend(listing_errors.map(|(text, record)| Violation {
         invariant: "I2",
         text: format!("LIST through {}: {text}", record.endpoint),
@@ -68,7 +71,7 @@ pub fn check(history: &[Record]) -> Vec<Violation> {
 
 /// Converts the linearizability verdict for an object or version into a violation. Returns `None`
 /// if the history is linearizable.
-fn to_violation(subject: &str, verdict: Verdict) -> Option<Violation> {
+fn verdict_to_violation(key_or_version: &str, verdict: Verdict) -> Option<Violation> {
     let (reason, record) = match verdict {
         Verdict::Linearizable => return None,
         Verdict::Violation(record) => ("the history is not linearizable at", record),
@@ -78,7 +81,7 @@ fn to_violation(subject: &str, verdict: Verdict) -> Option<Violation> {
         ),
     };
     let text = format!(
-        "{subject}: {reason} {} of client {} via endpoint {}, with outcome {:?}",
+        "{key_or_version}: {reason} {} of client {} via endpoint {}, with outcome {:?}",
         record.action.kind(),
         record.client,
         record.endpoint,

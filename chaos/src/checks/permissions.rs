@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 
 /// Returns a violation for each request of a test user that was wrongly allowed or wrongly denied.
 /// The test users are the "guest" in `load::permissions` and the "visitor" in `load::sharing`.
-pub fn check(history: &[Record]) -> Vec<Violation> {
+pub fn check_permissions(history: &[Record]) -> Vec<Violation> {
     let mut records_by_bucket: BTreeMap<&str, (Vec<&Record>, Vec<&Record>)> = BTreeMap::new();
     for record in history {
         match record.action {
@@ -38,16 +38,18 @@ pub fn check(history: &[Record]) -> Vec<Violation> {
         .collect()
 }
 
-fn check_requests(mut changes: Vec<&Record>, requests: &[&Record]) -> Vec<Violation> {
-    changes.sort_by_key(|change| change.start_us);
+fn check_requests(mut permission_changes: Vec<&Record>, requests: &[&Record]) -> Vec<Violation> {
+    permission_changes.sort_by_key(|change| change.start_us);
     let is_acknowledged = |change: &&Record| change.outcome == Outcome::Done;
     // Ignore everything after the first change with an unknown outcome. That change may take effect
     // at any later time, or never, so the permission state after it cannot be determined.
-    let acknowledged_count = changes
+    let acknowledged_count = permission_changes
         .iter()
         .take_while(|change| is_acknowledged(change))
         .count();
-    let relevant_changes = changes.get(..=acknowledged_count).unwrap_or(&changes);
+    let relevant_changes = permission_changes
+        .get(..=acknowledged_count)
+        .unwrap_or(&permission_changes);
     let find_violation = |request: &&Record| {
         let last_acknowledged_index = relevant_changes
             .iter()
@@ -59,13 +61,13 @@ fn check_requests(mut changes: Vec<&Record>, requests: &[&Record]) -> Vec<Violat
         let problem = match request.outcome {
             Outcome::Done
                 if !possibly_visible_changes
-                    .any(|change| allows(&change.action, &request.action)) =>
+                    .any(|change| is_allowed_after(&change.action, &request.action)) =>
             {
                 "succeeded, although it had been forbidden"
             }
             Outcome::Rejected
                 if possibly_visible_changes
-                    .all(|change| allows(&change.action, &request.action)) =>
+                    .all(|change| is_allowed_after(&change.action, &request.action)) =>
             {
                 "was denied, although it had been allowed"
             }
@@ -87,7 +89,7 @@ fn check_requests(mut changes: Vec<&Record>, requests: &[&Record]) -> Vec<Violat
 }
 
 /// Returns whether `request` is allowed after the permission change `change`.
-fn allows(change: &Action, request: &Action) -> bool {
+fn is_allowed_after(change: &Action, request: &Action) -> bool {
     match (change, request) {
         (Action::Allow, Action::Use) => true,
         (Action::Share(allowed_operations), Action::Visit(operation)) => {

@@ -65,28 +65,28 @@ struct Operation<'a> {
 #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord, Debug)]
 struct SearchState {
     register_value: Option<Value>,
-    applied_ops: BTreeSet<usize>,
+    applied_op_indexes: BTreeSet<usize>,
 }
 
 /// Checks that the operations on one key are linearizable. `records` may be in any order. The
 /// object is initially absent.
-pub fn check(records: &[&Record]) -> Verdict {
+pub fn check_linearizability(records: &[&Record]) -> Verdict {
     let operations = build_operations(records);
-    let mut events: Vec<(u64, bool, usize)> = Vec::new();
+    let mut request_and_response_events: Vec<(u64, bool, usize)> = Vec::new();
     for (op_index, operation) in operations.iter().enumerate() {
-        events.push((operation.record.start_us, false, op_index));
+        request_and_response_events.push((operation.record.start_us, false, op_index));
         if operation.has_known_outcome {
-            events.push((operation.record.end_us, true, op_index));
+            request_and_response_events.push((operation.record.end_us, true, op_index));
         }
     }
     // At equal timestamps, requests sort before responses, so such operations count as concurrent.
-    events.sort_unstable();
+    request_and_response_events.sort_unstable();
     let (mut pending_ops, mut completed_ops) = (BTreeSet::new(), BTreeSet::new());
     let mut states = HashSet::from([SearchState {
         register_value: None,
-        applied_ops: BTreeSet::new(),
+        applied_op_indexes: BTreeSet::new(),
     }]);
-    for (_, is_response, op_index) in events {
+    for (_, is_response, op_index) in request_and_response_events {
         if !is_response {
             pending_ops.insert(op_index);
             continue;
@@ -217,8 +217,8 @@ fn effect_of(record: &Record) -> Option<(Effect, bool)> {
             new_value: Some(value),
             condition,
         },
-        Action::Mark(marker) => Effect::Write {
-            new_value: Some(marker),
+        Action::Mark(delete_marker) => Effect::Write {
+            new_value: Some(delete_marker),
             condition: Condition::None,
         },
         Action::RemoveVersion { version, .. } => Effect::RemoveVersion(version),
@@ -283,13 +283,13 @@ fn apply_effect(
 fn possible_newest_versions(
     operations: &[Operation<'_>],
     completed_ops: &BTreeSet<usize>,
-    applied_ops: &BTreeSet<usize>,
+    applied_op_indexes: &BTreeSet<usize>,
     removed_version: Value,
 ) -> Vec<Option<Value>> {
     let applied_operations = || {
         completed_ops
             .iter()
-            .chain(applied_ops)
+            .chain(applied_op_indexes)
             .filter_map(|op_index| operations.get(*op_index))
     };
     let removals = applied_operations().filter_map(|operation| match operation.effect {
@@ -343,16 +343,19 @@ fn reachable_states(
     // visited first.
     let mut queue: VecDeque<SearchState> = VecDeque::new();
     let mut states: Vec<SearchState> = states.into_iter().collect();
-    states.sort_by_key(|search_state| search_state.applied_ops.len());
+    states.sort_by_key(|search_state| search_state.applied_op_indexes.len());
     queue.extend(
         states.into_iter().filter(|search_state| {
             visited_states.insert_unless_dominated(search_state, operations)
         }),
     );
     while let Some(search_state) = queue.pop_front() {
-        if search_state.applied_ops.contains(&completing_op_index) {
+        if search_state
+            .applied_op_indexes
+            .contains(&completing_op_index)
+        {
             let mut search_state = search_state;
-            search_state.applied_ops.remove(&completing_op_index);
+            search_state.applied_op_indexes.remove(&completing_op_index);
             result_states.push(search_state);
             continue;
         }
@@ -362,16 +365,17 @@ fn reachable_states(
             };
             let is_predecessor_applied =
                 operation.predecessor_index.is_none_or(|predecessor_index| {
-                    search_state.applied_ops.contains(&predecessor_index)
+                    search_state.applied_op_indexes.contains(&predecessor_index)
                 });
-            if !is_predecessor_applied || search_state.applied_ops.contains(&candidate_index) {
+            if !is_predecessor_applied || search_state.applied_op_indexes.contains(&candidate_index)
+            {
                 continue;
             }
             let newest_versions_without = |removed_version| {
                 possible_newest_versions(
                     operations,
                     completed_ops,
-                    &search_state.applied_ops,
+                    &search_state.applied_op_indexes,
                     removed_version,
                 )
             };
@@ -380,18 +384,18 @@ fn reachable_states(
                 search_state.register_value,
                 newest_versions_without,
             ) {
-                let mut next_applied_ops = search_state.applied_ops.clone();
+                let mut next_applied_ops = search_state.applied_op_indexes.clone();
                 next_applied_ops.insert(candidate_index);
                 let next_state = SearchState {
                     register_value: next_value,
-                    applied_ops: next_applied_ops,
+                    applied_op_indexes: next_applied_ops,
                 };
                 if visited_states.insert_unless_dominated(&next_state, operations) {
                     queue.push_back(next_state);
                 }
             }
         }
-        if visited_states.count > STATES_MAX {
+        if visited_states.state_count > STATES_MAX {
             return None;
         }
     }
@@ -403,7 +407,7 @@ fn reachable_states(
 #[derive(Default)]
 struct VisitedStates {
     unknown_op_sets_by_state: HashMap<SearchState, Vec<BTreeSet<usize>>>,
-    count: usize,
+    state_count: usize,
 }
 
 impl VisitedStates {
@@ -420,7 +424,7 @@ impl VisitedStates {
                 .is_some_and(|operation| operation.has_known_outcome)
         };
         let (known_ops, unknown_ops): (BTreeSet<usize>, BTreeSet<usize>) = search_state
-            .applied_ops
+            .applied_op_indexes
             .iter()
             .copied()
             .partition(has_known_outcome);
@@ -428,7 +432,7 @@ impl VisitedStates {
             .unknown_op_sets_by_state
             .entry(SearchState {
                 register_value: search_state.register_value,
-                applied_ops: known_ops,
+                applied_op_indexes: known_ops,
             })
             .or_default();
         if unknown_op_sets
@@ -438,7 +442,7 @@ impl VisitedStates {
             return false;
         }
         unknown_op_sets.push(unknown_ops);
-        self.count += 1;
+        self.state_count += 1;
         true
     }
 }
@@ -456,14 +460,14 @@ fn remove_dominated_states(
     let mut unknown_op_sets_by_state: HashMap<SearchState, Vec<BTreeSet<usize>>> = HashMap::new();
     for SearchState {
         register_value: value,
-        applied_ops: all_applied_ops,
+        applied_op_indexes: all_applied_ops,
     } in states
     {
         let (known_ops, unknown_ops) = all_applied_ops.into_iter().partition(has_known_outcome);
         unknown_op_sets_by_state
             .entry(SearchState {
                 register_value: value,
-                applied_ops: known_ops,
+                applied_op_indexes: known_ops,
             })
             .or_default()
             .push(unknown_ops);
@@ -472,7 +476,7 @@ fn remove_dominated_states(
     for (
         SearchState {
             register_value: value,
-            applied_ops: known_ops,
+            applied_op_indexes: known_ops,
         },
         mut unknown_op_sets,
     ) in unknown_op_sets_by_state
@@ -489,7 +493,7 @@ fn remove_dominated_states(
         }
         minimal_states.extend(minimal_sets.into_iter().map(|unknown_op_set| SearchState {
             register_value: value,
-            applied_ops: &known_ops | &unknown_op_set,
+            applied_op_indexes: &known_ops | &unknown_op_set,
         }));
     }
     minimal_states

@@ -5,7 +5,7 @@
 //! checked once the cluster is quiescent.
 
 use crate::checks::Violation;
-use crate::load::workload::Journal;
+use crate::load::workload::HistoryRecorder;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tenfour_metadata_client::{Metadata, MetadataStatus};
@@ -40,10 +40,10 @@ impl ElectionMonitor {
     }
 
     /// Polls a metadata service with `replica_count` replicas until `deadline`.
-    pub async fn watch(
+    pub async fn poll_replicas(
         metadata: Metadata,
         replica_count: usize,
-        journal: Journal,
+        journal: HistoryRecorder,
         deadline: Instant,
     ) -> Self {
         let mut monitor = Self {
@@ -88,18 +88,18 @@ impl ElectionMonitor {
     fn record_leaders(&mut self, status: &MetadataStatus, now_us: u64) {
         for (_, replica) in &status.replicas {
             for group_status in &replica.groups {
-                let Some(leader) = group_status.leader else {
+                let Some(leader_id) = group_status.leader_id else {
                     continue;
                 };
-                let first_leader = *self
+                let first_leader_id = *self
                     .leader_by_group_and_term
                     .entry((group_status.group, group_status.term))
-                    .or_insert(leader);
-                if first_leader != leader {
-                    let (group, term) = (group_status.group, group_status.term);
+                    .or_insert(leader_id);
+                if first_leader_id != leader_id {
+                    let (group_id, term) = (group_status.group, group_status.term);
                     let text = format!(
-                        "{group} had two leaders in term {term}: replicas {first_leader} and \
-                         {leader}"
+                        "{group_id} had two leaders in term {term}: replicas {first_leader_id} and \
+                         {leader_id}"
                     );
                     self.violations.push(Violation {
                         invariant: "I8",
@@ -116,21 +116,21 @@ impl ElectionMonitor {
 /// There must be no concurrent writes.
 pub async fn compare_replica_states(metadata: &Metadata, replica_count: usize) -> Vec<Violation> {
     let mut violations = Vec::new();
-    for group in std::iter::once(MetaGroupId(0)).chain(metadata.index_groups()) {
-        let (started_at, mut attempts) = (Instant::now(), 0);
+    for group_id in std::iter::once(MetaGroupId(0)).chain(metadata.index_groups()) {
+        let (started_at, mut attempt_count) = (Instant::now(), 0);
         let problem_text = loop {
-            let digests = metadata.digests(group).await;
-            attempts += 1;
+            let digests = metadata.table_digests(group_id).await;
+            attempt_count += 1;
             match compare_digests(&digests, replica_count) {
                 Some(Ok(())) => break None,
-                Some(Err(text)) => break Some(format!("{group}: {text}")),
+                Some(Err(text)) => break Some(format!("{group_id}: {text}")),
                 None if started_at.elapsed() > CATCH_UP_TIMEOUT_AND_MIN_ATTEMPTS.0
-                    && attempts >= CATCH_UP_TIMEOUT_AND_MIN_ATTEMPTS.1 =>
+                    && attempt_count >= CATCH_UP_TIMEOUT_AND_MIN_ATTEMPTS.1 =>
                 {
                     let log_indexes: Vec<u64> =
                         digests.iter().map(|(_, index, _)| *index).collect();
                     break Some(format!(
-                        "{group}: timed out waiting for the {replica_count} metadata replicas to reach the same log index: \
+                        "{group_id}: timed out waiting for the {replica_count} metadata replicas to reach the same log index: \
                          {log_indexes:?}"
                     ));
                 }
@@ -173,11 +173,11 @@ mod tests {
     use super::*;
     use tenfour_metadata_client::{GroupStatus, ReplicaStatus};
 
-    fn status_from_views(replica_term_leader_triples: &[(u64, u64, u64)]) -> MetadataStatus {
+    fn metadata_status_from(replica_term_leader_triples: &[(u64, u64, u64)]) -> MetadataStatus {
         let replica_status = |&(replica, term, leader): &(u64, u64, u64)| {
             let group = GroupStatus {
                 group: MetaGroupId(1),
-                leader: Some(leader),
+                leader_id: Some(leader),
                 term,
                 voters: vec![1, 2, 3],
                 learners: Vec::new(),
@@ -188,7 +188,7 @@ mod tests {
             (
                 HostPort::from(([127, 0, 0, 1], 1)),
                 ReplicaStatus {
-                    replica,
+                    replica_id: replica,
                     groups: vec![group],
                 },
             )
@@ -198,24 +198,24 @@ mod tests {
                 .iter()
                 .map(replica_status)
                 .collect(),
-            unreachable: Vec::new(),
+            unreachable_addresses: Vec::new(),
         }
     }
 
     #[test]
     fn detects_two_leaders_in_one_term_across_samples() {
         let mut monitor = ElectionMonitor::default();
-        monitor.record_leaders(&status_from_views(&[(1, 4, 1), (2, 4, 1), (3, 3, 2)]), 1);
-        monitor.record_leaders(&status_from_views(&[(1, 5, 3), (2, 4, 1)]), 2);
+        monitor.record_leaders(&metadata_status_from(&[(1, 4, 1), (2, 4, 1), (3, 3, 2)]), 1);
+        monitor.record_leaders(&metadata_status_from(&[(1, 5, 3), (2, 4, 1)]), 2);
         assert_eq!((monitor.term_count(), monitor.violations.len()), (3, 0));
-        monitor.record_leaders(&status_from_views(&[(2, 5, 2)]), 3);
+        monitor.record_leaders(&metadata_status_from(&[(2, 5, 2)]), 3);
         assert_eq!(monitor.violations.len(), 1);
     }
 
     #[test]
     fn detects_replica_that_never_votes_again() {
         let mut monitor = ElectionMonitor::default();
-        let samples = [
+        let seconds_and_voting_flags = [
             (1, true),
             (30, false),
             (60, false),
@@ -223,7 +223,7 @@ mod tests {
             (100, false),
             (121, false),
         ];
-        for (second, are_all_voting) in samples {
+        for (second, are_all_voting) in seconds_and_voting_flags {
             monitor.record_voting(are_all_voting, second * 1_000_000);
             assert_eq!(monitor.violations.len(), 0, "after {second} s");
         }

@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 
 /// Returns the latest time, in µs, at which a write can have taken effect. A write with an unknown
 /// outcome can take effect at any later time.
-pub fn latest_effect_time(write: &Record) -> u64 {
+pub fn latest_effect_time_us(write: &Record) -> u64 {
     if write.outcome == Outcome::Done {
         write.end_us
     } else {
@@ -23,10 +23,10 @@ pub fn latest_effect_time(write: &Record) -> u64 {
 }
 
 /// Whether the version was certainly removed before the listing started.
-pub fn is_removed(writes: &[&Record], version: Value, listing: &Record) -> bool {
+pub fn is_certainly_removed(writes: &[&Record], version: Value, listing: &Record) -> bool {
     writes.iter().any(|write| {
         write.action.removed_version() == Some(version)
-            && latest_effect_time(write) < listing.start_us
+            && latest_effect_time_us(write) < listing.start_us
     })
 }
 
@@ -103,7 +103,7 @@ pub fn version_histories(history: &[Record]) -> Vec<(&str, Value, Vec<Record>)> 
 }
 
 /// Reports removals that were wrongly accepted or wrongly rejected, and errors in version listings.
-pub fn check(history: &[Record]) -> Vec<Violation> {
+pub fn check_removals_and_listings(history: &[Record]) -> Vec<Violation> {
     let mut writes_by_key: BTreeMap<&str, Vec<&Record>> = BTreeMap::new();
     let may_have_succeeded =
         |record: &&Record| matches!(record.outcome, Outcome::Done | Outcome::Unknown(_));
@@ -141,7 +141,7 @@ pub fn check(history: &[Record]) -> Vec<Violation> {
         }
         let versioned_writes = writes_by_key
             .iter()
-            .filter(|(key, _)| crate::load::versioned::is_versioned(key));
+            .filter(|(key, _)| crate::load::versioned::is_versioned_key(key));
         for (key, writes) in versioned_writes {
             let key_entries = listed_by_key.remove(key).unwrap_or_default();
             if let Some(problem) = check_listed_versions(&key_entries, writes, record) {
@@ -209,7 +209,7 @@ fn check_listed_versions(
     };
     for write in writes
         .iter()
-        .filter(|write| latest_effect_time(write) < listing.start_us)
+        .filter(|write| latest_effect_time_us(write) < listing.start_us)
     {
         let Some(version) = write.action.added_version() else {
             continue;
@@ -233,7 +233,7 @@ fn check_listed_versions(
         else {
             return Some(format!("{version:?} is listed, but was never added"));
         };
-        if is_removed(writes, version, listing) {
+        if is_certainly_removed(writes, version, listing) {
             return Some(format!("{version:?} is listed, but had been removed"));
         }
         let later_entries = &identified_entries[index + 1..];
@@ -246,7 +246,7 @@ fn check_listed_versions(
         let is_newer = |other_entry: &&&&ListedVersion| {
             other_entry.version.is_marker() == version.is_marker()
                 && write_that_added(other_entry.version).is_some_and(|other_write| {
-                    other_write.start_us > latest_effect_time(adding_write)
+                    other_write.start_us > latest_effect_time_us(adding_write)
                 })
         };
         if let Some(newer_entry) = later_entries.iter().find(is_newer) {
@@ -261,8 +261,8 @@ fn check_listed_versions(
                 .action
                 .added_version()
                 .is_some_and(is_certainly_retained)
-                && write.start_us > latest_effect_time(adding_write)
-                && latest_effect_time(write) < listing.start_us
+                && write.start_us > latest_effect_time_us(adding_write)
+                && latest_effect_time_us(write) < listing.start_us
         };
         if entry.is_latest && writes.iter().any(|write| supersedes_entry(&write)) {
             return Some(format!(

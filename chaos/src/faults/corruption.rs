@@ -44,7 +44,7 @@ fn open_segment(segment_path: &Path) -> Result<File> {
 }
 
 /// Flips bits in non-zero bytes of the segments, and returns a summary.
-pub fn flip_bits(disk_dir: &Path, random: &mut StdRng) -> Result<String> {
+pub fn flip_bits(disk_dir: &Path, rng: &mut StdRng) -> Result<String> {
     let open_with_len = |path: PathBuf| {
         let file = open_segment(&path)?;
         let len = file.metadata()?.len();
@@ -57,13 +57,13 @@ pub fn flip_bits(disk_dir: &Path, random: &mut StdRng) -> Result<String> {
     let mut flip_count = 0;
     for _ in 0..FLIP_ATTEMPTS_MAX {
         let (file, len) = segments
-            .choose(random)
+            .choose(rng)
             .context("cannot flip bits: the disk has no segment files")?;
-        let offset = random.random_range(0..(*len).max(1));
+        let offset = rng.random_range(0..(*len).max(1));
         let mut byte = [0];
         if file.read_at(&mut byte, offset)? == 1 && byte != [0] {
-            let bit = random.random_range(0..8);
-            file.write_all_at(&[byte[0] ^ 1 << bit], offset)?;
+            let bit_index = rng.random_range(0..8);
+            file.write_all_at(&[byte[0] ^ 1 << bit_index], offset)?;
             flip_count += 1;
         }
         if flip_count == FLIPS_PER_FAULT {
@@ -96,7 +96,7 @@ impl DiskSnapshot {
     /// Reverts some blocks that were written since the snapshot. If `should_misdirect` is set, also
     /// writes each reverted block's new content to another block of the same segment. Returns a
     /// summary.
-    pub fn lose_writes(&self, should_misdirect: bool, random: &mut StdRng) -> Result<String> {
+    pub fn lose_writes(&self, should_misdirect: bool, rng: &mut StdRng) -> Result<String> {
         let mut changed_blocks = Vec::new();
         for (path, old_content) in &self.0 {
             let new_content = std::fs::read(path).unwrap_or_default();
@@ -113,7 +113,7 @@ impl DiskSnapshot {
             );
         }
         let lost_blocks = changed_blocks
-            .sample(random, MAX_LOST_BLOCKS)
+            .sample(rng, MAX_LOST_BLOCKS)
             .collect::<Vec<_>>();
         for (path, block_index, old_block, new_block) in &lost_blocks {
             let file = open_segment(path)?;
@@ -123,7 +123,7 @@ impl DiskSnapshot {
                     .filter(|(other_path, ..)| other_path == path)
                     .map(|(_, block_index, ..)| *block_index)
                     .max();
-                let misdirected_index = random.random_range(0..=last_changed_index.unwrap_or(0));
+                let misdirected_index = rng.random_range(0..=last_changed_index.unwrap_or(0));
                 file.write_all_at(new_block, (misdirected_index * BLOCK_BYTES) as u64)?;
             }
             file.write_all_at(old_block, (block_index * BLOCK_BYTES) as u64)?;

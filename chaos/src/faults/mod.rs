@@ -5,7 +5,7 @@ pub mod corruption;
 pub mod proxy;
 
 use crate::cluster::{Cluster, SMALL_DISK_BYTES};
-use crate::load::workload::Journal;
+use crate::load::workload::HistoryRecorder;
 use crate::net::Partition;
 use crate::schedule::{FaultKind, NODES_WITH_DATA_LOSS_MAX, PlannedFault, is_small_cluster};
 use anyhow::{Context, Result, anyhow, bail};
@@ -23,8 +23,8 @@ use tenfour_daemon::connect::read_local_cluster_section;
 use tenfour_gateway::failpoints::NAMES;
 use tenfour_metadata_client::Metadata;
 use tenfour_placement::{ClusterMap, node_tolerance};
-use tenfour_report::model::{Health, TimeBudget};
-use tenfour_report::stripes::all_stripes;
+use tenfour_report::model::{Health, HealthTimeLimits};
+use tenfour_report::stripes::fetch_all_stripes;
 use tenfour_types::StripeRow;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -80,12 +80,12 @@ pub async fn inject_faults(
     cluster: &Cluster,
     metadata: &Metadata,
     planned_faults: Vec<PlannedFault>,
-    journal: &Journal,
+    recorder: &HistoryRecorder,
     seed: u64,
 ) -> Vec<InjectedFault> {
     let started_at = Instant::now();
-    let mut random = StdRng::seed_from_u64(seed ^ 0xb175);
-    let (is_small, shard_fault_mutex) = (
+    let mut rng = StdRng::seed_from_u64(seed ^ 0xb175);
+    let (is_cluster_small, shard_fault_mutex) = (
         is_small_cluster(metadata.map().nodes.len()),
         &Mutex::new(()),
     );
@@ -93,25 +93,25 @@ pub async fn inject_faults(
         .into_iter()
         .enumerate()
         .map(|(fault_index, mut fault)| {
-            let mut random = StdRng::seed_from_u64(random.random());
+            let mut rng = StdRng::seed_from_u64(rng.random());
             async move {
                 sleep_until(started_at + fault.start_offset).await;
                 if fault.victim.starts_with("meta")
                     && !fault.kind.causes_outage()
-                    && random.random_ratio(2, 3)
+                    && rng.random_ratio(2, 3)
                 {
-                    fault.victim = random_leader_name(cluster, metadata, &mut random)
+                    fault.victim = random_leader_name(cluster, metadata, &mut rng)
                         .await
                         .unwrap_or(fault.victim);
                 }
-                let must_run_alone = is_small && fault.kind.affects_shards();
+                let must_run_alone = is_cluster_small && fault.kind.affects_shards();
                 let _shard_fault_guard = if must_run_alone {
                     Some(shard_fault_mutex.lock().await)
                 } else {
                     None
                 };
                 let is_ready = !must_run_alone || wait_for_node_tolerance(metadata).await;
-                let start_us = journal.now_us();
+                let start_us = recorder.now_us();
                 let start_result = match fault.kind {
                     _ if !is_ready => Err(anyhow!(
                         "skipped: some stripes cannot tolerate a node failure yet"
@@ -120,11 +120,11 @@ pub async fn inject_faults(
                         "skipped: wiping this replica would leave a metadata group without a majority, because \
                      another replica is not a voter yet"
                     )),
-                    FaultKind::WipeNode if !is_small && !all_stripes_survive_node_losses(metadata).await => Err(anyhow!(
+                    FaultKind::WipeNode if !is_cluster_small && !all_stripes_survive_node_losses(metadata).await => Err(anyhow!(
                         "skipped: a stripe that was written while many nodes were down could not \
                          tolerate two node failures"
                     )),
-                    _ => start_fault(cluster, &fault, fault_index as u16, &mut random),
+                    _ => start_fault(cluster, &fault, fault_index as u16, &mut rng),
                 };
                 let (was_injected, mut note) = match &start_result {
                     Ok((_, note)) => (true, note.clone()),
@@ -145,7 +145,7 @@ pub async fn inject_faults(
                     kind: fault.kind,
                     victim: fault.victim,
                     at: start_us,
-                    until: journal.now_us(),
+                    until: recorder.now_us(),
                     note,
                     was_injected,
                 }
@@ -169,7 +169,8 @@ async fn can_wipe_replica(metadata: &Metadata) -> bool {
 async fn wait_for_node_tolerance(metadata: &Metadata) -> bool {
     let deadline = Instant::now() + SMALL_CLUSTER_RECOVERY_TIMEOUT;
     while Instant::now() < deadline {
-        if let Ok(health) = Health::collect(metadata, TimeBudget::for_check()).await
+        if let Ok(health) =
+            Health::collect(metadata, HealthTimeLimits::for_monitoring_check()).await
             && health.stripes.has_scanned_all_misplaced
             && health
                 .tolerance
@@ -185,7 +186,7 @@ async fn wait_for_node_tolerance(metadata: &Metadata) -> bool {
 /// Whether every stripe stays readable after losing `NODES_WITH_DATA_LOSS_MAX` nodes. One fault
 /// plan destroys data on at most that many nodes.
 async fn all_stripes_survive_node_losses(metadata: &Metadata) -> bool {
-    let rows_result = all_stripes(metadata).await;
+    let rows_result = fetch_all_stripes(metadata).await;
     rows_result.is_ok_and(|rows| {
         rows.iter()
             .all(|row| survives_node_losses(&metadata.map(), row))
@@ -194,14 +195,14 @@ async fn all_stripes_survive_node_losses(metadata: &Metadata) -> bool {
 
 /// Whether a stripe remains readable after losing any two of the nodes that hold its shards.
 fn survives_node_losses(map: &ClusterMap, row: &StripeRow) -> bool {
-    let disk_of = |index| {
-        row.override_for(index)
-            .or_else(|| map.home_disk_of(row, index))
+    let disk_of = |shard_index| {
+        row.override_for(shard_index)
+            .or_else(|| map.home_disk_of(row, shard_index))
     };
-    let nodes = row
+    let shard_nodes = row
         .shards()
-        .filter_map(|index| map.node_of(disk_of(index)?));
-    node_tolerance(nodes, row.shape()) >= Some(NODES_WITH_DATA_LOSS_MAX)
+        .filter_map(|shard_index| map.node_of(disk_of(shard_index)?));
+    node_tolerance(shard_nodes, row.shape()) >= Some(NODES_WITH_DATA_LOSS_MAX)
 }
 
 /// Returns the process name of the leader of a random metadata group. The name is derived from the
@@ -209,15 +210,15 @@ fn survives_node_losses(map: &ClusterMap, row: &StripeRow) -> bool {
 async fn random_leader_name(
     cluster: &Cluster,
     metadata: &Metadata,
-    random: &mut StdRng,
+    rng: &mut StdRng,
 ) -> Option<String> {
     let status = metadata.status().await.ok()?;
-    let group = *metadata.index_groups().choose(random)?;
-    let leader_id = status.group(group)?.leader?;
+    let group_id = *metadata.index_groups().choose(rng)?;
+    let leader_id = status.group_status(group_id)?.leader_id?;
     let (address, _) = status
         .replicas
         .iter()
-        .find(|(_, replica)| replica.replica == leader_id)?;
+        .find(|(_, replica)| replica.replica_id == leader_id)?;
     let configured_addresses = read_local_cluster_section(&cluster.dir).ok()?.metadata;
     Some(format!(
         "meta-{}",
@@ -249,7 +250,7 @@ fn start_fault(
     cluster: &Cluster,
     fault: &PlannedFault,
     fault_index: u16,
-    random: &mut StdRng,
+    rng: &mut StdRng,
 ) -> Result<(UndoAction, String)> {
     let pid = cluster.pids().get(&fault.victim).copied();
     let pid = pid
@@ -276,11 +277,11 @@ fn start_fault(
             ))
         }
         FaultKind::CutNode | FaultKind::CutMeta | FaultKind::CutGateway => {
-            start_partition(cluster, fault, fault_index, random)
+            start_partition(cluster, fault, fault_index, rng)
         }
         FaultKind::FlipBits => Ok((
             UndoAction::None,
-            flip_bits(&cluster.dir.join(&fault.victim).join("target"), random)?,
+            flip_bits(&cluster.dir.join(&fault.victim).join("target"), rng)?,
         )),
         FaultKind::SlowNode => Ok((
             UndoAction::StopThrottling(pid),
@@ -299,25 +300,25 @@ fn start_fault(
         }
         FaultKind::WipeNode => Ok((
             UndoAction::None,
-            wipe(&cluster.dir.join(&fault.victim).join("target"))?,
+            wipe_dir(&cluster.dir.join(&fault.victim).join("target"))?,
         )),
         FaultKind::WipeMeta => Ok((
             UndoAction::None,
-            wipe(&cluster.dir.join(&fault.victim).join("data"))?,
+            wipe_dir(&cluster.dir.join(&fault.victim).join("data"))?,
         )),
         FaultKind::StopGateway => {
             let crash_point = NAMES
-                .choose(random)
+                .choose(rng)
                 .context("cannot inject a crash fault: no crash points are defined")?;
-            let crash_point = format!(
+            let crash_point_spec = format!(
                 "{crash_point}:{}",
-                random.random_range(1..=CRASH_POINT_HITS_MAX)
+                rng.random_range(1..=CRASH_POINT_HITS_MAX)
             );
-            cluster.set_env_for_next_start(&fault.victim, "TENFOUR_STOP_AT", &crash_point)?;
+            cluster.set_env_for_next_start(&fault.victim, "TENFOUR_STOP_AT", &crash_point_spec)?;
             kill_process(pid, Signal::KILL)?;
             Ok((
                 UndoAction::None,
-                format!("{process_label}; after its restart it will crash at {crash_point}"),
+                format!("{process_label}; after its restart it will crash at {crash_point_spec}"),
             ))
         }
     }
@@ -361,7 +362,7 @@ fn start_partition(
     cluster: &Cluster,
     fault: &PlannedFault,
     fault_index: u16,
-    random: &mut StdRng,
+    rng: &mut StdRng,
 ) -> Result<(UndoAction, String)> {
     let network = cluster.network.as_ref().context(
         "cannot inject a network fault: the cluster's processes are not in separate network \
@@ -374,7 +375,7 @@ fn start_partition(
         .map(String::as_str)
         .filter(|name| *name != victim)
         .collect();
-    match random.random_range(0..6) {
+    match rng.random_range(0..6) {
         // Partition the process from one role only. This covers two hard cases: a stale leader that
         // clients can still reach, and a leader that executes a request but whose response is lost.
         0..3 => {
@@ -383,19 +384,19 @@ fn start_partition(
             } else {
                 ["meta", "gateway"]
             };
-            let role = *roles.choose(random).unwrap_or(&"meta");
+            let role = *roles.choose(rng).unwrap_or(&"meta");
             peers.retain(|peer| peer.starts_with(role));
         }
         3 => {
-            peers.shuffle(random);
-            peers.truncate(random.random_range(1..peers.len()));
+            peers.shuffle(rng);
+            peers.truncate(rng.random_range(1..peers.len()));
             peers.sort_unstable();
         }
         _ => {}
     }
     let outbound_links = peers.iter().map(|peer| (victim, *peer));
     let inbound_links = peers.iter().map(|peer| (*peer, victim));
-    let (direction, cut_links): (&str, Vec<(&str, &str)>) = match random.random_range(0..3) {
+    let (direction, cut_links): (&str, Vec<(&str, &str)>) = match rng.random_range(0..3) {
         0 => ("traffic to", outbound_links.collect()),
         1 => ("traffic from", inbound_links.collect()),
         _ => (
@@ -420,8 +421,8 @@ fn start_partition(
 
 /// Removes a directory while the process that uses it is running. If the directory is a mount
 /// point, unmounts it instead.
-pub fn wipe(dir: &Path) -> Result<String> {
-    if is_mounted(dir) {
+pub fn wipe_dir(dir: &Path) -> Result<String> {
+    if is_mount_point(dir) {
         let output = Command::new("umount")
             .arg("--lazy")
             .arg(dir)
@@ -447,7 +448,7 @@ pub fn wipe(dir: &Path) -> Result<String> {
 }
 
 /// Whether the directory is a mount point.
-pub fn is_mounted(dir: &Path) -> bool {
+pub fn is_mount_point(dir: &Path) -> bool {
     let device_of = |path: &Path| std::fs::metadata(path).ok().map(|metadata| metadata.dev());
     let parent_device = dir.parent().and_then(device_of);
     device_of(dir)
@@ -479,7 +480,7 @@ mod tests {
     use super::*;
     use tenfour_placement::{Disk, DiskState, Node, NodeState, plan};
     use tenfour_types::{
-        Digest, DiskId, Epoch, LeaseId, MetaGroupId, NodeId, Override, PlacementGroupId,
+        Digest, DiskId, Epoch, LeaseId, MetaGroupId, NodeId, PlacementGroupId, PlacementOverride,
         ShardIndex, StripeId,
     };
 
@@ -504,7 +505,7 @@ mod tests {
         let survives_when_spread_over = |node_count: u32| {
             let placements = ShardIndex::all().zip((1..=node_count).cycle());
             let overrides = placements
-                .map(|(index, node)| Override {
+                .map(|(index, node)| PlacementOverride {
                     index,
                     disk: DiskId(node),
                 })

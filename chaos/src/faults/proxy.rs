@@ -22,13 +22,13 @@ const CHUNKS_PER_FAULT: (u32, u32, u32) = (40, 400, 200);
 const DELAY_RANGE_MS: std::ops::Range<u64> = 5..400;
 
 /// A proxy that listens on localhost until dropped.
-pub struct Proxy {
+pub struct FaultInjectingProxy {
     /// URL that clients connect to.
     pub address: String,
-    _task: JoinSet<()>,
+    _accept_task: JoinSet<()>,
 }
 
-impl Proxy {
+impl FaultInjectingProxy {
     /// Starts a proxy in front of the gateway with the given URL.
     pub async fn start(gateway_url: &str, seed: u64) -> Result<Self> {
         let gateway_address = gateway_url
@@ -36,43 +36,43 @@ impl Proxy {
             .context("the gateway URL must start with http://")?
             .to_owned();
         let listener = TcpListener::bind("127.0.0.1:0").await?;
-        let address = format!("http://{}", listener.local_addr()?);
+        let url = format!("http://{}", listener.local_addr()?);
         let mut accept_task = JoinSet::new();
         accept_task.spawn(async move {
-            let mut connections = JoinSet::new();
+            let mut connection_tasks = JoinSet::new();
             for connection_number in 0.. {
                 let Ok((client, _)) = listener.accept().await else {
                     return;
                 };
-                let random = StdRng::seed_from_u64(seed ^ connection_number << 20);
-                connections.spawn(proxy_connection(client, gateway_address.clone(), random));
-                while connections.try_join_next().is_some() {}
+                let rng = StdRng::seed_from_u64(seed ^ connection_number << 20);
+                connection_tasks.spawn(proxy_connection(client, gateway_address.clone(), rng));
+                while connection_tasks.try_join_next().is_some() {}
             }
         });
         Ok(Self {
-            address,
-            _task: accept_task,
+            address: url,
+            _accept_task: accept_task,
         })
     }
 }
 
 /// Forwards data in both directions, and closes the connection when either direction ends.
-async fn proxy_connection(mut client: TcpStream, gateway_address: String, mut random: StdRng) {
+async fn proxy_connection(mut client: TcpStream, gateway_address: String, mut rng: StdRng) {
     let Ok(mut gateway) = TcpStream::connect(&gateway_address).await else {
         return;
     };
-    let response_random = StdRng::seed_from_u64(random.random());
+    let response_rng = StdRng::seed_from_u64(rng.random());
     let ((from_client, to_client), (from_gateway, to_gateway)) = (client.split(), gateway.split());
     tokio::select! {
-        () = forward(from_client, to_gateway, random, true) => {}
-        () = forward(from_gateway, to_client, response_random, false) => {}
+        () = forward_with_faults(from_client, to_gateway, rng, true) => {}
+        () = forward_with_faults(from_gateway, to_client, response_rng, false) => {}
     }
 }
 
-async fn forward(
+async fn forward_with_faults(
     mut reader: impl AsyncRead + Unpin,
     mut writer: impl AsyncWrite + Unpin,
-    mut random: StdRng,
+    mut rng: StdRng,
     may_corrupt: bool,
 ) {
     let mut buffer = vec![0; CHUNK_BYTES];
@@ -83,15 +83,15 @@ async fn forward(
         else {
             return;
         };
-        if random.random_ratio(1, CHUNKS_PER_FAULT.0) {
-            sleep(Duration::from_millis(random.random_range(DELAY_RANGE_MS))).await;
+        if rng.random_ratio(1, CHUNKS_PER_FAULT.0) {
+            sleep(Duration::from_millis(rng.random_range(DELAY_RANGE_MS))).await;
         }
-        if random.random_ratio(1, CHUNKS_PER_FAULT.1) {
+        if rng.random_ratio(1, CHUNKS_PER_FAULT.1) {
             return;
         }
-        if may_corrupt && random.random_ratio(1, CHUNKS_PER_FAULT.2) {
-            let index = random.random_range(0..chunk.len());
-            chunk[index] ^= 1 << random.random_range(0..8);
+        if may_corrupt && rng.random_ratio(1, CHUNKS_PER_FAULT.2) {
+            let index = rng.random_range(0..chunk.len());
+            chunk[index] ^= 1 << rng.random_range(0..8);
         }
         if writer.write_all(chunk).await.is_err() {
             return;

@@ -21,7 +21,7 @@ pub(super) const FINAL_HOST_COUNT: u32 = 5;
 const DISKS_PER_HOST: u32 = 2;
 
 pub(super) struct SimulatedHosts {
-    program: PathBuf,
+    tenfour_binary: PathBuf,
     dir: PathBuf,
     addresses: BTreeMap<u32, Ipv4Addr>,
     /// The running processes, by host number. They are killed on drop.
@@ -30,14 +30,14 @@ pub(super) struct SimulatedHosts {
 
 impl SimulatedHosts {
     /// Creates the network and the cluster's secrets.
-    pub(super) fn create(program: PathBuf, dir: &Path) -> Result<Self> {
+    pub(super) fn create(tenfour_binary: PathBuf, dir: &Path) -> Result<Self> {
         let names: Vec<String> = (1..=FINAL_HOST_COUNT).map(host_name).collect();
         let network = TestNetwork::create(&names)?;
         let addresses = (1..)
             .zip(names.iter().filter_map(|name| network.address(name)))
             .collect();
-        let machines = Self {
-            program,
+        let hosts = Self {
+            tenfour_binary,
             dir: dir.to_owned(),
             addresses,
             processes: BTreeMap::new(),
@@ -48,8 +48,8 @@ impl SimulatedHosts {
             secret_key: ROOT_CREDENTIALS.1.to_owned(),
         };
         write_private(&dir.join("credentials"), &credentials)?;
-        write_private_text(&dir.join("cluster.toml"), &machines.cluster_section_toml())?;
-        Ok(machines)
+        write_private_text(&dir.join("cluster.toml"), &hosts.cluster_section_toml())?;
+        Ok(hosts)
     }
 
     pub(super) fn read_cluster_section(&self) -> Result<ClusterSection> {
@@ -57,8 +57,8 @@ impl SimulatedHosts {
     }
 
     /// Returns a client for the gateway of a host.
-    pub(super) fn client(&self, host: u32) -> Result<S3> {
-        let endpoint = format!("http://{}:9000", self.addresses[&host]);
+    pub(super) fn client(&self, host_number: u32) -> Result<S3> {
+        let endpoint = format!("http://{}:9000", self.addresses[&host_number]);
         Ok(S3::new(
             &endpoint,
             "us-east-1",
@@ -69,9 +69,12 @@ impl SimulatedHosts {
     }
 
     /// Starts all processes of a host.
-    pub(super) fn boot(&mut self, host: u32) -> Result<()> {
-        let (name, is_first_boot) = (host_name(host), !self.processes.contains_key(&host));
-        let roles: &[&str] = if host <= INITIAL_HOST_COUNT {
+    pub(super) fn boot(&mut self, host_number: u32) -> Result<()> {
+        let (name, is_first_boot) = (
+            host_name(host_number),
+            !self.processes.contains_key(&host_number),
+        );
+        let roles: &[&str] = if host_number <= INITIAL_HOST_COUNT {
             &["meta", "node", "gateway"]
         } else {
             &["node"]
@@ -79,14 +82,17 @@ impl SimulatedHosts {
         fs::create_dir_all(self.dir.join(&name))?;
         for role in roles {
             let config_file = self.dir.join(format!("{name}-{role}.toml"));
-            write_private_text(&config_file, &self.config_toml(host, role, is_first_boot))?;
+            write_private_text(
+                &config_file,
+                &self.config_toml(host_number, role, is_first_boot),
+            )?;
             let log = File::options()
                 .create(true)
                 .append(true)
                 .open(config_file.with_extension("log"))?;
             let child = Command::new("nsenter")
                 .arg(format!("--net=/run/netns/{name}"))
-                .arg(&self.program)
+                .arg(&self.tenfour_binary)
                 .args([role, "--end-with-stdin", "--config"])
                 .arg(config_file)
                 .stdin(Stdio::piped())
@@ -95,14 +101,14 @@ impl SimulatedHosts {
                 .kill_on_drop(true)
                 .spawn()
                 .context("failed to run nsenter (util-linux)")?;
-            self.processes.entry(host).or_default().push(child);
+            self.processes.entry(host_number).or_default().push(child);
         }
         Ok(())
     }
 
     /// Kills all processes of a host with SIGKILL.
-    pub(super) async fn kill(&mut self, host: u32) -> Result<()> {
-        let mut children = std::mem::take(self.processes.entry(host).or_default());
+    pub(super) async fn kill(&mut self, host_number: u32) -> Result<()> {
+        let mut children = std::mem::take(self.processes.entry(host_number).or_default());
         children.iter_mut().try_for_each(Child::start_kill)?;
         for mut child in children {
             child.wait().await?;
@@ -111,8 +117,8 @@ impl SimulatedHosts {
     }
 
     /// Deletes everything that a stopped host has stored.
-    pub(super) fn wipe(&self, host: u32) -> Result<()> {
-        Ok(fs::remove_dir_all(self.dir.join(host_name(host)))?)
+    pub(super) fn wipe(&self, host_number: u32) -> Result<()> {
+        Ok(fs::remove_dir_all(self.dir.join(host_name(host_number)))?)
     }
 
     fn cluster_section_toml(&self) -> String {
@@ -127,16 +133,16 @@ impl SimulatedHosts {
         )
     }
 
-    fn config_toml(&self, host: u32, role: &str, is_first_boot: bool) -> String {
-        let (address, root_dir) = (self.addresses[&host], self.dir.display());
-        let dir = format!("{root_dir}/{}", host_name(host));
+    fn config_toml(&self, host_number: u32, role: &str, is_first_boot: bool) -> String {
+        let (address, root_dir) = (self.addresses[&host_number], self.dir.display());
+        let dir = format!("{root_dir}/{}", host_name(host_number));
         let mut lines = Vec::new();
         match role {
             "meta" => {
                 lines.push(format!(
-                    "id = {host}\nlisten = '{address}:9101'\nfolder = '{dir}/meta'\nbootstrap = {}\n\
+                    "id = {host_number}\nlisten = '{address}:9101'\nfolder = '{dir}/meta'\nbootstrap = {}\n\
                      replace_lost = true\ncredentials_file = '{root_dir}/credentials'\n[peers]",
-                    host == 1 && is_first_boot
+                    host_number == 1 && is_first_boot
                 ));
                 lines.extend(
                     (1..=INITIAL_HOST_COUNT)
@@ -145,19 +151,19 @@ impl SimulatedHosts {
             }
             "node" => {
                 lines.push(format!(
-                    "id = {host}\nlisten = ['{address}:9201']\nfabric = 'tcp'\nstaging = '64MiB'\n\
+                    "id = {host_number}\nlisten = ['{address}:9201']\nfabric = 'tcp'\nstaging = '64MiB'\n\
                      segment = '8MiB'"
                 ));
                 lines.extend((1..=DISKS_PER_HOST).map(|disk| {
                     format!(
-                        "[[target]]\nid = {host}{disk}\nfolder = '{dir}/disk-{disk}'\n\
+                        "[[target]]\nid = {host_number}{disk}\nfolder = '{dir}/disk-{disk}'\n\
                          capacity = '2GiB'\nreplace_lost = true"
                     )
                 }));
             }
             // Without a cache, every read reaches the nodes.
             _ => lines.push(format!(
-                "name = 'gateway-{host}'\nlisten = '{address}:9000'\nfabric = 'tcp'\n\
+                "name = 'gateway-{host_number}'\nlisten = '{address}:9000'\nfabric = 'tcp'\n\
                  pool = '64MiB'\ncache = 0\ncodec = 'cpu'"
             )),
         }
@@ -166,6 +172,6 @@ impl SimulatedHosts {
     }
 }
 
-fn host_name(host: u32) -> String {
-    format!("host-{host}")
+fn host_name(host_number: u32) -> String {
+    format!("host-{host_number}")
 }

@@ -21,9 +21,9 @@ use tenfour_client::{Pattern, S3};
 use tenfour_daemon::connect::connect_with_retry;
 use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::ClusterCommand;
-use tenfour_report::model::{Health, TimeBudget};
+use tenfour_report::model::{Health, HealthTimeLimits};
 use tenfour_report::node_actions::{self, pending_slot_move_count};
-use tenfour_report::stripes::all_stripes;
+use tenfour_report::stripes::fetch_all_stripes;
 use tenfour_report::verdict::{State, Verdict};
 use tenfour_types::{NodeId, Shape};
 use tokio::time::{Instant, sleep};
@@ -60,9 +60,8 @@ pub async fn run(
         return Ok(0);
     }
     let dir = tempfile::tempdir()?;
-    let machines =
-        SimulatedHosts::create(resolve_binary(arguments.tenfour.as_deref())?, dir.path())?;
-    let Err(error) = run_scenario(machines).await else {
+    let hosts = SimulatedHosts::create(resolve_binary(arguments.tenfour.as_deref())?, dir.path())?;
+    let Err(error) = run_scenario(hosts).await else {
         return Ok(0);
     };
     println!("FAILED: {error:#}");
@@ -70,47 +69,47 @@ pub async fn run(
     Ok(1)
 }
 
-async fn run_scenario(mut machines: SimulatedHosts) -> Result<()> {
-    (1..=INITIAL_HOST_COUNT).try_for_each(|host| machines.boot(host))?;
-    let metadata = connect_with_retry(&machines.read_cluster_section()?, RECOVERY_TIMEOUT).await?;
+async fn run_scenario(mut hosts: SimulatedHosts) -> Result<()> {
+    (1..=INITIAL_HOST_COUNT).try_for_each(|host| hosts.boot(host))?;
+    let metadata = connect_with_retry(&hosts.read_cluster_section()?, RECOVERY_TIMEOUT).await?;
     wait_for_nodes(&metadata, INITIAL_HOST_COUNT).await?;
     metadata
-        .cluster_command(ClusterCommand::BuildGroups { count: None })
+        .cluster_command(ClusterCommand::BuildPlacementGroups { count: None })
         .await??;
-    let load = Workload {
+    let workload = Workload {
         clients: (1..=INITIAL_HOST_COUNT)
-            .map(|host| Ok((host, machines.client(host)?)))
+            .map(|host| Ok((host, hosts.client(host)?)))
             .collect::<Result<_>>()?,
         last_killed_host: Cell::new(None),
         acknowledged_objects: RefCell::default(),
     };
-    retry(RECOVERY_TIMEOUT, async || {
-        Ok(load.client(0).create_bucket().await?)
+    retry_until_timeout(RECOVERY_TIMEOUT, async || {
+        Ok(workload.client(0).create_bucket().await?)
     })
     .await?;
     tokio::select! {
-        result = lose_hosts_and_grow(&mut machines, &metadata, &load) => result,
-        result = load.store_until_failure() => result,
+        result = lose_hosts_and_grow(&mut hosts, &metadata, &workload) => result,
+        result = workload.store_until_failure() => result,
     }
 }
 
 async fn lose_hosts_and_grow(
-    machines: &mut SimulatedHosts,
+    hosts: &mut SimulatedHosts,
     metadata: &Metadata,
-    load: &Workload,
+    workload: &Workload,
 ) -> Result<()> {
-    load.verify_puts_and_reads("three hosts").await?;
+    workload.verify_puts_and_reads("three hosts").await?;
     // The wiped host is not the last to be killed, so the reads after the next kill depend on its
     // rebuilt shards.
     for host in 1..=INITIAL_HOST_COUNT {
-        kill_and_check(machines, metadata, load, host).await?;
+        kill_and_check(hosts, metadata, workload, host).await?;
         if host == WIPED_HOST {
-            machines.wipe(host)?;
+            hosts.wipe(host)?;
             println!("wiped host {host}");
         }
-        machines.boot(host)?;
+        hosts.boot(host)?;
     }
-    wait_until_ok(metadata).await?;
+    wait_until_healthy(metadata).await?;
     let stripe_counts_by_shape = count_stripes_by_shape(metadata).await?;
     ensure!(
         stripe_counts_by_shape.keys().max().copied() == Shape::new(8),
@@ -118,11 +117,13 @@ async fn lose_hosts_and_grow(
     );
 
     let new_hosts = INITIAL_HOST_COUNT + 1..=FINAL_HOST_COUNT;
-    new_hosts.clone().try_for_each(|host| machines.boot(host))?;
+    new_hosts.clone().try_for_each(|host| hosts.boot(host))?;
     wait_for_nodes(metadata, FINAL_HOST_COUNT).await?;
-    node_actions::add(metadata, new_hosts.map(NodeId).collect()).await?;
-    load.verify_puts_and_reads("growing to five hosts").await?;
-    kill_and_check(machines, metadata, load, 1).await?;
+    node_actions::admit_nodes(metadata, new_hosts.map(NodeId).collect()).await?;
+    workload
+        .verify_puts_and_reads("growing to five hosts")
+        .await?;
+    kill_and_check(hosts, metadata, workload, 1).await?;
     let stripe_counts_by_shape = count_stripes_by_shape(metadata).await?;
     println!("stripes by shape: {stripe_counts_by_shape:?}");
     ensure!(
@@ -133,22 +134,23 @@ async fn lose_hosts_and_grow(
 }
 
 async fn kill_and_check(
-    machines: &mut SimulatedHosts,
+    hosts: &mut SimulatedHosts,
     metadata: &Metadata,
-    load: &Workload,
-    host: u32,
+    workload: &Workload,
+    host_number: u32,
 ) -> Result<()> {
-    println!("{}", wait_until_ok(metadata).await?);
-    load.last_killed_host.set(Some(host));
-    machines.kill(host).await?;
-    load.verify_puts_and_reads(&format!("host {host} is dead"))
+    println!("{}", wait_until_healthy(metadata).await?);
+    workload.last_killed_host.set(Some(host_number));
+    hosts.kill(host_number).await?;
+    workload
+        .verify_puts_and_reads(&format!("host {host_number} is dead"))
         .await
 }
 
 /// Waits until nothing is left to repair or move, and returns the summary of the cluster's health.
-async fn wait_until_ok(metadata: &Metadata) -> Result<String> {
+async fn wait_until_healthy(metadata: &Metadata) -> Result<String> {
     let check_health = async || {
-        let health = Health::collect(metadata, TimeBudget::for_check()).await?;
+        let health = Health::collect(metadata, HealthTimeLimits::for_monitoring_check()).await?;
         let (verdict, map) = (Verdict::new(&health), &health.status.map);
         let is_rebalanced = map.moving_slot_count() + pending_slot_move_count(map) == 0;
         let tolerates_node_failure = health
@@ -160,17 +162,17 @@ async fn wait_until_ok(metadata: &Metadata) -> Result<String> {
         );
         Ok(verdict.summary)
     };
-    retry(REPAIR_TIMEOUT, check_health)
+    retry_until_timeout(REPAIR_TIMEOUT, check_health)
         .await
         .context("timed out waiting for the cluster to finish repairing and rebalancing")
 }
 
-async fn wait_for_nodes(metadata: &Metadata, count: u32) -> Result<()> {
-    retry(RECOVERY_TIMEOUT, async || {
+async fn wait_for_nodes(metadata: &Metadata, expected_node_count: u32) -> Result<()> {
+    retry_until_timeout(RECOVERY_TIMEOUT, async || {
         let registered_count = metadata.refresh_map().await?.nodes.len();
         ensure!(
-            registered_count == count as usize,
-            "{registered_count} of {count} nodes have registered"
+            registered_count == expected_node_count as usize,
+            "{registered_count} of {expected_node_count} nodes have registered"
         );
         Ok(())
     })
@@ -179,13 +181,16 @@ async fn wait_for_nodes(metadata: &Metadata, count: u32) -> Result<()> {
 
 async fn count_stripes_by_shape(metadata: &Metadata) -> Result<BTreeMap<Shape, usize>> {
     let mut counts = BTreeMap::new();
-    for row in all_stripes(metadata).await? {
+    for row in fetch_all_stripes(metadata).await? {
         *counts.entry(row.shape()).or_default() += 1;
     }
     Ok(counts)
 }
 
-async fn retry<T>(timeout: Duration, attempt: impl AsyncFn() -> Result<T>) -> Result<T> {
+async fn retry_until_timeout<T>(
+    timeout: Duration,
+    attempt: impl AsyncFn() -> Result<T>,
+) -> Result<T> {
     let deadline = Instant::now() + timeout;
     loop {
         match attempt().await {
@@ -205,28 +210,31 @@ struct Workload {
 }
 
 impl Workload {
-    /// Returns the client of a live gateway, chosen round-robin by `number`.
-    fn client(&self, number: u64) -> &S3 {
+    /// Returns the client of a live gateway, chosen round-robin by `request_number`.
+    fn client(&self, request_number: u64) -> &S3 {
         let live_clients = self
             .clients
             .iter()
             .filter(|(host, _)| Some(**host) != self.last_killed_host.get());
         let live_clients: Vec<&S3> = live_clients.map(|(_, client)| client).collect();
-        live_clients[number as usize % live_clients.len()]
+        live_clients[request_number as usize % live_clients.len()]
     }
 
     /// Stores objects until one cannot be stored. A PUT is retried, since its gateway may just have
     /// been killed.
     async fn store_until_failure(&self) -> Result<()> {
-        for (number, size) in (0..).zip(OBJECT_SIZES.into_iter().cycle()) {
-            let size = if number % LARGE_OBJECT_INTERVAL == 0 {
+        for (object_number, size) in (0..).zip(OBJECT_SIZES.into_iter().cycle()) {
+            let size = if object_number % LARGE_OBJECT_INTERVAL == 0 {
                 LARGE_OBJECT_BYTES
             } else {
                 size
             };
-            let (key, body) = (format!("object-{number}"), Pattern::new(number, size));
-            let put = async || Ok(self.client(number).put(&key, body).await?);
-            retry(RECOVERY_TIMEOUT, put)
+            let (key, body) = (
+                format!("object-{object_number}"),
+                Pattern::new(object_number, size),
+            );
+            let put = async || Ok(self.client(object_number).put(&key, body).await?);
+            retry_until_timeout(RECOVERY_TIMEOUT, put)
                 .await
                 .with_context(|| format!("failed to store {key}"))?;
             self.acknowledged_objects.borrow_mut().push((key, body));

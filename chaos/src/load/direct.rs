@@ -2,7 +2,7 @@
 //! It checks two invariants from `docs/TESTING.md`: a read never returns wrong data (I3), and
 //! nothing writes to a buffer after its read has returned or was cancelled (I14).
 //!
-//! After each read, the buffer is filled with `MARKER` and left unused for seconds, which is longer
+//! After each read, the buffer is filled with `CANARY_BYTE` and left unused for seconds, which is longer
 //! than most injected pauses of a node. The buffer must be unchanged when it is reused.
 
 use crate::cluster::ROOT_CREDENTIALS;
@@ -26,7 +26,7 @@ const OBJECT_BYTES: usize = (3 << 19) + 1000;
 const RANGE_BYTES_MIN: usize = 1 << 20;
 const BUFFER_BYTES: usize = OBJECT_BYTES.next_multiple_of(4096);
 const BUFFER_COUNT: usize = 24;
-const MARKER: u8 = 0xa5;
+const CANARY_BYTE: u8 = 0xa5;
 const PAUSE_RANGE_MS: std::ops::Range<u64> = 60..140;
 /// One read in five is cancelled, after a random delay in this range.
 const CANCEL_RANGE_MS: std::ops::Range<u64> = 1..30;
@@ -38,8 +38,8 @@ const FIRST_READ_ATTEMPTS: u64 = 6;
 pub struct DirectReader {
     client: Client,
     endpoint: String,
-    random: StdRng,
-    /// Buffers filled with `MARKER`, least recently used first. They take up the client's whole
+    rng: StdRng,
+    /// Buffers filled with `CANARY_BYTE`, least recently used first. They take up the client's whole
     /// buffer pool, so after a cancelled read, the only memory that can be allocated is that read's
     /// buffer.
     buffers: VecDeque<Buffer>,
@@ -50,8 +50,8 @@ pub struct DirectReader {
 #[derive(Default)]
 pub struct DirectReport {
     /// Number of successful reads in which the nodes delivered at least part of the data directly.
-    pub direct_reads: usize,
-    pub cancelled_reads: usize,
+    pub direct_read_count: usize,
+    pub cancelled_read_count: usize,
     pub violations: Vec<Violation>,
 }
 
@@ -90,13 +90,13 @@ impl DirectReader {
         let mut buffers = VecDeque::new();
         for _ in 0..BUFFER_COUNT {
             let mut buffer = client.buffer(BUFFER_BYTES).await?;
-            buffer.fill(MARKER);
+            buffer.fill(CANARY_BYTE);
             buffers.push_back(buffer);
         }
         Ok(Self {
             client,
             endpoint: endpoint.to_owned(),
-            random: StdRng::seed_from_u64(seed),
+            rng: StdRng::seed_from_u64(seed),
             buffers,
             report: DirectReport::default(),
         })
@@ -108,61 +108,58 @@ impl DirectReader {
             && self.report.violations.is_empty()
             && let Some(buffer) = self.buffers.pop_front()
         {
-            self.check_marker(&buffer);
-            let buffer = match self.read(buffer).await {
+            self.check_canary(&buffer);
+            let buffer = match self.read_and_verify_range(buffer).await {
                 Some(buffer) => Some(buffer),
                 None => self.reacquire_cancelled_buffer().await,
             };
             if let Some(mut buffer) = buffer {
-                buffer.fill(MARKER);
+                buffer.fill(CANARY_BYTE);
                 self.buffers.push_back(buffer);
             }
-            sleep(Duration::from_millis(
-                self.random.random_range(PAUSE_RANGE_MS),
-            ))
-            .await;
+            sleep(Duration::from_millis(self.rng.random_range(PAUSE_RANGE_MS))).await;
         }
         for buffer in std::mem::take(&mut self.buffers) {
-            self.check_marker(&buffer);
+            self.check_canary(&buffer);
         }
         self.report
     }
 
     /// Reads and verifies a range. Returns the buffer, unless the read was cancelled.
-    async fn read(&mut self, buffer: Buffer) -> Option<Buffer> {
-        let number = self.random.random_range(0..OBJECT_COUNT);
-        let start = self.random.random_range(0..=OBJECT_BYTES - RANGE_BYTES_MIN);
+    async fn read_and_verify_range(&mut self, buffer: Buffer) -> Option<Buffer> {
+        let object_number = self.rng.random_range(0..OBJECT_COUNT);
+        let start = self.rng.random_range(0..=OBJECT_BYTES - RANGE_BYTES_MIN);
         let end = self
-            .random
+            .rng
             .random_range(start + RANGE_BYTES_MIN..=OBJECT_BYTES);
         let options = GetOptions {
             range: Range::From(start as u64, Some(end as u64)),
             ..GetOptions::default()
         };
-        let time_limit = if self.random.random_ratio(1, 5) {
-            Duration::from_millis(self.random.random_range(CANCEL_RANGE_MS))
+        let time_limit = if self.rng.random_ratio(1, 5) {
+            Duration::from_millis(self.rng.random_range(CANCEL_RANGE_MS))
         } else {
             READ_TIMEOUT
         };
-        let key = number.to_string();
+        let key = object_number.to_string();
         let read = self.client.get_object(BUCKET, &key, buffer, &options);
         let (buffer, result) = timeout(time_limit, read).await.ok()?;
         let buffer = buffer?;
         let is_direct = result
             .as_ref()
-            .is_ok_and(|got| got.served.fabric == "direct");
-        self.report.direct_reads += usize::from(is_direct);
+            .is_ok_and(|response| response.served.fabric == "direct");
+        self.report.direct_read_count += usize::from(is_direct);
         let (data, rest) = buffer.split_at(end - start);
-        if result.is_ok_and(|got| {
-            got.bytes != data.len()
-                || !object_content(number, OBJECT_BYTES).matches(start as u64, data)
+        if result.is_ok_and(|response| {
+            response.bytes != data.len()
+                || !object_content(object_number, OBJECT_BYTES).matches(start as u64, data)
         }) {
             self.add_violation(
                 "I3",
                 &format!("wrong data for bytes {start}..{end} of object {key}"),
             );
         }
-        if !is_filled_with_marker(rest) {
+        if !is_filled_with_canary(rest) {
             self.add_violation(
                 "I3",
                 &format!(
@@ -175,17 +172,17 @@ impl DirectReader {
     }
 
     async fn reacquire_cancelled_buffer(&mut self) -> Option<Buffer> {
-        self.report.cancelled_reads += 1;
-        let lease = timeout(READ_TIMEOUT, self.client.buffer(BUFFER_BYTES)).await;
-        let buffer = lease.ok().and_then(Result::ok);
+        self.report.cancelled_read_count += 1;
+        let allocation_result = timeout(READ_TIMEOUT, self.client.buffer(BUFFER_BYTES)).await;
+        let buffer = allocation_result.ok().and_then(Result::ok);
         if buffer.is_none() {
             self.add_violation("I9", "the buffer of a cancelled read was never released");
         }
         buffer
     }
 
-    fn check_marker(&mut self, buffer: &[u8]) {
-        if !is_filled_with_marker(buffer) {
+    fn check_canary(&mut self, buffer: &[u8]) {
+        if !is_filled_with_canary(buffer) {
             self.add_violation("I14", "a buffer was written to after its read had ended");
         }
     }
@@ -219,9 +216,9 @@ pub(crate) fn object_content(object_number: u64, object_bytes: usize) -> Pattern
     Pattern::new(object_number + 1, object_bytes as u64)
 }
 
-fn is_filled_with_marker(bytes: &[u8]) -> bool {
-    const MARKED_PAGE: [u8; 4096] = [MARKER; 4096];
+fn is_filled_with_canary(bytes: &[u8]) -> bool {
+    const CANARY_PAGE: [u8; 4096] = [CANARY_BYTE; 4096];
     bytes
-        .chunks(MARKED_PAGE.len())
-        .all(|page| MARKED_PAGE.starts_with(page))
+        .chunks(CANARY_PAGE.len())
+        .all(|page| CANARY_PAGE.starts_with(page))
 }

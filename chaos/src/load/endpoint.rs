@@ -10,7 +10,7 @@ use crate::cluster::ROOT_CREDENTIALS;
 use crate::load::history::{Condition, Outcome};
 use crate::load::sent::VersionRegistry;
 use crate::load::value::Value;
-use crate::load::versioned::VersionedBucket;
+use crate::load::versioned::VersionedBucketClient;
 use anyhow::Result;
 use std::time::Duration;
 use tenfour_client::native::{
@@ -34,7 +34,7 @@ pub struct Endpoint {
     /// The object versions sent so far, shared by all endpoints of the run.
     pub version_registry: VersionRegistry,
     /// The versioned bucket, accessed through the same gateway over HTTP.
-    pub versioned_bucket: Option<VersionedBucket>,
+    pub versioned_bucket: Option<VersionedBucketClient>,
     client: Client,
 }
 
@@ -66,7 +66,7 @@ impl Endpoint {
 
     /// Adds access to the versioned bucket, if `address` is an HTTP address.
     pub fn with_versioned_bucket(mut self, address: &str) -> Self {
-        self.versioned_bucket = VersionedBucket::new(address, self.version_registry.clone());
+        self.versioned_bucket = VersionedBucketClient::new(address, self.version_registry.clone());
         self
     }
 
@@ -77,7 +77,7 @@ impl Endpoint {
                     .client
                     .put_object(BUCKET, key, &item.body, &item.options)
                     .await;
-                classify_put(result, value, condition)
+                classify_put_result(result, value, condition)
             }
             Err(reason) => Outcome::Failed(reason),
         }
@@ -96,7 +96,9 @@ impl Endpoint {
             Ok(results) => results
                 .into_iter()
                 .zip(writes)
-                .map(|(result, (_, value, condition))| classify_put(result, *value, *condition))
+                .map(|(result, (_, value, condition))| {
+                    classify_put_result(result, *value, *condition)
+                })
                 .collect(),
             Err(error) => vec![Outcome::Failed(error.to_string()); writes.len()],
         }
@@ -108,7 +110,7 @@ impl Endpoint {
         value: Value,
         condition: Condition,
     ) -> Result<PutItem, String> {
-        self.version_registry.add(key, value, value.etag());
+        self.version_registry.register(key, value, value.etag());
         let buffer = self.client.buffer(value.bytes() as usize).await;
         let mut buffer = buffer.map_err(|error| error.to_string())?;
         value.pattern().copy_to(&mut buffer);
@@ -138,9 +140,9 @@ impl Endpoint {
         before_complete: impl FnOnce(),
     ) -> Outcome {
         let content = value.pattern().to_bytes();
-        let part_ends = [PART_BYTES.min(content.len()), content.len()];
+        let part_end_offsets = [PART_BYTES.min(content.len()), content.len()];
         self.version_registry
-            .add(key, value, value.multipart_etag(&part_ends));
+            .register(key, value, value.multipart_etag(&part_end_offsets));
         let upload_id = match self
             .client
             .create_upload(BUCKET, key, &Headers::default(), None)
@@ -150,9 +152,10 @@ impl Endpoint {
             Err(error) => return Outcome::Failed(format!("failed to create the upload: {error}")),
         };
         let mut parts = Vec::new();
-        for (part_number, (start, end)) in
-            (1..).zip([(0, part_ends[0]), (part_ends[0], part_ends[1])])
-        {
+        for (part_number, (start, end)) in (1..).zip([
+            (0, part_end_offsets[0]),
+            (part_end_offsets[0], part_end_offsets[1]),
+        ]) {
             match self
                 .put_part(
                     key,
@@ -230,15 +233,15 @@ impl Endpoint {
             ..GetOptions::default()
         };
         let (buffer, get_result) = self.client.get_object(BUCKET, key, buffer, &options).await;
-        let get_result = match get_result {
+        let response = match get_result {
             Ok(get_result) => get_result,
             Err(error) => return classify_read_error(&error),
         };
         let data = buffer
             .as_deref()
-            .and_then(|buffer| buffer.get(..get_result.bytes))
+            .and_then(|buffer| buffer.get(..response.bytes))
             .unwrap_or_default();
-        self.verify_data(key, range, (&get_result.object, get_result.range), data)
+        self.verify_returned_range(key, range, (&response.object, response.range), data)
     }
 
     /// Reads the items with one `get_many`, and returns an outcome for each. The outcome is `None`
@@ -261,7 +264,7 @@ impl Endpoint {
             .map(|(item, result)| match result {
                 Ok(fetched) => {
                     let data = buffer.get(fetched.span()).unwrap_or_default();
-                    Some(self.verify_data(
+                    Some(self.verify_returned_range(
                         &item.key,
                         item.range,
                         (&fetched.object, fetched.range),
@@ -274,15 +277,15 @@ impl Endpoint {
         outcomes.collect()
     }
 
-    fn verify_data(
+    fn verify_returned_range(
         &self,
         key: &str,
-        range: Range,
+        requested_range: Range,
         (object, returned_range): (&ObjectInfo, (u64, u64)),
         data: &[u8],
     ) -> Outcome {
-        let expected_range = |value: Value| match range {
-            Range::From(first, end) => (first, end.unwrap_or(u64::MAX).min(value.bytes())),
+        let expected_range = |value: Value| match requested_range {
+            Range::From(start, end) => (start, end.unwrap_or(u64::MAX).min(value.bytes())),
             _ => (0, value.bytes()),
         };
         self.identify_and_verify(key, object, |value| {
@@ -290,7 +293,7 @@ impl Endpoint {
                 || data.len() as u64 != returned_range.1 - returned_range.0
             {
                 return Err(format!(
-                    "the GET returned {} bytes for range {:?}, but {range:?} was requested",
+                    "the GET returned {} bytes for range {:?}, but {requested_range:?} was requested",
                     data.len(),
                     returned_range
                 ));
@@ -311,7 +314,7 @@ impl Endpoint {
             .head_object(BUCKET, key, &GetOptions::default())
             .await
         {
-            Ok(head_result) => self.identify_and_verify(key, &head_result.object, |_| Ok(())),
+            Ok(response) => self.identify_and_verify(key, &response.object, |_| Ok(())),
             Err(error) => classify_read_error(&error),
         }
     }
@@ -322,7 +325,9 @@ impl Endpoint {
         object: &ObjectInfo,
         verify_content: impl Fn(Value) -> Result<(), String>,
     ) -> Outcome {
-        let value = self.version_registry.find(key, object.etag, object.size);
+        let value = self
+            .version_registry
+            .identify_version(key, object.etag, object.size);
         match value.and_then(|value| verify_content(value).map(|()| value)) {
             Ok(value) => Outcome::Observed(Some(value)),
             Err(problem) => Outcome::Wrong(problem),
@@ -344,7 +349,7 @@ impl Endpoint {
                 key, size, etag, ..
             } => self
                 .version_registry
-                .find(&key, etag, size)
+                .identify_version(&key, etag, size)
                 .map(|value| (key, value)),
             Entry::CommonPrefix(prefix) => Err(format!(
                 "the listing unexpectedly contains the common prefix {prefix}"
@@ -357,7 +362,11 @@ impl Endpoint {
     }
 }
 
-fn classify_put(result: Result<Stored, Error>, value: Value, condition: Condition) -> Outcome {
+fn classify_put_result(
+    result: Result<Stored, Error>,
+    value: Value,
+    condition: Condition,
+) -> Outcome {
     match result {
         Ok(response) if response.etag.to_string() != value.etag() => Outcome::Wrong(format!(
             "the write was acknowledged with ETag {}, expected {}",

@@ -1,5 +1,5 @@
 //! Workload for objects that a lifecycle rule expires after one day, which the simulator shortens
-//! to `DAY`.
+//! to `LIFECYCLE_DAY`.
 
 use crate::cluster;
 use crate::load::endpoint::BUCKET;
@@ -13,24 +13,24 @@ use tenfour_metadata_client::api::ClusterCommand;
 use tokio::time::{sleep, timeout};
 
 /// Length of a lifecycle day in simulated clusters.
-pub const DAY: Duration = Duration::from_secs(1);
-pub const PREFIX: &str = "expiring/";
+pub const LIFECYCLE_DAY: Duration = Duration::from_secs(1);
+pub const EXPIRING_KEY_PREFIX: &str = "expiring/";
 /// Number of expiring keys.
 pub const KEY_COUNT: u32 = 6;
 /// Timeout of the `SetTime` command that `advance_days` sends to the metadata service. A lost
-/// command is harmless: another is sent after the next `DAY`.
+/// command is harmless: another is sent after the next `LIFECYCLE_DAY`.
 const SET_TIME_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Returns all expiring keys.
 pub fn keys() -> impl Iterator<Item = String> {
-    (0..KEY_COUNT).map(|number| format!("{PREFIX}{number}"))
+    (0..KEY_COUNT).map(|number| format!("{EXPIRING_KEY_PREFIX}{number}"))
 }
 
 /// Returns the keys to write today: even-numbered and odd-numbered keys on alternate days. Each key
 /// thus has a day without writes, during which its object becomes due to expire. When that day
 /// ends, the expiration races with new writes.
 pub fn todays_keys() -> Vec<String> {
-    let day = now_ms() / DAY.as_millis() as u64;
+    let day = now_ms() / LIFECYCLE_DAY.as_millis() as u64;
     keys().skip((day % 2) as usize).step_by(2).collect()
 }
 
@@ -41,10 +41,10 @@ fn now_ms() -> u64 {
     u64::try_from(now.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Updates the time stored in the cluster's metadata at the start of each `DAY`. The metadata
+/// Updates the time stored in the cluster's metadata at the start of each `LIFECYCLE_DAY`. The metadata
 /// leader updates that time only twice a minute, which is too seldom for days this short.
 pub async fn advance_days(metadata: Metadata) {
-    let day_ms = DAY.as_millis() as u64;
+    let day_ms = LIFECYCLE_DAY.as_millis() as u64;
     loop {
         sleep(Duration::from_millis(day_ms - now_ms() % day_ms)).await;
         let command_future = metadata.cluster_command(ClusterCommand::SetTime { now_ms: now_ms() });
@@ -54,23 +54,23 @@ pub async fn advance_days(metadata: Metadata) {
 
 /// Sets the lifecycle rule on the workload's bucket, through the gateway at `address`.
 pub async fn put_lifecycle_rule(address: &str) -> Result<()> {
-    let rules = format!(
-        "<LifecycleConfiguration><Rule><ID>chaos</ID><Status>Enabled</Status><Filter><Prefix>{PREFIX}</Prefix></Filter>\
+    let lifecycle_xml = format!(
+        "<LifecycleConfiguration><Rule><ID>chaos</ID><Status>Enabled</Status><Filter><Prefix>{EXPIRING_KEY_PREFIX}</Prefix></Filter>\
          <Expiration><Days>1</Days></Expiration></Rule></LifecycleConfiguration>"
     );
     let (access_key, secret_key) = cluster::ROOT_CREDENTIALS;
     let s3 = S3::new(address, "us-east-1", BUCKET, access_key, secret_key)?;
-    s3.ask("PUT", None, &[("lifecycle", "")], &[], rules)
+    s3.ask("PUT", None, &[("lifecycle", "")], &[], lifecycle_xml)
         .await?;
     Ok(())
 }
 
 /// Returns the expirations that may have happened, as history records with an unknown outcome. With
-/// correct gateway clocks, an object can expire no earlier than one `DAY` after it was stored. With
+/// correct gateway clocks, an object can expire no earlier than one `LIFECYCLE_DAY` after it was stored. With
 /// skewed clocks, it can expire at any time after it was stored.
 pub fn possible_expirations(history: &[Record], are_clocks_correct: bool) -> Vec<Record> {
     let min_age = if are_clocks_correct {
-        DAY
+        LIFECYCLE_DAY
     } else {
         Duration::ZERO
     };
@@ -79,7 +79,7 @@ pub fn possible_expirations(history: &[Record], are_clocks_correct: bool) -> Vec
         .unwrap_or(u64::MAX);
     let expiring_records = history
         .iter()
-        .filter(|record| record.key.starts_with(PREFIX));
+        .filter(|record| record.key.starts_with(EXPIRING_KEY_PREFIX));
     let mut writes_by_key: HashMap<&str, Vec<&Record>> = HashMap::new();
     for record in expiring_records
         .clone()

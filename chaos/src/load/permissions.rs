@@ -7,7 +7,7 @@
 use crate::load::endpoint::BUCKET;
 use crate::load::history::{Action, Outcome, Record};
 use crate::load::versioned::error_code;
-use crate::load::workload::Journal;
+use crate::load::workload::HistoryRecorder;
 use futures::future::join_all;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -26,7 +26,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Client id of the admin. The guest's clients, one per gateway, take the next ids.
 const ADMIN_CLIENT_ID: u16 = 3000;
 const GUEST_SECRET_KEY: &str = "a-guest-and-no-more";
-const BUNDLE_HEADERS: [(&str, &str); 2] = [
+const BUNDLE_REQUEST_HEADERS: [(&str, &str); 2] = [
     ("x-tigris-bundle-format", "tar"),
     ("x-tigris-bundle-on-error", "fail"),
 ];
@@ -35,7 +35,7 @@ const BUNDLE_HEADERS: [(&str, &str); 2] = [
 pub async fn run(
     metadata: Metadata,
     gateway_addresses: Vec<String>,
-    journal: Journal,
+    recorder: HistoryRecorder,
     seed: u64,
     deadline: Instant,
 ) {
@@ -44,22 +44,22 @@ pub async fn run(
     let guest_clients = (1..)
         .zip(&gateway_addresses)
         .map(|(gateway_number, address)| {
-            let random =
+            let rng =
                 StdRng::seed_from_u64(seed ^ u64::from(ADMIN_CLIENT_ID + gateway_number) << 40);
-            let guest_client = Guest {
+            let guest_client = GuestClient {
                 gateway_number,
-                address,
-                journal: &journal,
-                random,
+                gateway_address: address,
+                recorder: &recorder,
+                rng,
             };
             guest_client.run(&current_guest_number, deadline)
         });
-    let random = StdRng::seed_from_u64(seed ^ u64::from(ADMIN_CLIENT_ID) << 40);
-    let admin = Admin {
+    let rng = StdRng::seed_from_u64(seed ^ u64::from(ADMIN_CLIENT_ID) << 40);
+    let admin = AdminClient {
         metadata,
         gateway_addresses: &gateway_addresses,
-        journal: &journal,
-        random,
+        recorder: &recorder,
+        rng,
     };
     tokio::join!(
         admin.run(&current_guest_number, deadline),
@@ -72,14 +72,14 @@ fn guest_name(guest_number: u32) -> String {
 }
 
 /// The client that changes the guest's permissions.
-struct Admin<'a> {
+struct AdminClient<'a> {
     metadata: Metadata,
     gateway_addresses: &'a [String],
-    journal: &'a Journal,
-    random: StdRng,
+    recorder: &'a HistoryRecorder,
+    rng: StdRng,
 }
 
-impl Admin<'_> {
+impl AdminClient<'_> {
     async fn run(mut self, current_guest_number: &AtomicU32, deadline: Instant) {
         for guest_number in 1.. {
             let mut is_acknowledged = self.set_guest_enabled(guest_number, true).await
@@ -87,22 +87,22 @@ impl Admin<'_> {
             if is_acknowledged {
                 current_guest_number.store(guest_number, Ordering::Relaxed);
             }
-            let mut is_allowed = true;
+            let mut is_enabled = true;
             while is_acknowledged && Instant::now() < deadline {
-                self.pause().await;
-                is_allowed = !is_allowed;
-                is_acknowledged = self.set_guest_enabled(guest_number, is_allowed).await;
+                self.pause_between_changes().await;
+                is_enabled = !is_enabled;
+                is_acknowledged = self.set_guest_enabled(guest_number, is_enabled).await;
             }
-            self.pause().await;
+            self.pause_between_changes().await;
             if Instant::now() >= deadline {
                 return;
             }
         }
     }
 
-    async fn pause(&mut self) {
+    async fn pause_between_changes(&mut self) {
         sleep(Duration::from_millis(
-            self.random.random_range(CHANGE_INTERVAL_RANGE_MS),
+            self.rng.random_range(CHANGE_INTERVAL_RANGE_MS),
         ))
         .await;
     }
@@ -134,13 +134,13 @@ impl Admin<'_> {
     }
 
     /// Enables or disables the guest. Returns whether the change was acknowledged.
-    async fn set_guest_enabled(&mut self, guest_number: u32, is_allowed: bool) -> bool {
-        let (access_key, start_us) = (guest_name(guest_number), self.journal.now_us());
+    async fn set_guest_enabled(&mut self, guest_number: u32, is_enabled: bool) -> bool {
+        let (access_key, start_us) = (guest_name(guest_number), self.recorder.now_us());
         let user = User {
             access_key: access_key.clone(),
             secret_key: GUEST_SECRET_KEY.to_owned(),
             display_name: access_key.clone(),
-            enabled: is_allowed,
+            enabled: is_enabled,
             root: false,
         };
         let outcome = match self
@@ -153,17 +153,17 @@ impl Admin<'_> {
             Err(error) => Outcome::Unknown(error.to_string()),
         };
         let is_acknowledged = outcome == Outcome::Done;
-        self.journal.add(Record {
+        self.recorder.add(Record {
             client: ADMIN_CLIENT_ID,
             endpoint: "metadata".to_owned(),
             key: access_key,
-            action: if is_allowed {
+            action: if is_enabled {
                 Action::Allow
             } else {
                 Action::Forbid
             },
             start_us,
-            end_us: self.journal.now_us(),
+            end_us: self.recorder.now_us(),
             outcome,
         });
         is_acknowledged
@@ -171,32 +171,32 @@ impl Admin<'_> {
 }
 
 /// The guest's client for one gateway.
-struct Guest<'a> {
+struct GuestClient<'a> {
     gateway_number: u16,
-    address: &'a str,
-    journal: &'a Journal,
-    random: StdRng,
+    gateway_address: &'a str,
+    recorder: &'a HistoryRecorder,
+    rng: StdRng,
 }
 
-impl Guest<'_> {
+impl GuestClient<'_> {
     async fn run(mut self, current_guest_number: &AtomicU32, deadline: Instant) {
         while Instant::now() < deadline {
             sleep(Duration::from_millis(
-                self.random.random_range(REQUEST_PAUSE_RANGE_MS),
+                self.rng.random_range(REQUEST_PAUSE_RANGE_MS),
             ))
             .await;
             let guest_number = current_guest_number.load(Ordering::Relaxed);
             if guest_number > 0 {
-                let use_bundle_request = self.random.random_ratio(1, 3);
-                self.try_read(guest_name(guest_number), use_bundle_request)
+                let use_multi_object_get = self.rng.random_ratio(1, 3);
+                self.attempt_and_record_read(guest_name(guest_number), use_multi_object_get)
                     .await;
             }
         }
     }
 
-    async fn try_read(&self, guest_name: String, use_bundle_request: bool) {
+    async fn attempt_and_record_read(&self, guest_name: String, use_multi_object_get: bool) {
         let Ok(s3) = S3::new(
-            self.address,
+            self.gateway_address,
             "us-east-1",
             &format!("{BUCKET}-{guest_name}"),
             &guest_name,
@@ -204,10 +204,16 @@ impl Guest<'_> {
         ) else {
             return;
         };
-        let start_us = self.journal.now_us();
-        let request = if use_bundle_request {
+        let start_us = self.recorder.now_us();
+        let request = if use_multi_object_get {
             let body = r#"{"keys": ["nothing"]}"#.to_owned();
-            s3.ask("POST", None, &[("bundle", "")], &BUNDLE_HEADERS, body)
+            s3.ask(
+                "POST",
+                None,
+                &[("bundle", "")],
+                &BUNDLE_REQUEST_HEADERS,
+                body,
+            )
         } else {
             s3.ask("GET", Some("nothing"), &[], &[], String::new())
         };
@@ -216,13 +222,13 @@ impl Guest<'_> {
             Ok(Err(error)) => classify_error(&error),
             Err(_) => Outcome::Failed("the guest's read timed out".to_owned()),
         };
-        self.journal.add(Record {
+        self.recorder.add(Record {
             client: ADMIN_CLIENT_ID + self.gateway_number,
             endpoint: format!("gateway-{}", self.gateway_number),
             key: guest_name,
             action: Action::Use,
             start_us,
-            end_us: self.journal.now_us(),
+            end_us: self.recorder.now_us(),
             outcome,
         });
     }

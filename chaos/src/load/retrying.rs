@@ -2,7 +2,7 @@
 //! eventually succeeded, and how long it took.
 
 use crate::load::history::Outcome;
-use crate::load::workload::Worker;
+use crate::load::workload::WorkloadClient;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
@@ -15,37 +15,37 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 #[derive(Clone, Debug, Default)]
 pub struct ClientStats {
     /// Number of requests, excluding retries.
-    pub requests: u64,
+    pub request_count: u64,
     pub retry_count: u64,
     /// Longest latency of a request, including its retries.
     pub max_latency: Duration,
     /// One message for each request that still failed after `RETRY_TIMEOUT`.
-    pub failures: Vec<String>,
+    pub failure_messages: Vec<String>,
 }
 
 impl ClientStats {
     pub fn merge(mut self, other: Self) -> Self {
-        self.requests += other.requests;
+        self.request_count += other.request_count;
         self.retry_count += other.retry_count;
         self.max_latency = self.max_latency.max(other.max_latency);
-        self.failures.extend(other.failures);
+        self.failure_messages.extend(other.failure_messages);
         self
     }
 }
 
 /// Issues requests until `stop_signal` is set.
-pub async fn run(mut worker: Worker, stop_signal: watch::Receiver<bool>) -> ClientStats {
+pub async fn run(mut worker: WorkloadClient, stop_signal: watch::Receiver<bool>) -> ClientStats {
     let mut stats = ClientStats::default();
     while !*stop_signal.borrow() {
         let (key, mut action) = worker.next_request();
         let started_at = Instant::now();
         while let Outcome::Failed(reason) | Outcome::Unknown(reason) =
-            worker.perform(&key, action.clone()).await
+            worker.perform_and_record(&key, action.clone()).await
         {
             if started_at.elapsed() >= RETRY_TIMEOUT {
                 let (kind, endpoint) = (action.kind(), &worker.endpoint.name);
                 stats
-                    .failures
+                    .failure_messages
                     .push(format!("{kind} {key} via endpoint {endpoint}: {reason}"));
                 break;
             }
@@ -53,7 +53,7 @@ pub async fn run(mut worker: Worker, stop_signal: watch::Receiver<bool>) -> Clie
             action = worker.retry_action(action);
             sleep(RETRY_DELAY).await;
         }
-        stats.requests += 1;
+        stats.request_count += 1;
         stats.max_latency = stats.max_latency.max(started_at.elapsed());
         worker.pause().await;
     }
@@ -67,23 +67,23 @@ mod tests {
     #[test]
     fn merge_keeps_max_latency_and_all_failures() {
         let first_stats = ClientStats {
-            requests: 3,
+            request_count: 3,
             retry_count: 1,
             max_latency: Duration::from_secs(2),
-            failures: vec!["a".to_owned()],
+            failure_messages: vec!["a".to_owned()],
         };
         let second_stats = ClientStats {
-            requests: 4,
+            request_count: 4,
             max_latency: Duration::from_secs(1),
             ..ClientStats::default()
         };
         let merged_stats = first_stats.merge(second_stats);
         assert_eq!(
             (
-                merged_stats.requests,
+                merged_stats.request_count,
                 merged_stats.retry_count,
                 merged_stats.max_latency.as_secs(),
-                merged_stats.failures.len()
+                merged_stats.failure_messages.len()
             ),
             (7, 1, 2, 1)
         );

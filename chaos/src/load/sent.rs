@@ -21,7 +21,7 @@ struct RegistryState {
 
 impl VersionRegistry {
     /// Registers a version. Must be called before the version is sent.
-    pub fn add(&self, key: &str, value: Value, etag: String) {
+    pub fn register(&self, key: &str, value: Value, etag: String) {
         let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         state
             .key_and_value_by_etag
@@ -78,7 +78,7 @@ impl VersionRegistry {
 
     /// Returns the value that was written to `key` with this ETag and size, or a description of the
     /// mismatch.
-    pub fn find(&self, key: &str, etag: ETag, size: u64) -> Result<Value, String> {
+    pub fn identify_version(&self, key: &str, etag: ETag, size: u64) -> Result<Value, String> {
         let state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         match state.key_and_value_by_etag.get(&etag.to_string()) {
             Some((stored_key, value)) if stored_key == key && value.bytes() == size => Ok(*value),

@@ -9,7 +9,7 @@ use crate::cluster::ROOT_CREDENTIALS;
 use crate::load::endpoint::BUCKET;
 use crate::load::history::{Action, Outcome, Record, SHARED_PREFIXES, VisitorOperation};
 use crate::load::versioned::error_code;
-use crate::load::workload::Journal;
+use crate::load::workload::HistoryRecorder;
 use futures::future::join_all;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -34,7 +34,7 @@ const VISITOR_CREDENTIALS: (&str, &str) = ("visitor", "a-visitor-and-no-more");
 pub async fn run(
     metadata: Metadata,
     gateway_addresses: Vec<String>,
-    journal: Journal,
+    recorder: HistoryRecorder,
     seed: u64,
     deadline: Instant,
 ) {
@@ -46,18 +46,18 @@ pub async fn run(
     let visitor_clients = (1..)
         .zip(&gateway_addresses)
         .map(|(gateway_number, address)| {
-            let visitor = Visitor {
+            let visitor = VisitorClient {
                 gateway_number,
-                address,
-                journal: &journal,
-                random: rng_for_client(gateway_number),
+                gateway_address: address,
+                recorder: &recorder,
+                rng: rng_for_client(gateway_number),
             };
             visitor.run(&current_bucket_number, deadline)
         });
-    let admin = Admin {
+    let admin = AdminClient {
         metadata,
         gateway_addresses: &gateway_addresses,
-        journal: &journal,
+        journal: &recorder,
         random: rng_for_client(0),
     };
     tokio::join!(
@@ -98,9 +98,9 @@ pub fn build_policy(
     allowed_operations: &[VisitorOperation],
     use_deny_statements: bool,
 ) -> Option<String> {
-    let build_statement = |effect: &str, (action, resource): (&str, &str)| {
+    let build_statement = |effect: &str, (s3_action, resource): (&str, &str)| {
         format!(
-            r#"{{"Effect":"{effect}","Principal":{{"AWS":"arn:aws:iam::000000000000:user/{}"}},"Action":"{action}","Resource":"arn:aws:s3:::{bucket}/{resource}*"}}"#,
+            r#"{{"Effect":"{effect}","Principal":{{"AWS":"arn:aws:iam::000000000000:user/{}"}},"Action":"{s3_action}","Resource":"arn:aws:s3:::{bucket}/{resource}*"}}"#,
             VISITOR_CREDENTIALS.0
         )
     };
@@ -134,53 +134,53 @@ pub fn build_policy(
 }
 
 /// The client that changes the bucket policy.
-struct Admin<'a> {
+struct AdminClient<'a> {
     metadata: Metadata,
     gateway_addresses: &'a [String],
-    journal: &'a Journal,
+    journal: &'a HistoryRecorder,
     random: StdRng,
 }
 
-impl Admin<'_> {
+impl AdminClient<'_> {
     async fn run(mut self, current_bucket_number: &AtomicU32, deadline: Instant) {
-        while !self.add_visitor().await {
-            self.pause().await;
+        while !self.create_visitor_user().await {
+            self.pause_between_changes().await;
             if Instant::now() >= deadline {
                 return;
             }
         }
         for bucket_number in 1.. {
-            let mut is_acknowledged =
-                self.create_bucket(bucket_number).await && self.change_policy(bucket_number).await;
+            let mut is_acknowledged = self.create_bucket_with_objects(bucket_number).await
+                && self.change_policy(bucket_number).await;
             if is_acknowledged {
                 current_bucket_number.store(bucket_number, Ordering::Relaxed);
             }
             while is_acknowledged && Instant::now() < deadline {
-                self.pause().await;
+                self.pause_between_changes().await;
                 is_acknowledged = self.change_policy(bucket_number).await;
             }
-            self.pause().await;
+            self.pause_between_changes().await;
             if Instant::now() >= deadline {
                 return;
             }
         }
     }
 
-    async fn pause(&mut self) {
+    async fn pause_between_changes(&mut self) {
         sleep(Duration::from_millis(
             self.random.random_range(POLICY_CHANGE_INTERVAL_RANGE_MS),
         ))
         .await;
     }
 
-    fn random_gateway(&mut self) -> &str {
+    fn random_gateway_address(&mut self) -> &str {
         let index = self.random.random_range(0..self.gateway_addresses.len());
         self.gateway_addresses.get(index).map_or("", String::as_str)
     }
 
     /// Creates the visitor, a user with no bucket or policy of its own. Idempotent. Returns whether
     /// the command succeeded.
-    async fn add_visitor(&self) -> bool {
+    async fn create_visitor_user(&self) -> bool {
         let user = User {
             access_key: VISITOR_CREDENTIALS.0.to_owned(),
             secret_key: VISITOR_CREDENTIALS.1.to_owned(),
@@ -201,8 +201,12 @@ impl Admin<'_> {
     ///
     /// The objects must exist: for a missing key, S3 returns `AccessDenied` to a user without list
     /// permission, even if the policy allows the GET.
-    async fn create_bucket(&mut self, bucket_number: u32) -> bool {
-        let Some(s3) = s3_client(self.random_gateway(), bucket_number, ROOT_CREDENTIALS) else {
+    async fn create_bucket_with_objects(&mut self, bucket_number: u32) -> bool {
+        let Some(s3) = s3_client(
+            self.random_gateway_address(),
+            bucket_number,
+            ROOT_CREDENTIALS,
+        ) else {
             return false;
         };
         let create_and_fill = async {
@@ -226,7 +230,11 @@ impl Admin<'_> {
             &allowed_operations,
             self.random.random_bool(0.3),
         );
-        let Some(s3) = s3_client(self.random_gateway(), bucket_number, ROOT_CREDENTIALS) else {
+        let Some(s3) = s3_client(
+            self.random_gateway_address(),
+            bucket_number,
+            ROOT_CREDENTIALS,
+        ) else {
             return false;
         };
         let method = if policy_text.is_some() {
@@ -262,24 +270,24 @@ impl Admin<'_> {
 }
 
 /// The visitor's client for one gateway.
-struct Visitor<'a> {
+struct VisitorClient<'a> {
     gateway_number: u16,
-    address: &'a str,
-    journal: &'a Journal,
-    random: StdRng,
+    gateway_address: &'a str,
+    recorder: &'a HistoryRecorder,
+    rng: StdRng,
 }
 
-impl Visitor<'_> {
+impl VisitorClient<'_> {
     async fn run(mut self, current_bucket_number: &AtomicU32, deadline: Instant) {
         while Instant::now() < deadline {
             sleep(Duration::from_millis(
-                self.random.random_range(REQUEST_PAUSE_RANGE_MS),
+                self.rng.random_range(REQUEST_PAUSE_RANGE_MS),
             ))
             .await;
             let operation =
-                VisitorOperation::ALL[self.random.random_range(0..VisitorOperation::ALL.len())];
+                VisitorOperation::ALL[self.rng.random_range(0..VisitorOperation::ALL.len())];
             let bucket_number = current_bucket_number.load(Ordering::Relaxed);
-            if let Some(s3) = s3_client(self.address, bucket_number, VISITOR_CREDENTIALS)
+            if let Some(s3) = s3_client(self.gateway_address, bucket_number, VISITOR_CREDENTIALS)
                 .filter(|_| bucket_number > 0)
             {
                 self.attempt_operation(&s3, operation).await;
@@ -292,7 +300,7 @@ impl Visitor<'_> {
             VisitorOperation::Read(prefix) => ("GET", object_key(prefix)),
             VisitorOperation::Write(prefix) => ("PUT", object_key(prefix)),
         };
-        let start_us = self.journal.now_us();
+        let start_us = self.recorder.now_us();
         let outcome = match timeout(
             REQUEST_TIMEOUT,
             s3.ask(method, Some(&key), &[], &[], String::new()),
@@ -303,13 +311,13 @@ impl Visitor<'_> {
             Ok(Err(error)) => classify_error(&error),
             Err(_) => Outcome::Failed("the visitor's request timed out".to_owned()),
         };
-        self.journal.add(Record {
+        self.recorder.add(Record {
             client: ADMIN_CLIENT_ID + self.gateway_number,
             endpoint: format!("gateway-{}", self.gateway_number),
             key: s3.bucket().to_owned(),
             action: Action::Visit(operation),
             start_us,
-            end_us: self.journal.now_us(),
+            end_us: self.recorder.now_us(),
             outcome,
         });
     }
@@ -362,7 +370,7 @@ mod tests {
                     context: &Context::default(),
                 };
                 let policies = ApplicablePolicies {
-                    resource: policy.as_ref(),
+                    resource_policy: policy.as_ref(),
                     ..ApplicablePolicies::default()
                 };
                 assert_eq!(

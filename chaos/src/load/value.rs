@@ -27,9 +27,9 @@ pub struct Value(pub u64);
 impl Value {
     /// Creates the value with this client id and sequence number. `object_bytes` is clamped to the
     /// range from [`OBJECT_BYTES_MIN`] to just under 16 MiB.
-    pub fn new(client_id: u16, sequence: u32, object_bytes: u64) -> Self {
+    pub fn new(client_id: u16, sequence_number: u32, object_bytes: u64) -> Self {
         let client_bits = u64::from(client_id) << (LENGTH_BITS + SEQUENCE_BITS);
-        let sequence_bits = (u64::from(sequence) % (1 << SEQUENCE_BITS)) << LENGTH_BITS;
+        let sequence_bits = (u64::from(sequence_number) % (1 << SEQUENCE_BITS)) << LENGTH_BITS;
         Self(
             client_bits
                 | sequence_bits
@@ -39,8 +39,8 @@ impl Value {
 
     /// Creates the delete marker with this client id and sequence number. A marker is a value of
     /// length zero.
-    pub fn marker(client_id: u16, sequence: u32) -> Self {
-        let value = Self::new(client_id, sequence, OBJECT_BYTES_MIN);
+    pub fn delete_marker(client_id: u16, sequence_number: u32) -> Self {
+        let value = Self::new(client_id, sequence_number, OBJECT_BYTES_MIN);
         Self(value.0 - OBJECT_BYTES_MIN)
     }
 
@@ -59,7 +59,7 @@ impl Value {
 
     /// Returns the ETag of a single-part upload, without quotes.
     pub fn etag(self) -> String {
-        hex(&Md5::digest(self.pattern().to_bytes()))
+        to_hex(&Md5::digest(self.pattern().to_bytes()))
     }
 
     /// Returns the `Content-MD5` header for this value's content.
@@ -67,19 +67,23 @@ impl Value {
         BASE64_STANDARD.encode(Md5::digest(self.pattern().to_bytes()))
     }
 
-    /// Returns the ETag of a multipart upload whose parts end at the offsets `part_ends`.
-    pub fn multipart_etag(self, part_ends: &[usize]) -> String {
+    /// Returns the ETag of a multipart upload whose parts end at the offsets `part_end_offsets`.
+    pub fn multipart_etag(self, part_end_offsets: &[usize]) -> String {
         let content = self.pattern().to_bytes();
-        let part_starts = std::iter::once(0).chain(part_ends.iter().copied());
+        let part_starts = std::iter::once(0).chain(part_end_offsets.iter().copied());
         let parts = part_starts
-            .zip(part_ends)
+            .zip(part_end_offsets)
             .map(|(start, end)| content.get(start..*end).unwrap_or_default());
         let digests: Vec<u8> = parts.flat_map(Md5::digest).collect();
-        format!("{}-{}", hex(&Md5::digest(&digests)), part_ends.len())
+        format!(
+            "{}-{}",
+            to_hex(&Md5::digest(&digests)),
+            part_end_offsets.len()
+        )
     }
 }
 
-fn hex(bytes: &[u8]) -> String {
+fn to_hex(bytes: &[u8]) -> String {
     bytes.iter().fold(String::new(), |mut text, byte| {
         let _ = write!(text, "{byte:02x}");
         text
@@ -100,10 +104,10 @@ mod tests {
         let larger_value = Value::new(1, 1, 5000);
         assert_eq!(
             larger_value.etag(),
-            hex(&Md5::digest(larger_value.pattern().to_bytes()))
+            to_hex(&Md5::digest(larger_value.pattern().to_bytes()))
         );
         assert!(larger_value.multipart_etag(&[2500, 5000]).ends_with("-2"));
-        let marker = Value::marker(3, 9);
-        assert!(marker.is_marker() && !value.is_marker() && marker != Value::marker(3, 10));
+        let marker = Value::delete_marker(3, 9);
+        assert!(marker.is_marker() && !value.is_marker() && marker != Value::delete_marker(3, 10));
     }
 }

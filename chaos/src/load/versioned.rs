@@ -51,23 +51,23 @@ pub fn keys() -> Vec<String> {
 }
 
 /// Whether a key in the history belongs to the versioned bucket.
-pub fn is_versioned(key: &str) -> bool {
+pub fn is_versioned_key(key: &str) -> bool {
     key.starts_with("version/") || lock_for_key(key).is_some()
 }
 
 /// A client of the versioned bucket.
 #[derive(Clone)]
-pub struct VersionedBucket {
+pub struct VersionedBucketClient {
     s3: S3,
-    registry: VersionRegistry,
+    version_registry: VersionRegistry,
 }
 
-impl VersionedBucket {
+impl VersionedBucketClient {
     /// Returns `None` if `address` is not an HTTP address.
     pub fn new(address: &str, version_registry: VersionRegistry) -> Option<Self> {
         Some(Self {
             s3: new_client(address).ok()?,
-            registry: version_registry,
+            version_registry,
         })
     }
 
@@ -104,7 +104,7 @@ impl VersionedBucket {
     /// Stores a value as a new version, with the object lock configured for its key.
     pub async fn put(&self, key: &str, value: Value, condition: Condition) -> Outcome {
         let etag = value.etag();
-        self.registry.add(key, value, etag.clone());
+        self.version_registry.register(key, value, etag.clone());
         let lock_headers: &[(&str, &str)] = match lock_for_key(key) {
             None => &[],
             Some(ObjectLockKind::LegalHold) => &[("x-amz-object-lock-legal-hold", "ON")],
@@ -119,7 +119,7 @@ impl VersionedBucket {
         };
         let expected_etag = match condition {
             Condition::Is(expected_value) => self
-                .registry
+                .version_registry
                 .etag(expected_value)
                 .map(|etag| format!("\"{etag}\"")),
             _ => None,
@@ -145,28 +145,28 @@ impl VersionedBucket {
                     response.header("etag")
                 ))
             }
-            Ok(response) => self.record_version(key, value, &response),
+            Ok(response) => self.record_returned_version_id(key, value, &response),
             Err(error) => classify_write_error(&error, condition != Condition::None),
         }
     }
 
     /// Deletes the object, which adds a delete marker.
-    pub async fn put_delete_marker(&self, key: &str, marker: Value) -> Outcome {
+    pub async fn put_delete_marker(&self, key: &str, delete_marker: Value) -> Outcome {
         match self.s3.ask("DELETE", Some(key), &[], &[], no_body()).await {
             Ok(response) if response.header("x-amz-delete-marker") != Some("true") => {
                 Outcome::Wrong("the DELETE did not create a delete marker".to_owned())
             }
-            Ok(response) => self.record_version(key, marker, &response),
+            Ok(response) => self.record_returned_version_id(key, delete_marker, &response),
             Err(error) => classify_write_error(&error, false),
         }
     }
 
     /// Records the version id reported in a write's response. The outcome is `Wrong` if the id is
     /// missing or conflicts with an earlier one.
-    fn record_version(&self, key: &str, version: Value, response: &Answer) -> Outcome {
+    fn record_returned_version_id(&self, key: &str, version: Value, response: &Answer) -> Outcome {
         match response
             .header(VERSION_ID_HEADER)
-            .map(|id| self.registry.record_version_id(key, version, id))
+            .map(|id| self.version_registry.record_version_id(key, version, id))
         {
             Some(Ok(())) => Outcome::Done,
             Some(Err(problem)) => Outcome::Wrong(problem),
@@ -177,15 +177,15 @@ impl VersionedBucket {
     /// Reads the current object or the given version. A 405 response to a read of a delete marker
     /// counts as observing that marker.
     pub async fn get(&self, key: &str, version: Option<Value>) -> Outcome {
-        self.read("GET", key, version).await
+        self.read_and_verify("GET", key, version).await
     }
 
     /// Reads the ETag and size of the current object or the given version.
     pub async fn head(&self, key: &str, version: Option<Value>) -> Outcome {
-        self.read("HEAD", key, version).await
+        self.read_and_verify("HEAD", key, version).await
     }
 
-    async fn read(&self, method: &str, key: &str, version: Option<Value>) -> Outcome {
+    async fn read_and_verify(&self, method: &str, key: &str, version: Option<Value>) -> Outcome {
         let requested_version_id = match version.map(|version| self.version_id_for(key, version)) {
             Some(None) => {
                 return Outcome::Failed(
@@ -213,8 +213,8 @@ impl VersionedBucket {
         let Some(version_id) = response.header(VERSION_ID_HEADER) else {
             return Outcome::Wrong("the read's response has no version id".to_owned());
         };
-        let observed_version = self.registry.find(key, etag, size).and_then(|observed_version| {
-            self.registry.record_version_id(key, observed_version, version_id)?;
+        let observed_version = self.version_registry.identify_version(key, etag, size).and_then(|observed_version| {
+            self.version_registry.record_version_id(key, observed_version, version_id)?;
             let is_intact = observed_version.bytes() == response.body.len() as u64
                 && observed_version.pattern().matches(0, &response.body);
             if method == "GET" && !is_intact {
@@ -236,7 +236,7 @@ impl VersionedBucket {
     }
 
     fn version_id_for(&self, key: &str, version: Value) -> Option<String> {
-        self.registry
+        self.version_registry
             .version_ids(key)
             .into_iter()
             .find(|(known_version, _)| *known_version == version)
@@ -322,23 +322,26 @@ impl VersionedBucket {
                     .map(|entry| (entry, true)),
             )
         });
-        let parse_version = |(entry, is_marker)| {
+        let parse_version = |(entry, is_delete_marker)| {
             let version_id =
                 xml_text(entry, "VersionId").ok_or("a version listing entry has no VersionId")?;
-            let (key, version) = if is_marker {
+            let (key, version) = if is_delete_marker {
                 let key = xml_text(entry, "Key").ok_or("a listed delete marker has no Key")?;
-                let known_marker = self
-                    .registry
+                let known_delete_marker = self
+                    .version_registry
                     .version_ids(key)
                     .into_iter()
                     .find(|(_, candidate_id)| candidate_id == version_id);
                 (
                     key,
-                    known_marker.map(|(marker, _)| marker).unwrap_or_default(),
+                    known_delete_marker
+                        .map(|(marker, _)| marker)
+                        .unwrap_or_default(),
                 )
             } else {
                 let (key, version) = self.parse_entry(entry)?;
-                self.registry.record_version_id(key, version, version_id)?;
+                self.version_registry
+                    .record_version_id(key, version, version_id)?;
                 (key, version)
             };
             let is_latest = xml_text(entry, "IsLatest") == Some("true");
@@ -362,7 +365,10 @@ impl VersionedBucket {
         let (Some(etag), Some(size)) = (etag.as_deref().and_then(parse_etag), size) else {
             return Err(format!("the listing entry for {key} has no ETag or Size"));
         };
-        Ok((key, self.registry.find(key, etag, size)?))
+        Ok((
+            key,
+            self.version_registry.identify_version(key, etag, size)?,
+        ))
     }
 
     /// Fetches all pages of a listing. Each pair in `pagination_params` is (XML element, query
@@ -412,14 +418,15 @@ fn no_body() -> String {
 }
 
 /// Returns the text of the first element with this name. The workload's keys need no unescaping.
-fn xml_text<'a>(xml: &'a str, name: &str) -> Option<&'a str> {
-    let (_, rest) = xml.split_once(&format!("<{name}>"))?;
-    rest.split_once(&format!("</{name}>")).map(|(text, _)| text)
+fn xml_text<'a>(xml: &'a str, element_name: &str) -> Option<&'a str> {
+    let (_, rest) = xml.split_once(&format!("<{element_name}>"))?;
+    rest.split_once(&format!("</{element_name}>"))
+        .map(|(text, _)| text)
 }
 
 /// Returns the content of every element with this name.
-fn xml_elements<'a>(xml: &'a str, name: &str) -> Vec<&'a str> {
-    let (start_tag, end_tag) = (format!("<{name}>"), format!("</{name}>"));
+fn xml_elements<'a>(xml: &'a str, element_name: &str) -> Vec<&'a str> {
+    let (start_tag, end_tag) = (format!("<{element_name}>"), format!("</{element_name}>"));
     xml.split(&start_tag)
         .skip(1)
         .filter_map(|rest| rest.split_once(&end_tag).map(|(element, _)| element))

@@ -8,7 +8,9 @@ use crate::load::endpoint::{Endpoint, OBJECT_BYTES_MAX, PART_BYTES};
 use crate::load::expiry;
 use crate::load::history::{Action, Condition, Outcome, Record};
 use crate::load::value::{OBJECT_BYTES_MIN, Value};
-use crate::load::versioned::{LOCKED_KEYS, UNLOCKED_KEY_COUNT, VersionedBucket, is_versioned};
+use crate::load::versioned::{
+    LOCKED_KEYS, UNLOCKED_KEY_COUNT, VersionedBucketClient, is_versioned_key,
+};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use std::collections::HashMap;
@@ -39,24 +41,24 @@ const OPERATION_PAUSE_RANGE_MS: std::ops::Range<u64> = 5..60;
 /// Records the operations of all clients in one shared history, and provides the clock for their
 /// timestamps.
 #[derive(Clone)]
-pub struct Journal {
-    start: Instant,
+pub struct HistoryRecorder {
+    created_at: Instant,
     records: Arc<Mutex<Vec<Record>>>,
 }
 
-impl Default for Journal {
+impl Default for HistoryRecorder {
     fn default() -> Self {
         Self {
-            start: Instant::now(),
+            created_at: Instant::now(),
             records: Arc::default(),
         }
     }
 }
 
-impl Journal {
+impl HistoryRecorder {
     /// Returns the microseconds since this recorder was created.
     pub fn now_us(&self) -> u64 {
-        u64::try_from(self.start.elapsed().as_micros()).unwrap_or(u64::MAX)
+        u64::try_from(self.created_at.elapsed().as_micros()).unwrap_or(u64::MAX)
     }
 
     /// Returns a copy of all records so far.
@@ -85,28 +87,28 @@ pub fn keys() -> Vec<String> {
 }
 
 /// A client that runs random operations against one gateway, and records them in the history.
-pub struct Worker {
+pub struct WorkloadClient {
     /// Client id, which is embedded in every value that this client writes.
     pub client_id: u16,
     pub endpoint: Endpoint,
-    pub journal: Journal,
+    pub recorder: HistoryRecorder,
     batch_endpoint: Endpoint,
-    random: StdRng,
-    sequence: u32,
+    rng: StdRng,
+    last_sequence_number: u32,
     last_seen_values: HashMap<String, Value>,
     object_bytes_max: u64,
 }
 
-impl Worker {
-    pub fn new(client_id: u16, endpoint: Endpoint, journal: Journal, seed: u64) -> Self {
-        let random = StdRng::seed_from_u64(seed ^ (u64::from(client_id) + 1) << 40);
+impl WorkloadClient {
+    pub fn new(client_id: u16, endpoint: Endpoint, recorder: HistoryRecorder, seed: u64) -> Self {
+        let rng = StdRng::seed_from_u64(seed ^ (u64::from(client_id) + 1) << 40);
         Self {
             client_id,
             batch_endpoint: endpoint.clone(),
             endpoint,
-            journal,
-            random,
-            sequence: 0,
+            recorder,
+            rng,
+            last_sequence_number: 0,
             last_seen_values: HashMap::new(),
             object_bytes_max: OBJECT_BYTES_MAX,
         }
@@ -128,12 +130,12 @@ impl Worker {
     /// Runs random operations until `deadline`.
     pub async fn run(mut self, deadline: Instant) {
         while Instant::now() < deadline {
-            match self.random.random_range(0..20) {
+            match self.rng.random_range(0..20) {
                 0 => self.perform_put_batch().await,
                 1 | 2 => self.perform_get_batch().await,
                 _ => {
                     let (key, action) = self.next_request();
-                    self.perform(&key, action).await;
+                    self.perform_and_record(&key, action).await;
                 }
             }
             self.pause().await;
@@ -143,7 +145,7 @@ impl Worker {
     /// Chooses the next key and action.
     pub(super) fn next_request(&mut self) -> (String, Action) {
         let is_versioned_request =
-            self.endpoint.versioned_bucket.is_some() && self.random.random_ratio(1, 3);
+            self.endpoint.versioned_bucket.is_some() && self.rng.random_ratio(1, 3);
         if is_versioned_request {
             self.choose_versioned_request()
         } else {
@@ -164,7 +166,7 @@ impl Worker {
                 condition,
                 parts,
             },
-            Action::Mark(_) => Action::Mark(self.next_marker()),
+            Action::Mark(_) => Action::Mark(self.next_delete_marker()),
             action => action,
         }
     }
@@ -172,26 +174,26 @@ impl Worker {
     /// Sleeps for a random time between operations.
     pub(super) async fn pause(&mut self) {
         sleep(Duration::from_millis(
-            self.random.random_range(OPERATION_PAUSE_RANGE_MS),
+            self.rng.random_range(OPERATION_PAUSE_RANGE_MS),
         ))
         .await;
     }
 
     fn choose_unversioned_request(&mut self) -> (String, Action) {
-        if self.endpoint.versioned_bucket.is_some() && self.random.random_ratio(1, 6) {
+        if self.endpoint.versioned_bucket.is_some() && self.rng.random_ratio(1, 6) {
             return self.choose_expiring_request();
         }
-        let key = match self.random.random_range(0..20) {
+        let key = match self.rng.random_range(0..20) {
             0..2 => return self.choose_write_once_request(),
-            2..15 => format!("hot/{}", self.random.random_range(0..HOT_KEY_COUNT)),
-            _ => format!("cold/{}", self.random.random_range(0..COLD_KEY_COUNT)),
+            2..15 => format!("hot/{}", self.rng.random_range(0..HOT_KEY_COUNT)),
+            _ => format!("cold/{}", self.rng.random_range(0..COLD_KEY_COUNT)),
         };
         let put_action = |value, condition| Action::Put {
             value,
             condition,
             parts: false,
         };
-        let action = match self.random.random_range(0..100) {
+        let action = match self.rng.random_range(0..100) {
             0..24 => Action::Get,
             24..34 => Action::GetRange,
             34..42 => Action::Head,
@@ -211,7 +213,7 @@ impl Worker {
             }
             _ => {
                 let object_bytes = self
-                    .random
+                    .rng
                     .random_range(PART_BYTES as u64 + 1..self.object_bytes_max);
                 Action::Put {
                     value: self.next_value(object_bytes),
@@ -224,13 +226,13 @@ impl Worker {
     }
 
     fn choose_expiring_request(&mut self) -> (String, Action) {
-        let is_put = self.random.random_ratio(1, 3);
+        let is_put = self.rng.random_ratio(1, 3);
         let candidate_keys = if is_put {
             expiry::todays_keys()
         } else {
             expiry::keys().collect()
         };
-        let key = candidate_keys[self.random.random_range(0..candidate_keys.len())].clone();
+        let key = candidate_keys[self.rng.random_range(0..candidate_keys.len())].clone();
         (
             key,
             if is_put {
@@ -242,8 +244,8 @@ impl Worker {
     }
 
     fn choose_write_once_request(&mut self) -> (String, Action) {
-        let key = format!("kept/{}", self.random.random_range(0..WRITE_ONCE_KEY_COUNT));
-        let is_put = self.random.random_ratio(1, 3);
+        let key = format!("kept/{}", self.rng.random_range(0..WRITE_ONCE_KEY_COUNT));
+        let is_put = self.rng.random_ratio(1, 3);
         (
             key,
             if is_put {
@@ -255,20 +257,17 @@ impl Worker {
     }
 
     fn choose_versioned_request(&mut self) -> (String, Action) {
-        let locked_key_draw = self.random.random_range(0..3 * LOCKED_KEYS.len());
-        if let Some((key, _)) = LOCKED_KEYS.get(locked_key_draw) {
+        let locked_key_index = self.rng.random_range(0..3 * LOCKED_KEYS.len());
+        if let Some((key, _)) = LOCKED_KEYS.get(locked_key_index) {
             return ((*key).to_owned(), self.choose_locked_key_action(key));
         }
-        let key = format!(
-            "version/{}",
-            self.random.random_range(0..UNLOCKED_KEY_COUNT)
-        );
+        let key = format!("version/{}", self.rng.random_range(0..UNLOCKED_KEY_COUNT));
         let last_value = self.last_seen_values.get(&key).copied();
-        let action = match self.random.random_range(0..100) {
+        let action = match self.rng.random_range(0..100) {
             0..18 => self.put_version_action(Condition::None),
             18..22 => self.put_version_action(Condition::Absent),
             22..26 => self.put_version_action(last_value.map_or(Condition::None, Condition::Is)),
-            26..38 => Action::Mark(self.next_marker()),
+            26..38 => Action::Mark(self.next_delete_marker()),
             38..56 => Action::Get,
             56..62 => Action::Head,
             62..66 => Action::ListLatest,
@@ -287,9 +286,9 @@ impl Worker {
     /// Chooses an action for a locked key. Writes are rare, since the key's versions cannot be
     /// deleted. Attempts to remove versions are frequent.
     fn choose_locked_key_action(&mut self, key: &str) -> Action {
-        match self.random.random_range(0..100) {
+        match self.rng.random_range(0..100) {
             0..12 => self.put_version_action(Condition::None),
-            12..15 => Action::Mark(self.next_marker()),
+            12..15 => Action::Mark(self.next_delete_marker()),
             15..30 => Action::Get,
             30..50 => self
                 .pick_version(key)
@@ -301,7 +300,7 @@ impl Worker {
 
     fn put_version_action(&mut self, condition: Condition) -> Action {
         let object_bytes = self
-            .random
+            .rng
             .random_range(OBJECT_BYTES_MIN..VERSION_BYTES_MAX.min(self.object_bytes_max));
         Action::Put {
             value: self.next_value(object_bytes),
@@ -318,18 +317,18 @@ impl Worker {
         })
     }
 
-    fn next_marker(&mut self) -> Value {
-        self.sequence += 1;
-        Value::marker(self.client_id, self.sequence)
+    fn next_delete_marker(&mut self) -> Value {
+        self.last_sequence_number += 1;
+        Value::delete_marker(self.client_id, self.last_sequence_number)
     }
 
     /// Picks a version whose id is known, with a bias towards the newest.
     fn pick_version(&mut self, key: &str) -> Option<Value> {
         let version_ids = self.endpoint.version_registry.version_ids(key);
-        let index_from_newest = if self.random.random() {
+        let index_from_newest = if self.rng.random() {
             0
         } else {
-            self.random.random_range(0..RECENT_VERSION_COUNT)
+            self.rng.random_range(0..RECENT_VERSION_COUNT)
         };
         version_ids
             .iter()
@@ -349,33 +348,33 @@ impl Worker {
 
     /// Returns a new value of random size, usually small.
     fn random_value(&mut self) -> Value {
-        let max_bytes = match self.random.random_range(0..100) {
+        let max_bytes = match self.rng.random_range(0..100) {
             0..50 => 4 << 10,
             50..85 => 128 << 10,
             85..98 => 2 << 20,
             _ => OBJECT_BYTES_MAX,
         };
         let object_bytes = self
-            .random
+            .rng
             .random_range(OBJECT_BYTES_MIN..max_bytes.min(self.object_bytes_max));
         self.next_value(object_bytes)
     }
 
     fn next_value(&mut self, object_bytes: u64) -> Value {
-        self.sequence += 1;
-        Value::new(self.client_id, self.sequence, object_bytes)
+        self.last_sequence_number += 1;
+        Value::new(self.client_id, self.last_sequence_number, object_bytes)
     }
 
     /// Returns a random byte range within the object that this client last saw under `key`. If it
     /// has seen none, returns a range that fits any object.
     fn random_read_range(&mut self, key: &str) -> Range {
-        let default_range = Range::From(0, Some(self.random.random_range(1..OBJECT_BYTES_MIN)));
+        let default_range = Range::From(0, Some(self.rng.random_range(1..OBJECT_BYTES_MIN)));
         match self.last_seen_values.get(key) {
             Some(last_value) => {
-                let start = self.random.random_range(0..last_value.bytes());
+                let start = self.rng.random_range(0..last_value.bytes());
                 Range::From(
                     start,
-                    Some(self.random.random_range(start..last_value.bytes()) + 1),
+                    Some(self.rng.random_range(start..last_value.bytes()) + 1),
                 )
             }
             None => default_range,
@@ -383,13 +382,14 @@ impl Worker {
     }
 
     /// Performs the action, records it in the history, and returns its outcome.
-    pub async fn perform(&mut self, key: &str, action: Action) -> Outcome {
-        let mut start_us = self.journal.now_us();
+    pub async fn perform_and_record(&mut self, key: &str, action: Action) -> Outcome {
+        let mut start_us = self.recorder.now_us();
         let read_range = self.random_read_range(key);
-        let journal = self.journal.clone();
+        let recorder = self.recorder.clone();
         let endpoint = self.endpoint.clone();
         let operation_future = async {
-            if is_versioned(key) || matches!(action, Action::ListLatest | Action::ListVersions) {
+            if is_versioned_key(key) || matches!(action, Action::ListLatest | Action::ListVersions)
+            {
                 return match &endpoint.versioned_bucket {
                     Some(bucket) => perform_versioned(bucket, key, &action).await,
                     None => Outcome::Failed("this endpoint has no versioned bucket".to_owned()),
@@ -400,7 +400,7 @@ impl Worker {
                     value, parts: true, ..
                 } => {
                     endpoint
-                        .put_multipart(key, *value, || start_us = journal.now_us())
+                        .put_multipart(key, *value, || start_us = recorder.now_us())
                         .await
                 }
                 Action::Put {
@@ -427,12 +427,18 @@ impl Worker {
                     Outcome::Failed(reason)
                 }
             });
-        self.record(key, action, start_us, outcome)
+        self.record_operation(key, action, start_us, outcome)
     }
 
     /// Adds an operation that has just ended to the history, and updates `last_seen_values`.
     /// Returns `outcome`.
-    fn record(&mut self, key: &str, action: Action, start_us: u64, outcome: Outcome) -> Outcome {
+    fn record_operation(
+        &mut self,
+        key: &str,
+        action: Action,
+        start_us: u64,
+        outcome: Outcome,
+    ) -> Outcome {
         match (&outcome, &action) {
             (Outcome::Observed(Some(value)), _) | (Outcome::Done, Action::Put { value, .. })
                 if !value.is_marker() =>
@@ -442,20 +448,20 @@ impl Worker {
             _ => {}
         }
         let key = if action.is_listing() { "" } else { key };
-        self.journal.add(Record {
+        self.recorder.add(Record {
             client: self.client_id,
             endpoint: self.endpoint.name.clone(),
             key: key.to_owned(),
             action,
             start_us,
-            end_us: self.journal.now_us(),
+            end_us: self.recorder.now_us(),
             outcome: outcome.clone(),
         });
         outcome
     }
 }
 
-async fn perform_versioned(bucket: &VersionedBucket, key: &str, action: &Action) -> Outcome {
+async fn perform_versioned(bucket: &VersionedBucketClient, key: &str, action: &Action) -> Outcome {
     match *action {
         Action::Put {
             value, condition, ..

@@ -16,10 +16,10 @@ use crate::load::endpoint::BUCKET;
 use crate::load::history::save;
 use crate::load::retrying::{self, ClientStats};
 use crate::load::sent::VersionRegistry;
-use crate::load::versioned::VersionedBucket;
-use crate::load::workload::{Journal, Worker};
+use crate::load::versioned::VersionedBucketClient;
+use crate::load::workload::{HistoryRecorder, WorkloadClient};
 use crate::resources;
-use crate::run::{keep_temp_dir, open_endpoints, remove_data, resolve_binary};
+use crate::run::{keep_temp_dir, open_endpoints, remove_cluster_data, resolve_binary};
 use anyhow::{Context, Result, bail};
 use objects::SyntheticObjects;
 use progress::SplitProgress;
@@ -72,7 +72,7 @@ pub struct SplitArguments {
 struct SplitReport {
     progress: SplitProgress,
     client_stats: ClientStats,
-    objects_by_group: BTreeMap<MetaGroupId, u64>,
+    object_counts_by_group: BTreeMap<MetaGroupId, u64>,
     /// Disk usage of the largest replica directory at the end of the run.
     final_disk_bytes: u64,
     violations: Vec<Violation>,
@@ -88,12 +88,12 @@ pub async fn run(arguments: SplitArguments) -> Result<usize> {
         is_isolated: false,
         is_cache_enabled: true,
         lifecycle_day: None,
-        encrypt: false,
+        should_encrypt_objects: false,
         backup_interval: BACKUP_INTERVAL,
-        is_plaintext: false,
+        is_wire_encryption_disabled: false,
     };
     let parent_dir = arguments.data.clone().unwrap_or_else(std::env::temp_dir);
-    tables::check_space(&parent_dir, arguments.objects)?;
+    tables::check_free_space(&parent_dir, arguments.objects)?;
     let temp_dir = tempfile::Builder::new()
         .prefix("tenfour-split-")
         .tempdir_in(&parent_dir)?;
@@ -113,8 +113,8 @@ pub async fn run(arguments: SplitArguments) -> Result<usize> {
         fill_time.as_secs_f64()
     );
 
-    let (journal, start_unix_time) = (
-        Journal::default(),
+    let (recorder, start_unix_time) = (
+        HistoryRecorder::default(),
         SystemTime::now().duration_since(SystemTime::UNIX_EPOCH)?,
     );
     let mut cluster = Cluster::start(&dir, &options).await?;
@@ -124,10 +124,10 @@ pub async fn run(arguments: SplitArguments) -> Result<usize> {
             &options.tenfour_binary,
             &arguments,
             &synthetic_objects,
-            &journal,
+            &recorder,
         ))
         .await;
-    save(&dir.join("history.jsonl"), &journal.records())?;
+    save(&dir.join("history.jsonl"), &recorder.records())?;
     let stop_result = cluster.stop().await;
     let report_result = result.map(|mut report| {
         if let Err(error) = stop_result {
@@ -135,11 +135,11 @@ pub async fn run(arguments: SplitArguments) -> Result<usize> {
                 .violations
                 .push(Violation::new("I9", format!("{error:#}")));
         }
-        let start_us = u64::try_from(start_unix_time.as_micros()).unwrap_or(0);
+        let run_start_unix_us = u64::try_from(start_unix_time.as_micros()).unwrap_or(0);
         report.violations.extend(resources::check_exits(
             &cluster,
             &report.progress.leader_kills,
-            start_us,
+            run_start_unix_us,
         ));
         report
     });
@@ -148,7 +148,7 @@ pub async fn run(arguments: SplitArguments) -> Result<usize> {
         .is_ok_and(|report| report.violations.is_empty())
     {
         // Keep the logs and history for diagnosis, but not the bulky data.
-        remove_data(&cluster.dir)?;
+        remove_cluster_data(&cluster.dir)?;
         keep_temp_dir(Some(temp_dir));
     }
     let report = report_result?;
@@ -174,15 +174,15 @@ async fn create_synthetic_objects(
 /// Runs the split under load, followed by the checks.
 async fn run_split(
     cluster: &Cluster,
-    binary_path: &Path,
+    tenfour_binary: &Path,
     arguments: &SplitArguments,
     objects: &SyntheticObjects,
-    journal: &Journal,
+    recorder: &HistoryRecorder,
 ) -> Result<SplitReport> {
     let metadata = connect(&read_local_cluster_section(&cluster.dir)?).await?;
     if let Err(error) = metadata
         .cluster_command(ClusterCommand::EndLease {
-            lease: objects.lease,
+            lease: objects.lease_id,
         })
         .await?
     {
@@ -193,29 +193,40 @@ async fn run_split(
         .first()
         .context("no gateway serves HTTP")?;
     create_bucket(http_endpoint, BUCKET).await?;
-    VersionedBucket::create(http_endpoint).await?;
+    VersionedBucketClient::create(http_endpoint).await?;
     let endpoints = open_endpoints(cluster, &VersionRegistry::default()).await?;
     let initial_usage = resources::usage_by_process(cluster);
 
     let (stop_sender, stop_receiver) = watch::channel(false);
-    let mut clients = JoinSet::new();
+    let mut client_tasks = JoinSet::new();
     let client_endpoints = endpoints
         .iter()
         .flat_map(|endpoint| std::iter::repeat_n(endpoint, arguments.clients.into()));
     for (client_id, endpoint) in (0..).zip(client_endpoints) {
-        let worker = Worker::new(client_id, endpoint.clone(), journal.clone(), arguments.seed);
-        clients.spawn_local(retrying::run(worker, stop_receiver.clone()));
+        let worker = WorkloadClient::new(
+            client_id,
+            endpoint.clone(),
+            recorder.clone(),
+            arguments.seed,
+        );
+        client_tasks.spawn_local(retrying::run(worker, stop_receiver.clone()));
     }
     sleep(LOAD_TIME_AROUND_SPLIT).await;
-    request_split(cluster, binary_path).await?;
+    request_split(cluster, tenfour_binary).await?;
     let timeout = SPLIT_TIMEOUT_BASE_AND_PER_OBJECT.0
         + SPLIT_TIMEOUT_BASE_AND_PER_OBJECT.1
             * u32::try_from(arguments.objects).unwrap_or(u32::MAX);
-    let progress =
-        SplitProgress::watch(cluster, &metadata, journal, arguments.kill_leader, timeout).await;
+    let progress = SplitProgress::monitor_until_complete(
+        cluster,
+        &metadata,
+        recorder,
+        arguments.kill_leader,
+        timeout,
+    )
+    .await;
     sleep(LOAD_TIME_AROUND_SPLIT).await;
     stop_sender.send_replace(true);
-    let client_stats = clients
+    let client_stats = client_tasks
         .join_all()
         .await
         .into_iter()
@@ -224,16 +235,17 @@ async fn run_split(
     println!("  the split is complete; verifying the objects");
 
     let request_violations = client_stats
-        .failures
+        .failure_messages
         .iter()
         .map(|text| Violation::new("I7", format!("request never succeeded: {text}")));
     let mut violations: Vec<Violation> = request_violations.collect();
     violations.extend(
-        availability::read_all(&endpoints, journal, arguments.seed)
+        availability::read_all(&endpoints, recorder, arguments.seed)
             .await
             .1,
     );
-    let (objects_by_group, object_violations) = verify::check(cluster, &metadata, objects).await?;
+    let (object_counts_by_group, object_violations) =
+        verify::verify_objects_after_split(cluster, &metadata, objects).await?;
     violations.extend(object_violations);
     violations
         .extend(replicas::compare_replica_states(&metadata, META_REPLICA_COUNT as usize).await);
@@ -241,21 +253,21 @@ async fn run_split(
         &initial_usage,
         &resources::usage_by_process(cluster),
     ));
-    let history = journal.records();
+    let history = recorder.records();
     violations.extend(tokio::task::spawn_blocking(move || checks::check(&history)).await?);
     Ok(SplitReport {
         progress,
         client_stats,
-        objects_by_group,
+        object_counts_by_group,
         final_disk_bytes: progress::largest_replica_bytes(cluster),
         violations,
     })
 }
 
 /// Requests the split with `tenfour admin split-group`, as an operator would.
-async fn request_split(cluster: &Cluster, binary_path: &Path) -> Result<()> {
+async fn request_split(cluster: &Cluster, tenfour_binary: &Path) -> Result<()> {
     let group_id = OBJECT_GROUP_ID.0.to_string();
-    let mut command = Command::new(binary_path);
+    let mut command = Command::new(tenfour_binary);
     command
         .args(["admin", "split-group", &group_id, "--yes", "--data"])
         .arg(&cluster.dir);
@@ -273,12 +285,12 @@ fn print_report(arguments: &SplitArguments, fill_time: Duration, report: &SplitR
     let SplitReport {
         progress,
         client_stats,
-        objects_by_group: object_counts,
+        object_counts_by_group: object_counts,
         final_disk_bytes,
         violations,
     } = report;
     let print_line = |label: &str, value: String| println!("{label:<44}{value:>16}");
-    let format_seconds = |time: Duration| format!("{:.1} s", time.as_secs_f64());
+    let format_seconds = |duration: Duration| format!("{:.1} s", duration.as_secs_f64());
     println!();
     print_line("objects", arguments.objects.to_string());
     object_counts.iter().for_each(|(group, count)| {
@@ -295,9 +307,9 @@ fn print_report(arguments: &SplitArguments, fill_time: Duration, report: &SplitR
             print_line(progress::phase_label(*phase), format_seconds(*duration));
         });
     print_line("leaders killed", progress.leader_kills.len().to_string());
-    print_line("client requests", client_stats.requests.to_string());
+    print_line("client requests", client_stats.request_count.to_string());
     print_line("  retries", client_stats.retry_count.to_string());
-    print_line("  failed", client_stats.failures.len().to_string());
+    print_line("  failed", client_stats.failure_messages.len().to_string());
     print_line(
         "maximum latency, with retries",
         format_seconds(client_stats.max_latency),

@@ -32,8 +32,8 @@ const FIRST_COMMAND_SEQUENCE: u64 = 1 << 32;
 #[derive(Clone, Debug)]
 pub(super) struct SyntheticObjects {
     pub(super) bucket: BucketId,
-    pub(super) lease: LeaseId,
-    pub(super) count: u64,
+    pub(super) lease_id: LeaseId,
+    pub(super) object_count: u64,
     /// One past the last object number.
     pub(super) end_number: u64,
     /// The metadata group that owned each key slot before the split. Every object key hashes to one
@@ -59,7 +59,7 @@ impl SyntheticObjects {
     /// Creates the bucket, acquires a metadata lease, and commits the first object as a gateway
     /// would. That commit registers the lease with the metadata group, so that the group accepts
     /// the other objects.
-    pub(super) async fn create(cluster: &Cluster, count: u64) -> Result<Self> {
+    pub(super) async fn create(cluster: &Cluster, object_count: u64) -> Result<Self> {
         let http_endpoint = cluster
             .http_endpoints
             .first()
@@ -83,8 +83,8 @@ impl SyntheticObjects {
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH)?;
         let mut objects = Self {
             bucket: bucket.context("the split test's bucket does not exist")?.id,
-            lease: lease.id(),
-            count,
+            lease_id: lease.id(),
+            object_count,
             end_number: u64::MAX,
             group_by_key_slot: config.key_slot_owners.clone(),
             modified_ms: u64::try_from(now.as_millis())?,
@@ -95,7 +95,7 @@ impl SyntheticObjects {
              the test's objects"
         );
         let first_number = objects
-            .numbers()
+            .object_numbers()
             .next()
             .context("there are no objects to store")?;
         if let Err(error) = metadata
@@ -104,32 +104,35 @@ impl SyntheticObjects {
         {
             bail!("{OBJECT_GROUP_ID} rejected the first object: {error}");
         }
-        objects.end_number = objects.numbers().last().unwrap_or(first_number) + 1;
+        objects.end_number = objects.object_numbers().last().unwrap_or(first_number) + 1;
         Ok(objects)
     }
 
     /// Returns the numbers of all objects, in ascending order.
-    pub(super) fn numbers(&self) -> impl Iterator<Item = u64> + '_ {
-        let count = usize::try_from(self.count).unwrap_or(usize::MAX);
+    pub(super) fn object_numbers(&self) -> impl Iterator<Item = u64> + '_ {
+        let count = usize::try_from(self.object_count).unwrap_or(usize::MAX);
         (0..self.end_number)
             .filter(|number| self.contains(*number))
             .take(count)
     }
 
     /// Whether an object with this number exists.
-    pub(super) fn contains(&self, number: u64) -> bool {
-        let slot = usize::from(key_slot(self.bucket, &object_key(number)));
-        number < self.end_number && self.group_by_key_slot.get(slot) == Some(&OBJECT_GROUP_ID)
+    pub(super) fn contains(&self, object_number: u64) -> bool {
+        let slot = usize::from(key_slot(self.bucket, &object_key(object_number)));
+        object_number < self.end_number
+            && self.group_by_key_slot.get(slot) == Some(&OBJECT_GROUP_ID)
     }
 
     /// Builds the command that a gateway would send to store an object.
-    pub(super) fn put_command(&self, number: u64) -> Result<Envelope<IndexCommand>> {
+    pub(super) fn put_command(&self, object_number: u64) -> Result<Envelope<IndexCommand>> {
         let command_id = CommandId {
-            lease: self.lease,
-            sequence: FIRST_COMMAND_SEQUENCE + number,
+            lease: self.lease_id,
+            sequence: FIRST_COMMAND_SEQUENCE + object_number,
         };
         let header = |name: &str, value: String| (name.to_owned(), value);
-        let hash = number.wrapping_add(1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        let hash = object_number
+            .wrapping_add(1)
+            .wrapping_mul(0x9e37_79b9_7f4a_7c15);
         let manifest = Manifest {
             version: command_id,
             size: 0,
@@ -142,14 +145,14 @@ impl SyntheticObjects {
                 // one extent, plus a tenth of a stripe's metadata row.
                 header(
                     "x-amz-meta-origin",
-                    format!("{hash:016x}{:016x}", hash.rotate_left(29) ^ !number),
+                    format!("{hash:016x}{:016x}", hash.rotate_left(29) ^ !object_number),
                 ),
             ]),
             body: Body::Extents(Vec::new()),
         };
         let (bucket, key, precondition) = (
             self.bucket,
-            ObjectKey::new(&object_key(number))?,
+            ObjectKey::new(&object_key(object_number))?,
             Precondition::None,
         );
         let command = IndexCommand::PutObject {
@@ -166,16 +169,16 @@ impl SyntheticObjects {
         })
     }
 
-    /// Builds a command that acknowledges the replies to the PUTs of all objects up to `number`.
+    /// Builds a command that acknowledges the replies to the PUTs of all objects up to `last_object_number`.
     /// The metadata group caches replies to deduplicate retries, and discards them once they are
     /// acknowledged by such a watermark.
-    pub(super) fn watermark_command(&self, number: u64) -> Envelope<IndexCommand> {
+    pub(super) fn watermark_command(&self, last_object_number: u64) -> Envelope<IndexCommand> {
         let watermark = Watermark {
-            commands_below: FIRST_COMMAND_SEQUENCE + number + 1,
+            commands_below: FIRST_COMMAND_SEQUENCE + last_object_number + 1,
             ..Watermark::default()
         };
-        let command = IndexCommand::Watermark {
-            lease: self.lease,
+        let command = IndexCommand::AdvanceWatermark {
+            lease: self.lease_id,
             watermark,
         };
         let command_id = CommandId {

@@ -4,7 +4,7 @@
 use super::tables::replica_dirs;
 use crate::cluster::{Cluster, META_REPLICA_COUNT};
 use crate::faults::InjectedFault;
-use crate::load::workload::Journal;
+use crate::load::workload::HistoryRecorder;
 use crate::resources::peak_memory_kib;
 use crate::schedule::FaultKind;
 use anyhow::{Context, Result, bail};
@@ -46,10 +46,10 @@ pub(super) fn phase_label(phase: SplitPhase) -> &'static str {
 impl SplitProgress {
     /// Polls until the split is complete. If `should_kill_leaders` is set, kills the group's leader
     /// once during copying, and once while the moved rows are being removed (trimming).
-    pub(super) async fn watch(
+    pub(super) async fn monitor_until_complete(
         cluster: &Cluster,
         metadata: &Metadata,
-        journal: &Journal,
+        recorder: &HistoryRecorder,
         should_kill_leaders: bool,
         timeout: Duration,
     ) -> Result<Self> {
@@ -58,17 +58,17 @@ impl SplitProgress {
         loop {
             let splits_result = splitting::fetch(metadata).await;
             let now = Instant::now();
-            let elapsed = now - std::mem::replace(&mut last_poll_at, now);
+            let time_since_last_poll = now - std::mem::replace(&mut last_poll_at, now);
             progress.record_resource_usage(cluster);
             let last_status = match splits_result.map(|splits| splits.current) {
                 Ok(None) => return Ok(progress),
                 Ok(Some(split)) => {
-                    progress.record_phase(split.phase, elapsed);
+                    progress.add_phase_time(split.phase, time_since_last_poll);
                     if should_kill_leaders && progress.should_kill_leader(&split) {
                         // Errors are ignored: the group may have no leader at the moment.
                         progress
                             .leader_kills
-                            .extend(kill_leader(cluster, metadata, split.parent, journal).await);
+                            .extend(kill_leader(cluster, metadata, split.parent, recorder).await);
                     }
                     format!("{split:?}")
                 }
@@ -85,7 +85,7 @@ impl SplitProgress {
         }
     }
 
-    fn record_phase(&mut self, phase: SplitPhase, elapsed: Duration) {
+    fn add_phase_time(&mut self, phase: SplitPhase, elapsed: Duration) {
         match self
             .phase_durations
             .last_mut()
@@ -138,17 +138,17 @@ impl SplitProgress {
 pub(super) fn largest_replica_bytes(cluster: &Cluster) -> u64 {
     replica_dirs(&cluster.dir)
         .iter()
-        .map(|dir| disk_usage(dir))
+        .map(|dir| disk_usage_bytes(dir))
         .max()
         .unwrap_or(0)
 }
 
 /// Returns the bytes allocated to the files under `dir`. Ignores errors, since files may be deleted
 /// concurrently.
-fn disk_usage(dir: &Path) -> u64 {
+fn disk_usage_bytes(dir: &Path) -> u64 {
     let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
     let entry_sizes = entries.map(|entry| match entry.metadata() {
-        Ok(stat) if stat.is_dir() => disk_usage(&entry.path()),
+        Ok(stat) if stat.is_dir() => disk_usage_bytes(&entry.path()),
         Ok(stat) => stat.blocks() * 512,
         Err(_) => 0,
     });
@@ -158,13 +158,13 @@ fn disk_usage(dir: &Path) -> u64 {
 async fn kill_leader(
     cluster: &Cluster,
     metadata: &Metadata,
-    group: MetaGroupId,
-    journal: &Journal,
+    group_id: MetaGroupId,
+    recorder: &HistoryRecorder,
 ) -> Result<InjectedFault> {
     let leader_id = metadata
         .status()
         .await?
-        .leader(group)
+        .leader(group_id)
         .context("the group has no leader")?;
     let victim = format!("meta-{leader_id}");
     let pid = cluster.pids().get(&victim).copied();
@@ -175,7 +175,7 @@ async fn kill_leader(
     })?;
     kill_process(pid, Signal::KILL)?;
     println!("  killed {victim}, the metadata group's leader");
-    let now_us = journal.now_us();
+    let now_us = recorder.now_us();
     Ok(InjectedFault {
         kind: FaultKind::KillMeta,
         victim,
@@ -199,10 +199,10 @@ mod tests {
             replicas_with_copy: replica_ids.iter().copied().collect(),
         };
         let mut progress = SplitProgress::default();
-        progress.record_phase(SplitPhase::Copying, Duration::from_secs(1));
+        progress.add_phase_time(SplitPhase::Copying, Duration::from_secs(1));
         assert!(!progress.should_kill_leader(&split_in_phase(SplitPhase::Copying, &[])));
         assert!(progress.should_kill_leader(&split_in_phase(SplitPhase::Copying, &[2])));
-        progress.record_phase(SplitPhase::Copying, COPY_PHASE_KILL_DELAY);
+        progress.add_phase_time(SplitPhase::Copying, COPY_PHASE_KILL_DELAY);
         assert!(progress.should_kill_leader(&split_in_phase(SplitPhase::Copying, &[])));
         let (kind, victim, note) = (FaultKind::KillMeta, "meta-1".to_owned(), String::new());
         progress.leader_kills.push(InjectedFault {

@@ -16,10 +16,10 @@ use tenfour_metadata::server::bench::ObjectGroup;
 /// Number of PUT commands per batch. Each batch ends with a watermark command, which acknowledges
 /// the PUTs' replies. The metadata group can then discard the copies that it caches for
 /// deduplication.
-const BATCH_SIZE: usize = 4096;
+const PUTS_PER_BATCH: usize = 4096;
 /// Disk space per object, summed over all replicas. Includes the copy of the tables that splitting
 /// the metadata group makes, and headroom for compaction.
-const BYTES_PER_OBJECT: u64 = 1400;
+const DISK_BYTES_PER_OBJECT: u64 = 1400;
 /// Disk space for everything other than the objects.
 const BASE_DISK_BYTES: u64 = 4 << 30;
 const PROGRESS_REPORT_COUNT: u64 = 10;
@@ -36,12 +36,12 @@ pub(super) fn replica_dirs(cluster_dir: &Path) -> Vec<PathBuf> {
 }
 
 /// Fails early if the disk has too little free space for the objects.
-pub(super) fn check_space(dir: &Path, object_count: u64) -> Result<()> {
+pub(super) fn check_free_space(dir: &Path, object_count: u64) -> Result<()> {
     let fs_stat =
         rustix::fs::statvfs(dir).with_context(|| format!("failed to stat {}", dir.display()))?;
     let (free_bytes, required_bytes) = (
         fs_stat.f_bavail.saturating_mul(fs_stat.f_frsize),
-        object_count * BYTES_PER_OBJECT + BASE_DISK_BYTES,
+        object_count * DISK_BYTES_PER_OBJECT + BASE_DISK_BYTES,
     );
     if free_bytes < required_bytes {
         let path = dir.display();
@@ -64,35 +64,36 @@ pub(super) fn fill(cluster_dir: &Path, objects: &SyntheticObjects) -> Result<()>
     }
     // Start from the replica with the highest applied index. It has every acknowledged command,
     // because the leader applies a command before acknowledging it.
-    let source_position = (0..remaining_replica_dirs.len())
+    let source_replica_index = (0..remaining_replica_dirs.len())
         .max_by_key(|index| applied_indexes.get(*index).copied())
         .context("the cluster has no metadata replicas")?;
-    let source_replica_dir = remaining_replica_dirs.swap_remove(source_position);
+    let source_replica_dir = remaining_replica_dirs.swap_remove(source_replica_index);
 
     let (mut group, started_at, mut stored_count) =
         (ObjectGroup::open(&source_replica_dir)?, Instant::now(), 0);
     let (mut object_numbers, mut batch) = (
-        objects.numbers().peekable(),
-        Vec::with_capacity(BATCH_SIZE + 1),
+        objects.object_numbers().peekable(),
+        Vec::with_capacity(PUTS_PER_BATCH + 1),
     );
-    while let Some(number) = object_numbers.next() {
-        batch.push(objects.put_command(number)?);
+    while let Some(object_number) = object_numbers.next() {
+        batch.push(objects.put_command(object_number)?);
         stored_count += 1;
-        if batch.len() < BATCH_SIZE && object_numbers.peek().is_some() {
+        if batch.len() < PUTS_PER_BATCH && object_numbers.peek().is_some() {
             continue;
         }
-        batch.push(objects.watermark_command(number));
+        batch.push(objects.watermark_command(object_number));
         group.apply(&batch)?;
-        let (count_before_batch, report_interval) = (
+        let (count_before_batch, objects_per_progress_report) = (
             stored_count + 1 - batch.len() as u64,
-            objects.count / PROGRESS_REPORT_COUNT,
+            objects.object_count / PROGRESS_REPORT_COUNT,
         );
-        if report_interval > 0
-            && count_before_batch / report_interval < stored_count / report_interval
+        if objects_per_progress_report > 0
+            && count_before_batch / objects_per_progress_report
+                < stored_count / objects_per_progress_report
         {
             println!(
                 "  stored {stored_count} of {} objects in {} s",
-                objects.count,
+                objects.object_count,
                 started_at.elapsed().as_secs()
             );
         }
@@ -145,7 +146,7 @@ mod tests {
 
     #[test]
     fn insufficient_space_is_rejected() {
-        let error = check_space(Path::new("/"), 1 << 50)
+        let error = check_free_space(Path::new("/"), 1 << 50)
             .unwrap_err()
             .to_string();
         assert!(

@@ -22,21 +22,22 @@ const LIST_SAMPLE_COUNT: u64 = 50;
 const OBJECT_NUMBERS_PER_PREFIX: u64 = 100;
 
 /// Returns the number of objects in each group, and any violations.
-pub(super) async fn check(
+pub(super) async fn verify_objects_after_split(
     cluster: &Cluster,
     metadata: &Metadata,
     objects: &SyntheticObjects,
 ) -> Result<(BTreeMap<MetaGroupId, u64>, Vec<Violation>)> {
     metadata.refresh_config().await?;
-    let groups = metadata.index_groups();
+    let group_ids = metadata.index_groups();
     let listings_future = futures::future::try_join_all(
-        groups
+        group_ids
             .iter()
             .map(|group| count_listed_objects(metadata, *group, objects)),
     );
-    let (mut total_listed, mut objects_by_group, mut violations) = (0, BTreeMap::new(), Vec::new());
-    for (group, (listed_count, misplaced_key)) in groups.iter().zip(listings_future.await?) {
-        let reported_count = usage_counter_object_count(metadata, *group, objects).await?;
+    let (mut total_listed, mut object_counts_by_group, mut violations) =
+        (0, BTreeMap::new(), Vec::new());
+    for (group, (listed_count, misplaced_key)) in group_ids.iter().zip(listings_future.await?) {
+        let reported_count = query_object_count(metadata, *group, objects).await?;
         if reported_count != listed_count {
             let text = format!(
                 "{group} lists {listed_count} synthetic objects, but its usage counter reports {reported_count}"
@@ -51,18 +52,18 @@ pub(super) async fn check(
         }));
         total_listed += listed_count;
         if listed_count > 0 {
-            objects_by_group.insert(*group, listed_count);
+            object_counts_by_group.insert(*group, listed_count);
         }
     }
-    if total_listed != objects.count {
+    if total_listed != objects.object_count {
         let text = format!(
             "{} objects were stored, but the metadata groups list {total_listed}",
-            objects.count
+            objects.object_count
         );
         violations.push(Violation::new("I1", text));
     }
     violations.extend(verify_sampled_objects(cluster, objects).await?);
-    Ok((objects_by_group, violations))
+    Ok((object_counts_by_group, violations))
 }
 
 /// Returns the number of objects that a group lists, and the first listed key that belongs to
@@ -72,28 +73,29 @@ pub(super) async fn check(
 /// list is misplaced in one of them.
 async fn count_listed_objects(
     metadata: &Metadata,
-    group: MetaGroupId,
+    group_id: MetaGroupId,
     objects: &SyntheticObjects,
 ) -> Result<(u64, Option<String>)> {
-    let (group_by_key_slot, mut marker) = (metadata.config().key_slot_owners.clone(), None);
+    let (group_by_key_slot, mut last_listed_key) =
+        (metadata.config().key_slot_owners.clone(), None);
     let (mut listed_count, mut misplaced_key) = (0, None);
     loop {
         let request = ListRequest {
             bucket: objects.bucket,
             prefix: String::new(),
             delimiter: None,
-            after: marker,
+            after: last_listed_key,
             limit: LIST_KEYS_MAX as u32,
         };
         let IndexResponse::List(page) = metadata
-            .query(group, IndexQuery::List(request))
+            .query(group_id, IndexQuery::List(request))
             .await?
             .response
         else {
-            bail!("unexpected response type from {group} to a list query")
+            bail!("unexpected response type from {group_id} to a list query")
         };
         let is_misplaced = |key: &&str| {
-            group_by_key_slot.get(usize::from(key_slot(objects.bucket, key))) != Some(&group)
+            group_by_key_slot.get(usize::from(key_slot(objects.bucket, key))) != Some(&group_id)
         };
         let first_misplaced = page
             .entries
@@ -103,26 +105,26 @@ async fn count_listed_objects(
             .map(str::to_owned);
         misplaced_key = misplaced_key.or(first_misplaced);
         listed_count += page.entries.len() as u64;
-        marker = page
+        last_listed_key = page
             .entries
             .last()
             .map(|last_entry| last_entry.sort_key().to_owned());
-        if !page.has_more || marker.is_none() {
+        if !page.has_more || last_listed_key.is_none() {
             return Ok((listed_count, misplaced_key));
         }
     }
 }
 
-async fn usage_counter_object_count(
+async fn query_object_count(
     metadata: &Metadata,
-    group: MetaGroupId,
+    group_id: MetaGroupId,
     objects: &SyntheticObjects,
 ) -> Result<u64> {
     let query = IndexQuery::Usage {
         buckets: vec![objects.bucket],
     };
-    let IndexResponse::Usage(Some(usages)) = metadata.query(group, query).await?.response else {
-        bail!("{group} did not report the bucket's usage")
+    let IndexResponse::Usage(Some(usages)) = metadata.query(group_id, query).await?.response else {
+        bail!("{group_id} did not report the bucket's usage")
     };
     Ok(usages.iter().map(|usage| usage.used.objects).sum())
 }
@@ -145,8 +147,8 @@ async fn verify_sampled_objects(
             )
         })
         .collect::<Result<_, _>>()?;
-    let mut clients = clients.iter().cycle();
-    let mut next_client = || clients.next().context("no gateway serves HTTP");
+    let mut client_cycle = clients.iter().cycle();
+    let mut next_client = || client_cycle.next().context("no gateway serves HTTP");
     let mut violations = Vec::new();
     for number in evenly_spaced_numbers(objects, HEAD_SAMPLE_COUNT) {
         let Some(number) = (number..objects.end_number).find(|number| objects.contains(*number))

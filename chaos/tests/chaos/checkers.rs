@@ -16,11 +16,16 @@ use tenfour_chaos::load::value::Value;
 use tenfour_chaos::schedule::FaultKind;
 use tenfour_placement::{ClusterMap, Disk, DiskState, Node, NodeState, plan};
 use tenfour_types::{
-    Digest, DiskId, Epoch, LeaseId, MetaGroupId, NodeId, Override, PlacementGroupId, ShardIndex,
-    StripeId, StripeRow,
+    Digest, DiskId, Epoch, LeaseId, MetaGroupId, NodeId, PlacementGroupId, PlacementOverride,
+    ShardIndex, StripeId, StripeRow,
 };
 
-fn record(key: &str, (start_us, end_us): (u64, u64), action: Action, outcome: Outcome) -> Record {
+fn new_record(
+    key: &str,
+    (start_us, end_us): (u64, u64),
+    action: Action,
+    outcome: Outcome,
+) -> Record {
     Record {
         client: 1,
         endpoint: "test".to_owned(),
@@ -32,16 +37,21 @@ fn record(key: &str, (start_us, end_us): (u64, u64), action: Action, outcome: Ou
     }
 }
 
-fn numbered_value(number: u32) -> Value {
-    Value::new(1, number, 100)
+fn numbered_value(value_number: u32) -> Value {
+    Value::new(1, value_number, 100)
 }
 
-fn put_if(number: u32, condition: Condition, interval: (u64, u64), outcome: Outcome) -> Record {
-    record(
+fn put_if(
+    value_number: u32,
+    condition: Condition,
+    interval: (u64, u64),
+    outcome: Outcome,
+) -> Record {
+    new_record(
         "k",
         interval,
         Action::Put {
-            value: numbered_value(number),
+            value: numbered_value(value_number),
             condition,
             parts: false,
         },
@@ -49,12 +59,12 @@ fn put_if(number: u32, condition: Condition, interval: (u64, u64), outcome: Outc
     )
 }
 
-fn put(number: u32, interval: (u64, u64)) -> Record {
-    put_if(number, Condition::None, interval, Outcome::Done)
+fn put(value_number: u32, interval: (u64, u64)) -> Record {
+    put_if(value_number, Condition::None, interval, Outcome::Done)
 }
 
-fn put_with_unknown_outcome(number: u32, interval: (u64, u64)) -> Record {
-    put_if(number, Condition::None, interval, unknown_outcome())
+fn put_with_unknown_outcome(value_number: u32, interval: (u64, u64)) -> Record {
+    put_if(value_number, Condition::None, interval, unknown_outcome())
 }
 
 fn unknown_outcome() -> Outcome {
@@ -62,15 +72,15 @@ fn unknown_outcome() -> Outcome {
 }
 
 fn delete(interval: (u64, u64), outcome: Outcome) -> Record {
-    record("k", interval, Action::Delete, outcome)
+    new_record("k", interval, Action::Delete, outcome)
 }
 
-fn get(observed_version: Option<u32>, interval: (u64, u64)) -> Record {
-    record(
+fn get(observed_value_number: Option<u32>, interval: (u64, u64)) -> Record {
+    new_record(
         "k",
         interval,
         Action::Get,
-        Outcome::Observed(observed_version.map(numbered_value)),
+        Outcome::Observed(observed_value_number.map(numbered_value)),
     )
 }
 
@@ -79,7 +89,7 @@ fn list(entries: &[(&str, u32)], interval: (u64, u64)) -> Record {
         .iter()
         .map(|(key, number)| ((*key).to_owned(), numbered_value(*number)))
         .collect();
-    record("", interval, Action::List, Outcome::Listed(entries))
+    new_record("", interval, Action::List, Outcome::Listed(entries))
 }
 
 fn violation_messages(history: &[Record]) -> Vec<String> {
@@ -293,7 +303,7 @@ fn failed_write_that_becomes_visible_is_caught() {
 
 #[test]
 fn wrong_bytes_are_caught() {
-    let corrupt_read = record(
+    let corrupt_read = new_record(
         "k",
         (20, 30),
         Action::Get,
@@ -352,26 +362,26 @@ fn listing_must_not_include_stale_entries() {
     ]);
 }
 
-fn put_version(number: u32, interval: (u64, u64)) -> Record {
+fn put_version(value_number: u32, interval: (u64, u64)) -> Record {
     let action = Action::Put {
-        value: numbered_value(number),
+        value: numbered_value(value_number),
         condition: Condition::None,
         parts: false,
     };
-    record("version/0", interval, action, Outcome::Done)
+    new_record("version/0", interval, action, Outcome::Done)
 }
 
-fn put_delete_marker(number: u32, interval: (u64, u64)) -> Record {
-    record(
+fn put_delete_marker(value_number: u32, interval: (u64, u64)) -> Record {
+    new_record(
         "version/0",
         interval,
-        Action::Mark(Value::marker(1, number)),
+        Action::Mark(Value::delete_marker(1, value_number)),
         Outcome::Done,
     )
 }
 
 fn remove_version(version: Value, interval: (u64, u64), outcome: Outcome) -> Record {
-    record(
+    new_record(
         "version/0",
         interval,
         Action::RemoveVersion {
@@ -382,12 +392,12 @@ fn remove_version(version: Value, interval: (u64, u64), outcome: Outcome) -> Rec
     )
 }
 
-fn get_latest_version(observed_version: Option<u32>, interval: (u64, u64)) -> Record {
-    record(
+fn get_latest_version(observed_value_number: Option<u32>, interval: (u64, u64)) -> Record {
+    new_record(
         "version/0",
         interval,
         Action::Get,
-        Outcome::Observed(observed_version.map(numbered_value)),
+        Outcome::Observed(observed_value_number.map(numbered_value)),
     )
 }
 
@@ -398,10 +408,10 @@ fn removing_latest_version_exposes_previous_version() {
         put_version(2, (20, 30)),
         remove_version(numbered_value(2), (40, 50), Outcome::Done),
     ];
-    let history_with_read = |observed_version, interval| {
+    let history_with_read = |observed_value_number, interval| {
         [
             &base_history[..],
-            &[get_latest_version(observed_version, interval)],
+            &[get_latest_version(observed_value_number, interval)],
         ]
         .concat()
     };
@@ -423,11 +433,11 @@ fn removing_latest_version_exposes_previous_version() {
         put_version(3, (20, 30)),
         remove_version(numbered_value(3), (40, 50), Outcome::Done),
     ];
-    for observed_version in [1, 2] {
+    for observed_value_number in [1, 2] {
         assert_accepted(
             &[
                 &history[..],
-                &[get_latest_version(Some(observed_version), (60, 70))],
+                &[get_latest_version(Some(observed_value_number), (60, 70))],
             ]
             .concat(),
         );
@@ -458,16 +468,22 @@ fn lost_delete_marker_is_caught() {
         &[&base_history[..], &[get_latest_version(Some(1), (80, 90))]].concat(),
         "not linearizable at GET",
     );
-    let marker = Value::marker(1, 2);
+    let delete_marker = Value::delete_marker(1, 2);
     let head_version = |observed_version, interval| {
-        record(
+        new_record(
             "version/0",
             interval,
-            Action::HeadVersion(marker),
+            Action::HeadVersion(delete_marker),
             Outcome::Observed(observed_version),
         )
     };
-    assert_accepted(&[&base_history[..], &[head_version(Some(marker), (80, 90))]].concat());
+    assert_accepted(
+        &[
+            &base_history[..],
+            &[head_version(Some(delete_marker), (80, 90))],
+        ]
+        .concat(),
+    );
     assert_single_violation(
         &[&base_history[..], &[head_version(None, (80, 90))]].concat(),
         "not linearizable at HEAD",
@@ -475,7 +491,7 @@ fn lost_delete_marker_is_caught() {
     let marker_removed_history = [
         &base_history[..],
         &[
-            remove_version(marker, (80, 90), Outcome::Done),
+            remove_version(delete_marker, (80, 90), Outcome::Done),
             get_latest_version(Some(1), (100, 110)),
         ],
     ];
@@ -484,12 +500,12 @@ fn lost_delete_marker_is_caught() {
 
 #[test]
 fn version_persists_until_removed() {
-    let get_version = |observed_version: Option<u32>, interval| {
-        record(
+    let get_version = |observed_value_number: Option<u32>, interval| {
+        new_record(
             "version/0",
             interval,
             Action::GetVersion(numbered_value(1)),
-            Outcome::Observed(observed_version.map(numbered_value)),
+            Outcome::Observed(observed_value_number.map(numbered_value)),
         )
     };
     let base_history = [
@@ -541,12 +557,12 @@ fn removal_of_locked_version_is_caught() {
             condition: Condition::None,
             parts: false,
         };
-        record(key, (0, 10), action, Outcome::Done)
+        new_record(key, (0, 10), action, Outcome::Done)
     };
     let removal_history = |key, bypass_governance, outcome| {
         [
             put_record(key),
-            record(
+            new_record(
                 key,
                 (20, 30),
                 Action::RemoveVersion {
@@ -563,7 +579,7 @@ fn removal_of_locked_version_is_caught() {
             "removed a locked version",
         );
         assert_accepted(&removal_history(key, false, Outcome::Rejected));
-        let missing_version_read = record(
+        let missing_version_read = new_record(
             key,
             (40, 50),
             Action::GetVersion(numbered_value(1)),
@@ -602,14 +618,14 @@ fn version_listing_must_be_complete() {
         put_version(3, (40, 50)),
         remove_version(numbered_value(1), (60, 70), Outcome::Done),
     ];
-    let (marker, newest_version) = (Value::marker(1, 2), numbered_value(3));
+    let (delete_marker, newest_version) = (Value::delete_marker(1, 2), numbered_value(3));
     let history_with = |entries: &[(Value, bool)], interval| {
         let entries = entries.iter().map(|(version, is_latest)| ListedVersion {
             key: "version/0".to_owned(),
             version: *version,
             is_latest: *is_latest,
         });
-        let listing = record(
+        let listing = new_record(
             "",
             interval,
             Action::ListVersions,
@@ -618,14 +634,14 @@ fn version_listing_must_be_complete() {
         [&base_history[..], &[listing]].concat()
     };
     assert_accepted(&history_with(
-        &[(newest_version, true), (marker, false)],
+        &[(newest_version, true), (delete_marker, false)],
         (80, 90),
     ));
     assert_accepted(&history_with(
         &[
             (newest_version, true),
             (numbered_value(1), false),
-            (marker, false),
+            (delete_marker, false),
         ],
         (65, 90),
     ));
@@ -638,14 +654,14 @@ fn version_listing_must_be_complete() {
             &[
                 (newest_version, true),
                 (numbered_value(1), false),
-                (marker, false),
+                (delete_marker, false),
             ],
             (80, 90),
         ),
         "had been removed",
     );
     assert_single_violation(
-        &history_with(&[(newest_version, false), (marker, true)], (80, 90)),
+        &history_with(&[(newest_version, false), (delete_marker, true)], (80, 90)),
         "had been superseded",
     );
     assert_single_violation(
@@ -653,7 +669,7 @@ fn version_listing_must_be_complete() {
             &[
                 (numbered_value(1), false),
                 (newest_version, true),
-                (marker, false),
+                (delete_marker, false),
             ],
             (55, 90),
         ),
@@ -663,7 +679,7 @@ fn version_listing_must_be_complete() {
         &history_with(
             &[
                 (newest_version, true),
-                (marker, false),
+                (delete_marker, false),
                 (numbered_value(9), false),
             ],
             (80, 90),
@@ -689,11 +705,11 @@ fn version_listing_must_be_complete() {
 
 #[test]
 fn object_may_expire_only_after_its_earliest_expiry_time() {
-    let expiration = |number, earliest_time| {
-        record(
+    let expiration = |value_number, earliest_expiry_us| {
+        new_record(
             "k",
-            (earliest_time, earliest_time),
-            Action::Expire(numbered_value(number)),
+            (earliest_expiry_us, earliest_expiry_us),
+            Action::Expire(numbered_value(value_number)),
             unknown_outcome(),
         )
     };
@@ -703,8 +719,8 @@ fn object_may_expire_only_after_its_earliest_expiry_time() {
         expiration(1, 100),
         expiration(2, 190),
     ];
-    let history_with_get = |observed_version, interval| {
-        [&base_history[..], &[get(observed_version, interval)]].concat()
+    let history_with_get = |observed_value_number, interval| {
+        [&base_history[..], &[get(observed_value_number, interval)]].concat()
     };
     assert_accepted(&history_with_get(Some(2), (110, 120)));
     assert_single_violation(
@@ -722,7 +738,7 @@ fn object_may_expire_only_after_its_earliest_expiry_time() {
 #[test]
 fn guest_requests_succeed_only_while_guest_is_enabled() {
     let permission_change =
-        |action, interval, outcome| record("guest-1", interval, action, outcome);
+        |action, interval, outcome| new_record("guest-1", interval, action, outcome);
     let history = [
         permission_change(Action::Allow, (0, 10), Outcome::Done),
         permission_change(Action::Forbid, (100, 110), Outcome::Done),
@@ -731,7 +747,7 @@ fn guest_requests_succeed_only_while_guest_is_enabled() {
     let history_with_request = |interval, outcome| {
         [
             &history[..],
-            &[record("guest-1", interval, Action::Use, outcome)],
+            &[new_record("guest-1", interval, Action::Use, outcome)],
         ]
         .concat()
     };
@@ -760,7 +776,7 @@ fn guest_requests_succeed_only_while_guest_is_enabled() {
 #[test]
 fn visitor_access_follows_bucket_policy() {
     let policy_change = |allowed_operations: &[VisitorOperation], interval, outcome| {
-        record(
+        new_record(
             "shared-1",
             interval,
             Action::Share(allowed_operations.to_vec()),
@@ -780,7 +796,7 @@ fn visitor_access_follows_bucket_policy() {
     let history_with_request = |operation, interval, outcome| {
         [
             &history[..],
-            &[record(
+            &[new_record(
                 "shared-1",
                 interval,
                 Action::Visit(operation),
@@ -881,26 +897,28 @@ fn simulate_register(steps_by_client: &[Vec<ClientStep>]) -> Vec<Record> {
     let mut value_number = 0;
     for steps in steps_by_client {
         let mut client_time_us = 0;
-        for &(kind, pause, delay_until_effect, delay_until_response, response_mode) in steps {
+        for &(operation_type, pause_us, delay_until_effect, delay_until_response, response_mode) in
+            steps
+        {
             value_number += 1;
-            let start_us = client_time_us + pause;
+            let start_us = client_time_us + pause_us;
             let (effect_time, end_us) = (
                 start_us + delay_until_effect,
                 start_us + delay_until_effect + delay_until_response,
             );
             client_time_us = end_us + 1;
-            let is_response_lost = response_mode < 3 && kind < 5;
+            let is_response_lost = response_mode < 3 && operation_type < 5;
             // If the response is lost, `response_mode` decides when the request takes effect: 0
             // means never, 1 late, and 2 within its interval.
             let effect_time = match response_mode {
                 0 if is_response_lost => None,
-                1 if is_response_lost => Some(end_us + 100 * u64::from(kind)),
+                1 if is_response_lost => Some(end_us + 100 * u64::from(operation_type)),
                 _ => Some(effect_time),
             };
             operations.push((
                 effect_time,
                 value_number,
-                kind,
+                operation_type,
                 (start_us, end_us),
                 is_response_lost,
             ));
@@ -909,8 +927,8 @@ fn simulate_register(steps_by_client: &[Vec<ClientStep>]) -> Vec<Record> {
     operations.sort_by_key(|(effect_time, number, ..)| (*effect_time, *number));
     let (mut register_value, mut last_written_number) = (None, 1);
     let mut history = Vec::new();
-    for (effect_time, number, kind, interval, is_response_lost) in operations {
-        let condition = match kind {
+    for (effect_time, value_number, operation_type, interval, is_response_lost) in operations {
+        let condition = match operation_type {
             2 => Condition::Absent,
             3 => Condition::Is(numbered_value(last_written_number)),
             _ => Condition::None,
@@ -925,19 +943,19 @@ fn simulate_register(steps_by_client: &[Vec<ClientStep>]) -> Vec<Record> {
             (false, true) => Outcome::Done,
             (false, false) => Outcome::Rejected,
         };
-        match kind {
-            0..=3 => history.push(put_if(number, condition, interval, outcome)),
+        match operation_type {
+            0..=3 => history.push(put_if(value_number, condition, interval, outcome)),
             4 => history.push(delete(interval, outcome)),
-            _ => history.push(record(
+            _ => history.push(new_record(
                 "k",
                 interval,
                 Action::Get,
                 Outcome::Observed(register_value),
             )),
         }
-        if effect_time.is_some() && condition_holds && kind < 5 {
-            register_value = (kind != 4).then(|| numbered_value(number));
-            last_written_number = number;
+        if effect_time.is_some() && condition_holds && operation_type < 5 {
+            register_value = (operation_type != 4).then(|| numbered_value(value_number));
+            last_written_number = value_number;
         }
     }
     history
@@ -953,24 +971,26 @@ fn simulate_versioned_key(steps_by_client: &[Vec<ClientStep>]) -> Vec<Record> {
     let mut value_number = 0;
     for steps in steps_by_client {
         let mut client_time_us = 0;
-        for &(kind, pause, delay_until_effect, delay_until_response, response_mode) in steps {
+        for &(operation_type, pause_us, delay_until_effect, delay_until_response, response_mode) in
+            steps
+        {
             value_number += 1;
             let (start_us, end_us) = (
-                client_time_us + pause,
-                client_time_us + pause + delay_until_effect + delay_until_response,
+                client_time_us + pause_us,
+                client_time_us + pause_us + delay_until_effect + delay_until_response,
             );
             client_time_us = end_us + 1;
             let effect_time = match response_mode {
-                0 if kind < 6 => None,
-                1 if kind < 6 => Some(end_us + 100 * u64::from(kind)),
+                0 if operation_type < 6 => None,
+                1 if operation_type < 6 => Some(end_us + 100 * u64::from(operation_type)),
                 _ => Some(start_us + delay_until_effect),
             };
             operations.push((
                 effect_time,
                 value_number,
-                kind,
+                operation_type,
                 (start_us, end_us),
-                if response_mode < 3 && kind < 6 {
+                if response_mode < 3 && operation_type < 6 {
                     unknown_outcome()
                 } else {
                     Outcome::Done
@@ -982,28 +1002,28 @@ fn simulate_versioned_key(steps_by_client: &[Vec<ClientStep>]) -> Vec<Record> {
     let (mut existing_versions, mut acknowledged_versions): (Vec<Value>, Vec<(u64, Value)>) =
         Default::default();
     let mut history = Vec::new();
-    for (effect_time, number, kind, interval, outcome) in operations {
+    for (effect_time, value_number, operation_type, interval, outcome) in operations {
         let known_versions: Vec<Value> = acknowledged_versions
             .iter()
             .filter(|(acknowledged_at, _)| *acknowledged_at < interval.0)
             .map(|(_, version)| *version)
             .collect();
-        let (added_version, action) = match kind {
+        let (added_version, action) = match operation_type {
             0..=1 => (
-                Some(numbered_value(number)),
+                Some(numbered_value(value_number)),
                 Action::Put {
-                    value: numbered_value(number),
+                    value: numbered_value(value_number),
                     condition: Condition::None,
                     parts: false,
                 },
             ),
             2 => (
-                Some(Value::marker(1, number)),
-                Action::Mark(Value::marker(1, number)),
+                Some(Value::delete_marker(1, value_number)),
+                Action::Mark(Value::delete_marker(1, value_number)),
             ),
             3..=5 if !known_versions.is_empty() => {
                 let version = known_versions
-                    [known_versions.len() - 1 - number as usize % 3 % known_versions.len()];
+                    [known_versions.len() - 1 - value_number as usize % 3 % known_versions.len()];
                 if effect_time.is_some() {
                     existing_versions.retain(|existing_version| *existing_version != version);
                 }
@@ -1023,7 +1043,7 @@ fn simulate_versioned_key(steps_by_client: &[Vec<ClientStep>]) -> Vec<Record> {
                     .last()
                     .copied()
                     .filter(|version| !version.is_marker());
-                history.push(record(
+                history.push(new_record(
                     "version/0",
                     interval,
                     Action::Get,
@@ -1038,7 +1058,7 @@ fn simulate_versioned_key(steps_by_client: &[Vec<ClientStep>]) -> Vec<Record> {
                 acknowledged_versions.push((interval.1, version));
             }
         }
-        history.push(record("version/0", interval, action, outcome));
+        history.push(new_record("version/0", interval, action, outcome));
     }
     history
 }
@@ -1055,7 +1075,7 @@ proptest! {
     fn correct_register_history_is_accepted(clients in client_steps_strategy()) {
         let history = simulate_register(&clients);
         let records: Vec<&Record> = history.iter().collect();
-        prop_assert_eq!(register::check(&records), Verdict::Linearizable);
+        prop_assert_eq!(register::check_linearizability(&records), Verdict::Linearizable);
     }
 
     #[test]
@@ -1066,8 +1086,8 @@ proptest! {
     #[test]
     fn read_of_overwritten_version_is_caught(clients in client_steps_strategy(), write_index in 0..1000usize) {
         let mut history = simulate_register(&clients);
-        let history_end_us = history.iter().map(|record| record.end_us).max().unwrap_or(0) + 10_000;
-        let acknowledged_writes = history.iter().filter(|record| record.action.is_write() && record.outcome == Outcome::Done);
+        let history_end_us = history.iter().map(|new_record| new_record.end_us).max().unwrap_or(0) + 10_000;
+        let acknowledged_writes = history.iter().filter(|new_record| new_record.action.is_write() && new_record.outcome == Outcome::Done);
         let Some(old_write) = acknowledged_writes.clone().nth(write_index % acknowledged_writes.count().max(1)).cloned() else { return Ok(()) };
         let stale_value = match old_write.action {
             Action::Put { value, .. } => Some(value),
@@ -1075,10 +1095,10 @@ proptest! {
         };
         // Append an acknowledged write, followed by a read of the old version.
         history.push(put(90_000, (history_end_us, history_end_us + 1)));
-        let has_unknown_delete = history.iter().any(|record| matches!(record.outcome, Outcome::Unknown(_)) && record.action == Action::Delete);
-        history.push(record("k", (history_end_us + 2, history_end_us + 3), Action::Get, Outcome::Observed(stale_value)));
+        let has_unknown_delete = history.iter().any(|new_record| matches!(new_record.outcome, Outcome::Unknown(_)) && new_record.action == Action::Delete);
+        history.push(new_record("k", (history_end_us + 2, history_end_us + 3), Action::Get, Outcome::Observed(stale_value)));
         let records: Vec<&Record> = history.iter().collect();
-        let verdict = register::check(&records);
+        let verdict = register::check_linearizability(&records);
         // A DELETE with an unknown outcome may take effect late, which would explain a read that
         // finds no object.
         let may_be_deleted = stale_value.is_none() && has_unknown_delete;
@@ -1088,18 +1108,18 @@ proptest! {
 
 const MICROS_PER_SECOND: u64 = 1_000_000;
 
-fn tolerance(nodes: usize, disks: usize, metadata_replicas: usize) -> FailureTolerance {
+fn tolerance(node_count: usize, disk_count: usize, replica_count: usize) -> FailureTolerance {
     FailureTolerance {
-        nodes: Some(nodes),
-        disks: Some(disks),
-        replicas: Some(metadata_replicas),
+        node_failures: Some(node_count),
+        disk_failures: Some(disk_count),
+        replica_failures: Some(replica_count),
     }
 }
 
 /// Builds one health sample for each claimed failure tolerance, one second apart and with status
 /// `ok`. The cluster can actually tolerate the loss of three nodes or three disks, but not the loss
 /// of a metadata replica.
-fn samples(claims: &[FailureTolerance]) -> Vec<HealthSample> {
+fn samples_for_claims(claimed_tolerances: &[FailureTolerance]) -> Vec<HealthSample> {
     let to_sample = |(second, claim): (u64, &FailureTolerance)| {
         let start_us = second * MICROS_PER_SECOND;
         HealthSample {
@@ -1110,16 +1130,16 @@ fn samples(claims: &[FailureTolerance]) -> Vec<HealthSample> {
             upper_bound: tolerance(3, 3, 0),
         }
     };
-    (0..).zip(claims).map(to_sample).collect()
+    (0..).zip(claimed_tolerances).map(to_sample).collect()
 }
 
 #[test]
 fn tolerance_upper_bound_accounts_for_shard_locations_and_dead_processes() {
     let mut map = ClusterMap::default();
     for id in 1..=14_u32 {
-        let node = NodeId(id.div_ceil(2));
+        let node_id = NodeId(id.div_ceil(2));
         map.nodes.insert(
-            node,
+            node_id,
             Node {
                 endpoints: Vec::new(),
                 rack: "r".to_owned(),
@@ -1129,7 +1149,7 @@ fn tolerance_upper_bound_accounts_for_shard_locations_and_dead_processes() {
         map.disks.insert(
             DiskId(id),
             Disk {
-                node,
+                node: node_id,
                 weight: 1,
                 state: DiskState::Up,
             },
@@ -1172,7 +1192,7 @@ fn tolerance_upper_bound_accounts_for_shard_locations_and_dead_processes() {
     );
     let overrides = ShardIndex::all()
         .take(5)
-        .map(|index| Override {
+        .map(|index| PlacementOverride {
             index,
             disk: DiskId(1),
         })
@@ -1191,7 +1211,9 @@ fn tolerance_upper_bound_accounts_for_shard_locations_and_dead_processes() {
 
 #[test]
 fn only_persistent_overstated_tolerance_is_a_violation() {
-    let check_claims = |claims: &[FailureTolerance]| health::check(&samples(claims), &[], &[]);
+    let check_claims = |claimed_tolerances: &[FailureTolerance]| {
+        health::check_health_samples(&samples_for_claims(claimed_tolerances), &[], &[])
+    };
     let accurate_claim = tolerance(3, 3, 0);
     assert!(
         check_claims(&[
@@ -1233,10 +1255,10 @@ fn healthy_status_during_write_outage_is_a_violation() {
             .map(|second| put_with_unknown_outcome(1, interval_at(second)))
             .collect::<Vec<_>>()
     };
-    let ok_samples = samples(&[tolerance(3, 3, 0); 20]);
+    let ok_samples = samples_for_claims(&[tolerance(3, 3, 0); 20]);
     let violation_count =
         |samples: &[HealthSample], history: &[Record], faults: &[InjectedFault]| {
-            health::check(samples, history, faults).len()
+            health::check_health_samples(samples, history, faults).len()
         };
     assert_eq!(violation_count(&ok_samples, &unanswered_puts(15), &[]), 1);
     assert_eq!(

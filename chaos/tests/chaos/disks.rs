@@ -11,7 +11,7 @@ use tenfour_node::disk::{AlignedBuffer, RealDisk};
 use tenfour_node::store::{DiskSettings, DiskStore, VerifiedRecord};
 use tenfour_placement::{ClusterMap, DiskState, Node, NodeState, plan};
 use tenfour_types::record::{
-    ShardHeader, TABLE_OFFSET, payload_offset_bytes, record_bytes, shard_digest,
+    BLOCK_TABLE_OFFSET, ShardHeader, payload_offset_bytes, record_bytes, shard_digest,
 };
 use tenfour_types::{
     ClusterId, Digest, DiskId, Epoch, LeaseId, MetaGroupId, NodeId, PlacementGroupId, ShardIndex,
@@ -29,16 +29,16 @@ fn stripe(counter: u64) -> StripeId {
     }
 }
 
-fn payload(index: ShardIndex) -> Vec<u8> {
-    vec![index.get() as u8 + 1; PAYLOAD_BYTES]
+fn shard_payload(shard_index: ShardIndex) -> Vec<u8> {
+    vec![shard_index.get() as u8 + 1; PAYLOAD_BYTES]
 }
 
-fn expected_digest(stripe: StripeId, index: ShardIndex) -> Digest {
+fn expected_digest(stripe_id: StripeId, shard_index: ShardIndex) -> Digest {
     shard_digest(
-        stripe,
-        index,
+        stripe_id,
+        shard_index,
         PAYLOAD_BYTES as u32,
-        &block_sums(&payload(index)),
+        &block_sums(&shard_payload(shard_index)),
     )
 }
 
@@ -80,8 +80,8 @@ fn stripe_row(map: &ClusterMap, counter: u64) -> StripeRow {
 /// Stores the stripes' shards on the disks of the map's only placement group. Each disk is created
 /// in its node's directory.
 fn store_shards(cluster_dir: &Path, map: &ClusterMap, stripe_ids: &[StripeId]) {
-    for index in ShardIndex::all() {
-        let disk_id = map.groups[0].slot(index).disk;
+    for shard_index in ShardIndex::all() {
+        let disk_id = map.groups[0].slot(shard_index).disk;
         let dir = cluster_dir
             .join(format!("node-{:02}", disk_id.0))
             .join("target");
@@ -95,16 +95,19 @@ fn store_shards(cluster_dir: &Path, map: &ClusterMap, stripe_ids: &[StripeId]) {
         };
         let disk = RealDisk::open_buffered(&dir).unwrap();
         let disk_store = DiskStore::create(disk, settings, Arc::new(|_| {})).unwrap();
-        for stripe in stripe_ids {
-            let (payload, payload_offset) = (payload(index), payload_offset_bytes(PAYLOAD_BYTES));
+        for stripe_id in stripe_ids {
+            let (payload, payload_offset) = (
+                shard_payload(shard_index),
+                payload_offset_bytes(PAYLOAD_BYTES),
+            );
             let mut record_buffer = AlignedBuffer::zeroed(record_bytes(PAYLOAD_BYTES));
             let header = ShardHeader {
-                stripe: *stripe,
-                index,
+                stripe: *stripe_id,
+                index: shard_index,
                 payload_bytes: PAYLOAD_BYTES as u32,
                 epoch: Epoch(1),
                 disk: disk_id,
-                digest: expected_digest(*stripe, index),
+                digest: expected_digest(*stripe_id, shard_index),
             };
             assert!(header.write(
                 &block_sums(&payload),
@@ -116,7 +119,7 @@ fn store_shards(cluster_dir: &Path, map: &ClusterMap, stripe_ids: &[StripeId]) {
                 .ok()
                 .unwrap();
             let (sender, receiver) = channel();
-            disk_store.store(
+            disk_store.store_record(
                 record,
                 Box::new(move |outcome| sender.send(outcome.result.map(drop)).unwrap()),
             );
@@ -132,11 +135,11 @@ fn store_shards(cluster_dir: &Path, map: &ClusterMap, stripe_ids: &[StripeId]) {
 fn reports_intact_damaged_missing_and_orphaned_shards() {
     let (dir, map) = (tempfile::tempdir().unwrap(), cluster_map());
     store_shards(dir.path(), &map, &[stripe(1), stripe(2)]);
-    let table_with = |rows| StripeTable {
+    let stripe_table_with = |rows| StripeTable {
         map: map.clone(),
         rows,
     };
-    let full_table = table_with(vec![stripe_row(&map, 1), stripe_row(&map, 2)]);
+    let full_table = stripe_table_with(vec![stripe_row(&map, 1), stripe_row(&map, 2)]);
     let report = compare_disks(dir.path(), &full_table).unwrap();
     assert_eq!(
         (
@@ -149,13 +152,13 @@ fn reports_intact_damaged_missing_and_orphaned_shards() {
     );
     assert!(report.violations(true).is_empty());
 
-    let report = compare_disks(dir.path(), &table_with(vec![stripe_row(&map, 1)])).unwrap();
+    let report = compare_disks(dir.path(), &stripe_table_with(vec![stripe_row(&map, 1)])).unwrap();
     assert_eq!((report.intact_stripe_count, report.orphan_count), (1, 14));
     assert!(report.violations(false).is_empty() && report.violations(true).len() == 1);
 
     let report = compare_disks(
         dir.path(),
-        &table_with(vec![
+        &stripe_table_with(vec![
             stripe_row(&map, 1),
             stripe_row(&map, 2),
             stripe_row(&map, 3),
@@ -208,7 +211,7 @@ fn damage_is_limited_to_one_record_and_poisoned_disks_have_no_orphans() {
     // record.
     let segment_path = dir.path().join("node-06/target/segment-00000000");
     let mut bytes = std::fs::read(&segment_path).unwrap();
-    bytes[8192 + TABLE_OFFSET] ^= 1;
+    bytes[8192 + BLOCK_TABLE_OFFSET] ^= 1;
     std::fs::write(&segment_path, bytes).unwrap();
     let rows = vec![stripe_row(&map, 1), stripe_row(&map, 2)];
     let report = compare_disks(

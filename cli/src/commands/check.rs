@@ -8,10 +8,10 @@ use std::time::Duration;
 use tenfour_daemon::exit::CheckFailed;
 use tenfour_placement::{NodeState, Tolerance};
 use tenfour_report::disks::describe_offline_disks;
-use tenfour_report::gateways::leases;
-use tenfour_report::model::{Health, TimeBudget};
+use tenfour_report::gateways::gateway_leases;
+use tenfour_report::model::{Health, HealthTimeLimits};
 use tenfour_report::repair;
-use tenfour_report::space::{SpaceUsage, object_bytes_left};
+use tenfour_report::space::{SpaceUsage, free_object_capacity};
 use tenfour_types::{NodeId, Scaled};
 
 /// Timeout for the whole check. Monitoring systems commonly time out remote checks after 10 s.
@@ -25,17 +25,17 @@ pub const REMOTE_CHECK_TIMEOUT: Duration = Duration::from_millis(9_700);
 #[derive(Clone, Copy, Debug)]
 pub struct RequiredTolerance {
     /// Set by `--check`.
-    pub nodes: usize,
+    pub node_failures: usize,
     /// Set by `--check-disks`.
-    pub disks: Option<usize>,
+    pub disk_failures: Option<usize>,
 }
 
 /// Fails unless the cluster accepts writes, tolerates the required node and disk failures, and
 /// tolerates the loss of one metadata replica.
-pub async fn run(session: &Session, required: RequiredTolerance) -> Result<()> {
+pub async fn run(session: &Session, required_tolerance: RequiredTolerance) -> Result<()> {
     let outcome = collect_health(session)
         .await
-        .and_then(|health| evaluate(&health, required));
+        .and_then(|health| evaluate_health(&health, required_tolerance));
     let (line, json_result) = format_outcome(&outcome);
     session.print(line);
     session.set_result(json_result);
@@ -59,7 +59,13 @@ async fn collect_health(session: &Session) -> Result<Health> {
     let cluster_config = session.cluster_section()?;
     let timeout = CHECK_TIMEOUT.scaled();
     let collect_future = async {
-        anyhow::Ok(Health::collect(&session.metadata().await?, TimeBudget::for_check()).await?)
+        anyhow::Ok(
+            Health::collect(
+                &session.metadata().await?,
+                HealthTimeLimits::for_monitoring_check(),
+            )
+            .await?,
+        )
     };
     tokio::time::timeout(timeout, collect_future)
         .await
@@ -78,9 +84,9 @@ async fn collect_health(session: &Session) -> Result<Health> {
 }
 
 /// Returns the summary line to print, or the problems as an error if the check fails.
-fn evaluate(health: &Health, required_tolerance: RequiredTolerance) -> Result<String> {
+fn evaluate_health(health: &Health, required_tolerance: RequiredTolerance) -> Result<String> {
     let mut problems = Vec::new();
-    let required_disks = required_tolerance.disks.unwrap_or(0);
+    let required_disk_failures = required_tolerance.disk_failures.unwrap_or(0);
     match health.tolerance {
         _ if health.effective_map.groups.is_empty() => {
             problems.push("no placement groups exist yet (`tenfour admin lay-groups`)".to_owned());
@@ -94,15 +100,15 @@ fn evaluate(health: &Health, required_tolerance: RequiredTolerance) -> Result<St
             problems.push("some objects cannot be read until disks return".to_owned());
         }
         None => problems.push("some objects cannot be read until nodes return".to_owned()),
-        Some(Tolerance { nodes, .. }) if nodes < required_tolerance.nodes => {
+        Some(Tolerance { nodes, .. }) if nodes < required_tolerance.node_failures => {
             problems.push(format!(
                 "the cluster can tolerate only {nodes} more node failures, but {} are required",
-                required_tolerance.nodes
+                required_tolerance.node_failures
             ));
         }
-        Some(Tolerance { disks, .. }) if disks < required_disks => {
+        Some(Tolerance { disks, .. }) if disks < required_disk_failures => {
             problems.push(format!(
-                "the cluster can tolerate only {disks} more disk failures, but {required_disks} \
+                "the cluster can tolerate only {disks} more disk failures, but {required_disk_failures} \
                  are required"
             ));
         }
@@ -117,14 +123,15 @@ fn evaluate(health: &Health, required_tolerance: RequiredTolerance) -> Result<St
         Some(_) => {}
     }
     match health.tolerated_replica_failures() {
-        None if health.metadata.tolerated_failures().is_some() => {
+        None if health.metadata_status.tolerated_failures().is_some() => {
             problems.push("a metadata group is not responding".to_owned());
         }
         None => problems.push("a metadata group has no majority".to_owned()),
         // All metadata replicas are up, yet none may fail. The cluster therefore has fewer than
         // three replicas, as on a single host. Accept this unless the check requires tolerance of
         // node failures.
-        Some(0) if required_tolerance.nodes == 0 && health.are_all_replicas_up_to_date() => {}
+        Some(0)
+            if required_tolerance.node_failures == 0 && health.are_all_replicas_up_to_date() => {}
         Some(0) => {
             problems
                 .push("the cluster cannot tolerate another metadata replica failure".to_owned());
@@ -133,13 +140,13 @@ fn evaluate(health: &Health, required_tolerance: RequiredTolerance) -> Result<St
     }
     let status = &health.status;
     if SpaceUsage::for_cluster(status).fullest_disk.is_some()
-        && object_bytes_left(status).total_bytes == 0
+        && free_object_capacity(status).total_bytes == 0
     {
         problems.push("disks are full, and PUTs are rejected".to_owned());
     }
-    if leases(status).next().is_none() {
+    if gateway_leases(status).next().is_none() {
         problems.push("no gateway is running".to_owned());
-    } else if leases(status).all(|gateway| gateway.is_silent()) {
+    } else if gateway_leases(status).all(|gateway| gateway.is_silent()) {
         problems.push("no gateway is responding".to_owned());
     }
     let failures_suffix = format_failures_suffix(health);
@@ -152,7 +159,7 @@ fn evaluate(health: &Health, required_tolerance: RequiredTolerance) -> Result<St
         "can tolerate {nodes} more node failures and {tolerated_replica_failures} metadata \
          replica failures"
     );
-    if required_tolerance.disks.is_some() || disks != nodes {
+    if required_tolerance.disk_failures.is_some() || disks != nodes {
         summary += &format!("; can tolerate {disks} more disk failures");
     }
     Ok(summary + &failures_suffix)
@@ -167,15 +174,15 @@ fn format_failures_suffix(health: &Health) -> String {
         .nodes
         .iter()
         .filter(|(_, node)| node.state == NodeState::Down);
-    let (silent_ids, down_ids): (Vec<NodeId>, Vec<NodeId>) = down_nodes
+    let (silent_node_ids, down_node_ids): (Vec<NodeId>, Vec<NodeId>) = down_nodes
         .map(|(id, _)| *id)
         .partition(|id| health.silent_nodes.contains(id));
     let node_names = |nodes: Vec<NodeId>| nodes.iter().map(ToString::to_string).collect::<Vec<_>>();
     let labeled_names = [
-        ("down", node_names(down_ids)),
+        ("down", node_names(down_node_ids)),
         (
             "no heartbeat since the check started",
-            node_names(silent_ids),
+            node_names(silent_node_ids),
         ),
         ("disks out of service", describe_offline_disks(status)),
     ];
@@ -183,9 +190,9 @@ fn format_failures_suffix(health: &Health) -> String {
     for (label, names) in labeled_names.iter().filter(|(_, list)| !list.is_empty()) {
         failures_suffix += &format!("; {label}: {}", names.join(", "));
     }
-    let shards_left = repair::sum(status).shards_left;
-    if shards_left > 0 {
-        failures_suffix += &format!("; {shards_left} shards still need to be rebuilt");
+    let shards_to_rebuild = repair::sum(status).shards_left;
+    if shards_to_rebuild > 0 {
+        failures_suffix += &format!("; {shards_to_rebuild} shards still need to be rebuilt");
     }
     failures_suffix
 }
@@ -202,12 +209,16 @@ mod tests {
     use tenfour_types::shard_service::DiskStatus;
     use tenfour_types::{DiskId, LeaseId, MetaGroupId};
 
-    /// Assigns disks to nodes round-robin; the first `down_count` nodes are down.
-    fn build_cluster_status(node_count: u32, disk_count: u32, down_count: u32) -> ClusterStatus {
+    /// Assigns disks to nodes round-robin; the first `down_node_count` nodes are down.
+    fn build_cluster_status(
+        node_count: u32,
+        disk_count: u32,
+        down_node_count: u32,
+    ) -> ClusterStatus {
         let mut map = ClusterMap::default();
         for id in 1..=disk_count {
             let node = NodeId((id - 1) % node_count + 1);
-            let state = if node.0 <= down_count {
+            let state = if node.0 <= down_node_count {
                 NodeState::Down
             } else {
                 NodeState::Up
@@ -240,7 +251,7 @@ mod tests {
     fn build_metadata_status(responding_count: u64, voter_count: u64) -> MetadataStatus {
         let group = GroupStatus {
             group: MetaGroupId(0),
-            leader: Some(1),
+            leader_id: Some(1),
             term: 1,
             voters: (1..=voter_count).collect(),
             learners: Vec::new(),
@@ -252,14 +263,14 @@ mod tests {
             (
                 ([127, 0, 0, 1], 1).into(),
                 ReplicaStatus {
-                    replica,
+                    replica_id: replica,
                     groups: vec![group.clone()],
                 },
             )
         };
         MetadataStatus {
             replicas: (1..=responding_count).map(replica_status).collect(),
-            unreachable: Vec::new(),
+            unreachable_addresses: Vec::new(),
         }
     }
 
@@ -267,23 +278,23 @@ mod tests {
         Health::new(status, BTreeSet::new(), build_metadata_status(3, 3))
     }
 
-    fn check_result(
+    fn run_check(
         health: &Health,
-        required_nodes: usize,
-        required_disks: Option<usize>,
+        required_node_failures: usize,
+        required_disk_failures: Option<usize>,
     ) -> Result<String, String> {
-        evaluate(
+        evaluate_health(
             health,
             RequiredTolerance {
-                nodes: required_nodes,
-                disks: required_disks,
+                node_failures: required_node_failures,
+                disk_failures: required_disk_failures,
             },
         )
         .map_err(|error| error.to_string())
     }
 
-    fn failure_message(health: &Health, required_nodes: usize) -> String {
-        check_result(health, required_nodes, None).unwrap_err()
+    fn failure_message(health: &Health, required_node_failures: usize) -> String {
+        run_check(health, required_node_failures, None).unwrap_err()
     }
 
     #[test]
@@ -291,11 +302,11 @@ mod tests {
         let health_with_nodes_down =
             |down_count| health_with_three_replicas(build_cluster_status(14, 14, down_count));
         assert_eq!(
-            check_result(&health_with_nodes_down(0), 4, None).unwrap(),
+            run_check(&health_with_nodes_down(0), 4, None).unwrap(),
             "can tolerate 4 more node failures and 1 metadata replica failures"
         );
         assert!(
-            check_result(&health_with_nodes_down(2), 2, None)
+            run_check(&health_with_nodes_down(2), 2, None)
                 .unwrap()
                 .ends_with("replica failures; down: n1, n2")
         );
@@ -316,7 +327,7 @@ mod tests {
             },
         );
         assert!(
-            check_result(&health_with_pending_repair, 4, None)
+            run_check(&health_with_pending_repair, 4, None)
                 .unwrap()
                 .ends_with("; 3 shards still need to be rebuilt")
         );
@@ -334,17 +345,17 @@ mod tests {
             build_metadata_status(1, 1),
         );
         assert!(
-            check_result(&single_host_health, 0, Some(1))
+            run_check(&single_host_health, 0, Some(1))
                 .unwrap()
                 .ends_with("; can tolerate 1 more disk failures")
         );
         assert_eq!(
-            check_result(&single_host_health, 0, Some(2)).unwrap_err(),
+            run_check(&single_host_health, 0, Some(2)).unwrap_err(),
             "the cluster can tolerate only 1 more disk failures, but 2 are required"
         );
         assert!(
-            check_result(&single_host_health, 0, None).is_ok()
-                && check_result(&single_host_health, 1, None).is_err()
+            run_check(&single_host_health, 0, None).is_ok()
+                && run_check(&single_host_health, 1, None).is_err()
         );
         let single_replica_health = Health::new(
             build_cluster_status(4, 4, 0),
@@ -410,7 +421,7 @@ mod tests {
 
         health_with_silent_gateway
             .status
-            .holders_silent_ms
+            .holder_silence_ms
             .insert(LeaseId(1), 3_600_000);
         assert_eq!(
             failure_message(&health_with_silent_gateway, 0),
@@ -426,18 +437,19 @@ mod tests {
     #[test]
     fn check_considers_misplaced_stripes_and_metadata_replicas() {
         let healthy_cluster = || health_with_three_replicas(build_cluster_status(14, 14, 0));
-        let health_with_stripe_redundancy = |nodes, unreadable_stripes, is_complete| {
-            let worst_tolerance = Some(Tolerance {
-                nodes,
-                disks: nodes,
-            });
-            healthy_cluster().with_stripes(StripeRedundancy {
-                worst_tolerance,
-                unreadable_count: unreadable_stripes,
-                has_scanned_all_misplaced: is_complete,
-                ..StripeRedundancy::default()
-            })
-        };
+        let health_with_stripe_redundancy =
+            |tolerated_failures, unreadable_count, has_scanned_all_misplaced| {
+                let worst_tolerance = Some(Tolerance {
+                    nodes: tolerated_failures,
+                    disks: tolerated_failures,
+                });
+                healthy_cluster().with_stripe_redundancy(StripeRedundancy {
+                    worst_tolerance,
+                    unreadable_count,
+                    has_scanned_all_misplaced,
+                    ..StripeRedundancy::default()
+                })
+            };
         assert_eq!(
             failure_message(&health_with_stripe_redundancy(1, 0, true), 2),
             "the cluster can tolerate only 1 more node failures, but 2 are required"
@@ -453,7 +465,7 @@ mod tests {
         let failure_with_responding_replicas = |responding_count| {
             failure_message(
                 &Health {
-                    metadata: build_metadata_status(responding_count, 3),
+                    metadata_status: build_metadata_status(responding_count, 3),
                     ..healthy_cluster()
                 },
                 0,

@@ -13,10 +13,10 @@ use tenfour_daemon::config::{
 };
 use tenfour_daemon::files::{PathContext, write_private_text};
 use tenfour_daemon::local::keys::{create_master_key, generate_access_key, generate_secret_key};
-use tenfour_daemon::log::notice;
+use tenfour_daemon::log::report_info;
 use tenfour_daemon::process::validate::{Validate, reject_port_conflicts};
 use tenfour_daemon::table;
-use tenfour_placement::{NODE_LOSSES_DEFAULT, Tolerance, widest_shape};
+use tenfour_placement::{NODE_TOLERANCE_DEFAULT, Tolerance, widest_shape};
 use tenfour_report::sizing;
 
 use toml::Table;
@@ -65,7 +65,7 @@ pub struct NewArguments {
     json: bool,
 }
 
-/// Options of `tenfour config check`.
+/// Options of `tenfour config check_config`.
 #[derive(clap::Args, Clone, Debug)]
 pub struct CheckArguments {
     /// The configuration file to check.
@@ -84,7 +84,7 @@ pub struct CheckArguments {
     json: bool,
 }
 
-/// Options of `tenfour config show`.
+/// Options of `tenfour config show_options`.
 #[derive(clap::Args, Clone, Debug)]
 pub struct ShowArguments {
     /// The process whose options are shown.
@@ -107,8 +107,8 @@ pub struct ShowArguments {
 pub fn run(command: ConfigCommand) -> Result<()> {
     match command {
         ConfigCommand::New(arguments) => create_cluster_files(&arguments),
-        ConfigCommand::Check(arguments) => check(&arguments),
-        ConfigCommand::Show(arguments) => show(&arguments),
+        ConfigCommand::Check(arguments) => check_config(&arguments),
+        ConfigCommand::Show(arguments) => show_options(&arguments),
     }
 }
 
@@ -123,16 +123,16 @@ fn create_cluster_files(arguments: &NewArguments) -> Result<()> {
         json,
     } = arguments;
     let [
-        config_file,
-        cluster_key_file,
-        master_key_file,
-        credentials_file,
+        config_path,
+        cluster_key_path,
+        master_key_path,
+        credentials_path,
     ] = ["cluster.toml", "cluster.key", "master.key", "credentials"].map(|name| dir.join(name));
     if let Some(existing_path) = [
-        &config_file,
-        &cluster_key_file,
-        &master_key_file,
-        &credentials_file,
+        &config_path,
+        &cluster_key_path,
+        &master_key_path,
+        &credentials_path,
     ]
     .into_iter()
     .find(|path| path.exists())
@@ -143,7 +143,9 @@ fn create_cluster_files(arguments: &NewArguments) -> Result<()> {
         );
     }
     let host_names = expand_name_patterns(hosts).context("invalid --hosts")?;
-    let disk_count = expand_name_patterns(disks).context("invalid --disks")?.len();
+    let disk_count = expand_name_patterns(disks)
+        .context("invalid --disks")?
+        .len();
     if let Some(dir) = disks.iter().find(|dir| !dir.trim().starts_with('/')) {
         bail!("--disks: {dir:?} is not an absolute path");
     }
@@ -156,7 +158,7 @@ fn create_cluster_files(arguments: &NewArguments) -> Result<()> {
         host_count.saturating_sub(gateways.map_or(host_count, |count| count as usize));
     let mut rng = rand::rng();
     let toml_string = |text: &str| toml::Value::String(text.to_owned()).to_string();
-    let disk_list: Vec<String> = disks.iter().map(|dir| toml_string(dir.trim())).collect();
+    let quoted_disk_dirs: Vec<String> = disks.iter().map(|dir| toml_string(dir.trim())).collect();
     let capacity_line = match capacity {
         Some(size) => {
             config::parse_capacity(size).context("invalid --capacity")?;
@@ -189,7 +191,7 @@ console = "{any_address}:9001"
 counters = "/run/tenfour/gateway.sock"    # for `tenfour top` and the exporter
 "#,
         id = hex::encode(rng.random::<[u8; 16]>()),
-        disks = disk_list.join(", "),
+        disks = quoted_disk_dirs.join(", "),
         any_address = if has_ipv6_host { "[::]" } else { "0.0.0.0" },
     );
     for (name, host_index) in host_names.iter().zip(0..) {
@@ -215,20 +217,20 @@ counters = "/run/tenfour/gateway.sock"    # for `tenfour top` and the exporter
     })?;
     let disks_per_node = vec![disk_count; host_count];
     fs::create_dir_all(dir).with_path(dir)?;
-    create_master_key(&master_key_file)?;
+    create_master_key(&master_key_path)?;
     write_private_text(
-        &cluster_key_file,
+        &cluster_key_path,
         &format!("{}\n", hex::encode(rng.random::<[u8; 32]>())),
     )?;
     config::write_private(
-        &credentials_file,
+        &credentials_path,
         &Credentials {
             access_key: generate_access_key(),
             secret_key: generate_secret_key(),
         },
     )?;
-    write_private_text(&config_file, &config_text)?;
-    notice(&format!(
+    write_private_text(&config_path, &config_text)?;
+    report_info(&format!(
         "Created the files in {}: copy them to /etc/tenfour on every host.\nBack up cluster.key \
          and master.key elsewhere. Without cluster.key the backups of the metadata cannot be \
          read; without master.key encrypted objects cannot be read.\nThen start `tenfour meta`, \
@@ -238,10 +240,10 @@ counters = "/run/tenfour/gateway.sock"    # for `tenfour top` and the exporter
     warn_if_low_fault_tolerance(&disks_per_node, replica_count);
     if *json {
         let files = [
-            config_file,
-            cluster_key_file,
-            master_key_file,
-            credentials_file,
+            config_path,
+            cluster_key_path,
+            master_key_path,
+            credentials_path,
         ];
         println!("{:#}", json!({ "files": files, "processes": processes }));
     }
@@ -272,12 +274,12 @@ fn warn_if_low_fault_tolerance(disks_per_node: &[usize], replica_count: usize) {
     } else {
         Tolerance::for_disks_per_node(
             disks_per_node,
-            widest_shape(disks_per_node.len(), NODE_LOSSES_DEFAULT),
+            widest_shape(disks_per_node.len(), NODE_TOLERANCE_DEFAULT),
         )
     };
-    sizing::warnings(tolerance, Some(replica_count))
+    sizing::fault_tolerance_warnings(tolerance, Some(replica_count))
         .iter()
-        .for_each(|warning| notice(warning));
+        .for_each(|warning| report_info(warning));
 }
 
 /// Summary of one configured process, for the output of `tenfour config`.
@@ -295,7 +297,7 @@ struct ProcessSummary {
 
 impl ProcessSummary {
     fn new(host: &str, role: &'static str, options: &Table) -> Self {
-        let addresses = |option_name: &str| -> Vec<String> {
+        let addresses_of_option = |option_name: &str| -> Vec<String> {
             let values = match options.get(option_name) {
                 Some(toml::Value::Array(endpoints)) => endpoints.iter().collect(),
                 address => Vec::from_iter(address),
@@ -306,8 +308,8 @@ impl ProcessSummary {
         Self {
             host: host.to_owned(),
             role,
-            listen: addresses("listen"),
-            client_listen: addresses("client_listen"),
+            listen: addresses_of_option("listen"),
+            client_listen: addresses_of_option("client_listen"),
             disks: options
                 .get("target")
                 .and_then(toml::Value::as_array)
@@ -339,19 +341,20 @@ fn validate_hosts(
             process_config
                 .validate_options()
                 .with_context(|| format!("invalid {role} options for host {}", host.name))?;
-            listeners.extend(process_config.tcp_listeners());
-            let disks = options
+            listeners.extend(process_config.tcp_listen_addresses());
+            let disk_entries = options
                 .get("target")
                 .and_then(toml::Value::as_array)
                 .into_iter()
                 .flatten();
-            let disks_with_fixed_ids = disks.filter(|disk| {
+            let disks_with_fixed_ids = disk_entries.filter(|disk| {
                 disk.get("automatic_id").and_then(toml::Value::as_bool) != Some(true)
             });
-            let ids = disks_with_fixed_ids
+            let kinds_and_ids = disks_with_fixed_ids
                 .map(|disk| ("disk", disk.get("id")))
                 .chain([(role, options.get("id"))]);
-            for (kind, id) in ids.filter_map(|(kind, id)| Some((kind, id?.as_integer()?))) {
+            for (kind, id) in kinds_and_ids.filter_map(|(kind, id)| Some((kind, id?.as_integer()?)))
+            {
                 if let Some(other_host) = host_by_kind_and_id.insert((kind, id), &host.name) {
                     let hint = if kind == "disk" {
                         ": remove `disk_ids` to let the nodes choose the ids"
@@ -371,7 +374,7 @@ fn validate_hosts(
     Ok(processes)
 }
 
-fn check(arguments: &CheckArguments) -> Result<()> {
+fn check_config(arguments: &CheckArguments) -> Result<()> {
     let CheckArguments {
         file,
         local,
@@ -416,7 +419,7 @@ fn check(arguments: &CheckArguments) -> Result<()> {
                 .roles()
                 .try_for_each(|role| validate_on_this_machine(role, Some(&host.name)))?,
             Err(error) if wants_local_checks => return Err(error),
-            _ => notice(LOCAL_CHECKS_SKIPPED_NOTICE),
+            _ => report_info(LOCAL_CHECKS_SKIPPED_NOTICE),
         }
         processes
     } else {
@@ -430,13 +433,14 @@ fn check(arguments: &CheckArguments) -> Result<()> {
         process_config
             .validate_options()
             .with_context(error_context)?;
-        reject_port_conflicts(&process_config.tcp_listeners()).with_context(error_context)?;
+        reject_port_conflicts(&process_config.tcp_listen_addresses())
+            .with_context(error_context)?;
         if wants_local_checks || is_in_system_config_dir {
             validate_on_this_machine(role, None)?;
         } else {
-            notice(LOCAL_CHECKS_SKIPPED_NOTICE);
+            report_info(LOCAL_CHECKS_SKIPPED_NOTICE);
         }
-        notice(&format!(
+        report_info(&format!(
             "{} is a valid configuration for `tenfour {role}`",
             file.display()
         ));
@@ -450,7 +454,7 @@ fn check(arguments: &CheckArguments) -> Result<()> {
 
 fn print_processes(processes: &[ProcessSummary]) {
     let format_row = |process: &ProcessSummary| {
-        let disks = process
+        let disk_count_text = process
             .disks
             .map(|count| count.to_string())
             .unwrap_or_default();
@@ -462,7 +466,7 @@ fn print_processes(processes: &[ProcessSummary]) {
             process.host.clone(),
             process.role.to_owned(),
             addresses,
-            disks,
+            disk_count_text,
         ]
     };
     table::print(
@@ -471,7 +475,7 @@ fn print_processes(processes: &[ProcessSummary]) {
     );
 }
 
-fn show(arguments: &ShowArguments) -> Result<()> {
+fn show_options(arguments: &ShowArguments) -> Result<()> {
     let role = &arguments.process;
     let options = if arguments.defaults {
         default_options(role)?
@@ -506,13 +510,13 @@ fn effective_options(role: &str, file: &Path, host: Option<&str>) -> Result<Tabl
 
 /// Returns the default values of a role's options, leaving out the options that are required.
 fn default_options(role: &str) -> Result<Table> {
-    let required_options = match role {
+    let required_options_toml = match role {
         "meta" => "id = 1\nlisten = '127.0.0.1:1'\nfolder = ''\npeers = {}",
         "node" => "id = 1\nlisten = []\ntarget = []",
         _ => "listen = '127.0.0.1:1'",
     };
     let minimal_config: Table =
-        format!("{required_options}\n[cluster]\nid = ''\nkey_file = ''\nmetadata = []\n")
+        format!("{required_options_toml}\n[cluster]\nid = ''\nkey_file = ''\nmetadata = []\n")
             .parse()?;
     let mut options = match role {
         "meta" => Table::try_from(minimal_config.clone().try_into::<MetaFile>()?)?,
@@ -529,7 +533,7 @@ mod tests {
     use tenfour_report::units::ByteSize;
 
     fn check_file(file: &Path) -> Result<()> {
-        check(&CheckArguments {
+        check_config(&CheckArguments {
             file: file.to_owned(),
             local: false,
             host: None,
@@ -541,7 +545,7 @@ mod tests {
     fn check_rejects_options_that_would_prevent_startup() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("cluster.toml");
-        for (node_options, gateway_options, expected) in [
+        for (node_options, gateway_options, expected_error_text) in [
             (
                 "disk_ids = { '/data' = 1001 }",
                 "",
@@ -562,7 +566,7 @@ mod tests {
             );
             fs::write(&file, text).unwrap();
             let error = format!("{:#}", check_file(&file).unwrap_err());
-            assert!(error.contains(expected), "{error}");
+            assert!(error.contains(expected_error_text), "{error}");
         }
     }
 

@@ -23,20 +23,23 @@ pub enum GenerateCommand {
     Openapi,
 }
 
-/// Generates the requested output. `program` is the definition of the whole `tenfour` command line.
-pub fn run(command: GenerateCommand, mut program: clap::Command) -> Result<()> {
+/// Generates the requested output. `cli_definition` is the definition of the whole `tenfour` command line.
+pub fn run(command: GenerateCommand, mut cli_definition: clap::Command) -> Result<()> {
     match command {
         GenerateCommand::Completion { shell } => {
             let mut script = Vec::new();
-            clap_complete::generate(shell, &mut program, "tenfour", &mut script);
+            clap_complete::generate(shell, &mut cli_definition, "tenfour", &mut script);
             print!("{}", String::from_utf8_lossy(&script));
         }
         GenerateCommand::Man { dir } => {
             std::fs::create_dir_all(&dir).with_path(&dir)?;
-            clap_mangen::generate_to(program, &dir).with_path(&dir)?;
+            clap_mangen::generate_to(cli_definition, &dir).with_path(&dir)?;
         }
         GenerateCommand::Openapi => {
-            println!("{:#}", tenfour_admin::commands::openapi(openapi_paths()));
+            println!(
+                "{:#}",
+                tenfour_admin::commands::openapi_document(openapi_paths())
+            );
         }
     }
     Ok(())

@@ -22,19 +22,19 @@ impl HostNames {
                 table.get("host")?.get(0)?.get("name")?.as_str()?.to_owned(),
             ))
         };
-        let mut names: BTreeMap<_, _> = host_sections(config)
+        let mut name_by_node: BTreeMap<_, _> = host_sections(config)
             .into_iter()
             .filter_map(parse_joined_host)
             .collect();
-        let table = session.config_path().and_then(|path| read_table(path).ok());
-        if let Some(Ok(shared_config)) = table.map(SharedConfig::from_table) {
-            names.extend(
+        let config_table = session.config_path().and_then(|path| read_table(path).ok());
+        if let Some(Ok(shared_config)) = config_table.map(SharedConfig::from_table) {
+            name_by_node.extend(
                 shared_config
                     .nodes()
                     .map(|(id, name)| (NodeId(id), name.to_owned())),
             );
         }
-        Self(names)
+        Self(name_by_node)
     }
 
     /// Returns the name of a node's host. Falls back to the host name or IP address in the node's

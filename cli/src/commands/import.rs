@@ -17,7 +17,7 @@ use tenfour_kms::KeysConfig;
 use tenfour_metadata_client::api::Config;
 use tenfour_metadata_client::api::index::TOMBSTONES_DOCUMENT;
 use tenfour_rdma::Fabric;
-use tenfour_remote::import::verify::{Comparison, Problem};
+use tenfour_remote::import::verify::{ImportComparison, VersionDiscrepancy};
 use tenfour_remote::import::{Import, ImportSettings, disable_tombstones};
 use tenfour_report::imports::{self, ImportStatus};
 use tenfour_types::BucketName;
@@ -94,7 +94,7 @@ pub async fn run(session: &Session, command: ImportCommand) -> Result<()> {
             master_keys,
         } => {
             let verify_import = async |gateway: &Gateway| {
-                verify(session, &find_import(gateway, &bucket).await?, read_data).await
+                verify_and_print(session, &find_import(gateway, &bucket).await?, read_data).await
             };
             let comparison = session
                 .with_gateway(Fabric::Auto, master_keys.load(session)?, verify_import)
@@ -111,7 +111,7 @@ pub async fn run(session: &Session, command: ImportCommand) -> Result<()> {
             master_keys,
         } => {
             let finish_import = async |gateway: &Gateway| {
-                finish(session, &find_import(gateway, &bucket).await?).await
+                finish_bucket_import(session, &find_import(gateway, &bucket).await?).await
             };
             session
                 .with_gateway(Fabric::Auto, master_keys.load(session)?, finish_import)
@@ -119,10 +119,11 @@ pub async fn run(session: &Session, command: ImportCommand) -> Result<()> {
         }
         ImportCommand::Cancel {
             bucket,
-            forget_deletions: should_forget,
+            forget_deletions: should_forget_deletions,
         } => {
-            let cancel_import =
-                async |gateway: &Gateway| cancel(session, gateway, &bucket, should_forget).await;
+            let cancel_import = async |gateway: &Gateway| {
+                cancel_bucket_import(session, gateway, &bucket, should_forget_deletions).await
+            };
             session
                 .with_gateway(Fabric::Auto, KeysConfig::default(), cancel_import)
                 .await
@@ -130,36 +131,37 @@ pub async fn run(session: &Session, command: ImportCommand) -> Result<()> {
     }
 }
 
-async fn cancel(
+async fn cancel_bucket_import(
     session: &Session,
     gateway: &Gateway,
-    name: &BucketName,
+    bucket_name: &BucketName,
     should_forget_deletions: bool,
 ) -> Result<()> {
     let config = gateway.metadata().refresh_config().await?;
-    let import = config.buckets.get(name).and_then(|bucket| {
+    let import = config.buckets.get(bucket_name).and_then(|bucket| {
         let settings = ImportSettings::for_bucket(&config, bucket.id)
             .or_else(|| ImportSettings::for_cancelled_import(&config, bucket.id))?;
         gateway.import_with_settings(bucket.id, settings)
     });
-    let import = import.with_context(|| format!("the bucket {name} is not being imported"))?;
-    import.detach().await?;
+    let import =
+        import.with_context(|| format!("the bucket {bucket_name} is not being imported"))?;
+    import.detach_from_source().await?;
     outln!(
         session,
-        "cancelled the import into {name}; the objects already copied are kept"
+        "cancelled the import into {bucket_name}; the objects already copied are kept"
     );
     if should_forget_deletions {
         disable_tombstones(gateway, gateway.metadata(), import.bucket.id).await?;
     } else {
-        session.print(recorded_deletions_notice(name));
+        session.print(recorded_deletions_notice(bucket_name));
     }
     Ok(())
 }
 
-fn recorded_deletions_notice(name: &BucketName) -> String {
+fn recorded_deletions_notice(bucket_name: &BucketName) -> String {
     format!(
-        "{name} still records deletions, to keep a later import from restoring deleted keys. If \
-         you will not import into this bucket again, run `tenfour import cancel --bucket {name} \
+        "{bucket_name} still records deletions, to keep a later import from restoring deleted keys. If \
+         you will not import into this bucket again, run `tenfour import cancel --bucket {bucket_name} \
          --forget-deletions`"
     )
 }
@@ -176,13 +178,13 @@ fn buckets_with_cancelled_import(config: &Config) -> Vec<BucketName> {
         .collect()
 }
 
-async fn find_import(gateway: &Gateway, name: &BucketName) -> Result<Import> {
+async fn find_import(gateway: &Gateway, bucket_name: &BucketName) -> Result<Import> {
     let config = gateway.metadata().refresh_config().await?;
     let import = config
         .buckets
-        .get(name)
+        .get(bucket_name)
         .and_then(|bucket| gateway.import(bucket.id));
-    import.with_context(|| format!("the bucket {name} is not being imported"))
+    import.with_context(|| format!("the bucket {bucket_name} is not being imported"))
 }
 
 async fn show_status(
@@ -197,25 +199,29 @@ async fn show_status(
         imports.retain(|import| bucket.is_none_or(|bucket| *bucket == import.bucket));
         match imports
             .iter()
-            .find(|import| should_wait && !import.progress.copied.is_done)
+            .find(|import| should_wait && !import.progress.copy_scan.is_done)
         {
             Some(import) => {
-                session.progress(|| import.problem().unwrap_or_else(|| import.to_text()));
+                session.report_progress(|| {
+                    import
+                        .describe_problem()
+                        .unwrap_or_else(|| import.to_text())
+                });
             }
             None => break imports,
         }
         tokio::time::sleep(WAIT_POLL_INTERVAL).await;
     };
-    let mut cancelled = buckets_with_cancelled_import(&metadata.config());
-    cancelled.retain(|name| bucket.is_none_or(|bucket| bucket == name));
-    for name in &cancelled {
+    let mut cancelled_buckets = buckets_with_cancelled_import(&metadata.config());
+    cancelled_buckets.retain(|name| bucket.is_none_or(|bucket| bucket == name));
+    for name in &cancelled_buckets {
         session.print(format!(
             "import into {name}: cancelled\n  {}",
             recorded_deletions_notice(name)
         ));
     }
     match bucket {
-        Some(bucket) if imports.is_empty() && cancelled.is_empty() => {
+        Some(bucket) if imports.is_empty() && cancelled_buckets.is_empty() => {
             bail!("the bucket {bucket} is not being imported")
         }
         None if imports.is_empty() => outln!(session, "no bucket is being imported"),
@@ -225,7 +231,7 @@ async fn show_status(
     }
     session.set_result(json!({
         "imports": imports.iter().map(ImportStatus::as_json).collect::<Vec<_>>(),
-        "cancelled": cancelled.iter().map(BucketName::as_str).collect::<Vec<_>>(),
+        "cancelled": cancelled_buckets.iter().map(BucketName::as_str).collect::<Vec<_>>(),
     }));
     let is_incomplete = imports.iter().any(|import| import.state() == "incomplete")
         || (bucket.is_some() && imports.is_empty());
@@ -238,7 +244,7 @@ async fn show_status(
 fn print_status(session: &Session, import: &ImportStatus) {
     let progress = &import.progress;
     session.print(import.to_text());
-    if let Some(problem) = import.problem() {
+    if let Some(problem) = import.describe_problem() {
         outln!(session, "  {problem}");
     }
     for (key, reason) in &progress.failures {
@@ -253,13 +259,19 @@ fn print_status(session: &Session, import: &ImportStatus) {
     }
 }
 
-async fn verify(session: &Session, import: &Import, should_read_data: bool) -> Result<Comparison> {
-    let on_progress = |comparison: &Comparison| session.progress(|| summarize(comparison));
+async fn verify_and_print(
+    session: &Session,
+    import: &Import,
+    should_read_data: bool,
+) -> Result<ImportComparison> {
+    let on_progress = |comparison: &ImportComparison| {
+        session.report_progress(|| summarize_comparison(comparison));
+    };
     let comparison = import
         .verify(should_read_data, on_progress)
         .await
         .context("failed to compare the bucket with its source")?;
-    for Problem {
+    for VersionDiscrepancy {
         key,
         version_id,
         reason,
@@ -271,12 +283,12 @@ async fn verify(session: &Session, import: &Import, should_read_data: bool) -> R
             escape_unprintable(key)
         );
     }
-    session.print(summarize(&comparison));
+    session.print(summarize_comparison(&comparison));
     Ok(comparison)
 }
 
-fn summarize(comparison: &Comparison) -> String {
-    let Comparison {
+fn summarize_comparison(comparison: &ImportComparison) -> String {
+    let ImportComparison {
         equal,
         changed_by_clients,
         missing,
@@ -290,29 +302,29 @@ fn summarize(comparison: &Comparison) -> String {
     )
 }
 
-async fn finish(session: &Session, import: &Import) -> Result<()> {
+async fn finish_bucket_import(session: &Session, import: &Import) -> Result<()> {
     let bucket = &import.bucket.name;
     let progress = import.progress().await?;
-    if !progress.copied.is_done {
+    if !progress.copy_scan.is_done {
         bail!(
             "the import into {bucket} is still copying; wait with `tenfour import status --wait`"
         );
     }
-    if progress.counted.versions > progress.copied.versions {
+    if progress.counted.version_count > progress.copy_scan.version_count {
         bail!(
             "the import counted {} versions at the source, but found only {} while copying; check \
              whether objects were deleted from the source, then run `tenfour import start` again",
-            progress.counted.versions,
-            progress.copied.versions
+            progress.counted.version_count,
+            progress.copy_scan.version_count
         );
     }
-    let comparison = verify(session, import, false).await?;
+    let comparison = verify_and_print(session, import, false).await?;
     if !comparison.has_no_problems() {
         bail!(
             "the import into {bucket} is incomplete: run `tenfour import start` again to retry. If versions cannot be copied, delete them at the source, or end the import without them with `tenfour import cancel --forget-deletions`"
         );
     }
-    import.detach().await?;
+    import.detach_from_source().await?;
     disable_tombstones(&*import.backend, &import.metadata, import.bucket.id).await?;
     outln!(
         session,

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use tenfour_kms::KeyManager;
 use tenfour_remote::client::{Endpoint, Method, RemoteClient, RemoteError};
 use tenfour_remote::remotes::Remote;
-use tenfour_types::level::REMOTES_LEVEL;
+use tenfour_types::level::REMOTE_STORES_LEVEL;
 
 /// Subcommands of `tenfour remote`.
 #[derive(clap::Subcommand, Clone, Debug)]
@@ -26,7 +26,7 @@ pub enum RemoteCommand {
     },
 }
 
-/// Options of `tenfour remote add`.
+/// Options of `tenfour remote add_remote`.
 #[derive(clap::Args, Clone, Debug)]
 pub struct AddArguments {
     /// Name of the remote: lower-case letters, digits and `-`.
@@ -65,17 +65,17 @@ pub struct AddArguments {
 
 pub async fn run(session: &Session, command: RemoteCommand) -> Result<()> {
     match command {
-        RemoteCommand::Add(arguments) => add(session, *arguments).await,
-        RemoteCommand::List => list(session).await,
-        RemoteCommand::Remove { name } => remove(session, &name).await,
+        RemoteCommand::Add(arguments) => add_remote(session, *arguments).await,
+        RemoteCommand::List => list_remotes(session).await,
+        RemoteCommand::Remove { name } => remove_remote(session, &name).await,
     }
 }
 
-async fn add(session: &Session, arguments: AddArguments) -> Result<()> {
+async fn add_remote(session: &Session, arguments: AddArguments) -> Result<()> {
     let (name, metadata) = (&arguments.name, session.metadata().await?);
-    if metadata.refresh_level().await?.level < REMOTES_LEVEL {
+    if metadata.refresh_level().await?.level < REMOTE_STORES_LEVEL {
         bail!(
-            "remotes need feature level {REMOTES_LEVEL}: finish the upgrade first (see `tenfour admin level`)"
+            "remotes need feature level {REMOTE_STORES_LEVEL}: finish the upgrade first (see `tenfour admin level`)"
         );
     }
     let config = metadata.refresh_config().await?;
@@ -146,11 +146,11 @@ fn connection_hint(url: &str, error: &RemoteError) -> &'static str {
     }
 }
 
-async fn list(session: &Session) -> Result<()> {
+async fn list_remotes(session: &Session) -> Result<()> {
     let config = session.metadata().await?.refresh_config().await?;
     let (mut rows, mut json_entries) = (Vec::new(), Vec::new());
     for remote in Remote::list(&config) {
-        let buckets: Vec<String> = remote
+        let linked_bucket_names: Vec<String> = remote
             .linked_buckets(&config)
             .into_iter()
             .map(String::from)
@@ -161,21 +161,21 @@ async fn list(session: &Session) -> Result<()> {
             access_key,
             ..
         } = remote.endpoint;
-        json_entries.push(json!({ "name": remote.name, "url": url, "region": region, "access_key": access_key, "buckets": buckets }));
+        json_entries.push(json!({ "name": remote.name, "url": url, "region": region, "access_key": access_key, "buckets": linked_bucket_names }));
         rows.push(vec![
             remote.name,
             url,
             region,
             access_key,
-            buckets.join(", "),
+            linked_bucket_names.join(", "),
         ]);
     }
-    session.table(&["NAME", "URL", "REGION", "ACCESS KEY", "BUCKETS"], &rows);
+    session.print_table(&["NAME", "URL", "REGION", "ACCESS KEY", "BUCKETS"], &rows);
     session.set_result(json!({ "remotes": json_entries }));
     Ok(())
 }
 
-async fn remove(session: &Session, name: &str) -> Result<()> {
+async fn remove_remote(session: &Session, name: &str) -> Result<()> {
     let metadata = session.metadata().await?;
     let config = metadata.refresh_config().await?;
     let remote = Remote::find(&config, name)

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
-use tenfour_admin::commands::{CallerPermissions, Event, EventSink};
+use tenfour_admin::commands::{CallerPermissions, CommandEvent, EventSink};
 use tenfour_daemon::config::{ClusterSection, read_gateway_key_settings};
 use tenfour_daemon::connect::{ClusterLocation, connect, connect_with_retry};
 use tenfour_daemon::exporter::gateway_metrics_sockets;
@@ -44,7 +44,7 @@ macro_rules! noteln {
 pub(crate) use {noteln, outln};
 
 /// How a command reaches the cluster.
-pub enum Access {
+pub enum ClusterAccess {
     /// From the operator's process, with the cluster key.
     Direct(ClusterLocation),
     /// From inside a gateway, on behalf of an admin API caller.
@@ -56,99 +56,103 @@ pub enum Access {
 pub struct Session(Arc<SessionState>);
 
 struct SessionState {
-    access: Access,
+    access: ClusterAccess,
     metadata: OnceCell<Metadata>,
-    sink: EventSink,
+    event_sink: EventSink,
     output: Mutex<OutputState>,
 }
 
 #[derive(Default)]
 struct OutputState {
-    lines: Vec<String>,
-    has_result: bool,
+    text_lines: Vec<String>,
+    has_json_result: bool,
     last_progress_at: Option<Instant>,
 }
 
 impl Session {
-    pub fn new(access: Access, sink: EventSink) -> Self {
+    pub fn new(access: ClusterAccess, event_sink: EventSink) -> Self {
         Self(Arc::new(SessionState {
             access,
             metadata: OnceCell::new(),
-            sink,
+            event_sink,
             output: Mutex::default(),
         }))
     }
 
-    fn output(&self) -> MutexGuard<'_, OutputState> {
+    fn lock_output(&self) -> MutexGuard<'_, OutputState> {
         self.0.output.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Adds lines to the text output.
     pub fn print(&self, text: impl Into<String>) {
         let text = text.into();
-        self.output().lines.extend(text.lines().map(str::to_owned));
-        (self.0.sink)(Event::Output(text));
+        self.lock_output()
+            .text_lines
+            .extend(text.lines().map(str::to_owned));
+        (self.0.event_sink)(CommandEvent::Output(text));
     }
 
-    pub fn table(&self, header: &[&str], rows: &[Vec<String>]) {
+    pub fn print_table(&self, header: &[&str], rows: &[Vec<String>]) {
         self.print(table::render(header, rows));
     }
 
     /// Sends a notice, which the CLI prints to standard error.
     pub fn notice(&self, text: impl Into<String>) {
-        (self.0.sink)(Event::Notice(text.into()));
+        (self.0.event_sink)(CommandEvent::Notice(text.into()));
     }
 
     /// Updates the progress line, at most once per `PROGRESS_INTERVAL`.
-    pub fn progress(&self, format_text: impl FnOnce() -> String) {
-        let mut output = self.output();
+    pub fn report_progress(&self, format_text: impl FnOnce() -> String) {
+        let mut output = self.lock_output();
         if output
             .last_progress_at
             .is_none_or(|time| time.elapsed() >= PROGRESS_INTERVAL)
         {
             output.last_progress_at = Some(Instant::now());
             drop(output);
-            (self.0.sink)(Event::Progress(format_text()));
+            (self.0.event_sink)(CommandEvent::Progress(format_text()));
         }
     }
 
     /// Sets the output of `--json`. If a command does not call this, its JSON output lists its text
     /// lines under `messages`.
     pub fn set_result(&self, result: Value) {
-        self.output().has_result = true;
-        (self.0.sink)(Event::Result(result));
+        self.lock_output().has_json_result = true;
+        (self.0.event_sink)(CommandEvent::Result(result));
     }
 
     /// Ends a command's output and resets it, so that the session can run another command. If the
     /// command succeeded without calling `set_result`, sends its text lines as the JSON result.
     pub fn finish(&self, has_succeeded: bool) {
         let OutputState {
-            lines, has_result, ..
-        } = std::mem::take(&mut *self.output());
+            text_lines: lines,
+            has_json_result: has_result,
+            ..
+        } = std::mem::take(&mut *self.lock_output());
         if has_succeeded && !has_result {
-            (self.0.sink)(Event::Result(json!({ "messages": lines })));
+            (self.0.event_sink)(CommandEvent::Result(json!({ "messages": lines })));
         }
     }
 
     /// Returns the caller's permissions. A caller with the cluster key has all permissions.
-    pub fn caller(&self) -> CallerPermissions {
+    pub fn caller_permissions(&self) -> CallerPermissions {
         match &self.0.access {
-            Access::Direct(_) => CallerPermissions {
+            ClusterAccess::Direct(_) => CallerPermissions {
                 is_root: true,
                 may_read_audit_log: true,
             },
-            Access::Gateway(_, caller) => *caller,
+            ClusterAccess::Gateway(_, caller) => *caller,
         }
     }
 
     pub fn is_in_gateway(&self) -> bool {
-        matches!(self.0.access, Access::Gateway(..))
+        matches!(self.0.access, ClusterAccess::Gateway(..))
     }
 
     /// Returns the directory of the cluster, if `tenfour up` runs it on the operator's machine.
     pub fn local_cluster_dir(&self) -> Option<&Path> {
         match &self.0.access {
-            Access::Direct(ClusterLocation { data, config: None }) => Some(data),
+            ClusterAccess::Direct(ClusterLocation { data, config: None }) => Some(data),
             _ => None,
         }
     }
@@ -156,15 +160,15 @@ impl Session {
     /// Returns the configuration file through which the cluster is reached.
     pub fn config_path(&self) -> Option<&Path> {
         match &self.0.access {
-            Access::Direct(cluster) => cluster.config.as_deref(),
-            Access::Gateway(host, _) => Some(&host.config_path),
+            ClusterAccess::Direct(cluster) => cluster.config.as_deref(),
+            ClusterAccess::Gateway(gateway_context, _) => Some(&gateway_context.config_path),
         }
     }
 
     pub fn cluster_section(&self) -> Result<ClusterSection> {
         match &self.0.access {
-            Access::Direct(cluster) => cluster.load_cluster_section(),
-            Access::Gateway(host, _) => Ok(host.cluster.clone()),
+            ClusterAccess::Direct(cluster) => cluster.load_cluster_section(),
+            ClusterAccess::Gateway(gateway_context, _) => Ok(gateway_context.cluster.clone()),
         }
     }
 
@@ -178,14 +182,16 @@ impl Session {
         &self,
         max_wait: Option<Duration>,
     ) -> Result<Metadata> {
-        let open = async || match (&self.0.access, max_wait) {
-            (Access::Gateway(host, _), _) => Ok(host.gateway.metadata().clone()),
-            (Access::Direct(_), None) => connect(&self.cluster_section()?).await,
-            (Access::Direct(_), Some(max_wait)) => {
+        let open_client = async || match (&self.0.access, max_wait) {
+            (ClusterAccess::Gateway(gateway_context, _), _) => {
+                Ok(gateway_context.gateway.metadata().clone())
+            }
+            (ClusterAccess::Direct(_), None) => connect(&self.cluster_section()?).await,
+            (ClusterAccess::Direct(_), Some(max_wait)) => {
                 connect_with_retry(&self.cluster_section()?, max_wait).await
             }
         };
-        self.0.metadata.get_or_try_init(open).await.cloned()
+        self.0.metadata.get_or_try_init(open_client).await.cloned()
     }
 
     /// Returns the master keys and the external key management services. Inside a gateway, returns
@@ -193,33 +199,35 @@ impl Session {
     /// `master_key_file` overrides the configured master keys.
     pub fn keys_config(&self, master_key_file: Option<&Path>) -> Result<KeysConfig> {
         let cluster = match &self.0.access {
-            Access::Direct(cluster) => cluster,
-            Access::Gateway(host, _) => return Ok(host.keys.clone()),
+            ClusterAccess::Direct(cluster) => cluster,
+            ClusterAccess::Gateway(gateway_context, _) => return Ok(gateway_context.keys.clone()),
         };
         let single_machine_config_path = || cluster.data.join("gateway-1").join("config.toml");
-        let mut keys = read_gateway_key_settings(
+        let mut key_settings = read_gateway_key_settings(
             &cluster
                 .config
                 .clone()
                 .unwrap_or_else(single_machine_config_path),
         )?;
-        keys.master_key_file = master_key_file.map(Path::to_owned).or(keys.master_key_file);
-        keys.config()
+        key_settings.master_key_file = master_key_file
+            .map(Path::to_owned)
+            .or(key_settings.master_key_file);
+        key_settings.config()
     }
 
     /// Runs `work` with the gateway that executes the command. Outside a gateway, starts a
-    /// temporary one with `fabric` and `keys`.
+    /// temporary one with `fabric` and `keys_config`.
     pub async fn with_gateway<T>(
         &self,
         fabric: Fabric,
-        keys: KeysConfig,
+        keys_config: KeysConfig,
         work: impl AsyncFnOnce(&Gateway) -> Result<T>,
     ) -> Result<T> {
-        if let Access::Gateway(host, _) = &self.0.access {
-            return work(&host.gateway).await;
+        if let ClusterAccess::Gateway(gateway_context, _) = &self.0.access {
+            return work(&gateway_context.gateway).await;
         }
         let cluster_config = self.cluster_section()?;
-        let defaults = GatewayConfig::new(
+        let default_config = GatewayConfig::new(
             cluster_config.cluster_id()?,
             cluster_config.cluster_key()?,
             cluster_config.metadata.clone(),
@@ -227,9 +235,9 @@ impl Session {
         with_gateway(
             GatewayConfig {
                 fabric,
-                keys,
+                keys: keys_config,
                 pool_bytes: TEMPORARY_GATEWAY_POOL_BYTES,
-                ..defaults
+                ..default_config
             },
             work,
         )
@@ -240,11 +248,11 @@ impl Session {
     /// of a `tenfour up` cluster.
     pub async fn counters(&self) -> Result<Option<Counters>> {
         Ok(match (&self.0.access, self.local_cluster_dir()) {
-            (Access::Gateway(host, _), _) => {
-                let counters = host.gateway.counters().snapshot().into_iter();
+            (ClusterAccess::Gateway(gateway_context, _), _) => {
+                let counters = gateway_context.gateway.counters().snapshot().into_iter();
                 Some(
                     counters
-                        .chain(host.gateway.keys().master_key_metrics())
+                        .chain(gateway_context.gateway.keys().master_key_metrics())
                         .collect(),
                 )
             }
@@ -257,12 +265,12 @@ impl Session {
     /// Otherwise they cover this host's gateways.
     pub async fn request_metrics(&self) -> BTreeMap<String, RequestMetrics> {
         match &self.0.access {
-            Access::Gateway(host, _) => [(
-                host.name.clone(),
-                host.gateway.counters().requests.metrics(),
+            ClusterAccess::Gateway(gateway_context, _) => [(
+                gateway_context.name.clone(),
+                gateway_context.gateway.counters().requests.metrics(),
             )]
             .into(),
-            Access::Direct(cluster) => {
+            ClusterAccess::Direct(cluster) => {
                 let sockets = gateway_metrics_sockets(cluster).unwrap_or_default();
                 counters::read_request_metrics(&sockets)
                     .await

@@ -20,8 +20,8 @@ use tenfour_metadata_client::api::Config;
 use tenfour_ops::dates::iso_date;
 use tenfour_placement::{Node, NodeState};
 use tenfour_report::disks::describe_offline_disks;
-use tenfour_report::health::state_label;
-use tenfour_report::metadata_groups::{MetadataGroupHealth, groups};
+use tenfour_report::health::node_state_label;
+use tenfour_report::metadata_groups::{MetadataGroupHealth, health_per_group};
 use tenfour_report::model::Health;
 use tenfour_report::overview::{Overview, ScanDepth};
 use tenfour_report::space::SpaceUsage;
@@ -57,13 +57,16 @@ impl StatusArguments {
         let (nodes, disks) = (self.check_nodes.unwrap_or(0), self.check_disks);
         self.check_nodes
             .or(disks)
-            .map(|_| check::RequiredTolerance { nodes, disks })
+            .map(|_| check::RequiredTolerance {
+                node_failures: nodes,
+                disk_failures: disks,
+            })
     }
 }
 
 pub async fn run(session: &Session, arguments: StatusArguments) -> Result<()> {
-    if let Some(required) = arguments.required_tolerance() {
-        return check::run(session, required).await;
+    if let Some(required_tolerance) = arguments.required_tolerance() {
+        return check::run(session, required_tolerance).await;
     }
     let metadata = session.metadata().await?;
     let report = StatusReport::collect(&metadata, session).await?;
@@ -79,8 +82,8 @@ pub async fn run(session: &Session, arguments: StatusArguments) -> Result<()> {
     }
     if arguments.verbose {
         report.print_internals(session);
-        if let Some(next_ids) = used_ids.to_text() {
-            outln!(session, "\n{next_ids}");
+        if let Some(next_ids_text) = used_ids.to_text() {
+            outln!(session, "\n{next_ids_text}");
         }
     }
     let mut json = report.as_json();
@@ -155,7 +158,7 @@ impl StatusReport {
         splitting::to_text(&overview.splits)
             .iter()
             .for_each(|split| outln!(session, "{split}"));
-        locations::to_text(overview.locations.as_ref())
+        locations::to_text(overview.group_locations.as_ref())
             .iter()
             .for_each(|line| outln!(session, "{line}"));
         keys::key_status_lines(&self.config, self.counters.as_ref())
@@ -200,7 +203,7 @@ impl StatusReport {
             let (usable_disks, unusable_disks): (Vec<_>, Vec<_>) =
                 node_disks.partition(|(disk_id, _)| effective_map.is_usable(**disk_id));
             let heartbeat_age_text = status
-                .silent_ms
+                .node_silence_ms
                 .get(id)
                 .map_or("-".to_owned(), |silent_ms| format!("{silent_ms} ms"));
             vec![
@@ -208,7 +211,7 @@ impl StatusReport {
                 if health.is_suspected(*id) {
                     "suspect"
                 } else {
-                    state_label(map, *id)
+                    node_state_label(map, *id)
                 }
                 .to_owned(),
                 format!(
@@ -227,7 +230,7 @@ impl StatusReport {
                     .unwrap_or_else(|| "-".to_owned()),
             ]
         };
-        session.table(
+        session.print_table(
             &[
                 "node",
                 "state",
@@ -253,7 +256,7 @@ impl StatusReport {
                 group.tolerated_failures().to_string(),
             ]
         };
-        session.table(
+        session.print_table(
             &[
                 "metadata group",
                 "leader",
@@ -262,11 +265,11 @@ impl StatusReport {
                 "voters",
                 "may lose",
             ],
-            &groups(&self.overview.health.metadata)
+            &health_per_group(&self.overview.health.metadata_status)
                 .map(format_row)
                 .collect::<Vec<_>>(),
         );
-        for address in &self.overview.health.metadata.unreachable {
+        for address in &self.overview.health.metadata_status.unreachable_addresses {
             outln!(
                 session,
                 "  no response from the metadata replica at {address}"
@@ -276,7 +279,7 @@ impl StatusReport {
 
     fn as_json(&self) -> Value {
         let mut json = self.overview.as_json();
-        json["encryption_keys"] = Keyring::from_config(&self.config).as_json();
+        json["encryption_keys"] = Keyring::from_config(&self.config).metadata_json();
         let nodes = &self.overview.health.status.map.nodes;
         for (node_json, (id, node)) in json["nodes"]
             .as_array_mut()
@@ -293,7 +296,7 @@ impl StatusReport {
 
 fn print_health(session: &Session, health: &Health, host_names: &HostNames) {
     let Verdict {
-        worst_severity: state,
+        worst_severity: severity,
         summary,
         other_findings: findings,
         details,
@@ -301,7 +304,7 @@ fn print_health(session: &Session, health: &Health, host_names: &HostNames) {
     outln!(
         session,
         "health: {}: {}",
-        state.name(),
+        severity.name(),
         host_names.append_host_names(&summary)
     );
     findings
@@ -310,33 +313,35 @@ fn print_health(session: &Session, health: &Health, host_names: &HostNames) {
     details
         .iter()
         .for_each(|line| session.print(host_names.append_host_names(line)));
-    let describe_tolerance = |component: &str, tolerated_count: Option<usize>| match tolerated_count
-    {
-        _ if health.effective_map.groups.is_empty() => "no placement groups exist yet".to_owned(),
-        None => "some objects cannot be read".to_owned(),
-        Some(0) => format!("NO further {component} may be lost"),
-        Some(count) => format!("any {count} more may be lost"),
-    };
+    let describe_tolerance =
+        |component_name: &str, tolerated_count: Option<usize>| match tolerated_count {
+            _ if health.effective_map.groups.is_empty() => {
+                "no placement groups exist yet".to_owned()
+            }
+            None => "some objects cannot be read".to_owned(),
+            Some(0) => format!("NO further {component_name} may be lost"),
+            Some(count) => format!("any {count} more may be lost"),
+        };
     let down_node_count = health
         .effective_map
         .nodes
         .values()
         .filter(|node| node.state != NodeState::Up)
         .count();
-    let (tolerated_nodes, tolerated_disks) = health
+    let (tolerated_node_failures, tolerated_disk_failures) = health
         .tolerance
         .map(|tolerance| (tolerance.nodes, tolerance.disks))
         .unzip();
     outln!(
         session,
         "nodes down: {down_node_count}; {}",
-        describe_tolerance("node", tolerated_nodes)
+        describe_tolerance("node", tolerated_node_failures)
     );
     outln!(
         session,
         "disks out: {}; {}",
         describe_offline_disks(&health.status).len(),
-        describe_tolerance("disk", tolerated_disks)
+        describe_tolerance("disk", tolerated_disk_failures)
     );
 
     session.print("");
@@ -346,8 +351,8 @@ fn print_health(session: &Session, health: &Health, host_names: &HostNames) {
 fn print_counter_tables(session: &Session, counters: &Counters) {
     let counter_value = |name: &str| counters.get(name).copied().unwrap_or(0);
     session.print("");
-    let transport_rows = ["verbs", "shm", "tcp"].map(|name| {
-        let transport_counter = |suffix: &str| counter_value(&format!("{name}_{suffix}"));
+    let transport_rows = ["verbs", "shm", "tcp"].map(|transport_name| {
+        let transport_counter = |suffix: &str| counter_value(&format!("{transport_name}_{suffix}"));
         let format_mib = |suffix: &str| {
             format!(
                 "{:.1}",
@@ -355,14 +360,14 @@ fn print_counter_tables(session: &Session, counters: &Counters) {
             )
         };
         vec![
-            name.to_owned(),
+            transport_name.to_owned(),
             transport_counter("stored_shards").to_string(),
             format_mib("stored_bytes"),
             transport_counter("fetched_shards").to_string(),
             format_mib("fetched_bytes"),
         ]
     });
-    session.table(
+    session.print_table(
         &["transport", "shards stored", "MiB", "shards fetched", "MiB"],
         &transport_rows,
     );
@@ -371,15 +376,15 @@ fn print_counter_tables(session: &Session, counters: &Counters) {
         .into_iter()
         .map(|stage| {
             let format_mean_ms =
-                |seconds: f64| format!("{:.3}", seconds * 1e3 / stage.count as f64);
+                |total_seconds: f64| format!("{:.3}", total_seconds * 1e3 / stage.run_count as f64);
             vec![
                 stage.name.to_owned(),
-                stage.count.to_string(),
+                stage.run_count.to_string(),
                 format_mean_ms(stage.busy_seconds),
                 format_mean_ms(stage.wall_seconds),
             ]
         });
-    session.table(
+    session.print_table(
         &["stage", "times", "CPU ms each", "ms each"],
         &stage_rows.collect::<Vec<_>>(),
     );

@@ -11,7 +11,7 @@ use tenfour_daemon::local::console::ConsoleListen;
 use tenfour_daemon::local::fabric::FabricArguments;
 use tenfour_daemon::local::keys::validate_root_credentials;
 use tenfour_daemon::local::layout::LocalClusterOptions;
-use tenfour_daemon::log::notice;
+use tenfour_daemon::log::report_info;
 use tenfour_daemon::process::gateway::validate_lifecycle_day;
 use tenfour_daemon::process::{codec, console, wait_for_shutdown_signal};
 use tenfour_report::units::{ByteSize, Period};
@@ -243,7 +243,7 @@ pub async fn run(arguments: UpArguments) -> Result<()> {
         Level(level).set_process_max();
     }
     codec::check_available(&arguments.codec)?;
-    notice(&format!(
+    report_info(&format!(
         "starting a cluster in {} …",
         arguments.data.display()
     ));
@@ -254,9 +254,9 @@ pub async fn run(arguments: UpArguments) -> Result<()> {
         signal_result = wait_for_shutdown_signal(arguments.end_with_stdin) => signal_result?,
         () = cluster.sync_nodes_with_plan() => {}
     }
-    notice("\nstopping …");
+    report_info("\nstopping …");
     cluster.stop().await;
-    notice("stopped; `tenfour up` starts the same cluster again");
+    report_info("stopped; `tenfour up` starts the same cluster again");
     Ok(())
 }
 

@@ -13,7 +13,7 @@ use tenfour_daemon::files::PathContext;
 use tenfour_types::TimeScale;
 
 /// Number of objects read concurrently.
-const CONCURRENCY: usize = 16;
+const READ_CONCURRENCY: usize = 16;
 
 /// Options of the hidden command `demo-compare`.
 #[derive(clap::Args, Clone, Debug)]
@@ -81,15 +81,15 @@ impl VerificationInput {
 /// Verifies all listed objects. The error names the first mismatch found.
 pub async fn run(arguments: CompareArguments) -> Result<()> {
     arguments.timeout_scale.set_for_process();
-    let object_list: VerificationInput =
+    let verification_input: VerificationInput =
         serde_json::from_slice(&std::fs::read(&arguments.list).with_path(&arguments.list)?)
             .context("failed to parse the list of objects to verify")?;
-    let client = object_list.client()?;
+    let client = verification_input.client()?;
     let next_object_index = std::sync::atomic::AtomicUsize::new(0);
     let run_worker = async || -> Result<()> {
         loop {
             let object_index = next_object_index.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
-            let Some(object) = object_list.objects.get(object_index) else {
+            let Some(object) = verification_input.objects.get(object_index) else {
                 return Ok(());
             };
             verify_object(&client, object)
@@ -97,8 +97,8 @@ pub async fn run(arguments: CompareArguments) -> Result<()> {
                 .with_context(|| format!("failed to verify object {:?}", object.key))?;
         }
     };
-    futures::future::try_join_all((0..CONCURRENCY).map(|_| run_worker())).await?;
-    println!("{} objects match", object_list.objects.len());
+    futures::future::try_join_all((0..READ_CONCURRENCY).map(|_| run_worker())).await?;
+    println!("{} objects match", verification_input.objects.len());
     Ok(())
 }
 
@@ -109,28 +109,28 @@ async fn verify_object(client: &S3, object: &StoredObject) -> Result<()> {
                 .get_compare(&object.key, &Pattern::new(*seed, *len))
                 .await?;
         }
-        Content::File(path) => compare_file(client, &object.key, path).await?,
+        Content::File(path) => compare_object_with_file(client, &object.key, path).await?,
     }
     Ok(())
 }
 
-async fn compare_file(client: &S3, key: &str, path: &std::path::Path) -> Result<()> {
+async fn compare_object_with_file(client: &S3, key: &str, path: &std::path::Path) -> Result<()> {
     let mut file = std::fs::File::open(path).with_path(path)?;
     let mut body = client.get(key, None).await?.into_body();
-    let mut expected_bytes = Vec::new();
+    let mut expected_data = Vec::new();
     let mut verified_bytes = 0u64;
     while let Some(frame) = tenfour_client::next_frame(&mut body).await? {
         let Ok(data) = frame.into_data() else {
             continue;
         };
-        expected_bytes.resize(data.len(), 0);
-        file.read_exact(&mut expected_bytes).with_context(|| {
+        expected_data.resize(data.len(), 0);
+        file.read_exact(&mut expected_data).with_context(|| {
             format!(
                 "the object read back is longer than the original file {}",
                 path.display()
             )
         })?;
-        if expected_bytes != data {
+        if expected_data != data {
             bail!(
                 "the object read back differs from the original file {} in the {} bytes at offset \
                  {verified_bytes}",

@@ -38,7 +38,7 @@ pub async fn run(arguments: DemoArguments) -> Result<()> {
     let dir = tempfile::Builder::new().prefix("tenfour-demo-").tempdir()?;
     println!("tenfour demo   seed {seed}   {}", dir.path().display());
     let result_unless_interrupted = tokio::select! {
-        result = steps::run(&arguments, seed, dir.path()) => Some(result),
+        result = steps::run_demo_steps(&arguments, seed, dir.path()) => Some(result),
         signal_result = tenfour_daemon::process::wait_for_shutdown_signal(false) => { signal_result?; None }
     };
     let Some(steps_result) = result_unless_interrupted else {
@@ -51,7 +51,7 @@ pub async fn run(arguments: DemoArguments) -> Result<()> {
     }
     match steps_result? {
         0 => Ok(()),
-        failed_count => bail!("{failed_count} of the demo's checks failed"),
+        failed_check_count => bail!("{failed_check_count} of the demo's checks failed"),
     }
 }
 
@@ -104,14 +104,15 @@ mod tests {
     #[test]
     fn files_must_exist_and_hold_some_data() {
         let dir = tempfile::tempdir().unwrap();
-        let [empty, full, missing] = ["empty", "full", "missing"].map(|name| dir.path().join(name));
-        std::fs::write(&empty, "").unwrap();
-        std::fs::write(&full, "data").unwrap();
+        let [empty_file, file_with_data, missing_file] =
+            ["empty", "full", "missing"].map(|name| dir.path().join(name));
+        std::fs::write(&empty_file, "").unwrap();
+        std::fs::write(&file_with_data, "data").unwrap();
         assert!(validate_files(&[]).is_ok());
-        assert!(validate_files(&[empty.clone(), full]).is_ok());
-        assert!(validate_files(&[empty]).is_err());
+        assert!(validate_files(&[empty_file.clone(), file_with_data]).is_ok());
+        assert!(validate_files(&[empty_file]).is_err());
         assert!(validate_files(&[dir.path().to_owned()]).is_err());
-        let error = validate_files(&[missing]).unwrap_err();
+        let error = validate_files(&[missing_file]).unwrap_err();
         let kind = error.downcast_ref().map(std::io::Error::kind);
         assert_eq!(kind, Some(std::io::ErrorKind::NotFound));
     }

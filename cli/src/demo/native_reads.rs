@@ -15,18 +15,21 @@ const RANGE_COUNT: u64 = 1000;
 /// Reads and verifies generated objects over the gateway's shared-memory socket, and returns a
 /// summary. The first object is the large one, and is read in ranges through an object handle. All
 /// other objects are read as one batch.
-pub(super) async fn run(
+pub(super) async fn read_and_verify_objects(
     socket: &Path,
-    object_list: &VerificationInput,
+    verification_input: &VerificationInput,
     objects: &[StoredObject],
 ) -> Result<String> {
-    let mut config = ClientConfig::new(&object_list.access_key, &object_list.secret_key);
+    let mut config = ClientConfig::new(
+        &verification_input.access_key,
+        &verification_input.secret_key,
+    );
     config.endpoints = vec![format!("shm:{}", socket.display()).parse()?];
-    config.region.clone_from(&object_list.region);
+    config.region.clone_from(&verification_input.region);
     let client = Client::connect(config).await?;
     let (large_object, small_objects) = objects.split_first().context("no objects to read")?;
-    let batch_summary = read_batch(&client, &object_list.bucket, small_objects).await?;
-    let range_summary = read_ranges(&client, &object_list.bucket, large_object).await?;
+    let batch_summary = read_batch(&client, &verification_input.bucket, small_objects).await?;
+    let range_summary = read_ranges(&client, &verification_input.bucket, large_object).await?;
     client.disconnect().await;
     Ok(format!("{batch_summary}; {range_summary}"))
 }
@@ -50,14 +53,15 @@ async fn read_batch(client: &Client, bucket: &str, objects: &[StoredObject]) -> 
     let total_bytes: u64 = patterns.iter().map(Pattern::len).sum();
     let buffer = client.buffer(total_bytes as usize).await?;
     let started_at = Instant::now();
-    let (buffer, batch) = client.get_many(bucket, &items, buffer).await;
+    let (buffer, batch_result) = client.get_many(bucket, &items, buffer).await;
     let elapsed_ms = started_at.elapsed().as_secs_f64() * 1e3;
-    let (batch, buffer) = (
-        batch?,
+    let (batch_result, buffer) = (
+        batch_result?,
         buffer.context("get_many did not return the caller's buffer")?,
     );
-    for ((item, result), pattern) in items.iter().zip(batch.items).zip(patterns) {
-        let item_result = result.with_context(|| format!("failed to read object {:?}", item.key))?;
+    for ((item, result), pattern) in items.iter().zip(batch_result.items).zip(patterns) {
+        let item_result =
+            result.with_context(|| format!("failed to read object {:?}", item.key))?;
         ensure!(
             item_result.bytes as u64 == pattern.len()
                 && pattern.matches(0, &buffer[item_result.span()]),
@@ -76,22 +80,22 @@ async fn read_ranges(client: &Client, bucket: &str, object: &StoredObject) -> Re
     let options = OpenOptions::default();
     let handle = client.open(bucket, &object.key, &options).await?;
     handle.load().await?;
-    let (mut range_buffer, mut durations) = (vec![0; RANGE_BYTES], Vec::new());
-    for index in 0..RANGE_COUNT {
+    let (mut range_buffer, mut read_latencies) = (vec![0; RANGE_BYTES], Vec::new());
+    for range_index in 0..RANGE_COUNT {
         let offset =
-            index * (handle.size() / RANGE_BYTES as u64) / RANGE_COUNT * RANGE_BYTES as u64;
+            range_index * (handle.size() / RANGE_BYTES as u64) / RANGE_COUNT * RANGE_BYTES as u64;
         let started_at = Instant::now();
-        let length = handle.read_at(offset, &mut range_buffer).await?;
-        durations.push(started_at.elapsed());
+        let bytes_read = handle.read_at(offset, &mut range_buffer).await?;
+        read_latencies.push(started_at.elapsed());
         ensure!(
-            length == RANGE_BYTES && pattern.matches(offset, &range_buffer),
+            bytes_read == RANGE_BYTES && pattern.matches(offset, &range_buffer),
             "object {:?} differs from what was stored at offset {offset}",
             object.key
         );
     }
     handle.close().await;
-    durations.sort_unstable();
-    let median_us = durations[durations.len() / 2].as_secs_f64() * 1e6;
+    read_latencies.sort_unstable();
+    let median_us = read_latencies[read_latencies.len() / 2].as_secs_f64() * 1e6;
     Ok(format!(
         "4 KiB reads from shared memory take {median_us:.1} µs (median)"
     ))

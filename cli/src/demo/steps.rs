@@ -21,7 +21,7 @@ use tenfour_daemon::local::console::ConsoleListen;
 use tenfour_daemon::local::layout::LocalClusterOptions;
 use tenfour_daemon::verify::{WidthSummary, verify_stripes};
 use tenfour_gateway::Gateway;
-use tenfour_report::stripes::all_stripes;
+use tenfour_report::stripes::fetch_all_stripes;
 use tenfour_report::units::{ByteSize, Period};
 use tenfour_types::{Scaled, StripeId, TimeScale};
 use tokio::process::Command;
@@ -36,20 +36,24 @@ const SMALL_OBJECT_BYTES_MAX: u64 = 64 << 10;
 const BUCKET: &str = "demo";
 
 /// Runs all steps and returns the number of failed checks.
-pub(super) async fn run(arguments: &DemoArguments, seed: u64, dir: &Path) -> Result<usize> {
+pub(super) async fn run_demo_steps(
+    arguments: &DemoArguments,
+    seed: u64,
+    dir: &Path,
+) -> Result<usize> {
     let started_at = Instant::now();
     let mut demo = Demo::start(arguments, seed, dir).await?;
-    let outcome = demo.run_steps(arguments).await;
-    if let Err(error) = &outcome {
+    let steps_result = demo.run_steps(arguments).await;
+    if let Err(error) = &steps_result {
         demo.record_check("the demo runs to completion", false, format!("{error:#}"));
     }
     let Demo {
         cluster,
-        internal_gateway: gateway,
+        internal_gateway,
         results: check_results,
         ..
     } = demo;
-    gateway.shutdown().await;
+    internal_gateway.shutdown().await;
     cluster.stop().await;
     println!();
     for check in &check_results {
@@ -79,7 +83,7 @@ struct CheckResult {
 struct Demo<'a> {
     cluster: LocalCluster,
     internal_gateway: Gateway,
-    object_list: VerificationInput,
+    verification_input: VerificationInput,
     dir: &'a Path,
     rng: StdRng,
     results: Vec<CheckResult>,
@@ -90,7 +94,9 @@ impl<'a> Demo<'a> {
         let started_at = Instant::now();
         let addresses = find_free_loopback_addresses(2, &[])?;
         let options = LocalClusterOptions {
-            s3_address: *addresses.first().context("no free loopback port for the demo's S3 endpoint")?,
+            s3_address: *addresses
+                .first()
+                .context("no free loopback port for the demo's S3 endpoint")?,
             console: ConsoleListen::Disabled,
             rdma_address: addresses.get(1).copied(),
             direct_reads: false,
@@ -119,11 +125,11 @@ impl<'a> Demo<'a> {
         let s3_address: SocketAddr = options.s3_address;
         println!("starting 3 metadata, 14 node and 1 gateway processes …");
         let cluster = LocalCluster::start(&dir.join("cluster"), options, false).await?;
-        let gateway =
+        let internal_gateway =
             start_internal_gateway(&cluster.layout.cluster_section(), arguments.fabric.fabric)
                 .await?;
         let credentials = cluster.credentials().clone();
-        let object_list = VerificationInput {
+        let verification_input = VerificationInput {
             endpoint: format!("http://{s3_address}"),
             region: cluster.layout.plan.region.clone(),
             bucket: BUCKET.to_owned(),
@@ -133,8 +139,8 @@ impl<'a> Demo<'a> {
         };
         let mut demo = Self {
             cluster,
-            internal_gateway: gateway,
-            object_list,
+            internal_gateway,
+            verification_input,
             dir,
             rng: StdRng::seed_from_u64(seed),
             results: Vec::new(),
@@ -155,7 +161,7 @@ impl<'a> Demo<'a> {
         self.cluster
             .wait_for_all_disks_in_service(WAIT_TIMEOUT.scaled())
             .await?;
-        self.object_list.client()?.create_bucket().await?;
+        self.verification_input.client()?.create_bucket().await?;
         let data_size = GeneratedDataSize::from_arguments(arguments);
         let objects = if arguments.files.is_empty() {
             self.generate_objects(
@@ -174,7 +180,7 @@ impl<'a> Demo<'a> {
             .await?;
 
         let killed_node_indexes = self.kill_random_nodes().await?;
-        self.read_back("every byte read back with 4 nodes dead", &objects)
+        self.read_back_and_verify("every byte read back with 4 nodes dead", &objects)
             .await?;
 
         let objects_written_during_outage = self.generate_objects(
@@ -192,7 +198,7 @@ impl<'a> Demo<'a> {
             &initial_stripe_ids,
         )
         .await?;
-        self.read_back(
+        self.read_back_and_verify(
             "new objects read back with 4 nodes dead",
             &objects_written_during_outage,
         )
@@ -222,7 +228,7 @@ impl<'a> Demo<'a> {
             &BTreeSet::new(),
         )
         .await?;
-        self.read_back(
+        self.read_back_and_verify(
             "all objects read back after the restart",
             &[objects, objects_written_during_outage].concat(),
         )
@@ -232,7 +238,7 @@ impl<'a> Demo<'a> {
     /// Generates one large object, and small ones of 1 byte to 64 KiB.
     fn generate_objects(
         &mut self,
-        prefix: &str,
+        key_prefix: &str,
         large_object_bytes: u64,
         small_object_count: u64,
     ) -> Vec<StoredObject> {
@@ -240,8 +246,8 @@ impl<'a> Demo<'a> {
             .map(|_| self.rng.random_range(1..=SMALL_OBJECT_BYTES_MAX))
             .collect::<Vec<_>>();
         let small_object_keys =
-            (0..small_object_count).map(|number| format!("{prefix}/small/{number:04}"));
-        let keys_and_sizes = std::iter::once((format!("{prefix}/large"), large_object_bytes))
+            (0..small_object_count).map(|number| format!("{key_prefix}/small/{number:04}"));
+        let keys_and_sizes = std::iter::once((format!("{key_prefix}/large"), large_object_bytes))
             .chain(small_object_keys.zip(small_object_sizes));
         keys_and_sizes
             .map(|(key, len)| StoredObject {
@@ -254,14 +260,14 @@ impl<'a> Demo<'a> {
             .collect()
     }
 
-    async fn store_objects(&mut self, label: &str, objects: Vec<StoredObject>) -> Result<()> {
+    async fn store_objects(&mut self, check_label: &str, objects: Vec<StoredObject>) -> Result<()> {
         let started_at = Instant::now();
         let total_bytes = objects
             .iter()
             .map(|object| object.content.size())
             .sum::<Result<u64>>()?;
-        let progress = progress_bar("storing", objects.len() as u64);
-        let client = self.object_list.client()?;
+        let progress = new_progress_bar("storing", objects.len() as u64);
+        let client = self.verification_input.client()?;
         let mut upload_tasks = tokio::task::JoinSet::new();
         for object in objects.clone() {
             if upload_tasks.len() >= UPLOAD_CONCURRENCY {
@@ -288,28 +294,28 @@ impl<'a> Demo<'a> {
             ByteSize(total_bytes),
             total_bytes as f64 / 1e6 / elapsed_seconds
         );
-        self.object_list.objects.extend(objects);
-        self.record_check(label, true, detail);
+        self.verification_input.objects.extend(objects);
+        self.record_check(check_label, true, detail);
         Ok(())
     }
 
-    /// Verifies every shard of every stripe except those in `skipped_stripes`. Returns the ids of
+    /// Verifies every shard of every stripe except those in `skipped_stripe_ids`. Returns the ids of
     /// the stripes that it checked.
     async fn check_stripes_have_all_shards(
         &mut self,
-        label: &str,
-        skipped_stripes: &BTreeSet<StripeId>,
+        check_label: &str,
+        skipped_stripe_ids: &BTreeSet<StripeId>,
     ) -> Result<BTreeSet<StripeId>> {
-        let mut stripe_rows = all_stripes(self.cluster.metadata()).await?;
-        stripe_rows.retain(|row| !skipped_stripes.contains(&row.id));
+        let mut stripe_rows = fetch_all_stripes(self.cluster.metadata()).await?;
+        stripe_rows.retain(|row| !skipped_stripe_ids.contains(&row.id));
         let WidthSummary {
             stripes,
-            full_width_stripes: full_stripe_count,
-            max_missing,
+            full_width_stripe_count: full_stripe_count,
+            max_missing_shards: max_missing,
         } = verify_stripes(&self.internal_gateway, &stripe_rows).await?;
         let passed = stripes > 0 && full_stripe_count == stripes;
         self.record_check(
-            label,
+            check_label,
             passed,
             format!(
                 "{full_stripe_count} of {stripes} stripes; the most degraded is missing {max_missing} shards"
@@ -324,7 +330,7 @@ impl<'a> Demo<'a> {
     async fn wait_for_shards_on_assigned_nodes(&self) -> Result<()> {
         let deadline = Instant::now() + WAIT_TIMEOUT.scaled();
         loop {
-            let stripe_rows = all_stripes(self.cluster.metadata()).await?;
+            let stripe_rows = fetch_all_stripes(self.cluster.metadata()).await?;
             let misplaced_count = stripe_rows
                 .iter()
                 .filter(|row| !row.overrides.is_empty())
@@ -383,14 +389,21 @@ impl<'a> Demo<'a> {
     }
 
     /// Drops the page cache, and verifies the objects in a separate process.
-    async fn read_back(&mut self, label: &str, objects: &[StoredObject]) -> Result<()> {
-        let object_list = VerificationInput {
+    async fn read_back_and_verify(
+        &mut self,
+        check_label: &str,
+        objects: &[StoredObject],
+    ) -> Result<()> {
+        let verification_input = VerificationInput {
             objects: objects.to_vec(),
-            ..self.object_list.clone()
+            ..self.verification_input.clone()
         };
-        let path = self.dir.join("list.json");
-        write_private_text(&path, &serde_json::to_string(&object_list)?)?;
-        let page_cache_note = drop_caches();
+        let object_list_path = self.dir.join("list.json");
+        write_private_text(
+            &object_list_path,
+            &serde_json::to_string(&verification_input)?,
+        )?;
+        let page_cache_note = try_drop_page_cache();
         let started_at = Instant::now();
         let spinner = ProgressBar::new_spinner()
             .with_message("reading and verifying the objects in a separate process …");
@@ -398,7 +411,7 @@ impl<'a> Demo<'a> {
         let output = Command::new(std::env::current_exe()?)
             .arg("demo-compare")
             .arg("--list")
-            .arg(&path)
+            .arg(&object_list_path)
             .args(["--timeout-scale", &TimeScale::current().to_string()])
             .output()
             .await?;
@@ -420,7 +433,7 @@ impl<'a> Demo<'a> {
             ByteSize(total_bytes),
             total_bytes as f64 / 1e6 / elapsed_seconds
         );
-        self.record_check(label, output.status.success(), detail);
+        self.record_check(check_label, output.status.success(), detail);
         Ok(())
     }
 
@@ -429,7 +442,12 @@ impl<'a> Demo<'a> {
         let rdma_endpoint = rdma_endpoints
             .first()
             .context("the gateway has no shared-memory socket")?;
-        let detail = native_reads::run(&rdma_endpoint.socket, &self.object_list, objects).await?;
+        let detail = native_reads::read_and_verify_objects(
+            &rdma_endpoint.socket,
+            &self.verification_input,
+            objects,
+        )
+        .await?;
         self.record_check(
             "a batch and one-sided reads with 4 nodes dead",
             true,
@@ -471,7 +489,7 @@ async fn put_object(client: &S3, object: &StoredObject) -> Result<()> {
     Ok(())
 }
 
-fn progress_bar(label: &'static str, length: u64) -> ProgressBar {
+fn new_progress_bar(label: &'static str, length: u64) -> ProgressBar {
     let style = ProgressStyle::with_template("{msg} {bar:40} {pos}/{len} {elapsed}");
     ProgressBar::new(length)
         .with_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()))
@@ -480,7 +498,7 @@ fn progress_bar(label: &'static str, length: u64) -> ProgressBar {
 
 /// Tries to drop the kernel's page cache, which requires root. Returns the outcome as text for the
 /// results table.
-fn drop_caches() -> &'static str {
+fn try_drop_page_cache() -> &'static str {
     rustix::fs::sync();
     match std::fs::write("/proc/sys/vm/drop_caches", "3") {
         Ok(()) => "page cache dropped",

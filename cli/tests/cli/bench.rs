@@ -72,7 +72,7 @@ fn rdma_bench_compares_with_http() {
     ];
     let cluster = TestCluster::start(&temp_dir, 1, &up_args);
     let (data_dir, json_path) = (
-        cluster.dir.display().to_string(),
+        cluster.data_dir.display().to_string(),
         temp_dir.path().join("rows.json"),
     );
     let json_path_arg = json_path.display().to_string();
@@ -100,10 +100,11 @@ fn rdma_bench_compares_with_http() {
     let results = read_results(&json_path);
     let rows = results["rows"].as_array().expect("rows");
     for operation in ["PUT", "GET"] {
-        let mut batches = results["batches"].as_array().expect("batches").iter();
-        let batch = batches.find(|row| row["operation"] == operation && row["over"] == "shm");
+        let mut batch_rows = results["batches"].as_array().expect("batches").iter();
+        let batch_row =
+            batch_rows.find(|row| row["operation"] == operation && row["over"] == "shm");
         assert!(
-            batch.is_some_and(|row| row["ratio"].as_f64() > Some(0.0)),
+            batch_row.is_some_and(|row| row["ratio"].as_f64() > Some(0.0)),
             "{stdout}"
         );
         for object_bytes in [4 << 10, 1 << 20] {
@@ -170,7 +171,7 @@ fn rdma_bench_compares_with_http() {
         assert!(rows.iter().any(is_measured), "{method}: {stdout}");
     }
     // Pass the endpoints explicitly, as for a remote gateway.
-    let endpoint = format!("tcp:{rdma_address}");
+    let rdma_endpoint = format!("tcp:{rdma_address}");
     let credential_args = [
         "--access-key",
         &cluster.credentials.access_key,
@@ -180,7 +181,7 @@ fn rdma_bench_compares_with_http() {
     let explicit_endpoint_args = [
         "rdma",
         "--at",
-        &endpoint,
+        &rdma_endpoint,
         "--endpoint",
         &cluster.endpoints[0],
         "--sizes",
@@ -208,7 +209,7 @@ fn encryption_bench_compares_with_plaintext_and_openssl() {
     let temp_dir = TestDirectory::new();
     let cluster = TestCluster::start(&temp_dir, 1, &["--nodes", "1", "--timeout-scale", "2"]);
     let (data_dir, json_path) = (
-        cluster.dir.display().to_string(),
+        cluster.data_dir.display().to_string(),
         temp_dir.path().join("rows.json"),
     );
     let json_path_arg = json_path.display().to_string();
@@ -241,13 +242,13 @@ fn encryption_bench_compares_with_plaintext_and_openssl() {
             );
         }
     }
-    let kms_usage_result = Command::new(tenfour_binary())
+    let kms_usage_output = Command::new(tenfour_binary())
         .args(["admin", "kms", "usage", "--data", &data_dir])
         .output();
-    let usage_output =
-        String::from_utf8_lossy(&kms_usage_result.expect("failed to run the command").stdout)
+    let kms_usage_text =
+        String::from_utf8_lossy(&kms_usage_output.expect("failed to run the command").stdout)
             .into_owned();
-    let encryption_by_bucket: Vec<Vec<&str>> = usage_output
+    let encryption_by_bucket: Vec<Vec<&str>> = kms_usage_text
         .lines()
         .skip(1)
         .map(|line| line.split_whitespace().take(2).collect())
@@ -294,7 +295,7 @@ fn training_bench_runs_over_http_and_shm_and_reuses_data() {
         ],
     );
     let (data_dir, json_path) = (
-        cluster.dir.display().to_string(),
+        cluster.data_dir.display().to_string(),
         temp_dir.path().join("rows.json"),
     );
     let json_path_arg = json_path.display().to_string();
@@ -386,20 +387,20 @@ fn training_bench_runs_over_http_and_shm_and_reuses_data() {
             );
             assert_eq!(find_row(workload)["bytes"], 24 << 20);
         }
-        let tenants = find_row("tenants")["tenants"].as_array().expect("tenants");
-        assert_eq!(tenants.len(), 2);
-        for tenant in tenants {
+        let tenant_results = find_row("tenants")["tenants"].as_array().expect("tenants");
+        assert_eq!(tenant_results.len(), 2);
+        for tenant in tenant_results {
             assert!(
                 tenant["images"].as_u64() > Some(0) && tenant["other_requests"].as_u64() > Some(0)
             );
         }
         for workload in ["images", "shards", "save", "resume", "tenants"] {
-            let cpu_by_role = find_row(workload)["cpu_seconds_by_role"]
+            let cpu_seconds_by_role = find_row(workload)["cpu_seconds_by_role"]
                 .as_object()
                 .expect("roles");
             assert!(
-                cpu_by_role.keys().eq(["gateway", "meta", "node"]),
-                "{cpu_by_role:?}"
+                cpu_seconds_by_role.keys().eq(["gateway", "meta", "node"]),
+                "{cpu_seconds_by_role:?}"
             );
         }
     }

@@ -2,7 +2,7 @@
 //! starts.
 
 use crate::common::{
-    TestCluster, TestDirectory, block_on, http_get, python_tool, send_signal, tenfour_binary,
+    TestCluster, TestDirectory, block_on, find_python_tool, http_get, send_signal, tenfour_binary,
 };
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::fs::Permissions;
@@ -16,7 +16,7 @@ use tenfour_daemon::connect::read_local_cluster_section;
 use tenfour_daemon::internal_gateway::with_internal_gateway;
 use tenfour_daemon::verify::{WidthSummary, verify_stripes};
 use tenfour_rdma::Fabric;
-use tenfour_report::stripes::all_stripes;
+use tenfour_report::stripes::fetch_all_stripes;
 
 #[test]
 fn small_demo_passes() {
@@ -25,17 +25,17 @@ fn small_demo_passes() {
         .args(["demo", "--small", "--seed", "104"])
         .output()
         .expect("failed to run tenfour demo");
-    let output_text = String::from_utf8_lossy(&output.stdout);
+    let stdout = String::from_utf8_lossy(&output.stdout);
     assert!(
         output.status.success(),
-        "{output_text}\n{}",
+        "{stdout}\n{}",
         String::from_utf8_lossy(&output.stderr)
     );
     assert!(
-        output_text.contains("4 of 14 nodes killed")
-            && output_text.contains("✔ a batch and one-sided reads")
-            && !output_text.contains('✘'),
-        "{output_text}"
+        stdout.contains("4 of 14 nodes killed")
+            && stdout.contains("✔ a batch and one-sided reads")
+            && !stdout.contains('✘'),
+        "{stdout}"
     );
 }
 
@@ -103,11 +103,11 @@ fn data_survives_restart() {
     });
     let credentials = cluster.credentials.clone();
     assert_eq!(
-        non_private_files(&cluster.dir),
+        non_private_files(&cluster.data_dir),
         "",
         "all files must be private, since the metadata holds all users' secret keys"
     );
-    let replica_dir = cluster.dir.join("meta-1");
+    let replica_dir = cluster.data_dir.join("meta-1");
     cluster.stop();
     // Earlier versions created the replica directory with mode 0755. The restart must make it
     // private.
@@ -126,7 +126,7 @@ fn data_survives_restart() {
         log_text.contains("TENFOUR_SECRET_KEY is out of date"),
         "{log_text}"
     );
-    assert_eq!(non_private_files(&cluster.dir), "");
+    assert_eq!(non_private_files(&cluster.data_dir), "");
     assert_eq!(cluster.credentials.secret_key, credentials.secret_key);
     block_on(async {
         let client = cluster.client(0, "kept");
@@ -188,16 +188,17 @@ fn two_gateways_see_each_others_writes_immediately() {
 
 #[test]
 fn unmodified_s3_clients_work() {
-    let (Some(python), Some(aws)) = (python_tool("python"), python_tool("aws")) else {
+    let (Some(python), Some(aws_cli)) = (find_python_tool("python"), find_python_tool("aws"))
+    else {
         return;
     };
     let temp_dir = TestDirectory::new();
     let cluster = TestCluster::start(&temp_dir, 1, &[]);
-    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../gateway/tests/s3_clients.py");
+    let boto3_script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../gateway/tests/s3_clients.py");
     let credentials = &cluster.credentials;
     let endpoint = &cluster.endpoints[0];
     let boto3_output = Command::new(&python)
-        .arg(script)
+        .arg(boto3_script)
         .args([
             endpoint,
             &credentials.access_key,
@@ -229,7 +230,7 @@ fn unmodified_s3_clients_work() {
     )
     .expect("failed to write the large test file");
     let run_aws_s3 = |arguments: &[&str]| {
-        let output = Command::new(&aws)
+        let output = Command::new(&aws_cli)
             .args([
                 "--endpoint-url",
                 endpoint,
@@ -297,23 +298,24 @@ fn unmodified_s3_clients_work() {
 
 #[test]
 fn client_trusting_the_certificate_is_served_over_tls() {
-    let (Some(python), Some(aws)) = (python_tool("python"), python_tool("aws")) else {
+    let (Some(python), Some(aws_cli)) = (find_python_tool("python"), find_python_tool("aws"))
+    else {
         return;
     };
     let temp_dir = TestDirectory::new();
-    let manual = include_str!("../../../docs/operations/deploying.md");
-    let text_after_openssl_prefix = manual
+    let deployment_guide = include_str!("../../../docs/operations/deploying.md");
+    let text_after_openssl_prefix = deployment_guide
         .split("```sh\n")
         .find_map(|text| text.strip_prefix("openssl req -x509"));
     let openssl_arguments = text_after_openssl_prefix
         .and_then(|text| text.split_once("\ntenfour up"))
         .expect("the manual should contain the openssl command")
         .0;
-    let mut shell = Command::new("sh");
-    shell
+    let mut openssl_command = Command::new("sh");
+    openssl_command
         .args(["-c", &format!("openssl req -x509{openssl_arguments}")])
         .current_dir(temp_dir.path());
-    assert_success(&shell.output().expect("openssl"));
+    assert_success(&openssl_command.output().expect("openssl"));
     let [certificate_path, key_path] =
         ["cert.pem", "key.pem"].map(|name| temp_dir.path().join(name).display().to_string());
     let cluster = TestCluster::start(
@@ -339,7 +341,7 @@ fn client_trusting_the_certificate_is_served_over_tls() {
         ["cp", "sent", "s3://work/key"],
         ["cp", "s3://work/key", "back"],
     ] {
-        let output = Command::new(&aws)
+        let output = Command::new(&aws_cli)
             .args([
                 "--endpoint-url",
                 &endpoint,
@@ -406,10 +408,10 @@ fn up_rejects_conflicting_directory_ports_node_count_and_root_keys() {
         .arg(&other_dir)
         .output()
         .expect("failed to run tenfour up");
-    let output_text = String::from_utf8_lossy(&output.stderr);
+    let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(
-        !output.status.success() && output_text.contains("--s3"),
-        "{output_text}"
+        !output.status.success() && stderr.contains("--s3"),
+        "{stderr}"
     );
     let address = "127.0.0.1:1";
     let output = Command::new(tenfour_binary())
@@ -417,10 +419,10 @@ fn up_rejects_conflicting_directory_ports_node_count_and_root_keys() {
         .arg(&other_dir)
         .output()
         .expect("failed to run tenfour up");
-    let output_text = String::from_utf8_lossy(&output.stderr);
+    let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(
-        !output.status.success() && output_text.contains("--s3 and --rdma both use"),
-        "{output_text}"
+        !output.status.success() && stderr.contains("--s3 and --rdma both use"),
+        "{stderr}"
     );
     cluster.stop();
     let output = Command::new(tenfour_binary())
@@ -428,10 +430,10 @@ fn up_rejects_conflicting_directory_ports_node_count_and_root_keys() {
         .arg(temp_dir.path().join("data"))
         .output()
         .expect("failed to run tenfour up");
-    let output_text = String::from_utf8_lossy(&output.stderr);
+    let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(
-        !output.status.success() && output_text.contains("3 nodes"),
-        "{output_text}"
+        !output.status.success() && stderr.contains("3 nodes"),
+        "{stderr}"
     );
     let different_root_keys_env = [
         ("TENFOUR_ACCESS_KEY", "another"),
@@ -459,11 +461,11 @@ fn processes_raise_open_file_limit_to_hard_limit() {
     setrlimit(Resource::Nofile, original_limit).expect("failed to restore the open file limit");
     for pid in ["meta", "node", "gateway"]
         .into_iter()
-        .flat_map(|role| cluster.pids(role))
+        .flat_map(|role| cluster.pids_by_role(role))
     {
-        let limits = std::fs::read_to_string(format!("/proc/{pid}/limits"))
+        let limits_text = std::fs::read_to_string(format!("/proc/{pid}/limits"))
             .expect("failed to read the process's limits");
-        let limit_line = limits
+        let limit_line = limits_text
             .lines()
             .find_map(|line| line.strip_prefix("Max open files"))
             .expect("the limits file should list the open file limit");
@@ -484,20 +486,20 @@ fn objects_deleted_during_verify_are_not_reported_as_damage() {
         1,
         &["--nodes", "3", "--metadata-backup-every", "0"],
     );
-    let cluster_config = read_local_cluster_section(&cluster.dir)
+    let cluster_config = read_local_cluster_section(&cluster.data_dir)
         .expect("failed to read the cluster's configuration");
     let client = cluster.client(0, "verified");
     let verify_future = with_internal_gateway(&cluster_config, Fabric::Auto, async |gateway| {
         client.create_bucket().await?;
         client.put("kept", Pattern::new(1, 1 << 20)).await?;
         client.put("deleted", Pattern::new(2, 1 << 20)).await?;
-        let stripe_rows = all_stripes(gateway.metadata()).await?;
+        let stripe_rows = fetch_all_stripes(gateway.metadata()).await?;
         assert_eq!(
             verify_stripes(gateway, &stripe_rows).await?,
             WidthSummary {
                 stripes: 2,
-                full_width_stripes: 2,
-                max_missing: 0
+                full_width_stripe_count: 2,
+                max_missing_shards: 0
             }
         );
         client.delete("deleted").await?;
@@ -518,8 +520,8 @@ fn objects_deleted_during_verify_are_not_reported_as_damage() {
             verify_stripes(gateway, &stripe_rows).await?,
             WidthSummary {
                 stripes: 1,
-                full_width_stripes: 1,
-                max_missing: 0
+                full_width_stripe_count: 1,
+                max_missing_shards: 0
             }
         );
         Ok(())
@@ -528,10 +530,10 @@ fn objects_deleted_during_verify_are_not_reported_as_damage() {
 }
 
 #[test]
-fn interrupted_command_releases_its_lease() {
+fn interrupted_command_releases_its_gateway_lease() {
     let temp_dir = TestDirectory::new();
     let cluster = TestCluster::start(&temp_dir, 1, &["--nodes", "3"]);
-    let cluster_config = read_local_cluster_section(&cluster.dir)
+    let cluster_config = read_local_cluster_section(&cluster.data_dir)
         .expect("failed to read the cluster's configuration");
     let command_future = with_internal_gateway(&cluster_config, Fabric::Auto, async |_| {
         send_signal(&[std::process::id()], "-INT");
@@ -545,7 +547,7 @@ fn interrupted_command_releases_its_lease() {
     );
     let status_output = Command::new(tenfour_binary())
         .args(["status", "--json", "--data"])
-        .arg(&cluster.dir)
+        .arg(&cluster.data_dir)
         .output();
     let status: serde_json::Value =
         serde_json::from_slice(&status_output.expect("failed to run tenfour status").stdout)
@@ -566,7 +568,7 @@ fn status_exits_silently_on_broken_pipe() {
     drop(reader);
     let output = Command::new(tenfour_binary())
         .args(["status", "--data"])
-        .arg(&cluster.dir)
+        .arg(&cluster.data_dir)
         .stdout(writer)
         .output();
     let output = output.expect("status");
@@ -591,12 +593,12 @@ fn exporter_reports_cluster_state() {
     });
     let (mut exporter, address) = cluster.start_exporter();
     let metric_value = |name: &str| {
-        let page = http_get(&address, "/metrics");
+        let metrics_response = http_get(&address, "/metrics");
         assert!(
-            page.starts_with("HTTP/1.1 200") && page.ends_with("# EOF\n"),
-            "{page}"
+            metrics_response.starts_with("HTTP/1.1 200") && metrics_response.ends_with("# EOF\n"),
+            "{metrics_response}"
         );
-        let value_text = page
+        let value_text = metrics_response
             .lines()
             .find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
         value_text.map(|value| value.parse::<f64>().expect("a number"))
@@ -630,12 +632,12 @@ fn exporter_reports_cluster_state() {
     );
     // Node 1 holds four of the first stripe's twelve 1 MiB shards. The metric includes them only
     // after the node's next heartbeat.
-    let started_at = Instant::now();
+    let usage_wait_started_at = Instant::now();
     while metric_value("tenfour_target_used_bytes{node=\"1\",target=\"1\"}")
         < Some(f64::from(4 << 20))
     {
         assert!(
-            started_at.elapsed() < Duration::from_secs(60),
+            usage_wait_started_at.elapsed() < Duration::from_secs(60),
             "{}",
             http_get(&address, "/metrics")
         );
@@ -659,9 +661,9 @@ fn exporter_reports_cluster_state() {
 
 /// Returns the exit status and standard output of `status --check`, and asserts that standard error
 /// is empty.
-fn run_status_check(required_nodes: &str, cluster_args: &[&str]) -> (Option<i32>, String) {
+fn run_status_check(required_node_failures: &str, cluster_args: &[&str]) -> (Option<i32>, String) {
     let output = Command::new(tenfour_binary())
-        .args(["status", "--check", required_nodes])
+        .args(["status", "--check", required_node_failures])
         .args(cluster_args)
         .output();
     let output = output.expect("failed to run tenfour status --check");
@@ -676,20 +678,21 @@ fn run_status_check(required_nodes: &str, cluster_args: &[&str]) -> (Option<i32>
 fn status_check_fails_if_fault_tolerance_is_too_low() {
     let temp_dir = TestDirectory::new();
     let cluster = TestCluster::start(&temp_dir, 1, &["--nodes", "7"]);
-    let dir = cluster.dir.to_str().expect("a UTF-8 path").to_owned();
+    let dir = cluster.data_dir.to_str().expect("a UTF-8 path").to_owned();
     let started_at = Instant::now();
-    let wait_for_check_result = |required_nodes, expected_exit_code, expected_line: &str| {
-        // Retry, since a busy machine may delay a heartbeat.
-        while run_status_check(required_nodes, &["--data", &dir])
-            != (Some(expected_exit_code), format!("{expected_line}\n"))
-        {
-            assert!(
-                started_at.elapsed() < Duration::from_secs(120),
-                "{:?}",
-                run_status_check(required_nodes, &["--data", &dir])
-            );
-        }
-    };
+    let wait_for_check_result =
+        |required_node_failures, expected_exit_code, expected_line: &str| {
+            // Retry, since a busy machine may delay a heartbeat.
+            while run_status_check(required_node_failures, &["--data", &dir])
+                != (Some(expected_exit_code), format!("{expected_line}\n"))
+            {
+                assert!(
+                    started_at.elapsed() < Duration::from_secs(120),
+                    "{:?}",
+                    run_status_check(required_node_failures, &["--data", &dir])
+                );
+            }
+        };
     wait_for_check_result(
         "2",
         0,
@@ -705,11 +708,11 @@ fn status_check_fails_if_fault_tolerance_is_too_low() {
         Path::new(&dir).join("meta-1/config.toml"),
         temp_dir.path().join("hurried.toml"),
     );
-    let text =
+    let config_text =
         std::fs::read_to_string(config_path).expect("failed to read the replica's configuration");
     std::fs::write(
         &short_timeout_config_path,
-        text.replace("timeout_scale = 1.0", "timeout_scale = 0.1"),
+        config_text.replace("timeout_scale = 1.0", "timeout_scale = 0.1"),
     )
     .expect("failed to write the configuration");
     let (exit_code, output_text) = run_status_check(
@@ -734,7 +737,7 @@ fn bucket_access_follows_user_ownership_status_and_secret_rotation() {
             .arg("admin")
             .args(arguments)
             .arg("--data")
-            .arg(&cluster.dir)
+            .arg(&cluster.data_dir)
             .output()
             .expect("failed to run tenfour admin");
         assert_success(&output);
@@ -752,13 +755,13 @@ fn bucket_access_follows_user_ownership_status_and_secret_rotation() {
         ]);
     }
     block_on(async {
-        let client_for = |gateway_index: usize, access_key: &str, secret: &str| {
+        let client_for = |gateway_index: usize, access_key: &str, secret_key: &str| {
             tenfour_client::S3::new(
                 &cluster.endpoints[gateway_index],
                 "us-east-1",
                 "alices",
                 access_key,
-                secret,
+                secret_key,
             )
             .expect("client")
         };
@@ -854,7 +857,7 @@ fn bucket_access_follows_user_ownership_status_and_secret_rotation() {
                 &cluster.credentials.access_key,
                 "--data",
             ])
-            .arg(&cluster.dir)
+            .arg(&cluster.data_dir)
             .env("TENFOUR_USER_SECRET_KEY", "another-secret-of-root")
             .stdout(writer)
             .status();
@@ -866,7 +869,7 @@ fn bucket_access_follows_user_ownership_status_and_secret_rotation() {
             is_denied(old_root_client.get_bytes("key", None).await),
             "root's old secret must be rejected"
         );
-        let saved_credentials: Credentials = config::read(&cluster.dir.join("credentials"))
+        let saved_credentials: Credentials = config::read(&cluster.data_dir.join("credentials"))
             .expect("failed to read root's credentials file");
         assert_eq!(saved_credentials.access_key, cluster.credentials.access_key);
         assert_eq!(saved_credentials.secret_key, "another-secret-of-root");

@@ -22,11 +22,11 @@ pub fn tenfour_binary() -> &'static str {
 
 /// A cluster that `tenfour up` runs.
 pub struct TestCluster {
-    pub dir: PathBuf,
+    pub data_dir: PathBuf,
     pub credentials: Credentials,
     /// One S3 endpoint per gateway.
     pub endpoints: Vec<String>,
-    child: Child,
+    supervisor: Child,
     /// Kept open, because the cluster keeps writing to its standard output.
     _stdout: BufReader<ChildStdout>,
 }
@@ -66,11 +66,11 @@ impl TestCluster {
         extra_args: &[&str],
         env_vars: &[(&str, &str)],
     ) -> Result<Self, String> {
-        let dir = test_dir.path().join("data");
+        let data_dir = test_dir.path().join("data");
         let first_port = first_free_port(gateway_count);
-        let mut child = Command::new(tenfour_binary())
+        let mut supervisor = Command::new(tenfour_binary())
             .args(["up", "--end-with-stdin", "--segment", "8MiB", "--data"])
-            .arg(&dir)
+            .arg(&data_dir)
             .args([
                 "--s3",
                 &format!("127.0.0.1:{first_port}"),
@@ -87,27 +87,27 @@ impl TestCluster {
             )
             .spawn()
             .map_err(|error| error.to_string())?;
-        let mut stdout = BufReader::new(child.stdout.take().expect("piped"));
+        let mut stdout = BufReader::new(supervisor.stdout.take().expect("piped"));
         let is_up = stdout
             .by_ref()
             .lines()
             .map_while(Result::ok)
             .any(|line| line.starts_with("tenfour is up"));
         if !is_up {
-            child.wait().map_err(|error| error.to_string())?;
+            supervisor.wait().map_err(|error| error.to_string())?;
             return std::fs::read_to_string(test_dir.path().join("up.log"))
                 .map_or_else(|error| Err(error.to_string()), Err);
         }
         let credentials =
-            config::read(&dir.join("credentials")).map_err(|error| error.to_string())?;
+            config::read(&data_dir.join("credentials")).map_err(|error| error.to_string())?;
         let endpoints = (0..gateway_count)
             .map(|offset| format!("http://127.0.0.1:{}", first_port + offset))
             .collect();
         Ok(Self {
-            dir,
+            data_dir,
             credentials,
             endpoints,
-            child,
+            supervisor,
             _stdout: stdout,
         })
     }
@@ -131,8 +131,8 @@ impl TestCluster {
 
     /// Returns the pids of this cluster's processes that have the given role: `gateway`, `meta` or
     /// `node`.
-    pub fn pids(&self, role: &str) -> Vec<u32> {
-        self.processes(role)
+    pub fn pids_by_role(&self, role: &str) -> Vec<u32> {
+        self.find_processes(role)
             .into_iter()
             .map(|(pid, _)| pid)
             .collect()
@@ -149,18 +149,18 @@ impl TestCluster {
     /// Returns the pid of the process called `name`, such as `meta-1`, in a one-element list. The
     /// list is empty if that process is not running.
     pub fn pids_by_name(&self, name: &str) -> Vec<u32> {
-        let dir = self.dir.join(name);
+        let process_dir = self.data_dir.join(name);
         let role = name.split('-').next().unwrap_or_default();
-        let processes = self.processes(role).into_iter();
+        let processes = self.find_processes(role).into_iter();
         processes
-            .filter(|(_, config_path)| config_path.starts_with(&dir))
+            .filter(|(_, config_path)| config_path.starts_with(&process_dir))
             .map(|(pid, _)| pid)
             .collect()
     }
 
     /// Scans `/proc` for this cluster's processes with the given role. Returns the pid and
     /// configuration file path of each.
-    fn processes(&self, role: &str) -> Vec<(u32, PathBuf)> {
+    fn find_processes(&self, role: &str) -> Vec<(u32, PathBuf)> {
         let mut processes = Vec::new();
         for entry in std::fs::read_dir("/proc").expect("/proc").flatten() {
             let Some(pid) = entry
@@ -174,7 +174,7 @@ impl TestCluster {
             let cmdline = String::from_utf8_lossy(&cmdline_bytes).into_owned();
             let args: Vec<&str> = cmdline.split('\0').collect();
             let config_path = args.get(3).map(PathBuf::from).unwrap_or_default();
-            if args.get(1) == Some(&role) && config_path.starts_with(&self.dir) {
+            if args.get(1) == Some(&role) && config_path.starts_with(&self.data_dir) {
                 processes.push((pid, config_path));
             }
         }
@@ -182,17 +182,21 @@ impl TestCluster {
     }
 
     /// Returns the process's log, or an empty string if the log cannot be read.
-    pub fn log(&self, process_name: &str) -> String {
-        std::fs::read_to_string(self.dir.join("logs").join(format!("{process_name}.log")))
-            .unwrap_or_default()
+    pub fn read_log(&self, process_name: &str) -> String {
+        std::fs::read_to_string(
+            self.data_dir
+                .join("logs")
+                .join(format!("{process_name}.log")),
+        )
+        .unwrap_or_default()
     }
 
     fn shut_down(&mut self) {
-        drop(self.child.stdin.take());
+        drop(self.supervisor.stdin.take());
         let started_at = Instant::now();
-        while matches!(self.child.try_wait(), Ok(None)) {
+        while matches!(self.supervisor.try_wait(), Ok(None)) {
             if started_at.elapsed() > WAIT_TIMEOUT {
-                let _ = self.child.kill();
+                let _ = self.supervisor.kill();
             }
             std::thread::sleep(Duration::from_millis(20));
         }
@@ -204,7 +208,7 @@ impl TestCluster {
         let mut command = Command::new(tenfour_binary());
         command
             .args(["exporter", "--listen", "127.0.0.1:0", "--data"])
-            .arg(&self.dir)
+            .arg(&self.data_dir)
             .stdout(Stdio::piped());
         let mut exporter = ChildGuard(command.spawn().expect("failed to start the exporter"));
         let mut url = String::new();
@@ -223,7 +227,7 @@ impl Drop for TestCluster {
     fn drop(&mut self) {
         self.shut_down();
         if std::thread::panicking() {
-            for log_entry in std::fs::read_dir(self.dir.join("logs"))
+            for log_entry in std::fs::read_dir(self.data_dir.join("logs"))
                 .into_iter()
                 .flatten()
                 .flatten()
@@ -322,28 +326,28 @@ pub fn block_on<T>(future: impl Future<Output = T>) -> T {
 }
 
 /// Returns the path of a tool in the Python environment that `./check` sets up.
-pub fn python_tool(name: &str) -> Option<PathBuf> {
-    installed_tool(&format!("venv/bin/{name}"))
+pub fn find_python_tool(name: &str) -> Option<PathBuf> {
+    find_installed_tool(&format!("venv/bin/{name}"))
 }
 
 /// Returns the path of a tool that `./check` installs in Cargo's `target` directory. A missing tool
 /// causes a panic in CI. Outside CI, this function prints a message and returns `None`, so that the
 /// caller skips the test.
-pub fn installed_tool(path: &str) -> Option<PathBuf> {
-    let tool = Path::new(env!("CARGO_MANIFEST_DIR"))
+pub fn find_installed_tool(relative_path: &str) -> Option<PathBuf> {
+    let tool_path = Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("../target")
-        .join(path);
-    if tool.exists() {
-        return Some(tool);
+        .join(relative_path);
+    if tool_path.exists() {
+        return Some(tool_path);
     }
     assert!(
         std::env::var_os("CI").is_none(),
         "{} is missing: run ./check, which installs it",
-        tool.display()
+        tool_path.display()
     );
     eprintln!(
         "SKIPPED: {} is missing: run ./check, which installs it",
-        tool.display()
+        tool_path.display()
     );
     None
 }

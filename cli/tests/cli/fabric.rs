@@ -1,7 +1,7 @@
 //! Tests how the transport (`--fabric`) between gateway and nodes is chosen, and how it is reported
 //! to operators and clients.
 
-use crate::common::{TestCluster, TestDirectory, block_on, python_tool, tenfour_binary};
+use crate::common::{TestCluster, TestDirectory, block_on, find_python_tool, tenfour_binary};
 use std::process::Command;
 use tenfour_client::Pattern;
 
@@ -33,7 +33,7 @@ fn put_and_verify(cluster: &TestCluster, key: &str) {
 fn status_json(cluster: &TestCluster) -> serde_json::Value {
     let output = Command::new(tenfour_binary())
         .args(["status", "--json", "--data"])
-        .arg(&cluster.dir)
+        .arg(&cluster.data_dir)
         .output();
     serde_json::from_slice(&output.expect("status").stdout).expect("JSON")
 }
@@ -55,16 +55,16 @@ fn transport_used_is_reported() {
             get_transport_header(&cluster, "object"),
             format!("http; fabric={expected_transport}")
         );
-        let counters = &status_json(&cluster)["gateways"];
-        let counter_value = |name: String| counters[name].as_u64().expect("a counter");
+        let gateway_counters = &status_json(&cluster)["gateways"];
+        let counter_value = |name: String| gateway_counters[name].as_u64().expect("a counter");
         assert!(
             counter_value(format!("{expected_transport}_stored_shards")) >= 12,
-            "{counters}"
+            "{gateway_counters}"
         );
         assert!(
             counter_value(format!("{expected_transport}_fetched_bytes")) > 0
                 && counter_value("encode_times".to_owned()) > 0,
-            "{counters}"
+            "{gateway_counters}"
         );
         assert_eq!(
             counter_value(format!("{unused_transport}_stored_shards")),
@@ -106,12 +106,12 @@ fn unavailable_fabric_is_reported_before_startup() {
 /// objects. The script captures traffic in its own network namespace, so this test requires root.
 #[test]
 fn plaintext_is_absent_from_network_disks_logs_and_memory() {
-    let Some(python) = python_tool("python") else {
+    let Some(python) = find_python_tool("python") else {
         return;
     };
     // Hold the cluster lock, since the script starts a cluster.
     let _cluster_lock = TestDirectory::new();
-    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/plain_text.py");
+    let script_path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/plain_text.py");
     let mut command = Command::new("unshare");
     command
         .args([
@@ -122,7 +122,7 @@ fn plaintext_is_absent_from_network_disks_logs_and_memory() {
         ])
         .arg(python);
     let output = command
-        .args([script, tenfour_binary()])
+        .args([script_path, tenfour_binary()])
         .output()
         .expect("failed to run unshare, which is part of util-linux");
     let output_text =

@@ -18,7 +18,7 @@ const OBJECT_BYTES: u64 = 11 << 20;
 struct CrashingGateway {
     child: Child,
     endpoint: String,
-    config_file: PathBuf,
+    config_path: PathBuf,
 }
 
 impl CrashingGateway {
@@ -32,7 +32,7 @@ impl CrashingGateway {
         test_dir: &TestDirectory,
         failpoint: &str,
     ) -> Self {
-        let mut config: GatewayFile = config::read(&cluster.dir.join("gateway-1/config.toml"))
+        let mut config: GatewayFile = config::read(&cluster.data_dir.join("gateway-1/config.toml"))
             .expect("failed to read gateway-1's configuration");
         config.name = Some(name.to_owned());
         config.listen = std::net::TcpListener::bind("127.0.0.1:0")
@@ -59,7 +59,7 @@ impl CrashingGateway {
         Self {
             child,
             endpoint: format!("http://{}", config.listen),
-            config_file: config_path,
+            config_path,
         }
     }
 
@@ -88,7 +88,7 @@ impl Drop for CrashingGateway {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
-        let _ = std::fs::remove_file(&self.config_file);
+        let _ = std::fs::remove_file(&self.config_path);
     }
 }
 
@@ -111,13 +111,13 @@ fn duplicate_gateway_name_is_reported() {
     block_on(async {
         let started_at = Instant::now();
         while !cluster
-            .log("gateway-1")
+            .read_log("gateway-1")
             .contains("another gateway runs under the same name")
         {
             assert!(
                 started_at.elapsed() < Duration::from_secs(120),
                 "{}",
-                cluster.log("gateway-1")
+                cluster.read_log("gateway-1")
             );
             // Any of these requests may fail, because the two gateways share a name.
             let _ = client.create_bucket().await;
@@ -132,22 +132,22 @@ fn duplicate_gateway_name_is_reported() {
 /// Returns each failpoint, with the content that the object must have after a crash there. A
 /// failpoint of the form `NAME:N` crashes the gateway the Nth time that it reaches `NAME`.
 fn crash_points() -> Vec<(String, ExpectedContent)> {
-    let pre_commit_points = failpoints::NAMES
+    let pre_commit_failpoints = failpoints::NAMES
         .iter()
         .take_while(|name| **name != failpoints::COMMITTING);
-    let mut crash_cases: Vec<(String, ExpectedContent)> = pre_commit_points
+    let mut cases: Vec<(String, ExpectedContent)> = pre_commit_failpoints
         .map(|name| ((*name).to_owned(), ExpectedContent::Old))
         .collect();
-    crash_cases.extend((1..=15).map(|occurrence| {
+    cases.extend((1..=15).map(|occurrence| {
         (
             format!("{}:{occurrence}", failpoints::SENDING),
             ExpectedContent::Old,
         )
     }));
-    crash_cases.push((format!("{}:2", failpoints::DURABLE), ExpectedContent::Old));
-    crash_cases.push((failpoints::COMMITTING.to_owned(), ExpectedContent::Either));
-    crash_cases.push((failpoints::COMMITTED.to_owned(), ExpectedContent::New));
-    crash_cases
+    cases.push((format!("{}:2", failpoints::DURABLE), ExpectedContent::Old));
+    cases.push((failpoints::COMMITTING.to_owned(), ExpectedContent::Either));
+    cases.push((failpoints::COMMITTED.to_owned(), ExpectedContent::New));
+    cases
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -167,11 +167,13 @@ fn put_is_atomic_at_every_gateway_crash_point() {
             .create_bucket()
             .await
             .expect("failed to create the bucket");
-        for (index, (failpoint, expected_version)) in crash_points().into_iter().enumerate() {
-            let (overwritten_key, created_key) =
-                (format!("replaced-{index}"), format!("created-{index}"));
-            let old_content = Pattern::new(index as u64, 70_000);
-            let new_content = Pattern::new(1000 + index as u64, OBJECT_BYTES);
+        for (case_index, (failpoint, expected_content)) in crash_points().into_iter().enumerate() {
+            let (overwritten_key, created_key) = (
+                format!("replaced-{case_index}"),
+                format!("created-{case_index}"),
+            );
+            let old_content = Pattern::new(case_index as u64, 70_000);
+            let new_content = Pattern::new(1000 + case_index as u64, OBJECT_BYTES);
             client
                 .put(&overwritten_key, old_content)
                 .await
@@ -189,9 +191,9 @@ fn put_is_atomic_at_every_gateway_crash_point() {
                     &credentials.secret_key,
                 )
                 .expect("client");
-                let response = crashing_client.put(key, new_content).await;
+                let put_result = crashing_client.put(key, new_content).await;
                 assert!(
-                    response.is_err(),
+                    put_result.is_err(),
                     "{failpoint}: the PUT was acknowledged although the gateway should have \
                      crashed first"
                 );
@@ -199,14 +201,14 @@ fn put_is_atomic_at_every_gateway_crash_point() {
                     gateway.wait_for_exit(),
                     "{failpoint}: the gateway did not reach the failpoint"
                 );
-                let is_new_version = has_new_version(&client, key, previous_content, &new_content)
+                let is_new_content = has_new_content(&client, key, previous_content, &new_content)
                     .await
                     .unwrap_or_else(|error| panic!("{failpoint}: {key}: {error}"));
                 assert!(
-                    expected_version == ExpectedContent::Either
-                        || (expected_version == ExpectedContent::New) == is_new_version,
-                    "{failpoint}: {key}: is_new_version is {is_new_version}, but the expected version is \
-                     {expected_version:?}"
+                    expected_content == ExpectedContent::Either
+                        || (expected_content == ExpectedContent::New) == is_new_content,
+                    "{failpoint}: {key}: is_new_version is {is_new_content}, but the expected version is \
+                     {expected_content:?}"
                 );
                 let listing = client.list(key, None, None).await.expect("list").objects;
                 let expected_listing = |size: Option<u64>| -> Vec<(String, u64)> {
@@ -219,23 +221,23 @@ fn put_is_atomic_at_every_gateway_crash_point() {
                 // The crashed gateway's commit may still take effect between the read and the
                 // listing.
                 let may_still_commit =
-                    expected_version == ExpectedContent::Either && !is_new_version;
+                    expected_content == ExpectedContent::Either && !is_new_content;
                 assert!(
                     listing
-                        == if is_new_version {
+                        == if is_new_content {
                             new_listing.clone()
                         } else {
                             old_listing
                         }
                         || may_still_commit && listing == new_listing,
-                    "{failpoint}: is_new_version is {is_new_version}, but the listing is {listing:?}"
+                    "{failpoint}: is_new_version is {is_new_content}, but the listing is {listing:?}"
                 );
             }
         }
     });
     let verify_output = Command::new(tenfour_binary())
         .args(["admin", "verify", "--data"])
-        .arg(&cluster.dir)
+        .arg(&cluster.data_dir)
         .output()
         .expect("verify");
     assert!(
@@ -247,7 +249,7 @@ fn put_is_atomic_at_every_gateway_crash_point() {
 
 /// Reads the key once, and returns whether it has `new_content`. Fails if it has neither the old
 /// nor the new content. `old_content` is `None` if the key did not exist before.
-async fn has_new_version(
+async fn has_new_content(
     client: &S3,
     key: &str,
     old_content: Option<&Pattern>,
@@ -293,7 +295,7 @@ fn flushes_of_all_shards_precede_the_response() {
     let client = cluster.client(0, "flushed");
     block_on(client.create_bucket()).expect("failed to create the bucket");
     block_on(client.put("warm", Pattern::new(1, 5000))).expect("put");
-    let node_pids = cluster.pids("node");
+    let node_pids = cluster.pids_by_role("node");
     assert_eq!(node_pids.len(), 14);
     for object_bytes in [1, 5000, 3 << 20] {
         let shard_count = Shape::cheapest(&(Shape::NARROWEST..=Shape::FULL), object_bytes as usize)
@@ -319,12 +321,13 @@ fn flushes_of_all_shards_precede_the_response() {
             .status()
             .expect("kill");
         strace.wait().expect("strace");
-        let trace = std::fs::read_to_string(&log_path).expect("failed to read the strace log");
-        let flushed_count = count_flushed_nodes(&trace, &node_pids, started_at, responded_at);
+        let strace_log = std::fs::read_to_string(&log_path).expect("failed to read the strace log");
+        let flushed_node_count =
+            count_flushed_nodes(&strace_log, &node_pids, started_at, responded_at);
         // Nodes that hold no shard of this object may flush too, because of background work.
         assert!(
-            flushed_count >= shard_count,
-            "PUT of {object_bytes} bytes: expected {shard_count} nodes to flush between {started_at} and {responded_at}:\n{trace}"
+            flushed_node_count >= shard_count,
+            "PUT of {object_bytes} bytes: expected {shard_count} nodes to flush between {started_at} and {responded_at}:\n{strace_log}"
         );
     }
 }
@@ -357,8 +360,13 @@ fn wait_until_traced(pids: &[u32]) {
 /// Counts the processes that completed an fdatasync between `started_at` and `responded_at`. Each
 /// log line has the form `thread time fdatasync(fd) = 0 <duration>`. The time is that of the call's
 /// start, except on a `resumed` line, where it is that of its end.
-fn count_flushed_nodes(log: &str, pids: &[u32], started_at: f64, responded_at: f64) -> usize {
-    let flushing_thread_ids: Vec<u32> = log
+fn count_flushed_nodes(
+    strace_log: &str,
+    pids: &[u32],
+    started_at: f64,
+    responded_at: f64,
+) -> usize {
+    let flushing_thread_ids: Vec<u32> = strace_log
         .lines()
         .filter(|line| line.contains("fdatasync"))
         .filter_map(|line| {

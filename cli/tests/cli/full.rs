@@ -18,7 +18,7 @@ const OBJECTS_PER_CLIENT_MAX: u64 = 400;
 const REJECTIONS_PER_CLIENT_MAX: usize = 3;
 /// Delay after a rejected PUT. It is long enough for the gateway to forget that a disk was full.
 const RETRY_DELAY: Duration = Duration::from_secs(6);
-const TIMEOUT: Duration = Duration::from_secs(90);
+const METRICS_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Wrapper script through which `tenfour up` starts each process. It gives small disks to nodes 1
 /// to 5, medium disks to nodes 6 to 11, and large disks to nodes 12 to 14.
@@ -34,22 +34,25 @@ sed -i "s/^capacity = .*/capacity = \"$size\"/" "$4"
 exec "$@"
 "#;
 
-fn object_key_and_content(number: u64) -> (String, Pattern) {
+fn object_key_and_content(object_number: u64) -> (String, Pattern) {
     (
-        format!("object-{number}"),
-        Pattern::new(number, OBJECT_SIZES[(number / CLIENT_COUNT % 3) as usize]),
+        format!("object-{object_number}"),
+        Pattern::new(
+            object_number,
+            OBJECT_SIZES[(object_number / CLIENT_COUNT % 3) as usize],
+        ),
     )
 }
 
 /// Stores objects until the cluster is full, and returns the numbers of the acknowledged ones.
-async fn fill_cluster(client: S3, first_number: u64) -> Vec<u64> {
+async fn fill_cluster(client: S3, first_object_number: u64) -> Vec<u64> {
     let (mut stored_numbers, mut rejection_count) = (Vec::new(), 0);
-    for number in
-        (0..OBJECTS_PER_CLIENT_MAX).map(|object_index| first_number + object_index * CLIENT_COUNT)
+    for object_number in (0..OBJECTS_PER_CLIENT_MAX)
+        .map(|object_index| first_object_number + object_index * CLIENT_COUNT)
     {
-        let (key, body) = object_key_and_content(number);
-        match client.put(&key, body).await {
-            Ok(_) => stored_numbers.push(number),
+        let (key, content) = object_key_and_content(object_number);
+        match client.put(&key, content).await {
+            Ok(_) => stored_numbers.push(object_number),
             Err(ClientError::Status { status, text }) if status.as_u16() == 507 => {
                 assert!(
                     text.contains("InsufficientStorage") && text.contains("disks are full"),
@@ -76,7 +79,7 @@ fn run_status(cluster: &TestCluster, arguments: &[&str]) -> String {
         .arg("status")
         .args(arguments)
         .arg("--data")
-        .arg(&cluster.dir)
+        .arg(&cluster.data_dir)
         .output();
     String::from_utf8_lossy(&output.expect("failed to run tenfour status").stdout).into_owned()
 }
@@ -84,15 +87,16 @@ fn run_status(cluster: &TestCluster, arguments: &[&str]) -> String {
 #[test]
 fn full_cluster_of_unequal_disks_survives_any_two_node_losses() {
     let temp_dir = TestDirectory::new();
-    let launcher = temp_dir.path().join("launcher");
-    std::fs::write(&launcher, LAUNCHER_SCRIPT).expect("failed to write the launcher script");
-    std::fs::set_permissions(&launcher, Permissions::from_mode(0o700)).expect("set permissions");
-    let launcher = launcher.to_str().expect("a UTF-8 path");
+    let launcher_path = temp_dir.path().join("launcher");
+    std::fs::write(&launcher_path, LAUNCHER_SCRIPT).expect("failed to write the launcher script");
+    std::fs::set_permissions(&launcher_path, Permissions::from_mode(0o700))
+        .expect("set permissions");
+    let launcher_path = launcher_path.to_str().expect("a UTF-8 path");
     let cluster = TestCluster::try_start(
         &temp_dir,
         1,
         &["--cache", "0"],
-        &[("TENFOUR_LAUNCHER", launcher)],
+        &[("TENFOUR_LAUNCHER", launcher_path)],
     )
     .expect("failed to start the cluster");
     let client = cluster.client(0, "brim");
@@ -103,7 +107,9 @@ fn full_cluster_of_unequal_disks_survives_any_two_node_losses() {
             .await
             .expect("failed to create the bucket");
         let fill_tasks: Vec<_> = (0..CLIENT_COUNT)
-            .map(|first_number| tokio::spawn(fill_cluster(cluster.client(0, "brim"), first_number)))
+            .map(|first_object_number| {
+                tokio::spawn(fill_cluster(cluster.client(0, "brim"), first_object_number))
+            })
             .collect();
         let mut stored_numbers = Vec::new();
         for fill_task in fill_tasks {
@@ -161,12 +167,12 @@ fn full_cluster_of_unequal_disks_survives_any_two_node_losses() {
         assert_eq!(pids.len(), paused_nodes.len());
         send_signal(&pids, "-STOP");
         block_on(async {
-            for (key, body) in stored_numbers
+            for (key, content) in stored_numbers
                 .iter()
                 .map(|number| object_key_and_content(*number))
             {
                 client
-                    .get_compare(&key, &body)
+                    .get_compare(&key, &content)
                     .await
                     .unwrap_or_else(|error| {
                         panic!("failed to read {key} with nodes {paused_nodes:?} paused: {error}")
@@ -175,25 +181,25 @@ fn full_cluster_of_unequal_disks_survives_any_two_node_losses() {
         });
         send_signal(&pids, "-CONT");
     }
-    assert_all_outputs_report_unreadable(&cluster, &[12, 13, 14]);
+    pause_and_check_outage(&cluster, &[12, 13, 14]);
 }
 
-/// Pauses `stopped_nodes` with SIGSTOP, which must make some objects unreadable. Checks that the
+/// Pauses `paused_nodes` with SIGSTOP, which must make some objects unreadable. Checks that the
 /// metrics, `status --check` and `status --json` all report the outage.
-fn assert_all_outputs_report_unreadable(cluster: &TestCluster, stopped_nodes: &[u32]) {
-    let (_exporter, address) = cluster.start_exporter();
-    let pids = cluster.node_pids(stopped_nodes);
+fn pause_and_check_outage(cluster: &TestCluster, paused_nodes: &[u32]) {
+    let (_exporter, exporter_address) = cluster.start_exporter();
+    let pids = cluster.node_pids(paused_nodes);
     send_signal(&pids, "-STOP");
     let started_at = Instant::now();
     loop {
-        let page = http_get(&address, "/metrics");
-        if page
+        let metrics_text = http_get(&exporter_address, "/metrics");
+        if metrics_text
             .lines()
             .any(|line| line == "tenfour_nodes_that_may_be_lost -1.0")
         {
             break;
         }
-        assert!(started_at.elapsed() < TIMEOUT, "{page}");
+        assert!(started_at.elapsed() < METRICS_TIMEOUT, "{metrics_text}");
         std::thread::sleep(Duration::from_millis(200));
     }
     let check_output = run_status(cluster, &["--check", "0"]);

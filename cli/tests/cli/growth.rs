@@ -34,7 +34,7 @@ fn run_tenfour(cluster: &TestCluster, arguments: &[&str]) -> Result<String, Stri
     let output = Command::new(tenfour_binary())
         .args(arguments)
         .arg("--data")
-        .arg(&cluster.dir)
+        .arg(&cluster.data_dir)
         .output()
         .expect("failed to run tenfour");
     let to_text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
@@ -67,8 +67,8 @@ fn wait_until_settled(cluster: &TestCluster) -> serde_json::Value {
         if is_settled && status["stripes_below_full_width"] == 0 {
             // A node samples its counters some time before it sends a heartbeat, so the next
             // heartbeat may still carry old values. Wait for two heartbeats.
-            status_after_next_heartbeats(cluster);
-            return status_after_next_heartbeats(cluster);
+            wait_for_next_heartbeats(cluster);
+            return wait_for_next_heartbeats(cluster);
         }
         assert!(
             started_at.elapsed() < TIMEOUT,
@@ -79,7 +79,7 @@ fn wait_until_settled(cluster: &TestCluster) -> serde_json::Value {
 }
 
 /// Waits for a new heartbeat from every node, and returns the status.
-fn status_after_next_heartbeats(cluster: &TestCluster) -> serde_json::Value {
+fn wait_for_next_heartbeats(cluster: &TestCluster) -> serde_json::Value {
     let started_at = Instant::now();
     loop {
         let elapsed_ms = started_at.elapsed().as_millis() as u64;
@@ -235,14 +235,14 @@ fn objects_survive_node_add_drain_and_replace_under_load() {
 }
 
 #[test]
-fn node_removed_without_data_dir_option_is_not_restarted() {
+fn node_removed_via_config_option_is_not_restarted() {
     let temp_dir = TestDirectory::new();
     let cluster = TestCluster::start(&temp_dir, 1, &["--nodes", "3"]);
     run_admin_node(&cluster, &["add", "--hold"]);
     let mut remove_command = Command::new(tenfour_binary());
     remove_command
         .args(["admin", "node", "remove", "4", "--config"])
-        .arg(cluster.dir.join("gateway-1/config.toml"));
+        .arg(cluster.data_dir.join("gateway-1/config.toml"));
     assert!(
         remove_command
             .status()
@@ -253,7 +253,7 @@ fn node_removed_without_data_dir_option_is_not_restarted() {
     let mut node_command = Command::new(tenfour_binary());
     let node_result = node_command
         .args(["node", "--config"])
-        .arg(cluster.dir.join("node-04/config.toml"))
+        .arg(cluster.data_dir.join("node-04/config.toml"))
         .output();
     let node_output = node_result.expect("failed to run the command");
     let stderr = String::from_utf8_lossy(&node_output.stderr);
@@ -264,9 +264,9 @@ fn node_removed_without_data_dir_option_is_not_restarted() {
     cluster.stop();
     let cluster = TestCluster::start(&temp_dir, 1, &[]);
     let plan: Plan =
-        config::read(&cluster.dir.join("cluster.toml")).expect("failed to read cluster.toml");
+        config::read(&cluster.data_dir.join("cluster.toml")).expect("failed to read cluster.toml");
     assert_eq!(plan.node_ids(), [1, 2, 3]);
-    assert_eq!(cluster.pids("node").len(), 3);
+    assert_eq!(cluster.pids_by_role("node").len(), 3);
 }
 
 #[test]
@@ -289,23 +289,23 @@ fn metadata_replica_moves_to_another_machine() {
         |arguments: &[&str]| run_tenfour(&cluster, &[&["admin", "replica"], arguments].concat());
 
     let listen_address = SocketAddr::from(([127, 0, 0, 1], first_free_port(1)));
-    let address = format!("localhost:{}", listen_address.port());
-    let error_text =
-        run_admin_replica(&["replace", "1", &address]).expect_err("no replica is running there");
+    let replica_address = format!("localhost:{}", listen_address.port());
+    let error_text = run_admin_replica(&["replace", "1", &replica_address])
+        .expect_err("no replica is running there");
     assert!(
         error_text.contains("first start the new replica"),
         "{error_text}"
     );
 
-    let mut replica_config: MetaFile = config::read(&cluster.dir.join("meta-2/config.toml"))
+    let mut replica_config: MetaFile = config::read(&cluster.data_dir.join("meta-2/config.toml"))
         .expect("failed to read the replica's configuration file");
     (replica_config.id, replica_config.listen, replica_config.dir) =
         (9, listen_address.into(), temp_dir.path().join("meta-9"));
     replica_config
         .peers
         .insert("9".to_owned(), listen_address.into());
-    let config_file = temp_dir.path().join("meta-9.toml");
-    config::write_private(&config_file, &replica_config)
+    let config_path = temp_dir.path().join("meta-9.toml");
+    config::write_private(&config_path, &replica_config)
         .expect("failed to write the new replica's configuration file");
     let mut new_replica_command = Command::new(tenfour_binary());
     // Send the new replica's logs to `/dev/full`, to check that it works even if its log disk is
@@ -314,7 +314,7 @@ fn metadata_replica_moves_to_another_machine() {
     new_replica_command
         .arg("meta")
         .arg("--config")
-        .arg(&config_file)
+        .arg(&config_path)
         .stdout(stdout)
         .stderr(stderr);
     let _new_replica = ChildGuard(
@@ -324,7 +324,7 @@ fn metadata_replica_moves_to_another_machine() {
     );
     let started_at = Instant::now();
     let output = loop {
-        match run_admin_replica(&["replace", "1", &address]) {
+        match run_admin_replica(&["replace", "1", &replica_address]) {
             Ok(text) => break text,
             Err(error) => assert!(started_at.elapsed() < TIMEOUT, "{error}"),
         }
@@ -343,7 +343,7 @@ fn metadata_replica_moves_to_another_machine() {
         }
         assert!(started_at.elapsed() < TIMEOUT, "{error_text}");
     }
-    let error_text = run_admin_replica(&["replace", "2", &address])
+    let error_text = run_admin_replica(&["replace", "2", &replica_address])
         .expect_err("a replica that is already a voter should be rejected as a replacement");
     assert!(
         error_text.contains("give the address of a new replica"),

@@ -25,17 +25,17 @@ async fn store_and_connect(cluster: &TestCluster, provider: Provider) -> Client 
         .await
         .unwrap();
     let gateway_config: GatewayFile =
-        config::read(&cluster.dir.join("gateway-1/config.toml")).unwrap();
+        config::read(&cluster.data_dir.join("gateway-1/config.toml")).unwrap();
     let listeners = Fabric::Auto
         .listen_endpoints(&gateway_config.rdma_listen)
         .unwrap();
     let endpoints = listeners.into_iter().map(|listener| listener.endpoint);
     let credentials = &cluster.credentials;
-    let mut config = ClientConfig::new(&credentials.access_key, &credentials.secret_key);
-    config.endpoints = endpoints
+    let mut client_config = ClientConfig::new(&credentials.access_key, &credentials.secret_key);
+    client_config.endpoints = endpoints
         .filter(|endpoint| endpoint.provider() == provider)
         .collect();
-    Client::connect(config).await.unwrap()
+    Client::connect(client_config).await.unwrap()
 }
 
 async fn open_and_load_object(cluster: &TestCluster, provider: Provider) -> ObjectHandle {
@@ -67,11 +67,14 @@ pub async fn assert_fallback_on_old_gateway(cluster: &TestCluster) {
         one_sided: true,
         ..OpenOptions::default()
     };
-    let results = client
+    let open_results = client
         .open_many("models", &["model", "missing"], &options)
         .await;
-    assert_eq!(results[1].as_ref().unwrap_err().code(), Some("NoSuchKey"));
-    let handle = results[0].as_ref().unwrap();
+    assert_eq!(
+        open_results[1].as_ref().unwrap_err().code(),
+        Some("NoSuchKey")
+    );
+    let handle = open_results[0].as_ref().unwrap();
     assert_eq!(handle.mode(), ReadMode::Unpinned);
     assert_reads_match_content(handle).await;
     let error = handle.load().await.unwrap_err();
@@ -86,8 +89,8 @@ pub async fn assert_fallback_on_old_gateway(cluster: &TestCluster) {
 
 /// Checks the exported metrics of a gateway that has opened and loaded one object.
 fn assert_metrics_of_one_handle(cluster: &TestCluster) {
-    let (_exporter, address) = cluster.start_exporter();
-    let page = http_get(&address, "/metrics");
+    let (_exporter, exporter_address) = cluster.start_exporter();
+    let metrics_text = http_get(&exporter_address, "/metrics");
     // Loading an object copies it into the gateway's memory, and adds 12 bytes of checksums to each
     // KiB.
     let loaded_bytes = OBJECT_BYTES + OBJECT_BYTES / 1024 * 12;
@@ -102,9 +105,11 @@ fn assert_metrics_of_one_handle(cluster: &TestCluster) {
         ("copies_declined_total", 0),
         ("copies_evicted_total", 0),
     ] {
-        let series = format!("tenfour_gateway_{name}{{gateway=\"gateway-1\"}} ");
-        let text = page.lines().find_map(|line| line.strip_prefix(&series));
-        let value = text.map(|text| text.parse::<f64>().unwrap());
+        let series_prefix = format!("tenfour_gateway_{name}{{gateway=\"gateway-1\"}} ");
+        let value_text = metrics_text
+            .lines()
+            .find_map(|line| line.strip_prefix(&series_prefix));
+        let value = value_text.map(|value_text| value_text.parse::<f64>().unwrap());
         assert_eq!(value, Some(expected as f64), "{name}");
     }
 }
@@ -114,13 +119,16 @@ async fn assert_reads_while_gateway_is_paused(
     handle: &ObjectHandle,
     expected_mode: ReadMode,
 ) {
-    let gateway_pids = cluster.pids("gateway");
+    let gateway_pids = cluster.pids_by_role("gateway");
     send_signal(&gateway_pids, "-STOP");
-    let result = timeout(TIMEOUT, assert_reads_match_content(handle)).await;
-    let stat = std::fs::read_to_string(format!("/proc/{}/stat", gateway_pids[0])).unwrap();
+    let read_result = timeout(TIMEOUT, assert_reads_match_content(handle)).await;
+    let proc_stat = std::fs::read_to_string(format!("/proc/{}/stat", gateway_pids[0])).unwrap();
     send_signal(&gateway_pids, "-CONT");
-    result.expect("one-sided reads must not need the gateway's CPU");
-    assert!(stat.contains(") T "), "the gateway was not stopped: {stat}");
+    read_result.expect("one-sided reads must not need the gateway's CPU");
+    assert!(
+        proc_stat.contains(") T "),
+        "the gateway was not stopped: {proc_stat}"
+    );
     assert_eq!(handle.mode(), expected_mode);
 }
 
@@ -130,7 +138,7 @@ async fn wait_for_status(cluster: &TestCluster, condition: impl Fn(&str) -> bool
         let mut command = Command::new(tenfour_binary());
         let output = command
             .args(["status", "--data"])
-            .arg(&cluster.dir)
+            .arg(&cluster.data_dir)
             .output();
         let text = String::from_utf8(output.unwrap().stdout).unwrap();
         if condition(&text) {
@@ -143,11 +151,11 @@ async fn wait_for_status(cluster: &TestCluster, condition: impl Fn(&str) -> bool
 
 #[test]
 fn mapped_reads_survive_a_paused_and_a_killed_gateway() {
-    let (dir, address) = (
+    let (dir, rdma_address) = (
         TestDirectory::new(),
         format!("127.0.0.1:{}", first_free_port(1)),
     );
-    let cluster = TestCluster::start(&dir, 1, &["--nodes", "3", "--rdma", &address]);
+    let cluster = TestCluster::start(&dir, 1, &["--nodes", "3", "--rdma", &rdma_address]);
     block_on(async {
         let handle = open_and_load_object(&cluster, Provider::Shm).await;
         wait_for_status(&cluster, |text| {
@@ -157,7 +165,7 @@ fn mapped_reads_survive_a_paused_and_a_killed_gateway() {
         assert_metrics_of_one_handle(&cluster);
         assert_reads_while_gateway_is_paused(&cluster, &handle, ReadMode::Mapped).await;
 
-        send_signal(&cluster.pids("gateway"), "-KILL");
+        send_signal(&cluster.pids_by_role("gateway"), "-KILL");
         let wait_for_mapped_state = async |is_mapped| {
             while (handle.mode() == ReadMode::Mapped) != is_mapped {
                 sleep(Duration::from_millis(10)).await;
@@ -189,9 +197,16 @@ mod verbs {
         tenfour_types::TimeScale::try_from(10.0)
             .unwrap()
             .set_for_process();
-        let addresses = std::env::var("RXE_IPS").expect("run this test in tools/with-rxe");
-        let address = format!("{}:9100", addresses.split(' ').next().unwrap());
-        let arguments = ["--nodes", "3", "--rdma", &address, "--timeout-scale", "10"];
+        let soft_roce_ips = std::env::var("RXE_IPS").expect("run this test in tools/with-rxe");
+        let rdma_address = format!("{}:9100", soft_roce_ips.split(' ').next().unwrap());
+        let arguments = [
+            "--nodes",
+            "3",
+            "--rdma",
+            &rdma_address,
+            "--timeout-scale",
+            "10",
+        ];
         let dir = TestDirectory::new();
         let cluster = TestCluster::start(&dir, 1, &arguments);
         block_on(async {

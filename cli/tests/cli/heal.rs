@@ -43,7 +43,7 @@ fn test_objects() -> Vec<(String, Pattern)> {
 fn status(cluster: &TestCluster) -> serde_json::Value {
     let output = Command::new(tenfour_binary())
         .args(["status", "--json", "--data"])
-        .arg(&cluster.dir)
+        .arg(&cluster.data_dir)
         .output()
         .expect("failed to run tenfour status");
     assert!(
@@ -60,7 +60,7 @@ fn is_fully_redundant(status: &serde_json::Value) -> bool {
 
 fn wait_for_status(
     cluster: &TestCluster,
-    description: &str,
+    awaited_state: &str,
     condition: impl Fn(&serde_json::Value) -> bool,
 ) -> serde_json::Value {
     let started_at = Instant::now();
@@ -71,7 +71,7 @@ fn wait_for_status(
         }
         assert!(
             started_at.elapsed() < REPAIR_TIMEOUT,
-            "timed out after {REPAIR_TIMEOUT:?} waiting until {description}: {status:#}"
+            "timed out after {REPAIR_TIMEOUT:?} waiting until {awaited_state}: {status:#}"
         );
         std::thread::sleep(Duration::from_millis(300));
     }
@@ -96,7 +96,7 @@ fn data_survives_four_node_failures_after_wiped_node_is_repaired() {
         "the cluster is initially healthy",
         is_fully_redundant,
     );
-    remove_dir_of_running_process(&cluster.dir.join("node-05"));
+    remove_dir_of_running_process(&cluster.data_dir.join("node-05"));
     wait_for_status(&cluster, "the wiped node is detected", |status| {
         status["stripes_below_full_width"].as_u64() > Some(0)
             && status["worst_stripe_survives"] == 3
@@ -110,7 +110,7 @@ fn data_survives_four_node_failures_after_wiped_node_is_repaired() {
     assert!(status_after["epoch"].as_u64() > status_before["epoch"].as_u64());
     let verify_result = Command::new(tenfour_binary())
         .args(["admin", "verify", "--data"])
-        .arg(&cluster.dir)
+        .arg(&cluster.data_dir)
         .output();
     let verify_output = verify_result.expect("verify");
     assert!(
@@ -136,7 +136,7 @@ fn data_survives_four_node_failures_after_wiped_node_is_repaired() {
 fn cluster_starts_despite_damaged_disk_and_failing_node() {
     let temp_dir = TestDirectory::new();
     let cluster = TestCluster::start(&temp_dir, 1, &[]);
-    let (body, node_dir) = (Pattern::new(5, 3 << 20), cluster.dir.join("node-05"));
+    let (body, node_dir) = (Pattern::new(5, 3 << 20), cluster.data_dir.join("node-05"));
     block_on(async {
         let client = cluster.client(0, "damaged");
         client
@@ -148,12 +148,13 @@ fn cluster_starts_despite_damaged_disk_and_failing_node() {
     cluster.stop();
     std::fs::write(node_dir.join("target/superblock"), [0; 8192])
         .expect("failed to overwrite the superblock");
-    let launcher = temp_dir.path().join("launcher");
-    let script = "#!/bin/sh\nname=$1; shift\n[ $name = node-06 ] && exit 7\nexec \"$@\"\n";
-    std::fs::write(&launcher, script).expect("failed to write the launcher script");
-    std::fs::set_permissions(&launcher, Permissions::from_mode(0o700)).expect("set permissions");
-    let launcher = launcher.to_str().expect("a UTF-8 path");
-    let cluster = TestCluster::try_start(&temp_dir, 1, &[], &[("TENFOUR_LAUNCHER", launcher)])
+    let launcher_path = temp_dir.path().join("launcher");
+    let launcher_script = "#!/bin/sh\nname=$1; shift\n[ $name = node-06 ] && exit 7\nexec \"$@\"\n";
+    std::fs::write(&launcher_path, launcher_script).expect("failed to write the launcher script");
+    std::fs::set_permissions(&launcher_path, Permissions::from_mode(0o700))
+        .expect("set permissions");
+    let launcher_path = launcher_path.to_str().expect("a UTF-8 path");
+    let cluster = TestCluster::try_start(&temp_dir, 1, &[], &[("TENFOUR_LAUNCHER", launcher_path)])
         .expect("failed to restart the cluster");
     let log_text =
         std::fs::read_to_string(temp_dir.path().join("up.log")).expect("failed to read up.log");
@@ -193,11 +194,11 @@ fn node_marked_out_stays_idle_until_returned_to_service() {
     let (body, original_pids) = (Pattern::new(1, 3 << 20), cluster.node_pids(&[7]));
     let wait_for_log = |expected_text| {
         let started_at = Instant::now();
-        while !cluster.log("node-07").contains(expected_text) {
+        while !cluster.read_log("node-07").contains(expected_text) {
             assert!(
                 started_at.elapsed() < REPAIR_TIMEOUT,
                 "{expected_text}: {}",
-                cluster.log("node-07")
+                cluster.read_log("node-07")
             );
             std::thread::sleep(Duration::from_millis(50));
         }
@@ -209,7 +210,7 @@ fn node_marked_out_stays_idle_until_returned_to_service() {
             .expect("failed to create the bucket");
         client.put("before", body).await.expect("put");
         let metadata = connect(
-            &read_local_cluster_section(&cluster.dir)
+            &read_local_cluster_section(&cluster.data_dir)
                 .expect("failed to read the cluster's configuration"),
         )
         .await
@@ -230,7 +231,7 @@ fn node_marked_out_stays_idle_until_returned_to_service() {
     let mut return_to_service_command = Command::new(tenfour_binary());
     return_to_service_command
         .args(["admin", "node", "return", "7", "--data"])
-        .arg(&cluster.dir);
+        .arg(&cluster.data_dir);
     assert!(
         return_to_service_command
             .status()
@@ -258,14 +259,14 @@ fn node_handles_unmounted_disks_address_change_and_duplicate_id() {
     let temp_dir = TestDirectory::new();
     let cluster = TestCluster::start(&temp_dir, 1, &["--nodes", "1"]);
     let [
-        config_file,
+        config_path,
         log_path,
         mounted_dir,
         relocated_disk_dir,
         unmounted_dir,
     ] = ["node.toml", "node.log", "disk-21", "elsewhere", "disk-22"]
         .map(|name| temp_dir.path().join(name));
-    let mut node_config: NodeFile = config::read(&cluster.dir.join("node-01/config.toml"))
+    let mut node_config: NodeFile = config::read(&cluster.data_dir.join("node-01/config.toml"))
         .expect("failed to read the node's configuration file");
     (node_config.id, node_config.listen) = (2, vec![format!("127.0.0.1:{}", first_free_port(1))]);
     node_config.disks = vec![
@@ -273,14 +274,14 @@ fn node_handles_unmounted_disks_address_change_and_duplicate_id() {
         disk_section(22, &unmounted_dir, 1 << 60),
     ];
     let start_node = |node_config: &NodeFile, expected_log_text: &str| {
-        config::write_private(&config_file, node_config)
+        config::write_private(&config_path, node_config)
             .expect("failed to write the node's configuration");
         let log_file = std::fs::File::create(&log_path).expect("failed to create the node's log");
         let mut node_command = Command::new(tenfour_binary());
         node_command
             .arg("node")
             .arg("--config")
-            .arg(&config_file)
+            .arg(&config_path)
             .stdout(
                 log_file
                     .try_clone()
@@ -335,13 +336,13 @@ fn node_handles_unmounted_disks_address_change_and_duplicate_id() {
     stop_node(node);
 }
 
-fn disk_section(id: u32, dir: &Path, capacity_bytes: u64) -> DiskSection {
-    let (dir, capacity_bytes) = (dir.join("tenfour"), ByteSize(capacity_bytes));
+fn disk_section(disk_id: u32, mount_point: &Path, capacity_bytes: u64) -> DiskSection {
+    let (mount_point, capacity) = (mount_point.join("tenfour"), ByteSize(capacity_bytes));
     DiskSection {
-        id,
+        id: disk_id,
         automatic_id: false,
-        dir,
-        capacity: Some(capacity_bytes),
+        dir: mount_point,
+        capacity: Some(capacity),
         replace_lost: false,
     }
 }
@@ -358,20 +359,20 @@ fn node_is_up_while_slow_disk_is_still_opening() {
     }
     let temp_dir = TestDirectory::new();
     let cluster = TestCluster::start(&temp_dir, 1, &["--nodes", "1"]);
-    let [config_file, log_path, fast_disk_dir, slow_disk_dir] =
+    let [config_path, log_path, fast_disk_dir, slow_disk_dir] =
         ["node.toml", "node.log", "disk-21", "disk-22"].map(|name| temp_dir.path().join(name));
-    let mut node_config: NodeFile = config::read(&cluster.dir.join("node-01/config.toml"))
+    let mut node_config: NodeFile = config::read(&cluster.data_dir.join("node-01/config.toml"))
         .expect("failed to read the node's configuration file");
     (node_config.id, node_config.listen) = (2, vec![format!("127.0.0.1:{}", first_free_port(1))]);
     node_config.disks = vec![
         disk_section(21, &fast_disk_dir, 128 << 20),
         disk_section(22, &slow_disk_dir, 128 << 20),
     ];
-    config::write_private(&config_file, &node_config)
+    config::write_private(&config_path, &node_config)
         .expect("failed to write the node's configuration");
     let start_node = |mut command: Command| {
         let log_file = std::fs::File::create(&log_path).expect("failed to create the node's log");
-        command.arg("node").arg("--config").arg(&config_file);
+        command.arg("node").arg("--config").arg(&config_path);
         command
             .stdout(
                 log_file
@@ -386,7 +387,7 @@ fn node_is_up_while_slow_disk_is_still_opening() {
     let mut node = start_node(Command::new(tenfour_binary()));
     let add_result = Command::new(tenfour_binary())
         .args(["admin", "node", "add", "2", "--data"])
-        .arg(&cluster.dir)
+        .arg(&cluster.data_dir)
         .output();
     let add_output = add_result.expect("failed to run the command");
     assert!(
@@ -422,9 +423,9 @@ fn node_is_up_while_slow_disk_is_still_opening() {
             && offline_disk.contains("disk-22/tenfour (not ready yet: "),
         "{offline_disk}"
     );
-    let children_path = format!("/proc/{0}/task/{0}/children", strace.0.id());
+    let proc_children_path = format!("/proc/{0}/task/{0}/children", strace.0.id());
     let children =
-        std::fs::read_to_string(children_path).expect("failed to list the children of strace");
+        std::fs::read_to_string(proc_children_path).expect("failed to list the children of strace");
     let traced_pids: Vec<u32> = children
         .split_whitespace()
         .map(|pid| pid.parse().expect("a number"))
@@ -461,16 +462,16 @@ fn wiped_replica_rejoins_so_metadata_survives_another_replica_failure() {
             .expect("failed to create the bucket");
         client.put("before", body).await.expect("put");
     });
-    remove_dir_of_running_process(&cluster.dir.join("meta-2"));
+    remove_dir_of_running_process(&cluster.data_dir.join("meta-2"));
     let started_at = Instant::now();
     while !cluster
-        .log("meta-2")
+        .read_log("meta-2")
         .contains("this replica has rejoined all metadata groups id=4")
     {
         assert!(
             started_at.elapsed() < REPAIR_TIMEOUT,
             "{}",
-            cluster.log("meta-2")
+            cluster.read_log("meta-2")
         );
         std::thread::sleep(Duration::from_millis(100));
     }
@@ -500,27 +501,27 @@ fn wiped_replica_rejoins_so_metadata_survives_another_replica_failure() {
 
 /// Simulates bit rot: flips one bit in every third 4 KiB block of the disk's segment files, except
 /// in all-zero blocks. Returns the number of flipped bits.
-fn corrupt_segments(dir: &Path) -> usize {
+fn corrupt_segments(disk_dir: &Path) -> usize {
     let mut flip_count = 0;
-    for entry in std::fs::read_dir(dir)
+    for entry in std::fs::read_dir(disk_dir)
         .expect("failed to list the disk directory")
         .flatten()
     {
         if !entry.file_name().to_string_lossy().starts_with("segment-") {
             continue;
         }
-        let segment = std::fs::read(entry.path()).expect("failed to read the segment");
+        let segment_bytes = std::fs::read(entry.path()).expect("failed to read the segment");
         let file = std::fs::File::options()
             .write(true)
             .open(entry.path())
             .expect("failed to open the segment for writing");
-        let blocks = segment.chunks(4096).enumerate().skip(2).step_by(3);
+        let blocks = segment_bytes.chunks(4096).enumerate().skip(2).step_by(3);
         for (block_index, block) in blocks.filter(|(_, block)| block.iter().any(|byte| *byte != 0))
         {
-            let (offset, bit) = (block_index % 4096, block_index % 8);
+            let (offset_in_block, bit) = (block_index % 4096, block_index % 8);
             file.write_all_at(
-                &[block[offset] ^ (1 << bit)],
-                (block_index * 4096 + offset) as u64,
+                &[block[offset_in_block] ^ (1 << bit)],
+                (block_index * 4096 + offset_in_block) as u64,
             )
             .expect("failed to flip a bit");
             flip_count += 1;
@@ -546,7 +547,11 @@ fn bit_rot_is_repaired_on_read_whether_node_or_gateway_verifies() {
         });
         for node_number in 2..=5 {
             assert!(
-                corrupt_segments(&cluster.dir.join(format!("node-{node_number:02}/target"))) > 20
+                corrupt_segments(
+                    &cluster
+                        .data_dir
+                        .join(format!("node-{node_number:02}/target"))
+                ) > 20
             );
         }
         block_on(async { client.get_compare("object", &body).await.expect("get") });
@@ -554,9 +559,9 @@ fn bit_rot_is_repaired_on_read_whether_node_or_gateway_verifies() {
             &cluster,
             "the corrupt shards are detected and rebuilt",
             |status| {
-                let is_detected = (2..=5).any(|node| {
+                let is_detected = (2..=5).any(|node_number| {
                     cluster
-                        .log(&format!("node-{node:02}"))
+                        .read_log(&format!("node-{node_number:02}"))
                         .contains("found a bad shard")
                 });
                 is_detected
@@ -592,7 +597,13 @@ fn scrub_finds_and_repairs_bit_rot_on_four_nodes() {
         is_fully_redundant,
     ));
     let flip_counts: Vec<usize> = (2..=5)
-        .map(|node| corrupt_segments(&cluster.dir.join(format!("node-{node:02}/target"))))
+        .map(|node_number| {
+            corrupt_segments(
+                &cluster
+                    .data_dir
+                    .join(format!("node-{node_number:02}/target")),
+            )
+        })
         .collect();
     assert!(
         flip_counts.iter().all(|count| *count > 20),
@@ -601,7 +612,7 @@ fn scrub_finds_and_repairs_bit_rot_on_four_nodes() {
     let run_admin = |admin_command: &str| {
         let output = Command::new(tenfour_binary())
             .args(["admin", admin_command, "--data"])
-            .arg(&cluster.dir)
+            .arg(&cluster.data_dir)
             .output();
         let output = output.expect(admin_command);
         let stdout = String::from_utf8_lossy(&output.stdout).into_owned();

@@ -35,7 +35,7 @@ impl NamedHostCluster {
         self.dir.path().join(name)
     }
 
-    fn write(&self, name: &str, text: &str) {
+    fn write_file(&self, name: &str, text: &str) {
         // Overwrite the file in place. A bind mount would keep showing the old file if it were
         // replaced by a rename.
         std::fs::write(self.path(name), text).expect("failed to write the file");
@@ -43,10 +43,10 @@ impl NamedHostCluster {
 
     /// Replaces the entries of the hosts file.
     fn write_hosts(&self, entries: &str) {
-        self.write("hosts", &format!("127.0.0.1 localhost\n{entries}"));
+        self.write_file("hosts", &format!("127.0.0.1 localhost\n{entries}"));
     }
 
-    fn command(&self, arguments: &[&str]) -> Command {
+    fn tenfour_command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new("unshare");
         command.args([
             "--mount",
@@ -65,34 +65,38 @@ impl NamedHostCluster {
     }
 
     /// Starts the cluster's `meta`, `node` or `gateway` process.
-    fn start(&self, role: &str) -> ChildGuard {
-        let log =
+    fn start_process(&self, role: &str) -> ChildGuard {
+        let log_file =
             File::create(self.path(&format!("{role}.log"))).expect("failed to create the log file");
         let config_path = self.path(role).display().to_string();
-        let mut command = self.command(&[role, "--config", &config_path]);
+        let mut command = self.tenfour_command(&[role, "--config", &config_path]);
         command
             .stdout(
-                log.try_clone()
+                log_file
+                    .try_clone()
                     .expect("failed to clone the log file handle"),
             )
-            .stderr(log);
+            .stderr(log_file);
         ChildGuard(command.spawn().expect("failed to start the process"))
     }
 
-    fn log(&self, role: &str) -> String {
+    fn read_log(&self, role: &str) -> String {
         std::fs::read_to_string(self.path(&format!("{role}.log"))).unwrap_or_default()
     }
 
     fn wait_until_ready(&self, role: &str) {
-        self.wait_for(role, || self.log(role).contains("tenfour: ready"));
+        self.wait_for(role, || self.read_log(role).contains("tenfour: ready"));
     }
 
-    fn wait_for(&self, description: &str, condition: impl Fn() -> bool) {
+    fn wait_for(&self, awaited_state: &str, condition: impl Fn() -> bool) {
         let started_at = Instant::now();
         while !condition() {
             let logs = ["meta.log", "node.log", "gateway.log"]
                 .map(|log_name| std::fs::read_to_string(self.path(log_name)));
-            assert!(started_at.elapsed() < TIMEOUT, "timed out waiting for '{description}'; logs: {logs:?}");
+            assert!(
+                started_at.elapsed() < TIMEOUT,
+                "timed out waiting for '{awaited_state}'; logs: {logs:?}"
+            );
             std::thread::sleep(Duration::from_millis(100));
         }
     }
@@ -117,19 +121,19 @@ fn stop_process(mut process: ChildGuard) {
 }
 
 fn write_cluster_files() -> NamedHostCluster {
-    let files = NamedHostCluster {
+    let cluster = NamedHostCluster {
         dir: TestDirectory::new(),
         first_port: first_free_port(3),
     };
     let (root_dir, meta_port, node_port, gateway_port) = (
-        files.dir.path().display(),
-        files.first_port,
-        files.first_port + 1,
-        files.first_port + 2,
+        cluster.dir.path().display(),
+        cluster.first_port,
+        cluster.first_port + 1,
+        cluster.first_port + 2,
     );
-    files.write("nsswitch", "hosts: files\n");
-    files.write("key", &"5e".repeat(32));
-    files.write(
+    cluster.write_file("nsswitch", "hosts: files\n");
+    cluster.write_file("key", &"5e".repeat(32));
+    cluster.write_file(
         "credentials",
         "access_key = 'names-root'\nsecret_key = 'names-secret-key'\n",
     );
@@ -146,13 +150,13 @@ fn write_cluster_files() -> NamedHostCluster {
         "id = 1\nlisten = ['node-1.localhost:{node_port}']\n[[target]]\nid = 1\nfolder = \
          '{root_dir}/target'\ncapacity = '512MiB'\n{cluster_section}"
     );
-    files.write("meta", &replica_config);
-    files.write("node", &node_config);
-    files.write(
+    cluster.write_file("meta", &replica_config);
+    cluster.write_file("node", &node_config);
+    cluster.write_file(
         "gateway",
         &format!("listen = 'localhost:{gateway_port}'\ncache = 0\ndrain = 0\n{cluster_section}"),
     );
-    files
+    cluster
 }
 
 #[test]
@@ -165,11 +169,11 @@ fn processes_wait_for_host_names_and_follow_address_changes() {
         eprintln!("SKIPPED: only root can mount a file");
         return;
     }
-    let files = write_cluster_files();
-    files.write_hosts("");
-    let config_path = files.path("meta").display().to_string();
-    let unresolved_start_output = files
-        .command(&["meta", "--config", &config_path])
+    let cluster = write_cluster_files();
+    cluster.write_hosts("");
+    let replica_config_path = cluster.path("meta").display().to_string();
+    let unresolved_start_output = cluster
+        .tenfour_command(&["meta", "--config", &replica_config_path])
         .output()
         .expect("failed to run the command");
     let stderr = String::from_utf8_lossy(&unresolved_start_output.stderr);
@@ -177,35 +181,41 @@ fn processes_wait_for_host_names_and_follow_address_changes() {
         stderr.contains("listen: failed to resolve the host name \"meta-1.localhost\""),
         "{stderr}"
     );
-    let (node, gateway) = (files.start("node"), files.start("gateway"));
+    let (node, gateway) = (
+        cluster.start_process("node"),
+        cluster.start_process("gateway"),
+    );
     for role in ["node", "gateway"] {
-        files.wait_for("the process logs the unresolved host name", || {
-            files
-                .log(role)
+        cluster.wait_for("the process logs the unresolved host name", || {
+            cluster
+                .read_log(role)
                 .contains("failed to resolve the host name \"meta-1.localhost\"")
         });
     }
     assert!(
-        files.fetch_readiness().starts_with("HTTP/1.1 503"),
+        cluster.fetch_readiness().starts_with("HTTP/1.1 503"),
         "{}",
-        files.fetch_readiness()
+        cluster.fetch_readiness()
     );
 
-    files.write_hosts("127.0.0.1 meta-1.localhost node-1.localhost\n");
-    let replica = files.start("meta");
-    files.wait_until_ready("meta");
-    files.wait_until_ready("node");
-    let config_path = files.path("node").display().to_string();
-    let lay_groups_output = files
-        .command(&["admin", "lay-groups", "--config", &config_path])
+    cluster.write_hosts("127.0.0.1 meta-1.localhost node-1.localhost\n");
+    let replica = cluster.start_process("meta");
+    cluster.wait_until_ready("meta");
+    cluster.wait_until_ready("node");
+    let replica_config_path = cluster.path("node").display().to_string();
+    let create_groups_output = cluster
+        .tenfour_command(&["admin", "lay-groups", "--config", &replica_config_path])
         .output()
         .expect("failed to run the command");
-    assert!(lay_groups_output.status.success(), "{lay_groups_output:?}");
-    files.wait_for("the gateway is ready", || {
-        files.fetch_readiness().starts_with("HTTP/1.1 200")
+    assert!(
+        create_groups_output.status.success(),
+        "{create_groups_output:?}"
+    );
+    cluster.wait_for("the gateway is ready", || {
+        cluster.fetch_readiness().starts_with("HTTP/1.1 200")
     });
     let client = S3::new(
-        &format!("http://127.0.0.1:{}", files.first_port + 2),
+        &format!("http://127.0.0.1:{}", cluster.first_port + 2),
         "us-east-1",
         "names",
         "names-root",
@@ -218,17 +228,17 @@ fn processes_wait_for_host_names_and_follow_address_changes() {
     });
 
     stop_process(node);
-    files.write_hosts("127.0.0.1 meta-1.localhost\n127.0.0.2 node-1.localhost\n");
-    let node = files.start("node");
-    files.wait_until_ready("node");
+    cluster.write_hosts("127.0.0.1 meta-1.localhost\n127.0.0.2 node-1.localhost\n");
+    let node = cluster.start_process("node");
+    cluster.wait_until_ready("node");
     block_on(retry_until_success(async || {
         client.get_compare("object", &content).await
     }));
 
     stop_process(replica);
-    files.write_hosts("127.0.0.3 meta-1.localhost\n127.0.0.2 node-1.localhost\n");
-    let replica = files.start("meta");
-    files.wait_until_ready("meta");
+    cluster.write_hosts("127.0.0.3 meta-1.localhost\n127.0.0.2 node-1.localhost\n");
+    let replica = cluster.start_process("meta");
+    cluster.wait_until_ready("meta");
     block_on(async {
         retry_until_success(async || client.put("after", content).await).await;
         retry_until_success(async || client.get_compare("after", &content).await).await;

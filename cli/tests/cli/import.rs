@@ -3,8 +3,8 @@
 //! and keeps a model of what each bucket must contain.
 
 use crate::common::{
-    ChildGuard, TestCluster, TestDirectory, block_on, first_free_port, python_tool, send_signal,
-    tenfour_binary,
+    ChildGuard, TestCluster, TestDirectory, block_on, find_python_tool, first_free_port,
+    send_signal, tenfour_binary,
 };
 use crate::minio::Minio;
 use serde_json::{Value, json};
@@ -22,35 +22,35 @@ const COPY_TIMEOUT: Duration = Duration::from_secs(120);
 struct ImportFixture {
     cluster: TestCluster,
     minio: Minio,
-    python: PathBuf,
+    python_path: PathBuf,
 }
 
-/// Runs the tenfour binary with the space-separated arguments in `command_line`. `secret_key`
+/// Runs the tenfour binary with the space-separated arguments in `command_line`. `remote_secret_key`
 /// belongs to the remote store, and is used by `remote add`.
-fn run_tenfour(cluster: &TestCluster, secret_key: &str, command_line: &str) -> Output {
+fn run_tenfour(cluster: &TestCluster, remote_secret_key: &str, command_line: &str) -> Output {
     Command::new(tenfour_binary())
         .args(command_line.split(' '))
         .args(["--json", "--data"])
-        .arg(&cluster.dir)
-        .env("TENFOUR_REMOTE_SECRET_KEY", secret_key)
+        .arg(&cluster.data_dir)
+        .env("TENFOUR_REMOTE_SECRET_KEY", remote_secret_key)
         .output()
         .expect("failed to run tenfour")
 }
 
 impl ImportFixture {
-    fn run_tenfour_unchecked(&self, line: &str) -> Output {
-        run_tenfour(&self.cluster, Minio::SECRET_KEY, line)
+    fn run_tenfour_unchecked(&self, command_line: &str) -> Output {
+        run_tenfour(&self.cluster, Minio::SECRET_KEY, command_line)
     }
 
-    fn tenfour(&self, line: &str) -> Value {
-        let output = self.run_tenfour_unchecked(line);
-        assert!(output.status.success(), "{line}: {output:?}");
+    fn tenfour(&self, command_line: &str) -> Value {
+        let output = self.run_tenfour_unchecked(command_line);
+        assert!(output.status.success(), "{command_line}: {output:?}");
         serde_json::from_slice(&output.stdout).expect("JSON")
     }
 
     fn start_client_phase(&self, phase: &str) -> ChildGuard {
         let credentials = &self.cluster.credentials;
-        let child = Command::new(&self.python)
+        let child = Command::new(&self.python_path)
             .arg(concat!(
                 env!("CARGO_MANIFEST_DIR"),
                 "/tests/import_clients.py"
@@ -106,16 +106,17 @@ impl ImportFixture {
     /// the object has been copied.
     async fn read_through_a_handle(&self) {
         let gateway_config: GatewayFile =
-            config::read(&self.cluster.dir.join("gateway-1/config.toml")).expect("a configuration");
+            config::read(&self.cluster.data_dir.join("gateway-1/config.toml"))
+                .expect("a configuration");
         let listeners = Fabric::Auto
             .listen_endpoints(&gateway_config.rdma_listen)
             .expect("endpoints");
-        let mut config = ClientConfig::new("reader", "reader-secret");
-        config.endpoints = listeners
+        let mut client_config = ClientConfig::new("reader", "reader-secret");
+        client_config.endpoints = listeners
             .into_iter()
             .map(|listener| listener.endpoint)
             .collect();
-        let client = Client::connect(config).await.expect("a connection");
+        let client = Client::connect(client_config).await.expect("a connection");
         let handle = client
             .open("plain", "model", &OpenOptions::default())
             .await
@@ -129,21 +130,24 @@ impl ImportFixture {
     }
 
     fn wait_until_copied(&self) {
-        self.wait_until("import status", |status| {
+        self.poll_command_until("import status", |status| {
             let imports = status["imports"].as_array().expect("a list");
             imports.iter().all(|import| import["state"] == "copied")
         });
     }
 
-    /// Repeats the tenfour command in `line` until its JSON output satisfies `condition`.
-    fn wait_until(&self, line: &str, condition: impl Fn(&Value) -> bool) {
+    /// Repeats the tenfour command in `command_line` until its JSON output satisfies `condition`.
+    fn poll_command_until(&self, command_line: &str, condition: impl Fn(&Value) -> bool) {
         let started_at = Instant::now();
         loop {
-            let status = self.tenfour(line);
+            let status = self.tenfour(command_line);
             if condition(&status) {
                 return;
             }
-            assert!(started_at.elapsed() < COPY_TIMEOUT, "timed out polling a command; last output: {status}");
+            assert!(
+                started_at.elapsed() < COPY_TIMEOUT,
+                "timed out polling a command; last output: {status}"
+            );
             std::thread::sleep(Duration::from_millis(200));
         }
     }
@@ -152,19 +156,19 @@ impl ImportFixture {
 #[test]
 fn minio_is_imported_while_clients_work_and_gateways_are_killed() {
     let test_dir = TestDirectory::new();
-    let (Some(python), Some(minio)) = (python_tool("python"), Minio::start()) else {
+    let (Some(python), Some(minio)) = (find_python_tool("python"), Minio::start()) else {
         return;
     };
     let rdma_address = format!("127.0.0.1:{}", first_free_port(2));
     let mut fixture = ImportFixture {
         cluster: TestCluster::start(&test_dir, 2, &["--nodes", "3", "--rdma", &rdma_address]),
         minio,
-        python,
+        python_path: python,
     };
     fixture.run_client_phase("populate");
-    let endpoint = fixture.minio.endpoint.clone();
+    let minio_endpoint = fixture.minio.endpoint.clone();
     let import_start_line = |bucket: &str, options: &str| {
-        format!("import start --from {endpoint} --bucket {bucket} {options}")
+        format!("import start --from {minio_endpoint} --bucket {bucket} {options}")
     };
     assert!(
         !fixture
@@ -174,32 +178,33 @@ fn minio_is_imported_while_clients_work_and_gateways_are_killed() {
         "an import must be rejected until its source is added as a remote"
     );
     fixture.tenfour(&format!(
-        "remote add old {endpoint} --access-key {}",
+        "remote add old {minio_endpoint} --access-key {}",
         Minio::ACCESS_KEY
     ));
 
     // At 1 byte per second, the background copy makes no progress, so every client read must be
     // served from MinIO.
     for bucket in BUCKETS {
-        let result = fixture.tenfour(&import_start_line(bucket, "--bandwidth 1 --concurrency 1"));
+        let start_report =
+            fixture.tenfour(&import_start_line(bucket, "--bandwidth 1 --concurrency 1"));
         assert!(
-            result["settings"]
+            start_report["settings"]
                 .as_array()
                 .is_some_and(|settings| !settings.is_empty()),
-            "{result}"
+            "{start_report}"
         );
     }
     fixture.import_read_only_user();
     fixture.run_client_phase("first-day");
     block_on(fixture.read_through_a_handle());
-    for line in [
+    for command_line in [
         "import finish --bucket plain",
         "import verify --bucket plain",
         "remote remove old",
     ] {
         assert!(
-            !fixture.run_tenfour_unchecked(line).status.success(),
-            "this command should fail while the import is incomplete: {line}"
+            !fixture.run_tenfour_unchecked(command_line).status.success(),
+            "this command should fail while the import is incomplete: {command_line}"
         );
     }
 
@@ -227,7 +232,7 @@ fn minio_is_imported_while_clients_work_and_gateways_are_killed() {
             "--bandwidth 2MiB --concurrency 4",
         ));
     }
-    let mut clients = fixture.start_client_phase("work");
+    let mut client_script = fixture.start_client_phase("work");
     // Split metadata group 1 during the import. That group also stores the import's progress.
     fixture.tenfour("admin split-group 1 --yes");
     // Kill gateways during the import. The cluster's supervisor restarts them.
@@ -236,21 +241,21 @@ fn minio_is_imported_while_clients_work_and_gateways_are_killed() {
         send_signal(&fixture.cluster.pids_by_name(name), "-KILL");
     }
     fixture.wait_until_copied();
-    fixture.wait_until("status", |status| {
+    fixture.poll_command_until("status", |status| {
         status["metadata_split"]["current"].is_null()
     });
     // `wait` closes the script's standard input, which tells it to end the `work` phase.
-    assert!(clients.0.wait().expect("an exit status").success());
+    assert!(client_script.0.wait().expect("an exit status").success());
 
     fixture
         .minio
         .mc(&["legalhold", "set", "minio/locked/retained"]);
     fixture.run_client_phase("change-source");
     let output = fixture.run_tenfour_unchecked("import verify --bucket locked");
-    let comparison: Value = serde_json::from_slice(&output.stdout).expect("JSON");
+    let verify_report: Value = serde_json::from_slice(&output.stdout).expect("JSON");
     assert!(
-        comparison["missing"] == 1 && comparison["different"] == 1,
-        "{comparison}"
+        verify_report["missing"] == 1 && verify_report["different"] == 1,
+        "{verify_report}"
     );
     for bucket in ["plain", "locked"] {
         fixture.tenfour(&import_start_line(bucket, "--bandwidth 0"));
@@ -258,8 +263,9 @@ fn minio_is_imported_while_clients_work_and_gateways_are_killed() {
     fixture.wait_until_copied();
 
     for bucket in BUCKETS {
-        let comparison = fixture.tenfour(&format!("import verify --read-data --bucket {bucket}"));
-        assert!(comparison["equal"].as_u64() > Some(0), "{comparison}");
+        let verify_report =
+            fixture.tenfour(&format!("import verify --read-data --bucket {bucket}"));
+        assert!(verify_report["equal"].as_u64() > Some(0), "{verify_report}");
         fixture.tenfour(&format!("import finish --bucket {bucket}"));
     }
     assert_eq!(fixture.tenfour("import status")["cancelled"], json!([]));
@@ -281,7 +287,7 @@ fn import_over_tls_rejects_cycles_and_can_forget_deletions() {
         .output()
         .expect("failed to run openssl");
     assert!(output.status.success(), "{output:?}");
-    let [certificate, key] =
+    let [certificate_path, private_key_path] =
         ["cert.pem", "key.pem"].map(|name| test_dir.path().join(name).display().to_string());
     let cluster = TestCluster::start(
         &test_dir,
@@ -290,9 +296,9 @@ fn import_over_tls_rejects_cycles_and_can_forget_deletions() {
             "--nodes",
             "1",
             "--tls-certificate",
-            &certificate,
+            &certificate_path,
             "--tls-key",
-            &key,
+            &private_key_path,
         ],
     );
     let url = cluster.endpoints[0].replace("http://", "https://");
@@ -300,35 +306,38 @@ fn import_over_tls_rejects_cycles_and_can_forget_deletions() {
         &cluster.credentials.access_key,
         &cluster.credentials.secret_key,
     );
-    let assert_command_outcome = |should_succeed: bool, line: &str| {
-        let output = run_tenfour(&cluster, secret_key, line);
+    let assert_command_outcome = |should_succeed: bool, command_line: &str| {
+        let output = run_tenfour(&cluster, secret_key, command_line);
         assert_eq!(
             output.status.success(),
             should_succeed,
-            "{line}: {output:?}"
+            "{command_line}: {output:?}"
         );
     };
-    let http_status_of = |method: Method, bucket: &str, key: &str| {
+    let http_status_of = |method: Method, bucket: &str, private_key_path: &str| {
         let endpoint = Endpoint {
-            ca_file: Some(PathBuf::from(&certificate)),
+            ca_file: Some(PathBuf::from(&certificate_path)),
             ..Endpoint::new(&url, "us-east-1", access_key).expect("an endpoint")
         };
         block_on(async {
             let client = RemoteClient::new(endpoint, secret_key).expect("a client");
             let response = client
-                .request(method, bucket, key)
+                .request(method, bucket, private_key_path)
                 .send_ignoring_status()
                 .await;
             response.expect("a response").status
         })
     };
-    for key in ["", "kept", "deleted"] {
-        assert_eq!(http_status_of(Method::PUT, "first", key), 200);
+    for private_key_path in ["", "kept", "deleted"] {
+        assert_eq!(http_status_of(Method::PUT, "first", private_key_path), 200);
     }
 
     let add_remote_line = format!("remote add self {url} --access-key {access_key}");
     assert_command_outcome(false, &add_remote_line);
-    assert_command_outcome(true, &format!("{add_remote_line} --ca-file {certificate}"));
+    assert_command_outcome(
+        true,
+        &format!("{add_remote_line} --ca-file {certificate_path}"),
+    );
     assert_command_outcome(false, "import start --from self/first --bucket first");
     assert_command_outcome(true, "import start --from self/first --bucket second");
     assert_command_outcome(false, "import start --from self/second --bucket first");

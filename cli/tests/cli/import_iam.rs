@@ -1,6 +1,6 @@
 //! Imports the users of a real MinIO, and compares their permissions in MinIO and in tenfour.
 
-use crate::common::{TestCluster, TestDirectory, python_tool, tenfour_binary};
+use crate::common::{TestCluster, TestDirectory, find_python_tool, tenfour_binary};
 use crate::minio::Minio;
 use serde_json::{Value, json};
 use std::path::Path;
@@ -11,24 +11,24 @@ use tenfour_report::units::now_ms;
 /// The secret key of all test users and service accounts. It is as short as MinIO allows.
 const SECRET_KEY: &str = "a b+c/d=";
 
-fn statement(effect: &str, actions: &[&str], resource: &str) -> Value {
+fn policy_statement(effect: &str, actions: &[&str], resource: &str) -> Value {
     json!({ "Effect": effect, "Action": actions, "Resource": [format!("arn:aws:s3:::{resource}")] })
 }
 
-/// Runs `mc admin`, splitting `line` at spaces into arguments. The argument `SECRET` is replaced
+/// Runs `mc admin`, splitting `command_line` at spaces into arguments. The argument `SECRET` is replaced
 /// with `SECRET_KEY`, which contains a space.
-fn run_mc_admin(minio: &Minio, line: &str) {
-    let words = line
+fn run_mc_admin(minio: &Minio, command_line: &str) {
+    let words = command_line
         .split(' ')
         .map(|word| if word == "SECRET" { SECRET_KEY } else { word });
     minio.mc(&["admin"].into_iter().chain(words).collect::<Vec<_>>());
 }
 
 fn create_policies(minio: &Minio) {
-    let mut list_own_prefix = statement("Allow", &["s3:ListBucket"], "data");
+    let mut list_own_prefix = policy_statement("Allow", &["s3:ListBucket"], "data");
     list_own_prefix["Condition"] = json!({ "StringLike": { "s3:prefix": ["${aws:username}/*"] } });
     list_own_prefix["Sid"] = json!("list-own prefix");
-    let access_own_prefix = statement(
+    let access_own_prefix = policy_statement(
         "Allow",
         &["s3:GetObject", "s3:PutObject"],
         "data/${aws:username}/*",
@@ -40,21 +40,34 @@ fn create_policies(minio: &Minio) {
     ];
     for (name, statements) in [
         ("home", vec![access_own_prefix, list_own_prefix]),
-        ("data-bucket", vec![statement("Allow", &["s3:*"], "data/*")]),
+        (
+            "data-bucket",
+            vec![policy_statement("Allow", &["s3:*"], "data/*")],
+        ),
         (
             "no-reads",
-            vec![statement(
+            vec![policy_statement(
                 "Deny",
                 &["s3:GetObject", "s3:DeleteObject"],
                 "data/alice/*",
             )],
         ),
-        ("no-logs", vec![statement("Deny", &["s3:*"], "web-logs/*")]),
+        (
+            "no-logs",
+            vec![policy_statement("Deny", &["s3:*"], "web-logs/*")],
+        ),
         (
             "logs",
-            vec![statement("Allow", &["s3:Get*", "s3:List*"], "*-logs/*")],
+            vec![policy_statement(
+                "Allow",
+                &["s3:Get*", "s3:List*"],
+                "*-logs/*",
+            )],
         ),
-        ("versions", vec![statement("Allow", &version_actions, "*")]),
+        (
+            "versions",
+            vec![policy_statement("Allow", &version_actions, "*")],
+        ),
     ] {
         let document = json!({ "Version": "2012-10-17", "Statement": statements });
         std::fs::write(minio.path().join(name), document.to_string()).expect("a policy file");
@@ -64,7 +77,7 @@ fn create_policies(minio: &Minio) {
 
 /// Creates the test's users, groups and service accounts in MinIO. Returns all their access keys.
 fn create_identities(minio: &Minio) -> Vec<&'static str> {
-    let users = [
+    let users_and_policies = [
         ("alice", ""),
         ("Alice", ""),
         ("bob@example.com", "readwrite no-reads no-logs"),
@@ -91,7 +104,7 @@ fn create_identities(minio: &Minio) -> Vec<&'static str> {
         ("root-job", "minio-root"),
         ("root-limited", "minio-root --policy logs"),
     ];
-    for (name, policies) in users {
+    for (name, policies) in users_and_policies {
         run_mc_admin(minio, &format!("user add minio {name} SECRET"));
         if !policies.is_empty() {
             run_mc_admin(
@@ -100,11 +113,11 @@ fn create_identities(minio: &Minio) -> Vec<&'static str> {
             );
         }
     }
-    for (key, parent_and_options) in service_accounts {
-        let credentials = format!("--access-key {key} --secret-key SECRET");
+    for (access_key, parent_and_options) in service_accounts {
+        let credential_args = format!("--access-key {access_key} --secret-key SECRET");
         run_mc_admin(
             minio,
-            &format!("user svcacct add minio {parent_and_options} {credentials}"),
+            &format!("user svcacct add minio {parent_and_options} {credential_args}"),
         );
     }
     for line in [
@@ -117,17 +130,17 @@ fn create_identities(minio: &Minio) -> Vec<&'static str> {
     ] {
         run_mc_admin(minio, line);
     }
-    let user_keys = users.map(|(key, _)| key).into_iter();
-    user_keys
+    let user_access_keys = users_and_policies.map(|(key, _)| key).into_iter();
+    user_access_keys
         .chain(service_accounts.map(|(key, _)| key))
         .collect()
 }
 
 /// Runs `tenfour import iam`. Returns whether it succeeded, and its JSON report.
-fn run_import_iam(cluster: &TestCluster, export: &Path, options: &[&str]) -> (bool, Value) {
+fn run_import_iam(cluster: &TestCluster, archive_path: &Path, options: &[&str]) -> (bool, Value) {
     let output = Command::new(tenfour_binary())
         .args(["import", "iam", "--json", "--data"])
-        .args([&cluster.dir, export])
+        .args([&cluster.data_dir, archive_path])
         .args(options)
         .output()
         .expect("failed to run the command");
@@ -139,39 +152,43 @@ fn run_import_iam(cluster: &TestCluster, export: &Path, options: &[&str]) -> (bo
 #[test]
 fn imported_keys_have_the_rights_that_they_had_in_minio() {
     let test_dir = TestDirectory::new();
-    let (Some(python), Some(minio)) = (python_tool("python"), Minio::start()) else {
+    let (Some(python), Some(minio)) = (find_python_tool("python"), Minio::start()) else {
         return;
     };
     create_policies(&minio);
     let access_keys = create_identities(&minio);
     run_mc_admin(&minio, "cluster iam export minio");
-    let export = minio.path().join("minio-iam-info.zip");
+    let archive_path = minio.path().join("minio-iam-info.zip");
     let cluster = TestCluster::start(&test_dir, 1, &["--nodes", "1"]);
 
     // Without `--root-user`, the import skips the two service accounts of MinIO's root user.
-    let (succeeded, dry_run) = run_import_iam(&cluster, &export, &["--dry-run"]);
+    let (succeeded, dry_run) = run_import_iam(&cluster, &archive_path, &["--dry-run"]);
     assert!(!succeeded && dry_run["skipped"] == 2, "{dry_run:#}");
-    let (_, first_run) = run_import_iam(&cluster, &export, &[]);
+    let (_, first_run) = run_import_iam(&cluster, &archive_path, &[]);
     assert_eq!(first_run["items"], dry_run["items"]);
     assert_eq!(first_run["unchanged"], 0);
 
     // Export again. MinIO orders the elements of lists differently in each export. The import must
     // still report the already imported items as unchanged.
-    std::fs::remove_file(&export).expect("failed to remove the export");
+    std::fs::remove_file(&archive_path).expect("failed to remove the export");
     run_mc_admin(&minio, "cluster iam export minio");
     let (succeeded, second_run) =
-        run_import_iam(&cluster, &export, &["--root-user", Minio::ACCESS_KEY]);
+        run_import_iam(&cluster, &archive_path, &["--root-user", Minio::ACCESS_KEY]);
     assert!(succeeded && second_run["created"] == 2, "{second_run:#}");
     assert_eq!(second_run["unchanged"], first_run["created"]);
 
-    let root = &cluster.credentials;
+    let root_credentials = &cluster.credentials;
     let output = Command::new(python)
         .arg(concat!(
             env!("CARGO_MANIFEST_DIR"),
             "/tests/minio_rights.py"
         ))
         .args([&minio.endpoint, Minio::ACCESS_KEY, Minio::SECRET_KEY])
-        .args([&cluster.endpoints[0], &root.access_key, &root.secret_key])
+        .args([
+            &cluster.endpoints[0],
+            &root_credentials.access_key,
+            &root_credentials.secret_key,
+        ])
         .arg(SECRET_KEY)
         .args(access_keys)
         .env("AWS_EC2_METADATA_DISABLED", "true")

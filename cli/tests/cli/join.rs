@@ -83,8 +83,8 @@ impl SimulatedHosts {
             .to_string()
     }
 
-    fn start(&self, host: &str, role: &str) -> ChildGuard {
-        let log = File::create(self.config_dir(host).join(format!("{role}.log")))
+    fn start_process(&self, host: &str, role: &str) -> ChildGuard {
+        let log_file = File::create(self.config_dir(host).join(format!("{role}.log")))
             .expect("failed to create the log file");
         let mut command = Command::new(tenfour_binary());
         command
@@ -92,10 +92,11 @@ impl SimulatedHosts {
             .stdin(Stdio::null());
         command
             .stdout(
-                log.try_clone()
+                log_file
+                    .try_clone()
                     .expect("failed to clone the log file handle"),
             )
-            .stderr(log);
+            .stderr(log_file);
         ChildGuard(command.spawn().expect("failed to start the process"))
     }
 
@@ -141,7 +142,7 @@ impl SimulatedHosts {
 
     /// Waits until exactly the replicas with these ids are voters in metadata groups 0 and 1.
     /// Connects with the unedited configuration file of the host `store`.
-    fn wait_for_voters(&self, expected_voters: &[u64]) {
+    fn wait_for_voters(&self, expected_voter_ids: &[u64]) {
         let config_path = self.config_dir("store").join("cluster.toml");
         let check_voters = || {
             block_on(async {
@@ -149,10 +150,10 @@ impl SimulatedHosts {
                     read_cluster_section(&config_path).expect("failed to read cluster.toml");
                 cluster_config.add_known_replicas(&config_path);
                 let status = connect(&cluster_config).await.ok()?.status().await.ok()?;
-                let has_expected_voters = |group| {
+                let has_expected_voters = |group_id| {
                     status
-                        .group(MetaGroupId(group))
-                        .is_some_and(|group_status| group_status.voters == expected_voters)
+                        .group_status(MetaGroupId(group_id))
+                        .is_some_and(|group_status| group_status.voters == expected_voter_ids)
                 };
                 Some(
                     has_expected_voters(0)
@@ -190,13 +191,13 @@ impl SimulatedHosts {
     }
 }
 
-fn wait_until(condition: impl Fn() -> bool, diagnostic_file: &Path) {
+fn wait_until(condition: impl Fn() -> bool, file_shown_on_timeout: &Path) {
     let started_at = Instant::now();
     while !condition() {
         assert!(
             started_at.elapsed() < TIMEOUT,
             "{}",
-            fs::read_to_string(diagnostic_file).unwrap_or_default()
+            fs::read_to_string(file_shown_on_timeout).unwrap_or_default()
         );
         std::thread::sleep(Duration::from_millis(200));
     }
@@ -225,14 +226,14 @@ fn all_replicas_are_replaced_without_editing_files() {
     let hosts = SimulatedHosts::new();
     let replica_hosts = ["meta-1", "meta-2", "meta-3"];
     let [first_replica, second_replica, third_replica] =
-        replica_hosts.map(|host| hosts.start(host, "meta"));
+        replica_hosts.map(|host| hosts.start_process(host, "meta"));
     replica_hosts
         .iter()
         .for_each(|host| hosts.wait_until_ready(host, "meta"));
-    let mut node = hosts.start("store", "node");
+    let mut node = hosts.start_process("store", "node");
     hosts.wait_until_ready("store", "node");
     run_admin(&["lay-groups"], &hosts.config_file("store"));
-    let mut gateway = hosts.start("store", "gateway");
+    let mut gateway = hosts.start_process("store", "gateway");
     hosts.wait_until_ready("store", "gateway");
     let client = S3::new(
         "http://127.78.0.4:9000",
@@ -304,7 +305,7 @@ fn all_replicas_are_replaced_without_editing_files() {
         join_output.status.success() && stdout_and_stderr(&join_output).contains("host 5"),
         "{join_output:?}"
     );
-    let new_node = hosts.start("new-node", "node");
+    let new_node = hosts.start_process("new-node", "node");
     hosts.wait_until_ready("new-node", "node");
     run_admin(&["node", "add", "5"], &hosts.config_file("new-node"));
 
@@ -329,11 +330,12 @@ fn all_replicas_are_replaced_without_editing_files() {
             &["--replace", lost_host, "--json"],
         );
         assert!(join_output.status.success(), "{join_output:?}");
-        let result: serde_json::Value = serde_json::from_slice(&join_output.stdout).expect("JSON");
-        assert_eq!(result["id"], last_octet);
-        assert_eq!(result["roles"], serde_json::json!(["meta"]));
-        assert_eq!(result["config"], hosts.config_file(&host));
-        new_replica_processes.push(hosts.start(&host, "meta"));
+        let join_report: serde_json::Value =
+            serde_json::from_slice(&join_output.stdout).expect("JSON");
+        assert_eq!(join_report["id"], last_octet);
+        assert_eq!(join_report["roles"], serde_json::json!(["meta"]));
+        assert_eq!(join_report["config"], hosts.config_file(&host));
+        new_replica_processes.push(hosts.start_process(&host, "meta"));
         hosts.wait_for_voters(&expected_voter_ids);
         hosts.wait_for_cached_replicas(&expected_voter_ids.map(|id| id as u32));
     }
@@ -354,9 +356,9 @@ fn all_replicas_are_replaced_without_editing_files() {
             "{role}"
         );
     }
-    let node = hosts.start("store", "node");
+    let node = hosts.start_process("store", "node");
     hosts.wait_until_ready("store", "node");
-    let gateway = hosts.start("store", "gateway");
+    let gateway = hosts.start_process("store", "gateway");
     hosts.wait_until_ready("store", "gateway");
     block_on(async {
         retry_until_success(async || client.get_compare("object", &content).await).await;

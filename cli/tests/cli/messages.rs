@@ -41,7 +41,7 @@ fn io_errors_name_the_path() {
         config_path
     };
     let disk_section_toml = "[[target]]\nid = 1\nfolder = '/tmp'\ncapacity = '1GiB'";
-    let node_config = write_config(
+    let node_config_path = write_config(
         "node",
         &format!("id = 1\nlisten = ['127.0.0.1:0']\n{disk_section_toml}"),
         &invalid_path,
@@ -49,18 +49,18 @@ fn io_errors_name_the_path() {
     let meta_options = |dir: &str| {
         format!("id = 1\nlisten = '127.0.0.1:0'\nfolder = '{dir}'\npeers = {{ 1 = '127.0.0.1:1' }}")
     };
-    let replica_config = write_config("meta", &meta_options(&invalid_path), &key_file);
+    let replica_config_path = write_config("meta", &meta_options(&invalid_path), &key_file);
     let bootstrap_options = format!(
         "bootstrap = true\ncredentials_file = '{invalid_path}'\n{}",
         meta_options(&temp_path("replica"))
     );
-    let bootstrap_config = write_config("founder", &bootstrap_options, &key_file);
+    let bootstrap_config_path = write_config("founder", &bootstrap_options, &key_file);
     let gateway_options = "listen = '127.0.0.1:0'";
     let tls_options = format!(
         "{gateway_options}\ntls = {{ certificate = '{invalid_path}', key = '{key_file}' }}"
     );
-    let tls_config = write_config("tls", &tls_options, &key_file);
-    let counters_config = write_config(
+    let tls_config_path = write_config("tls", &tls_options, &key_file);
+    let counters_config_path = write_config(
         "counters",
         &format!("{gateway_options}\ncounters = '{invalid_path}'"),
         &key_file,
@@ -71,11 +71,11 @@ fn io_errors_name_the_path() {
         &["up", "--data", &invalid_path],
         &["exporter", "--data", &invalid_path],
         &["admin", "restore-metadata", "--data", &invalid_path],
-        &["admin", "user", "list", "--config", &node_config],
-        &["meta", "--config", &replica_config],
-        &["meta", "--config", &bootstrap_config],
-        &["gateway", "--config", &tls_config],
-        &["gateway", "--config", &counters_config],
+        &["admin", "user", "list", "--config", &node_config_path],
+        &["meta", "--config", &replica_config_path],
+        &["meta", "--config", &bootstrap_config_path],
+        &["gateway", "--config", &tls_config_path],
+        &["gateway", "--config", &counters_config_path],
     ] {
         let stderr = run_expecting_failure(arguments);
         assert!(stderr.contains(&invalid_path), "{arguments:?}: {stderr}");
@@ -93,13 +93,13 @@ fn invalid_address_error_names_its_option() {
 
 /// Runs a failing command with standard error redirected to `log_path` and `JOURNAL_STREAM` set to
 /// `journal_stream`. Returns the log.
-fn stderr_with_journal_stream_env(log_path: &Path, journal_stream: &str) -> String {
-    let stderr = File::create(log_path).expect("failed to create the log");
+fn run_with_journal_stream(log_path: &Path, journal_stream: &str) -> String {
+    let log_file = File::create(log_path).expect("failed to create the log");
     let mut command = Command::new(tenfour_binary());
     command
         .args(["node", "--config", "/no/such/file"])
         .env("JOURNAL_STREAM", journal_stream)
-        .stderr(stderr);
+        .stderr(log_file);
     assert!(
         !command
             .status()
@@ -116,7 +116,7 @@ fn error_has_priority_prefix_only_if_stderr_is_the_journal() {
     let log_metadata = File::create(&log_path)
         .and_then(|log| log.metadata())
         .expect("failed to create the log");
-    let stderr = stderr_with_journal_stream_env(
+    let stderr = run_with_journal_stream(
         &log_path,
         &format!("{}:{}", log_metadata.dev(), log_metadata.ino()),
     );
@@ -126,7 +126,7 @@ fn error_has_priority_prefix_only_if_stderr_is_the_journal() {
     );
     // Simulate a child process that inherits `JOURNAL_STREAM`, but whose standard error is not the
     // journal.
-    let stderr = stderr_with_journal_stream_env(
+    let stderr = run_with_journal_stream(
         &log_path,
         &format!("{}:{}", log_metadata.dev(), log_metadata.ino() + 1),
     );
@@ -138,7 +138,7 @@ fn error_has_priority_prefix_only_if_stderr_is_the_journal() {
 
 #[test]
 fn broken_pipe_exits_quietly_with_sigpipe_status() {
-    let (reader, writer) = std::io::pipe().expect("a pipe");
+    let (stdout_reader, stdout_writer) = std::io::pipe().expect("a pipe");
     let arguments = [
         "bench",
         "encode",
@@ -154,20 +154,20 @@ fn broken_pipe_exits_quietly_with_sigpipe_status() {
     command
         .args(arguments)
         .stdin(Stdio::null())
-        .stdout(writer)
+        .stdout(stdout_writer)
         .stderr(stderr_writer);
-    drop(reader);
+    drop(stdout_reader);
     let status = command.status().expect("failed to run the command");
     drop(command);
-    let mut text = String::new();
+    let mut stderr = String::new();
     stderr_reader
-        .read_to_string(&mut text)
+        .read_to_string(&mut stderr)
         .expect("failed to read standard error");
     // Standard error may still contain progress output.
-    let is_quiet = !text.contains("panicked") && !text.contains("Broken pipe");
+    let is_quiet = !stderr.contains("panicked") && !stderr.contains("Broken pipe");
     assert!(
         status.code() == Some(128 + libc::SIGPIPE) && is_quiet,
-        "{status}: {text}"
+        "{status}: {stderr}"
     );
 }
 
@@ -190,10 +190,10 @@ fn doctor_fails_on_fatal_findings() {
     std::fs::write(mountinfo_path, "28 1 254:0 / / rw - ext4 /dev/vda rw\n")
         .expect("failed to write the mock mountinfo file");
     let disk_section = "[[target]]\nid = 1\nfolder = '/mnt/disk-1/tenfour'\ncapacity = '16MiB'";
-    let text = format!(
+    let config_text = format!(
         "id = 1\nlisten = ['127.0.0.1:9201']\nsegment = '8MiB'\n{disk_section}\n{CLUSTER_SECTION}key_file = 'none'\n"
     );
-    std::fs::write(&config_path, text).expect("failed to write the configuration file");
+    std::fs::write(&config_path, config_text).expect("failed to write the configuration file");
     let run_doctor = |extra_args: &[&str]| {
         let mut command = Command::new(tenfour_binary());
         command

@@ -36,7 +36,7 @@ fn run_tenfour(cluster: &TestCluster, arguments: &[&str]) -> Output {
     let output = command
         .args(arguments)
         .arg("--data")
-        .arg(&cluster.dir)
+        .arg(&cluster.data_dir)
         .stdin(Stdio::null())
         .output();
     let output = output.expect("failed to run the command");
@@ -83,21 +83,25 @@ fn slow_disk_is_reported_within_a_minute() {
     });
     loop {
         let output = run_tenfour(&cluster, &["top", "--once", "--json", "--every", "3s"]);
-        let rates: Value = serde_json::from_slice(&output.stdout).expect("JSON");
-        let slowest_disk = &rates["disks"][0];
+        let top_report: Value = serde_json::from_slice(&output.stdout).expect("JSON");
+        let slowest_disk = &top_report["disks"][0];
         if slowest_disk["disk"] == 7 && slowest_disk["is_slow"] == true {
             assert!(
                 slowest_disk["flush_seconds"].as_f64() > Some(0.1),
                 "{slowest_disk}"
             );
-            assert!(rates["operations"].as_array().is_some_and(|operations| {
-                operations
-                    .iter()
-                    .any(|operation| operation["operation"] == "PutObject")
-            }));
+            assert!(
+                top_report["operations"]
+                    .as_array()
+                    .is_some_and(|operations| {
+                        operations
+                            .iter()
+                            .any(|operation| operation["operation"] == "PutObject")
+                    })
+            );
             break;
         }
-        assert!(started_at.elapsed() < TIMEOUT, "{rates}");
+        assert!(started_at.elapsed() < TIMEOUT, "{top_report}");
     }
     let top_output =
         String::from_utf8(run_tenfour(&cluster, &["top", "--once"]).stdout).expect("text");
@@ -120,7 +124,7 @@ fn start_mock_collector() -> (String, mpsc::Receiver<String>) {
             .local_addr()
             .expect("failed to get the listener's address")
     );
-    let (sender, body_receiver) = mpsc::channel();
+    let (body_sender, body_receiver) = mpsc::channel();
     std::thread::spawn(move || {
         for stream in listener.incoming() {
             let mut stream = BufReader::new(stream.expect("a connection"));
@@ -142,7 +146,10 @@ fn start_mock_collector() -> (String, mpsc::Receiver<String>) {
                 .get_mut()
                 .write_all(response)
                 .expect("failed to write the response");
-            if sender.send(String::from_utf8(body).expect("text")).is_err() {
+            if body_sender
+                .send(String::from_utf8(body).expect("text"))
+                .is_err()
+            {
                 return;
             }
         }
@@ -152,13 +159,13 @@ fn start_mock_collector() -> (String, mpsc::Receiver<String>) {
 
 /// Returns the names of the metrics that are queried by the Grafana dashboards and Prometheus
 /// alerts in `deploy/`.
-fn referenced_metrics() -> BTreeSet<String> {
+fn referenced_metric_names() -> BTreeSet<String> {
     let deploy_dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy");
     let dashboards = std::fs::read_dir(deploy_dir.join("grafana"))
         .expect("failed to list the dashboards")
         .flatten()
         .map(|entry| entry.path());
-    let mut metrics = BTreeSet::new();
+    let mut metric_names = BTreeSet::new();
     for path in dashboards.chain([deploy_dir.join("prometheus/tenfour.rules.yml")]) {
         let text =
             std::fs::read_to_string(&path).expect("failed to read a dashboard or rules file");
@@ -179,14 +186,14 @@ fn referenced_metrics() -> BTreeSet<String> {
         };
         let words = expressions
             .split(|character: char| !character.is_ascii_alphanumeric() && character != '_');
-        metrics.extend(
+        metric_names.extend(
             words
                 .filter(|word| word.starts_with("tenfour_"))
                 .map(str::to_owned),
         );
     }
-    assert!(metrics.len() > 40, "{metrics:?}");
-    metrics
+    assert!(metric_names.len() > 40, "{metric_names:?}");
+    metric_names
 }
 
 #[test]
@@ -194,8 +201,9 @@ fn gateway_exports_dashboard_metrics_traces_and_json_logs() {
     let temp_dir = TestDirectory::new();
     let cluster = TestCluster::start(&temp_dir, 1, &[]);
     let (collector_url, trace_receiver) = start_mock_collector();
-    let mut gateway_config: GatewayFile = config::read(&cluster.dir.join("gateway-1/config.toml"))
-        .expect("failed to read the gateway's configuration file");
+    let mut gateway_config: GatewayFile =
+        config::read(&cluster.data_dir.join("gateway-1/config.toml"))
+            .expect("failed to read the gateway's configuration file");
     let first_port = first_free_port(2);
     let (s3_address, metrics_listen_address) = (
         ([127, 0, 0, 1], first_port),
@@ -290,17 +298,17 @@ fn gateway_exports_dashboard_metrics_traces_and_json_logs() {
     let (_exporter, exporter_address) = cluster.start_exporter();
     // Ignore `tenfour_event_target_failing`, which is exported only if a destination for bucket
     // notifications is configured.
-    let mut missing_metrics = referenced_metrics();
+    let mut missing_metrics = referenced_metric_names();
     assert!(missing_metrics.remove("tenfour_event_target_failing"));
     // The replication metrics need a replicated bucket, so `replication.py` checks them instead.
     missing_metrics.retain(|metric| !metric.starts_with("tenfour_replication_"));
     wait_until("all metrics are exported", || {
-        let pages = [
+        let metrics_text = [
             http_get(&exporter_address, "/metrics"),
             http_get(&metrics_address, "/metrics"),
         ]
         .concat();
-        let exported_metrics: BTreeSet<_> = pages
+        let exported_metrics: BTreeSet<_> = metrics_text
             .lines()
             .filter_map(|line| line.split(['{', ' ']).next())
             .collect();
@@ -308,24 +316,25 @@ fn gateway_exports_dashboard_metrics_traces_and_json_logs() {
         eprintln!("metrics not yet exported: {missing_metrics:?}");
         missing_metrics.is_empty()
     });
-    let page = http_get(&metrics_address, "/metrics");
+    let gateway_metrics_text = http_get(&metrics_address, "/metrics");
     let put_series_suffix =
         "{gateway=\"another\",operation=\"PutObject\",status=\"2xx\",transport=\"http\"} 1";
     assert!(
-        page.contains(&format!(
+        gateway_metrics_text.contains(&format!(
             "tenfour_gateway_request_duration_seconds_count{put_series_suffix}"
         )),
-        "{page}"
+        "{gateway_metrics_text}"
     );
     assert!(
-        page.contains(
+        gateway_metrics_text.contains(
             "tenfour_gateway_request_errors_total{gateway=\"another\",code=\"NoSuchKey\"} 1"
         ),
-        "{page}"
+        "{gateway_metrics_text}"
     );
     assert!(
-        page.contains("bucket=\"traced\"") && page.ends_with("# EOF\n"),
-        "{page}"
+        gateway_metrics_text.contains("bucket=\"traced\"")
+            && gateway_metrics_text.ends_with("# EOF\n"),
+        "{gateway_metrics_text}"
     );
 
     // The log is JSON, and the log level is reloaded on SIGHUP.

@@ -1,6 +1,6 @@
 //! Runs a real MinIO server on loopback, as the remote store in import and replication tests.
 
-use crate::common::{ChildGuard, first_free_port, installed_tool};
+use crate::common::{ChildGuard, find_installed_tool, first_free_port};
 use std::fs::File;
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -52,7 +52,7 @@ impl Minio {
         let log_path = self.dir.path().join("minio.log");
         let log = File::create(&log_path).expect("failed to create MinIO's log");
         let child = self
-            .command("minio")
+            .isolated_command("minio")
             .args(["server", "--quiet", "--address", self.address(), "data"])
             .env("MINIO_ROOT_USER", Self::ACCESS_KEY)
             .env("MINIO_ROOT_PASSWORD", Self::SECRET_KEY)
@@ -105,7 +105,7 @@ impl Minio {
     pub fn try_mc(&self, args: &[&str]) -> Output {
         let (access_key, secret_key) = (Self::ACCESS_KEY, Self::SECRET_KEY);
         let url = format!("http://{access_key}:{secret_key}@{}", self.address());
-        self.command("mc")
+        self.isolated_command("mc")
             .args(["--config-dir", "mc-config", "--no-color"])
             .args(args)
             .env("MC_HOST_minio", url)
@@ -115,7 +115,7 @@ impl Minio {
 
     /// Returns a command with a cleared environment, so that it does not inherit the developer's
     /// settings, credentials or proxies.
-    fn command(&self, program: &str) -> Command {
+    fn isolated_command(&self, program: &str) -> Command {
         let mut command = Command::new(self.program_dir.join(program));
         command
             .current_dir(self.path())
@@ -157,7 +157,7 @@ fn find_program_dir() -> Option<PathBuf> {
             eprintln!("SKIPPED: neither MinIO nor micromamba, which installs it, is on the PATH");
             return None;
         }
-        installed_tool("minio/bin")
+        find_installed_tool("minio/bin")
     })
 }
 

@@ -23,29 +23,33 @@ fn run_tenfour(arguments: &[&str]) -> Output {
         .expect("failed to run the command")
 }
 
-fn start_process(dir: &Path, host: &str, role: &str) -> ChildGuard {
-    let log = File::create(dir.join(format!("{host}-{role}.log")))
+fn start_process(config_dir: &Path, host: &str, role: &str) -> ChildGuard {
+    let log_file = File::create(config_dir.join(format!("{host}-{role}.log")))
         .expect("failed to create the log file");
     let mut command = Command::new(tenfour_binary());
     command
         .arg(role)
         .arg("--config")
-        .arg(dir.join("cluster.toml"))
+        .arg(config_dir.join("cluster.toml"))
         .env("TENFOUR_HOST", host);
     command
         .env("TENFOUR__GATEWAY__DRAIN", "0")
         .stdin(Stdio::null());
     command
         .stdout(
-            log.try_clone()
+            log_file
+                .try_clone()
                 .expect("failed to clone the log file handle"),
         )
-        .stderr(log);
+        .stderr(log_file);
     ChildGuard(command.spawn().expect("failed to start the process"))
 }
 
-fn wait_until_ready(dir: &Path, host: &str, role: &str) {
-    let (log_path, started_at) = (dir.join(format!("{host}-{role}.log")), Instant::now());
+fn wait_until_ready(config_dir: &Path, host: &str, role: &str) {
+    let (log_path, started_at) = (
+        config_dir.join(format!("{host}-{role}.log")),
+        Instant::now(),
+    );
     while !std::fs::read_to_string(&log_path)
         .unwrap_or_default()
         .contains("tenfour: ready")
@@ -62,8 +66,8 @@ fn wait_until_ready(dir: &Path, host: &str, role: &str) {
 #[test]
 fn three_hosts_run_from_one_config_file() {
     let temp_dir = TestDirectory::new();
-    let dir = temp_dir.path().join("etc");
-    let dir_text = dir.display().to_string();
+    let config_dir = temp_dir.path().join("etc");
+    let config_dir_text = config_dir.display().to_string();
     let disk_pattern = format!("{}/disk-{{1...2}}", temp_dir.path().display());
     let config_new_args = [
         "--hosts",
@@ -76,21 +80,21 @@ fn three_hosts_run_from_one_config_file() {
         "1",
     ];
     let config_new_output =
-        run_tenfour(&[&["config", "new", &dir_text][..], &config_new_args].concat());
+        run_tenfour(&[&["config", "new", &config_dir_text][..], &config_new_args].concat());
     assert!(config_new_output.status.success(), "{config_new_output:?}");
 
     // The three hosts share this machine, so give each its own address and directories.
-    let config_path = dir.join("cluster.toml");
+    let config_path = config_dir.join("cluster.toml");
     let mut config_text =
         std::fs::read_to_string(&config_path).expect("failed to read cluster.toml");
     config_text = config_text
-        .replace("/etc/tenfour", &dir_text)
-        .replace("/run/tenfour", &dir_text)
+        .replace("/etc/tenfour", &config_dir_text)
+        .replace("/run/tenfour", &config_dir_text)
         .replace("0.0.0.0:9001", "127.77.0.3:9001");
-    for number in 1..=3 {
-        let name_line = format!("name = \"storage-{number}\"\n");
-        let host_dir = format!("{}/host-{number}", temp_dir.path().display());
-        let name_and_address_lines = format!("{name_line}address = \"127.77.0.{number}\"\n");
+    for host_number in 1..=3 {
+        let name_line = format!("name = \"storage-{host_number}\"\n");
+        let host_dir = format!("{}/host-{host_number}", temp_dir.path().display());
+        let name_and_address_lines = format!("{name_line}address = \"127.77.0.{host_number}\"\n");
         assert!(config_text.contains(&name_line));
         config_text = config_text.replace(&name_line, &name_and_address_lines);
         let (text_before, text_after) = config_text
@@ -103,7 +107,7 @@ fn three_hosts_run_from_one_config_file() {
         );
         let node_line = format!(
             "node = {{ disks = [\"{host_dir}/disk-{{1...2}}\"], listen = \
-             [\"127.77.0.{number}:9201\"] }}"
+             [\"127.77.0.{host_number}:9201\"] }}"
         );
         config_text = format!(
             "{text_before}{name_and_address_lines}{}",
@@ -124,10 +128,10 @@ fn three_hosts_run_from_one_config_file() {
     let host_names = ["storage-1", "storage-2", "storage-3"];
     let mut processes: Vec<ChildGuard> = Vec::new();
     for role in ["meta", "node"] {
-        processes.extend(host_names.map(|host| start_process(&dir, host, role)));
+        processes.extend(host_names.map(|host| start_process(&config_dir, host, role)));
         host_names
             .iter()
-            .for_each(|host| wait_until_ready(&dir, host, role));
+            .for_each(|host| wait_until_ready(&config_dir, host, role));
     }
     let create_groups_output = run_tenfour(&["admin", "lay-groups", "--config", &config_path_arg]);
     assert!(
@@ -150,11 +154,11 @@ fn three_hosts_run_from_one_config_file() {
         Some(77),
         "{host_without_gateway_output:?}"
     );
-    processes.insert(0, start_process(&dir, "storage-3", "gateway"));
-    wait_until_ready(&dir, "storage-3", "gateway");
+    processes.insert(0, start_process(&config_dir, "storage-3", "gateway"));
+    wait_until_ready(&config_dir, "storage-3", "gateway");
 
-    let credentials: Credentials =
-        config::read(&dir.join("credentials")).expect("failed to read root's credentials file");
+    let credentials: Credentials = config::read(&config_dir.join("credentials"))
+        .expect("failed to read root's credentials file");
     let endpoint = "http://127.77.0.3:9000";
     let client = S3::new(
         endpoint,
@@ -191,15 +195,15 @@ fn config_new_warns_about_insufficient_fault_tolerance() {
         (2, "2", [false, true]),
         (1, "1", [true, true]),
     ] {
-        let dir = temp_dir
+        let config_dir = temp_dir
             .path()
             .join(format!("{host_count}-{replica_count}"))
             .display()
             .to_string();
-        let hosts = format!("storage-{{1...{host_count}}}");
+        let host_pattern = format!("storage-{{1...{host_count}}}");
         let options = [
             "--hosts",
-            &hosts,
+            &host_pattern,
             "--replicas",
             replica_count,
             "--disks",
@@ -207,7 +211,7 @@ fn config_new_warns_about_insufficient_fault_tolerance() {
             "--capacity",
             "1GiB",
         ];
-        let output = run_tenfour(&[&["config", "new", &dir][..], &options].concat());
+        let output = run_tenfour(&[&["config", "new", &config_dir][..], &options].concat());
         assert!(output.status.success(), "{output:?}");
         let stderr = String::from_utf8_lossy(&output.stderr);
         assert_eq!(

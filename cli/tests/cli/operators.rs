@@ -16,7 +16,7 @@ use tenfour_daemon::config::{self, Credentials, GatewayFile};
 use tenfour_daemon::connect::{connect, read_local_cluster_section};
 use tenfour_metadata_client::api::cluster::BucketChange;
 use tenfour_metadata_client::api::{ClusterCommand, ClusterQuery, ClusterResponse};
-use tenfour_ops::lifecycle::{DOCUMENT_NAME, Expiration, Lifecycle, Rule};
+use tenfour_ops::lifecycle::{DOCUMENT_NAME, Expiration, LifecycleConfig, Rule};
 use tenfour_ops::now_ms;
 use tenfour_report::units::Period;
 use tenfour_types::LeaseId;
@@ -32,7 +32,7 @@ fn run_tenfour(cluster: &TestCluster, arguments: &[&str]) -> Output {
     command
         .args(arguments)
         .arg("--data")
-        .arg(&cluster.dir)
+        .arg(&cluster.data_dir)
         .stdin(Stdio::null());
     command.output().expect("failed to run the command")
 }
@@ -48,7 +48,7 @@ fn output_text(output: &Output) -> String {
 fn gateway_leases(cluster: &TestCluster) -> BTreeMap<LeaseId, String> {
     block_on(async {
         let metadata = connect(
-            &read_local_cluster_section(&cluster.dir)
+            &read_local_cluster_section(&cluster.data_dir)
                 .expect("failed to read the cluster's configuration"),
         )
         .await
@@ -59,8 +59,8 @@ fn gateway_leases(cluster: &TestCluster) -> BTreeMap<LeaseId, String> {
             .expect("the metadata service should respond")
         {
             ClusterResponse::Status(status) => status
-                .gateways()
-                .map(|(lease, name)| (lease, name.to_owned()))
+                .gateway_leases()
+                .map(|(lease_id, name)| (lease_id, name.to_owned()))
                 .collect(),
             other => panic!("{other:?}"),
         }
@@ -76,12 +76,12 @@ fn http_get(port: u16, path: &str) -> std::io::Result<String> {
     stream.read_to_string(&mut response).map(|_| response)
 }
 
-fn wait_until(description: &str, condition: impl Fn() -> bool) {
+fn wait_until(awaited_state: &str, condition: impl Fn() -> bool) {
     let started_at = Instant::now();
     while !condition() {
         assert!(
             started_at.elapsed() < TIMEOUT,
-            "timed out waiting until {description}"
+            "timed out waiting until {awaited_state}"
         );
         std::thread::sleep(Duration::from_millis(50));
     }
@@ -96,7 +96,7 @@ struct ExtraGatewayLauncher<'a> {
 impl ExtraGatewayLauncher<'_> {
     fn start(&self, configure: impl FnOnce(&mut GatewayFile)) -> (Child, PathBuf) {
         let mut gateway_config: GatewayFile =
-            config::read(&self.cluster.dir.join("gateway-1/config.toml"))
+            config::read(&self.cluster.data_dir.join("gateway-1/config.toml"))
                 .expect("failed to read the gateway's configuration file");
         (gateway_config.name, gateway_config.counters) = (Some("another".to_owned()), None);
         configure(&mut gateway_config);
@@ -206,9 +206,9 @@ fn gateways_drain_gracefully_and_release_leases() {
     // The next gateway finds its RDMA port in use. It fails only after it has taken a lease, and
     // must release that lease.
     let rdma_port_holder = TcpListener::bind("127.0.0.1:0").expect("a port");
-    let port = first_free_port(1);
+    let s3_port = first_free_port(1);
     let log = launcher.start_expecting_failure(|gateway_config| {
-        gateway_config.listen = ([127, 0, 0, 1], port).into();
+        gateway_config.listen = ([127, 0, 0, 1], s3_port).into();
         gateway_config.rdma_listen = vec![format!(
             "tcp:{}",
             rdma_port_holder
@@ -220,12 +220,12 @@ fn gateways_drain_gracefully_and_release_leases() {
     assert_eq!(gateway_names(), ["gateway-1"]);
 
     let (child, _) = launcher.start(|gateway_config| {
-        gateway_config.listen = ([127, 0, 0, 1], port).into();
+        gateway_config.listen = ([127, 0, 0, 1], s3_port).into();
         gateway_config.drain = Period(Duration::from_secs(3600));
     });
     let mut child = ChildGuard(child);
     let has_http_status = |status_line_prefix: &str, path: &str| {
-        http_get(port, path).is_ok_and(|response| response.starts_with(status_line_prefix))
+        http_get(s3_port, path).is_ok_and(|response| response.starts_with(status_line_prefix))
     };
     wait_until("the extra gateway is ready", || {
         has_http_status("HTTP/1.1 200", "/-/ready")
@@ -274,7 +274,7 @@ fn objects_expire_within_seconds_when_lifecycle_day_is_shortened() {
             client.put(key, Pattern::new(1, 1)).await.expect("put");
         }
         let metadata = connect(
-            &read_local_cluster_section(&cluster.dir)
+            &read_local_cluster_section(&cluster.data_dir)
                 .expect("failed to read the cluster's configuration"),
         )
         .await
@@ -286,11 +286,11 @@ fn objects_expire_within_seconds_when_lifecycle_day_is_shortened() {
                 .expect("the metadata service should respond")
                 .expect("the command should succeed");
         };
-        let config = metadata
+        let cluster_config = metadata
             .refresh_config()
             .await
             .expect("failed to fetch the bucket list");
-        let bucket = config
+        let bucket = cluster_config
             .buckets
             .values()
             .next()
@@ -306,7 +306,7 @@ fn objects_expire_within_seconds_when_lifecycle_day_is_shortened() {
             ..Rule::default()
         }];
         let lifecycle_document = Some(
-            Lifecycle {
+            LifecycleConfig {
                 rules,
                 transition_minimum: None,
             }
@@ -334,10 +334,10 @@ fn objects_expire_within_seconds_when_lifecycle_day_is_shortened() {
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
     });
-    let status = output_text(&run_tenfour(&cluster, &["status", "--verbose"]));
+    let status_text = output_text(&run_tenfour(&cluster, &["status", "--verbose"]));
     assert!(
-        status.contains("lifecycle: scan of 2") && status.contains("expired: objects 8 "),
-        "{status}"
+        status_text.contains("lifecycle: scan of 2") && status_text.contains("expired: objects 8 "),
+        "{status_text}"
     );
 }
 
@@ -395,13 +395,13 @@ fn command_errors_suggest_a_fix() {
             && !run_admin_bucket(&["list"]).1.contains("photos")
     );
 
-    let (reader, broken_pipe_writer) = std::io::pipe().expect("a pipe");
-    drop(reader);
+    let (pipe_reader, broken_pipe_writer) = std::io::pipe().expect("a pipe");
+    drop(pipe_reader);
     let mut status_command = Command::new(tenfour_binary());
     status_command
         .arg("status")
         .arg("--data")
-        .arg(&cluster.dir)
+        .arg(&cluster.data_dir)
         .stdin(Stdio::null())
         .stdout(broken_pipe_writer);
     let status_output = status_command.output().expect("failed to run the command");
@@ -414,7 +414,7 @@ fn command_errors_suggest_a_fix() {
     );
 
     let [config_path, disk_dir] =
-        ["meta-1/config.toml", "node-01/target"].map(|path| cluster.dir.join(path));
+        ["meta-1/config.toml", "node-01/target"].map(|path| cluster.data_dir.join(path));
     cluster.stop();
     let run_restore = |extra_args: &[&str]| {
         let mut command = Command::new(tenfour_binary());
@@ -447,7 +447,7 @@ fn command_errors_suggest_a_fix() {
 fn kms_commands_work_and_wrong_master_key_is_reported() {
     let test_dir = TestDirectory::new();
     let cluster = TestCluster::start(&test_dir, 1, &["--nodes", "1"]);
-    let master_key_path = cluster.dir.join("master.key");
+    let master_key_path = cluster.data_dir.join("master.key");
     let master_key =
         std::fs::read_to_string(&master_key_path).expect("failed to read the master key");
     assert_eq!(
@@ -459,7 +459,7 @@ fn kms_commands_work_and_wrong_master_key_is_reported() {
             & 0o777,
         0o600
     );
-    let gateway_pid = cluster.pids("gateway")[0];
+    let gateway_pid = cluster.pids_by_role("gateway")[0];
     let coredump_filter = std::fs::read_to_string(format!("/proc/{gateway_pid}/coredump_filter"))
         .expect("failed to read the gateway's coredump_filter");
     assert_eq!(
@@ -533,23 +533,23 @@ fn kms_commands_work_and_wrong_master_key_is_reported() {
         Ok(bytes) => String::from_utf8_lossy(&bytes).into_owned(),
         Err(error) => error.to_string(),
     };
-    let key_usage = |arguments: &[&str]| {
+    let fetch_key_usage = |arguments: &[&str]| {
         let output = run_tenfour(
             &cluster,
             &[&["admin", "kms", "usage", "--json"], arguments].concat(),
         );
         serde_json::from_slice::<serde_json::Value>(&output.stdout).expect("JSON")
     };
-    let expected_usage_row = |encryption: &str,
-                              key: Option<&str>,
-                              noncurrent_versions: u64,
+    let expected_usage_row = |encryption_mode: &str,
+                              kms_key_id: Option<&str>,
+                              noncurrent_version_count: u64,
                               bytes: u64| {
         serde_json::json!({
-            "bucket": "shop", "encryption": encryption, "key": key, "objects": 1, "noncurrent_versions": noncurrent_versions, "bytes": bytes,
+            "bucket": "shop", "encryption": encryption_mode, "key": kms_key_id, "objects": 1, "noncurrent_versions": noncurrent_version_count, "bytes": bytes,
         })
     };
     assert_eq!(
-        key_usage(&[]),
+        fetch_key_usage(&[]),
         serde_json::json!([
             expected_usage_row("SSE-KMS", Some("orders"), 0, 6),
             expected_usage_row("none", None, 0, 9)
@@ -573,11 +573,11 @@ fn kms_commands_work_and_wrong_master_key_is_reported() {
             .await
             .expect("failed to create the delete marker");
     });
-    let orders_key_usage =
+    let expected_orders_usage =
         serde_json::json!([expected_usage_row("SSE-KMS", Some("orders"), 1020, 1026)]);
     assert_eq!(
-        key_usage(&[kms_headers[1].1, "--bucket", "shop"]),
-        orders_key_usage
+        fetch_key_usage(&[kms_headers[1].1, "--bucket", "shop"]),
+        expected_orders_usage
     );
     let is_orders_row = |line: &str| {
         line.split_whitespace()
@@ -651,21 +651,21 @@ fn kms_commands_work_and_wrong_master_key_is_reported() {
     run_kms_expecting_success(&["enable", "orders"]);
     assert!(run_kms_expecting_success(&["status"]).contains("key orders: can be unsealed"));
 
-    let status_text = || output_text(&run_tenfour(&cluster, &["status"]));
+    let fetch_status_text = || output_text(&run_tenfour(&cluster, &["status"]));
     assert!(
-        status_text().contains("encryption keys: 1, wrapped by the master key"),
+        fetch_status_text().contains("encryption keys: 1, wrapped by the master key"),
         "{}",
-        status_text()
+        fetch_status_text()
     );
     assert!(
-        !status_text().contains("wrong master key"),
+        !fetch_status_text().contains("wrong master key"),
         "{}",
-        status_text()
+        fetch_status_text()
     );
     let new_master_key_path = test_dir.path().join("other.key");
     std::fs::write(&new_master_key_path, "5e".repeat(32)).expect("failed to write the key file");
     let first_gateway_config: GatewayFile =
-        config::read(&cluster.dir.join("gateway-1/config.toml"))
+        config::read(&cluster.data_dir.join("gateway-1/config.toml"))
             .expect("failed to read the gateway's configuration file");
     let counters_socket = first_gateway_config
         .counters
@@ -683,7 +683,7 @@ fn kms_commands_work_and_wrong_master_key_is_reported() {
     });
     let _child = ChildGuard(child);
     wait_until("the status reports the wrong master key", || {
-        status_text().contains("gateways with the wrong master key: 1")
+        fetch_status_text().contains("gateways with the wrong master key: 1")
     });
     let log = std::fs::read_to_string(log_path).expect("failed to read the gateway's log");
     assert!(log.contains("WRONG MASTER KEY"), "{log}");
@@ -726,15 +726,15 @@ fn kms_commands_work_and_wrong_master_key_is_reported() {
         read_encrypted_object(&shop_client)
     );
     assert!(
-        !status_text().contains(master_key.trim())
-            && !cluster.log("gateway-1").contains(master_key.trim())
+        !fetch_status_text().contains(master_key.trim())
+            && !cluster.read_log("gateway-1").contains(master_key.trim())
     );
     cluster.stop();
 }
 
 #[test]
 fn retention_ends_and_lifecycle_rules_apply_on_time() {
-    let Some(python) = crate::common::python_tool("python") else {
+    let Some(python) = crate::common::find_python_tool("python") else {
         return;
     };
     let test_dir = TestDirectory::new();

@@ -2,7 +2,7 @@
 //! exceeds it.
 
 use crate::common::{
-    TestCluster, TestDirectory, block_on, python_tool, retry_until_success, tenfour_binary,
+    TestCluster, TestDirectory, block_on, find_python_tool, retry_until_success, tenfour_binary,
 };
 use futures::future::join_all;
 use std::path::Path;
@@ -23,13 +23,13 @@ fn run_admin(cluster: &TestCluster, arguments: &[&str]) -> (bool, String) {
         .arg("admin")
         .args(arguments)
         .arg("--data")
-        .arg(&cluster.dir)
+        .arg(&cluster.data_dir)
         .output();
     let output = output.expect("failed to run the command");
-    let text = [output.stdout, output.stderr].concat();
+    let output_bytes = [output.stdout, output.stderr].concat();
     (
         output.status.success(),
-        String::from_utf8_lossy(&text).into_owned(),
+        String::from_utf8_lossy(&output_bytes).into_owned(),
     )
 }
 
@@ -45,13 +45,13 @@ fn bucket_usage(cluster: &TestCluster, bucket: &str) -> Usage {
         .lines()
         .find(|line| line.trim_start().starts_with(bucket))
         .expect("the output should have a line for the bucket");
-    let numbers: Vec<u64> = line
+    let numeric_columns: Vec<u64> = line
         .split_whitespace()
         .filter_map(|word| word.parse().ok())
         .collect();
     Usage {
-        objects: numbers[0],
-        bytes: numbers[1],
+        objects: numeric_columns[0],
+        bytes: numeric_columns[1],
     }
 }
 
@@ -82,7 +82,7 @@ async fn try_put(client: &S3, key: &str, object_bytes: u64) -> bool {
 fn concurrent_writes_fill_quota_without_exceeding_it() {
     let temp_dir = TestDirectory::new();
     let cluster = TestCluster::start(&temp_dir, 2, &["--nodes", "1"]);
-    let clients = [0, 1].map(|gateway| cluster.client(gateway, "full"));
+    let clients = [0, 1].map(|gateway_index| cluster.client(gateway_index, "full"));
     let add_user_output = run_admin_expecting_success(
         &cluster,
         &["user", "add", "ann", "--access-key", "ann-key-1234"],
@@ -120,8 +120,8 @@ fn concurrent_writes_fill_quota_without_exceeding_it() {
 
         // Write twice as many objects as the quota allows.
         let object_bytes = 100_000;
-        let max_objects = 4 * MIB / object_bytes;
-        let keys: Vec<String> = (0..2 * max_objects)
+        let max_object_count = 4 * MIB / object_bytes;
+        let keys: Vec<String> = (0..2 * max_object_count)
             .map(|number| format!("object-{number:03}"))
             .collect();
         let put_futures = keys
@@ -131,17 +131,17 @@ fn concurrent_writes_fill_quota_without_exceeding_it() {
         let stored_flags: Vec<bool> = join_all(put_futures).await;
         let stored_count = stored_flags.iter().filter(|is_stored| **is_stored).count() as u64;
         assert_eq!(
-            stored_count, max_objects,
+            stored_count, max_object_count,
             "every object that fits must be accepted, whichever metadata group stores it"
         );
         assert_eq!(
             bucket_usage(&cluster, "full"),
             Usage {
-                objects: max_objects,
-                bytes: max_objects * object_bytes
+                objects: max_object_count,
+                bytes: max_object_count * object_bytes
             }
         );
-        let remaining_bytes = 4 * MIB - max_objects * object_bytes;
+        let remaining_bytes = 4 * MIB - max_object_count * object_bytes;
         assert!(!try_put(&clients[1], "more", remaining_bytes + 1).await);
         assert!(
             try_put(&clients[1], "rest", remaining_bytes).await,
@@ -233,7 +233,7 @@ fn concurrent_writes_fill_quota_without_exceeding_it() {
 /// Returns the expected usage of the fixture written by the first release (d270f17). The object
 /// sizes come from `released/store.py`.
 fn first_release_fixture_usage() -> Usage {
-    let sizes = [
+    let listed_object_sizes = [
         0,
         1,
         4096,
@@ -247,10 +247,10 @@ fn first_release_fixture_usage() -> Usage {
         3,
         10 * MIB + 777,
     ];
-    let small_sizes = (0..150).map(|number| 97 * number % 5000);
-    let object_usage = sizes
+    let small_object_sizes = (0..150).map(|number| 97 * number % 5000);
+    let object_usage = listed_object_sizes
         .into_iter()
-        .chain(small_sizes)
+        .chain(small_object_sizes)
         .fold(Usage::default(), |sum, size| {
             sum.saturating_add(Usage::object(size))
         });
@@ -259,7 +259,7 @@ fn first_release_fixture_usage() -> Usage {
 
 #[test]
 fn usage_includes_objects_written_by_first_release() {
-    let Some(python) = python_tool("python") else {
+    let Some(python) = find_python_tool("python") else {
         return;
     };
     let temp_dir = TestDirectory::new();
@@ -294,7 +294,7 @@ fn usage_includes_objects_written_by_first_release() {
     );
     block_on(async {
         let metadata = connect(
-            &read_local_cluster_section(&cluster.dir)
+            &read_local_cluster_section(&cluster.data_dir)
                 .expect("failed to read the cluster's configuration"),
         )
         .await
@@ -312,7 +312,7 @@ fn usage_includes_objects_written_by_first_release() {
             .await
             .expect("failed to delete the object");
         let usages = metadata
-            .usage(&[bucket_id])
+            .bucket_usages(&[bucket_id])
             .await
             .expect("the metadata service should respond")
             .expect("the cluster should have finished counting the existing objects");
@@ -325,7 +325,7 @@ fn usage_includes_objects_written_by_first_release() {
 
 #[test]
 fn user_commands_accept_any_access_key_of_user_and_reject_unprintable_names() {
-    let Some(aws) = python_tool("aws") else {
+    let Some(aws_cli) = find_python_tool("aws") else {
         return;
     };
     let temp_dir = TestDirectory::new();
@@ -335,7 +335,7 @@ fn user_commands_accept_any_access_key_of_user_and_reject_unprintable_names() {
         assert!(!succeeded && !error_text.contains('\x1b'), "{error_text}");
     }
     let run_iam = |arguments: &[&str]| {
-        let mut command = Command::new(&aws);
+        let mut command = Command::new(&aws_cli);
         command
             .arg("iam")
             .args(arguments)
@@ -364,26 +364,33 @@ fn user_commands_accept_any_access_key_of_user_and_reject_unprintable_names() {
         &cluster,
         &["user", "add", "ann", "--access-key", "FIRSTKEYOFUSERANN"],
     );
-    let second_key = run_iam(&["create-access-key", "--query", "AccessKey.AccessKeyId"]);
+    let second_access_key = run_iam(&["create-access-key", "--query", "AccessKey.AccessKeyId"]);
     run_iam(&["delete-access-key", "--access-key-id", "FIRSTKEYOFUSERANN"]);
     assert!(
         run_admin_expecting_success(
             &cluster,
-            &["quota", "set", "--user", &second_key, "--buckets", "1"]
+            &[
+                "quota",
+                "set",
+                "--user",
+                &second_access_key,
+                "--buckets",
+                "1"
+            ]
         )
         .contains("user FIRSTKEYOFUSERANN")
     );
     run_admin_expecting_success(
         &cluster,
-        &["bucket", "create", "one", "--owner", &second_key],
+        &["bucket", "create", "one", "--owner", &second_access_key],
     );
     assert!(
         !run_admin(&cluster, &["bucket", "create", "two", "--owner", "ann"]).0,
         "the user's bucket quota should apply"
     );
-    for command in ["enable", "rotate-secret"] {
+    for subcommand in ["enable", "rotate-secret"] {
         assert!(
-            !run_admin(&cluster, &["user", command, "FIRSTKEYOFUSERANN"]).0,
+            !run_admin(&cluster, &["user", subcommand, "FIRSTKEYOFUSERANN"]).0,
             "the command must not revive a deleted access key"
         );
     }

@@ -5,7 +5,7 @@
 //! holds those of release be64bb09. These files are frozen: never edit them to make a test pass.
 //! Equivalent frozen programs for the SDKs are in `client/tests/released`.
 
-use crate::common::{TestCluster, TestDirectory, python_tool, tenfour_binary};
+use crate::common::{TestCluster, TestDirectory, find_python_tool, tenfour_binary};
 use std::path::Path;
 use std::process::Command;
 
@@ -13,18 +13,18 @@ fn run_released_script(mut command: Command) {
     // The script starts its own cluster. Create a `TestDirectory` only to hold the cluster lock
     // meanwhile.
     let _cluster_lock = TestDirectory::new();
-    assert_succeeds(command.env("TENFOUR", tenfour_binary()));
+    run_expecting_success(command.env("TENFOUR", tenfour_binary()));
 }
 
 /// Runs the command, asserts that it succeeds, and returns its output.
-fn assert_succeeds(command: &mut Command) -> String {
+fn run_expecting_success(command: &mut Command) -> String {
     let output = command.output().expect("failed to run the program");
     let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
     assert!(output.status.success(), "{command:?}: {text}");
     text
 }
 
-fn released_path(name: &str) -> String {
+fn released_file_path(name: &str) -> String {
     Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("tests/released")
         .join(name)
@@ -34,25 +34,25 @@ fn released_path(name: &str) -> String {
 
 #[test]
 fn data_from_first_release_is_readable() {
-    let Some(python) = python_tool("python") else {
+    let Some(python) = find_python_tool("python") else {
         return;
     };
     let mut command = Command::new(python);
-    command.args([&released_path("store.py"), tenfour_binary()]);
+    command.args([&released_file_path("store.py"), tenfour_binary()]);
     run_released_script(command);
 }
 
 #[test]
 fn config_files_from_first_release_are_accepted() {
     let mut command = Command::new("bash");
-    command.arg(released_path("config.sh"));
+    command.arg(released_file_path("config.sh"));
     run_released_script(command);
 }
 
 #[test]
 fn scripts_for_first_release_keep_working() {
     let mut command = Command::new("bash");
-    command.args([&released_path("cli.sh"), "--short"]);
+    command.args([&released_file_path("cli.sh"), "--short"]);
     run_released_script(command);
 }
 
@@ -60,23 +60,23 @@ fn scripts_for_first_release_keep_working() {
 /// that a directory made by `tenfour up` still works after a move.
 #[test]
 fn data_from_release_be64bb09_is_readable() {
-    let Some(python) = python_tool("python") else {
+    let Some(python) = find_python_tool("python") else {
         return;
     };
     let temp_dir = TestDirectory::new();
     let data_dir = temp_dir.path().join("data");
     std::fs::create_dir(&data_dir).expect("failed to create the data directory");
-    assert_succeeds(
+    run_expecting_success(
         Command::new("tar")
             .arg("-xf")
-            .arg(released_path("be64bb09/store.tar.xz"))
+            .arg(released_file_path("be64bb09/store.tar.xz"))
             .arg("-C")
             .arg(&data_dir),
     );
     let cluster = TestCluster::start(&temp_dir, 1, &["--sse-c-without-tls"]);
-    assert_succeeds(
+    run_expecting_success(
         Command::new(python)
-            .args([&released_path("be64bb09/data.py"), "check"])
+            .args([&released_file_path("be64bb09/data.py"), "check"])
             .arg(&data_dir)
             .env("TENFOUR", tenfour_binary())
             .env("AWS_EC2_METADATA_DISABLED", "true")
@@ -95,8 +95,8 @@ fn assert_options_unchanged(
 ) {
     let current_value = current_value.unwrap_or_else(|| panic!("{option_path} is missing"));
     match (released_value, current_value) {
-        (toml::Value::Table(options), _) => {
-            for (name, value) in options {
+        (toml::Value::Table(released_options), _) => {
+            for (name, value) in released_options {
                 assert_options_unchanged(
                     &format!("{option_path}.{name}"),
                     value,
@@ -104,10 +104,10 @@ fn assert_options_unchanged(
                 );
             }
         }
-        (toml::Value::Array(items), toml::Value::Array(current_items))
-            if items.len() == current_items.len() =>
+        (toml::Value::Array(released_items), toml::Value::Array(current_items))
+            if released_items.len() == current_items.len() =>
         {
-            for (index, item) in items.iter().enumerate() {
+            for (index, item) in released_items.iter().enumerate() {
                 assert_options_unchanged(
                     &format!("{option_path}[{index}]"),
                     item,
@@ -124,7 +124,7 @@ fn assert_options_unchanged(
 /// disks.
 #[test]
 fn cluster_files_from_release_be64bb09_configure_the_same_processes() {
-    let resolved_text = std::fs::read_to_string(released_path("be64bb09/resolved.toml"))
+    let resolved_text = std::fs::read_to_string(released_file_path("be64bb09/resolved.toml"))
         .expect("failed to read the expected options");
     let resolved_options: toml::Table = resolved_text.parse().expect("TOML");
     let processes = resolved_options["process"]
@@ -132,17 +132,30 @@ fn cluster_files_from_release_be64bb09_configure_the_same_processes() {
         .expect("a list of processes");
     assert!(!processes.is_empty());
     for process in processes {
-        let [file, host, role] =
+        let [config_name, host, role] =
             ["file", "host", "role"].map(|key| process[key].as_str().expect("a string"));
-        let file = released_path(&format!("be64bb09/{file}"));
-        assert_succeeds(Command::new(tenfour_binary()).args(["config", "check", &file]));
-        let actual = assert_succeeds(
-            Command::new(tenfour_binary())
-                .args(["config", "show", role, "--config", &file, "--host", host]),
+        let config_name = released_file_path(&format!("be64bb09/{config_name}"));
+        run_expecting_success(Command::new(tenfour_binary()).args([
+            "config",
+            "check",
+            &config_name,
+        ]));
+        let actual_text = run_expecting_success(Command::new(tenfour_binary()).args([
+            "config",
+            "show",
+            role,
+            "--config",
+            &config_name,
+            "--host",
+            host,
+        ]));
+        let expected_text = process["options"].as_str().expect("a string");
+        let [expected_text, actual_text] = [expected_text, &actual_text]
+            .map(|text| toml::Value::Table(text.parse().expect("TOML")));
+        assert_options_unchanged(
+            &format!("{config_name}: {host}: {role}"),
+            &expected_text,
+            Some(&actual_text),
         );
-        let expected = process["options"].as_str().expect("a string");
-        let [expected, actual] =
-            [expected, &actual].map(|text| toml::Value::Table(text.parse().expect("TOML")));
-        assert_options_unchanged(&format!("{file}: {host}: {role}"), &expected, Some(&actual));
     }
 }

@@ -1,11 +1,11 @@
 //! Runs the scenarios in `remote.py`, which simulates hosts with Linux namespaces. This requires
 //! root.
 
-use crate::common::{TestDirectory, python_tool, tenfour_binary};
+use crate::common::{TestDirectory, find_python_tool, tenfour_binary};
 use std::process::Command;
 
 fn run_scenario(name: &str) {
-    let Some(python) = python_tool("python") else {
+    let Some(python) = find_python_tool("python") else {
         return;
     };
     let temp_dir = TestDirectory::new();

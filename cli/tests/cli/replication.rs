@@ -1,11 +1,11 @@
 //! Runs `replication.py`, which starts its own clusters.
 
-use crate::common::{TestDirectory, python_tool, tenfour_binary};
+use crate::common::{TestDirectory, find_python_tool, tenfour_binary};
 use crate::minio::Minio;
 use std::process::Command;
 
 fn run_scenario(arguments: &[&str]) {
-    let Some(python) = python_tool("python") else {
+    let Some(python) = find_python_tool("python") else {
         return;
     };
     let temp_dir = TestDirectory::new();

@@ -24,12 +24,12 @@ fn object_body(seed: usize) -> Bytes {
         .collect()
 }
 
-fn run_admin(dir: &Path, arguments: &[&str]) -> Output {
+fn run_admin(data_dir: &Path, arguments: &[&str]) -> Output {
     Command::new(tenfour_binary())
         .arg("admin")
         .args(arguments)
         .arg("--data")
-        .arg(dir)
+        .arg(data_dir)
         .output()
         .expect("failed to run the command")
 }
@@ -74,7 +74,7 @@ async fn create_versions_and_delete_marker(client: &S3) -> Vec<String> {
 fn metadata_is_restored_from_disks_after_total_loss() {
     let test_dir = TestDirectory::new();
     let cluster = TestCluster::start(&test_dir, 1, &[]);
-    let dir = cluster.dir.clone();
+    let data_dir = cluster.data_dir.clone();
     block_on(async {
         let client = cluster.client(0, "kept");
         client.create_bucket().await.expect("a bucket");
@@ -88,7 +88,7 @@ fn metadata_is_restored_from_disks_after_total_loss() {
     let version_ids = block_on(create_versions_and_delete_marker(
         &cluster.client(0, "history"),
     ));
-    let create_key_output = run_admin(&dir, &["kms", "create", "orders"]);
+    let create_key_output = run_admin(&data_dir, &["kms", "create", "orders"]);
     assert!(
         create_key_output.status.success(),
         "{}",
@@ -105,7 +105,7 @@ fn metadata_is_restored_from_disks_after_total_loss() {
             .await
     };
     block_on(put_future).expect("failed to store the encrypted object");
-    let backup_output = run_admin(&dir, &["backup-metadata"]);
+    let backup_output = run_admin(&data_dir, &["backup-metadata"]);
     assert!(
         backup_output.status.success(),
         "{}",
@@ -121,7 +121,7 @@ fn metadata_is_restored_from_disks_after_total_loss() {
     // Add a node after the backup was taken. Then wait for three marker files. `target/metadata`
     // shows that the new node has contacted the metadata service. The two `.founded` files show
     // that the service has been bootstrapped.
-    let add_node_output = run_admin(&dir, &["node", "add", "--count", "1", "--hold"]);
+    let add_node_output = run_admin(&data_dir, &["node", "add", "--count", "1", "--hold"]);
     assert!(
         add_node_output.status.success(),
         "{}",
@@ -133,16 +133,16 @@ fn metadata_is_restored_from_disks_after_total_loss() {
         "meta-1/config.toml.founded",
         "meta-1/data.founded",
     ];
-    while !marker_files.iter().all(|file| dir.join(file).exists()) {
+    while !marker_files.iter().all(|file| data_dir.join(file).exists()) {
         assert!(
             started_at.elapsed() < Duration::from_secs(60),
             "{}",
-            cluster.log("node-15")
+            cluster.read_log("node-15")
         );
         sleep(Duration::from_millis(100));
     }
 
-    let restore_while_running_output = run_admin(&dir, &["restore-metadata"]);
+    let restore_while_running_output = run_admin(&data_dir, &["restore-metadata"]);
     assert!(
         !restore_while_running_output.status.success()
             && output_text(&restore_while_running_output).contains("running"),
@@ -151,10 +151,10 @@ fn metadata_is_restored_from_disks_after_total_loss() {
     );
     // Destroy all metadata replicas at once. `tenfour up` is still running, and restarts them with
     // empty directories.
-    let replica_pids = cluster.pids("meta");
+    let replica_pids = cluster.pids_by_role("meta");
     send_signal(&replica_pids, "-STOP");
-    for replica in 1..=3 {
-        fs::remove_dir_all(dir.join(format!("meta-{replica}/data")))
+    for replica_number in 1..=3 {
+        fs::remove_dir_all(data_dir.join(format!("meta-{replica_number}/data")))
             .expect("failed to remove the replica's data");
     }
     send_signal(&replica_pids, "-KILL");
@@ -181,51 +181,57 @@ fn metadata_is_restored_from_disks_after_total_loss() {
         start_error.contains("restore-metadata --replace"),
         "{start_error}"
     );
-    let first_replica_config = fs::read_to_string(dir.join("meta-1/config.toml"))
+    let first_replica_config = fs::read_to_string(data_dir.join("meta-1/config.toml"))
         .expect("failed to read the replica's configuration");
     assert!(
         first_replica_config.contains("bootstrap = false"),
         "{first_replica_config}"
     );
-    let restore_while_running_output = run_admin(&dir, &["restore-metadata"]);
+    let restore_without_replace_output = run_admin(&data_dir, &["restore-metadata"]);
     assert!(
-        !restore_while_running_output.status.success()
-            && output_text(&restore_while_running_output).contains("--replace"),
+        !restore_without_replace_output.status.success()
+            && output_text(&restore_without_replace_output).contains("--replace"),
         "{}",
-        output_text(&restore_while_running_output)
+        output_text(&restore_without_replace_output)
     );
 
-    for replica in 2..=3 {
-        fs::remove_dir_all(dir.join(format!("meta-{replica}")))
+    for replica_number in 2..=3 {
+        fs::remove_dir_all(data_dir.join(format!("meta-{replica_number}")))
             .expect("failed to remove the replica's directory");
     }
     // A restore run as root must be rejected if another user owns the cluster, because that user
     // could not access the restored files.
     if geteuid().is_root() {
-        let cluster_file = dir.join("cluster.toml");
+        let cluster_file = data_dir.join("cluster.toml");
         chown(&cluster_file, Some(65_534), None).expect("failed to change the owner");
-        let restore_while_running_output = run_admin(&dir, &["restore-metadata", "--replace"]);
+        let restore_without_replace_output =
+            run_admin(&data_dir, &["restore-metadata", "--replace"]);
         assert!(
-            !restore_while_running_output.status.success()
-                && output_text(&restore_while_running_output).contains("owned by user 65534"),
+            !restore_without_replace_output.status.success()
+                && output_text(&restore_without_replace_output).contains("owned by user 65534"),
             "{}",
-            output_text(&restore_while_running_output)
+            output_text(&restore_without_replace_output)
         );
         chown(&cluster_file, Some(0), None).expect("failed to restore the owner");
     }
     // Make two disks unavailable. The backup is erasure-coded, so any ten of the fourteen disks
     // suffice to read it.
-    for node in ["node-03", "node-14"] {
-        fs::rename(dir.join(node).join("target"), dir.join(node).join("away"))
-            .expect("failed to move the disk directory away");
+    for node_name in ["node-03", "node-14"] {
+        fs::rename(
+            data_dir.join(node_name).join("target"),
+            data_dir.join(node_name).join("away"),
+        )
+        .expect("failed to move the disk directory away");
     }
     // Make the master key unavailable too. The restore must succeed and warn that the key is
     // missing.
-    let (master_key_path, master_key_copy_path) =
-        (dir.join("master.key"), dir.join("copy-of-master.key"));
-    fs::rename(&master_key_path, &master_key_copy_path)
+    let (master_key_path, moved_master_key_path) = (
+        data_dir.join("master.key"),
+        data_dir.join("copy-of-master.key"),
+    );
+    fs::rename(&master_key_path, &moved_master_key_path)
         .expect("failed to move the master key away");
-    let restore_output = run_admin(&dir, &["restore-metadata", "--replace"]);
+    let restore_output = run_admin(&data_dir, &["restore-metadata", "--replace"]);
     assert!(
         restore_output.status.success(),
         "{}",
@@ -237,7 +243,7 @@ fn metadata_is_restored_from_disks_after_total_loss() {
             && restore_text.contains("MISSING"),
         "{restore_text}"
     );
-    fs::rename(&master_key_copy_path, &master_key_path)
+    fs::rename(&moved_master_key_path, &master_key_path)
         .expect("failed to move the master key back");
     assert!(
         output_text(&restore_output).contains("1 stripes (")
@@ -245,7 +251,7 @@ fn metadata_is_restored_from_disks_after_total_loss() {
         "{}",
         output_text(&restore_output)
     );
-    let restore_report = fs::read_to_string(dir.join("restored-metadata.txt"))
+    let restore_report = fs::read_to_string(data_dir.join("restored-metadata.txt"))
         .expect("failed to read the list of mismatched stripes");
     assert_eq!(
         restore_report
@@ -255,11 +261,15 @@ fn metadata_is_restored_from_disks_after_total_loss() {
         1,
         "{restore_report}"
     );
-    for node in ["node-03", "node-14"] {
-        fs::rename(dir.join(node).join("away"), dir.join(node).join("target"))
-            .expect("failed to move the disk directory back");
+    for node_name in ["node-03", "node-14"] {
+        fs::rename(
+            data_dir.join(node_name).join("away"),
+            data_dir.join(node_name).join("target"),
+        )
+        .expect("failed to move the disk directory back");
     }
-    let replica_dirs = [1, 2, 3].map(|replica| dir.join(format!("meta-{replica}")));
+    let replica_dirs =
+        [1, 2, 3].map(|replica_number| data_dir.join(format!("meta-{replica_number}")));
     for replica_dir in &replica_dirs {
         let copy_status = Command::new("cp")
             .arg("-a")
@@ -297,7 +307,7 @@ fn metadata_is_restored_from_disks_after_total_loss() {
             versioned_client.get_bytes("k", None).await.is_err(),
             "a delete marker should hide the object"
         );
-        for (number, version_id) in version_ids.iter().enumerate().take(2) {
+        for (version_index, version_id) in version_ids.iter().enumerate().take(2) {
             let read_result = versioned_client
                 .ask(
                     "GET",
@@ -309,8 +319,8 @@ fn metadata_is_restored_from_disks_after_total_loss() {
                 .await;
             assert_eq!(
                 read_result.expect("the object should exist").body,
-                object_body(number),
-                "version {number}"
+                object_body(version_index),
+                "version {version_index}"
             );
         }
         let delete_marker_query = [("versionId", version_ids[2].as_str())];
@@ -337,7 +347,7 @@ fn metadata_is_restored_from_disks_after_total_loss() {
             object_body(5)
         );
     });
-    let kms_status_output = run_admin(&dir, &["kms", "status"]);
+    let kms_status_output = run_admin(&data_dir, &["kms", "status"]);
     assert!(
         kms_status_output.status.success()
             && output_text(&kms_status_output).contains("key orders: can be unsealed"),
@@ -346,7 +356,7 @@ fn metadata_is_restored_from_disks_after_total_loss() {
     );
     let status_output = Command::new(tenfour_binary())
         .args(["status", "--json", "--data"])
-        .arg(&dir)
+        .arg(&data_dir)
         .output()
         .expect("failed to run the command");
     let status: serde_json::Value = serde_json::from_slice(&status_output.stdout).expect("JSON");
@@ -355,7 +365,7 @@ fn metadata_is_restored_from_disks_after_total_loss() {
         Some(15),
         "{status:#}"
     );
-    let second_backup_output = run_admin(&dir, &["backup-metadata"]);
+    let second_backup_output = run_admin(&data_dir, &["backup-metadata"]);
     assert!(
         second_backup_output.status.success(),
         "{}",
@@ -372,7 +382,7 @@ fn metadata_is_restored_from_disks_after_total_loss() {
         )
         .expect("failed to rename the saved copy");
     }
-    let restore_output = run_admin(&dir, &["restore-metadata"]);
+    let restore_output = run_admin(&data_dir, &["restore-metadata"]);
     assert!(
         restore_output.status.success(),
         "{}",
@@ -389,52 +399,52 @@ fn metadata_is_restored_from_disks_after_total_loss() {
 fn bootstrap_requires_empty_nodes() {
     let test_dir = TestDirectory::new();
     let cluster = TestCluster::start(&test_dir, 1, &[]);
-    let dir = cluster.dir.clone();
-    let wait_until = |description: &str, condition: &dyn Fn() -> bool| {
+    let data_dir = cluster.data_dir.clone();
+    let wait_until = |awaited_state: &str, condition: &dyn Fn() -> bool| {
         let started_at = Instant::now();
         while !condition() {
             assert!(
                 started_at.elapsed() < Duration::from_secs(60),
-                "timed out waiting until {description}; log of node-01: {}",
-                cluster.log("node-01")
+                "timed out waiting until {awaited_state}; log of node-01: {}",
+                cluster.read_log("node-01")
             );
             sleep(Duration::from_millis(100));
         }
     };
     let marker_paths =
-        ["config.toml.founded", "data.founded"].map(|name| dir.join("meta-1").join(name));
+        ["config.toml.founded", "data.founded"].map(|name| data_dir.join("meta-1").join(name));
     let replica_has_bootstrap_markers = || marker_paths.iter().all(|marker| marker.exists());
-    let node_has_metadata_marker = || dir.join("node-01/target/metadata").exists();
+    let node_has_metadata_marker = || data_dir.join("node-01/target/metadata").exists();
     wait_until(
         "the replica and a node have written their bootstrap markers",
         &|| replica_has_bootstrap_markers() && node_has_metadata_marker(),
     );
     let remove_metadata = || {
-        for replica in 1..=3 {
-            fs::remove_dir_all(dir.join(format!("meta-{replica}/data")))
+        for replica_number in 1..=3 {
+            fs::remove_dir_all(data_dir.join(format!("meta-{replica_number}/data")))
                 .expect("failed to remove the replica's data");
         }
     };
 
     // Force a new bootstrap while the nodes are running.
-    let replica_pids = cluster.pids("meta");
+    let replica_pids = cluster.pids_by_role("meta");
     send_signal(&replica_pids, "-STOP");
     remove_metadata();
     marker_paths
         .iter()
         .for_each(|marker| fs::remove_file(marker).expect("failed to remove the marker file"));
-    let config_path = dir.join("meta-1/config.toml");
-    let text =
+    let config_path = data_dir.join("meta-1/config.toml");
+    let config_text =
         fs::read_to_string(&config_path).expect("failed to read the replica's configuration");
     fs::write(
         &config_path,
-        text.replace("bootstrap = false", "bootstrap = true"),
+        config_text.replace("bootstrap = false", "bootstrap = true"),
     )
     .expect("failed to write the replica's configuration");
     send_signal(&replica_pids, "-KILL");
     wait_until("the node detects the new metadata", &|| {
         cluster
-            .log("node-01")
+            .read_log("node-01")
             .contains("the metadata was reinitialised")
     });
     wait_until(
@@ -445,8 +455,8 @@ fn bootstrap_requires_empty_nodes() {
 
     // Delete the metadata and all node directories. With empty nodes, a new bootstrap must succeed.
     remove_metadata();
-    for node in 1..=14 {
-        fs::remove_dir_all(dir.join(format!("node-{node:02}")))
+    for node_number in 1..=14 {
+        fs::remove_dir_all(data_dir.join(format!("node-{node_number:02}")))
             .expect("failed to remove the node's directory");
     }
     let cluster = TestCluster::start(&test_dir, 1, &[]);
@@ -470,16 +480,16 @@ impl ThreeHostCluster {
     fn new() -> Self {
         let test_dir = TestDirectory::new();
         let dir = test_dir.path().display();
-        let host_section = |number: u32| {
+        let host_section = |host_id: u32| {
             format!(
-                "[[host]]\nname = \"host-{number}\"\nid = {number}\naddress = \
-                 \"127.79.0.{number}\"\ngateway = {}\nmeta = {{ folder = \"{dir}/meta-{number}\" \
-                 }}\nnode = {{ disks = [\"{dir}/{number}/disk-{{1...2}}\"], listen = \
-                 [\"127.79.0.{number}:9201\"] }}\n",
-                number == 3
+                "[[host]]\nname = \"host-{host_id}\"\nid = {host_id}\naddress = \
+                 \"127.79.0.{host_id}\"\ngateway = {}\nmeta = {{ folder = \"{dir}/meta-{host_id}\" \
+                 }}\nnode = {{ disks = [\"{dir}/{host_id}/disk-{{1...2}}\"], listen = \
+                 [\"127.79.0.{host_id}:9201\"] }}\n",
+                host_id == 3
             )
         };
-        let text = format!(
+        let config_text = format!(
             "[cluster]\nid = \"{}\"\nkey_file = \"{dir}/cluster.key\"\n[meta]\nfolder = \
              \"{dir}/meta\"\ncredentials_file = \"{dir}/credentials\"\n[node]\ncapacity = \
              \"256MiB\"\nsegment = \"8MiB\"\n[gateway]\ndrain = \"0\"\nmetadata_backup_every = \
@@ -489,17 +499,17 @@ impl ThreeHostCluster {
             host_section(2),
             host_section(3)
         );
-        fs::write(test_dir.path().join("cluster.toml"), text)
+        fs::write(test_dir.path().join("cluster.toml"), config_text)
             .expect("failed to write cluster.toml");
         fs::write(test_dir.path().join("cluster.key"), "5e".repeat(32))
             .expect("failed to write the cluster key");
-        let credentials = "access_key = \"root\"\nsecret_key = \"a-secret-of-root\"\n";
-        fs::write(test_dir.path().join("credentials"), credentials)
+        let credentials_text = "access_key = \"root\"\nsecret_key = \"a-secret-of-root\"\n";
+        fs::write(test_dir.path().join("credentials"), credentials_text)
             .expect("failed to write the credentials");
         Self { test_dir }
     }
 
-    fn command(&self, arguments: &[&str]) -> Command {
+    fn tenfour_command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new(tenfour_binary());
         command
             .args(arguments)
@@ -509,59 +519,62 @@ impl ThreeHostCluster {
         command
     }
 
-    fn log(&self, role: &str, host: u32) -> String {
-        fs::read_to_string(self.test_dir.path().join(format!("{role}-{host}.log")))
+    fn read_log(&self, role: &str, host_id: u32) -> String {
+        fs::read_to_string(self.test_dir.path().join(format!("{role}-{host_id}.log")))
             .unwrap_or_default()
     }
 
     /// Starts a process without waiting for it to be ready.
-    fn start(&self, role: &str, host: u32, timeout_scale: &str) -> ChildGuard {
-        self.spawn(self.command(&[role]), role, host, timeout_scale)
+    fn start_process(&self, role: &str, host_id: u32, timeout_scale: &str) -> ChildGuard {
+        self.spawn_with_log_file(self.tenfour_command(&[role]), role, host_id, timeout_scale)
     }
 
-    fn spawn(
+    fn spawn_with_log_file(
         &self,
         mut command: Command,
         role: &str,
-        host: u32,
+        host_id: u32,
         timeout_scale: &str,
     ) -> ChildGuard {
-        let log = fs::File::create(self.test_dir.path().join(format!("{role}-{host}.log")))
+        let log_file = fs::File::create(self.test_dir.path().join(format!("{role}-{host_id}.log")))
             .expect("failed to create the log file");
         command
-            .env("TENFOUR_HOST", format!("host-{host}"))
+            .env("TENFOUR_HOST", format!("host-{host_id}"))
             .env("TENFOUR__CLUSTER__TIMEOUT_SCALE", timeout_scale);
         command
             .stdout(
-                log.try_clone()
+                log_file
+                    .try_clone()
                     .expect("failed to clone the log file handle"),
             )
-            .stderr(log);
+            .stderr(log_file);
         ChildGuard(command.spawn().expect("failed to start the process"))
     }
 
-    fn wait_for(&self, role: &str, host: u32, expected_text: &str) {
+    fn wait_for_log_text(&self, role: &str, host_id: u32, expected_text: &str) {
         let started_at = Instant::now();
-        while !self.log(role, host).contains(expected_text) {
+        while !self.read_log(role, host_id).contains(expected_text) {
             assert!(
                 started_at.elapsed() < Duration::from_secs(120),
                 "{}",
-                self.log(role, host)
+                self.read_log(role, host_id)
             );
             sleep(Duration::from_millis(100));
         }
     }
 
-    fn start_all(&self, role: &str) -> Vec<ChildGuard> {
-        let processes = (1..=3).map(|host| self.start(role, host, "1.0")).collect();
-        (1..=3).for_each(|host| self.wait_for(role, host, "tenfour: ready"));
+    fn start_on_all_hosts(&self, role: &str) -> Vec<ChildGuard> {
+        let processes = (1..=3)
+            .map(|host| self.start_process(role, host, "1.0"))
+            .collect();
+        (1..=3).for_each(|host| self.wait_for_log_text(role, host, "tenfour: ready"));
         processes
     }
 
     /// Runs an admin command. Returns whether it succeeded, and its output.
-    fn admin(&self, arguments: &[&str]) -> (bool, String) {
+    fn try_run_admin(&self, arguments: &[&str]) -> (bool, String) {
         let output = self
-            .command(&[&["admin"], arguments].concat())
+            .tenfour_command(&[&["admin"], arguments].concat())
             .output()
             .expect("failed to run the command");
         (output.status.success(), output_text(&output))
@@ -571,12 +584,12 @@ impl ThreeHostCluster {
 #[test]
 fn hosts_restore_from_last_replica_or_from_node_backup() {
     let hosts = ThreeHostCluster::new();
-    let mut replicas = hosts.start_all("meta");
-    let mut nodes = hosts.start_all("node");
-    let (are_groups_created, text) = hosts.admin(&["lay-groups"]);
+    let mut replicas = hosts.start_on_all_hosts("meta");
+    let mut nodes = hosts.start_on_all_hosts("node");
+    let (are_groups_created, text) = hosts.try_run_admin(&["lay-groups"]);
     assert!(are_groups_created, "{text}");
-    let _gateway = hosts.start("gateway", 3, "1.0");
-    hosts.wait_for("gateway", 3, "tenfour: ready");
+    let _gateway = hosts.start_process("gateway", 3, "1.0");
+    hosts.wait_for_log_text("gateway", 3, "tenfour: ready");
     let client = S3::new(
         "http://127.79.0.3:9000",
         "us-east-1",
@@ -599,37 +612,37 @@ fn hosts_restore_from_last_replica_or_from_node_backup() {
         retry_until_success(async || client.create_bucket().await).await;
         put_object("old", 3).await;
     });
-    let (is_backed_up, text) = hosts.admin(&["backup-metadata"]);
+    let (is_backed_up, text) = hosts.try_run_admin(&["backup-metadata"]);
     assert!(is_backed_up, "{text}");
     // Lose two of the three replicas, and store an object between the two losses. The surviving
     // replica must have that object.
     drop(replicas.remove(0));
     block_on(put_object("newer", 4));
-    let survivor_dir = hosts.test_dir.path().join("meta-3").display().to_string();
+    let surviving_replica_dir = hosts.test_dir.path().join("meta-3").display().to_string();
     let restore_args = [
         "restore-metadata",
         "--host",
         "host-3",
         "--from-replica",
-        survivor_dir.as_str(),
+        surviving_replica_dir.as_str(),
     ];
-    let (succeeded, text) = hosts.admin(&restore_args);
+    let (succeeded, text) = hosts.try_run_admin(&restore_args);
     assert!(
         !succeeded && text.contains("is running; stop it first"),
         "{text}"
     );
     drop(replicas.pop());
-    let (succeeded, text) = hosts.admin(&restore_args);
+    let (succeeded, text) = hosts.try_run_admin(&restore_args);
     assert!(!succeeded && text.contains("a majority"), "{text}");
     replicas.clear();
-    let (succeeded, text) = hosts.admin(&restore_args);
+    let (succeeded, text) = hosts.try_run_admin(&restore_args);
     assert!(!succeeded && text.contains("add --yes"), "{text}");
-    let (succeeded, text) = hosts.admin(&[&restore_args[..], &["--yes"]].concat());
+    let (succeeded, text) = hosts.try_run_admin(&[&restore_args[..], &["--yes"]].concat());
     assert!(
         succeeded && text.contains("0 of them cannot be read"),
         "{text}"
     );
-    replicas.push(hosts.start("meta", 3, "1.0"));
+    replicas.push(hosts.start_process("meta", 3, "1.0"));
     block_on(async {
         assert_readable("newer", 4).await;
         put_object("newest", 5).await;
@@ -645,20 +658,21 @@ fn hosts_restore_from_last_replica_or_from_node_backup() {
             .expect("failed to remove the replica's directory");
     }
     nodes.truncate(1);
-    nodes.extend([2, 3].map(|host| hosts.start("node", host, "0.3")));
-    (2..=3).for_each(|host| hosts.wait_for("node", host, "only the metadata backups"));
-    let (succeeded, text) = hosts.admin(&["restore-metadata", "--host", "host-1", "--list"]);
+    nodes.extend([2, 3].map(|host| hosts.start_process("node", host, "0.3")));
+    (2..=3).for_each(|host| hosts.wait_for_log_text("node", host, "only the metadata backups"));
+    let (succeeded, text) =
+        hosts.try_run_admin(&["restore-metadata", "--host", "host-1", "--list"]);
     assert!(
         succeeded && text.contains("whole") && !text.contains("skipped:"),
         "{text}"
     );
-    let (succeeded, text) = hosts.admin(&["restore-metadata", "--host", "host-1"]);
+    let (succeeded, text) = hosts.try_run_admin(&["restore-metadata", "--host", "host-1"]);
     assert!(
         succeeded && text.contains("restored the metadata from backup 1,"),
         "{text}"
     );
-    replicas.push(hosts.start("meta", 1, "1.0"));
-    (2..=3).for_each(|host| hosts.wait_for("node", host, "tenfour: ready"));
+    replicas.push(hosts.start_process("meta", 1, "1.0"));
+    (2..=3).for_each(|host| hosts.wait_for_log_text("node", host, "tenfour: ready"));
     block_on(async {
         assert_readable("old", 3).await;
         assert!(

@@ -20,13 +20,13 @@ fn run_tenfour(cluster: &TestCluster, arguments: &[&str]) -> (bool, String) {
     let output = Command::new(tenfour_binary())
         .args(arguments)
         .arg("--data")
-        .arg(&cluster.dir)
+        .arg(&cluster.data_dir)
         .output();
     let output = output.expect("failed to run the command");
-    let text = [output.stdout, output.stderr].concat();
+    let output_bytes = [output.stdout, output.stderr].concat();
     (
         output.status.success(),
-        String::from_utf8_lossy(&text).into_owned(),
+        String::from_utf8_lossy(&output_bytes).into_owned(),
     )
 }
 
@@ -41,10 +41,13 @@ fn fetch_status_json(cluster: &TestCluster) -> serde_json::Value {
     }
 }
 
-fn object_pattern(number: u64) -> Pattern {
+fn object_pattern(object_number: u64) -> Pattern {
     // Include small objects, which are packed into shared stripes. After a split, such a stripe can
     // hold objects of both the parent and the child metadata group.
-    Pattern::new(number, [300, 20_000, 700_000][number as usize % 3] + number)
+    Pattern::new(
+        object_number,
+        [300, 20_000, 700_000][object_number as usize % 3] + object_number,
+    )
 }
 
 /// Sets the client load's stop flag on drop, so that a failing test does not hang while joining the
@@ -59,14 +62,16 @@ impl Drop for StopOnDrop {
 
 /// Writes and reads objects until `stop_flag` is set. Returns the number of objects written.
 async fn run_load(clients: Vec<S3>, stop_flag: Arc<AtomicBool>) -> u64 {
-    let mut number = 0;
+    let mut object_number = 0;
     while !stop_flag.load(Ordering::Relaxed) {
-        let (key, started_at) = (format!("object-{number:05}"), Instant::now());
+        let (key, started_at) = (format!("object-{object_number:05}"), Instant::now());
         for attempt in 0.. {
             let client = &clients[attempt % clients.len()];
             let put_and_verify = async {
-                client.put(&key, object_pattern(number)).await?;
-                client.get_compare(&key, &object_pattern(number)).await
+                client.put(&key, object_pattern(object_number)).await?;
+                client
+                    .get_compare(&key, &object_pattern(object_number))
+                    .await
             };
             let Err(error) = put_and_verify.await else {
                 break;
@@ -77,9 +82,9 @@ async fn run_load(clients: Vec<S3>, stop_flag: Arc<AtomicBool>) -> u64 {
             );
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
-        number += 1;
+        object_number += 1;
     }
-    number
+    object_number
 }
 
 /// Kills the metadata group's leader, and returns whether a leader was running. `tenfour up`
@@ -133,7 +138,7 @@ fn assert_objects_intact(client: &S3, object_count: u64) {
 /// metadata groups that are moved to it.
 fn start_learner_replica(test_dir: &TestDirectory, cluster: &TestCluster) -> ChildGuard {
     let listen_address = SocketAddr::from(([127, 0, 0, 1], first_free_port(1)));
-    let mut replica_config: MetaFile = config::read(&cluster.dir.join("meta-2/config.toml"))
+    let mut replica_config: MetaFile = config::read(&cluster.data_dir.join("meta-2/config.toml"))
         .expect("failed to read the replica's configuration file");
     (replica_config.id, replica_config.listen, replica_config.dir) =
         (9, listen_address.into(), test_dir.path().join("meta-9"));
@@ -142,21 +147,22 @@ fn start_learner_replica(test_dir: &TestDirectory, cluster: &TestCluster) -> Chi
         .insert("9".to_owned(), listen_address.into());
     // The directory is empty because the replica is new, not because its data was lost.
     replica_config.replace_lost = false;
-    let config_file = test_dir.path().join("meta-9.toml");
-    config::write_private(&config_file, &replica_config)
+    let config_path = test_dir.path().join("meta-9.toml");
+    config::write_private(&config_path, &replica_config)
         .expect("failed to write the new replica's configuration file");
-    let log = File::create(test_dir.path().join("meta-9.log"))
+    let log_file = File::create(test_dir.path().join("meta-9.log"))
         .expect("failed to create the replica's log");
     let mut command = Command::new(tenfour_binary());
     command
         .arg("meta")
         .arg("--config")
-        .arg(&config_file)
+        .arg(&config_path)
         .stdout(
-            log.try_clone()
+            log_file
+                .try_clone()
                 .expect("failed to clone the log file handle"),
         )
-        .stderr(log);
+        .stderr(log_file);
     let replica = ChildGuard(command.spawn().expect("failed to start the replica"));
     let started_at = Instant::now();
     while let (false, error_text) = run_tenfour(
@@ -199,15 +205,16 @@ fn fill_replication_queue(cluster: &TestCluster) -> Vec<(String, String)> {
     let (is_added, output) = run_tenfour(cluster, &arguments);
     assert!(is_added, "{output}");
     block_on(async {
-        let (source, copy) = (cluster.client(0, "source"), cluster.client(0, "copy"));
-        for client in [&source, &copy] {
+        let (source_client, destination_client) =
+            (cluster.client(0, "source"), cluster.client(0, "copy"));
+        for client in [&source_client, &destination_client] {
             client.create_bucket().await.expect("a bucket");
             set_versioning(client, "Enabled").await;
         }
         let document = "<ReplicationConfiguration><Role>self</Role><Rule><Status>Enabled</Status>\
             <Prefix></Prefix><Destination><Bucket>arn:aws:s3:::copy</Bucket></Destination></Rule>\
             </ReplicationConfiguration>";
-        let request = source.ask(
+        let request = source_client.ask(
             "PUT",
             None,
             &[("replication", "")],
@@ -215,21 +222,23 @@ fn fill_replication_queue(cluster: &TestCluster) -> Vec<(String, String)> {
             document.to_owned(),
         );
         request.await.expect("failed to configure replication");
-        set_versioning(&copy, "Suspended").await;
-        let mut versions = Vec::new();
+        set_versioning(&destination_client, "Suspended").await;
+        let mut keys_and_version_ids = Vec::new();
         for key in (0..20).map(|number| format!("queued/{number}")) {
-            let response = source.ask("PUT", Some(&key), &[], &[], key.clone()).await;
+            let response = source_client
+                .ask("PUT", Some(&key), &[], &[], key.clone())
+                .await;
             let response = response.expect("failed to store the object");
             let version_id = response.header("x-amz-version-id").expect("a version id");
-            versions.push((key, version_id.to_owned()));
+            keys_and_version_ids.push((key, version_id.to_owned()));
         }
-        versions
+        keys_and_version_ids
     })
 }
 
 /// Enables versioning again on the destination bucket of `fill_replication_queue`, and waits until
 /// all the queued versions have been replicated.
-fn drain_replication_queue(cluster: &TestCluster, versions: &[(String, String)]) {
+fn drain_replication_queue(cluster: &TestCluster, queued_versions: &[(String, String)]) {
     let wait_for_pending_count = |count: usize| {
         let started_at = Instant::now();
         loop {
@@ -242,12 +251,12 @@ fn drain_replication_queue(cluster: &TestCluster, versions: &[(String, String)])
             std::thread::sleep(Duration::from_millis(300));
         }
     };
-    wait_for_pending_count(versions.len());
+    wait_for_pending_count(queued_versions.len());
     block_on(set_versioning(&cluster.client(0, "copy"), "Enabled"));
     wait_for_pending_count(0);
     block_on(async {
         let destination_client = cluster.client(0, "copy");
-        for (key, version_id) in versions {
+        for (key, version_id) in queued_versions {
             let response = destination_client
                 .ask("HEAD", Some(key), &[], &[], String::new())
                 .await;
@@ -357,10 +366,10 @@ fn metadata_group_split_survives_leader_kills() {
         let (load_stop_flag, stop_guard) = (Arc::clone(&stop_flag), StopOnDrop(stop_flag));
         let load_thread = scope.spawn(move || block_on(run_load(clients, load_stop_flag)));
         std::thread::sleep(Duration::from_secs(2));
-        for (group, max_kills) in [(1, 3), (2, 0)] {
+        for (group_id, max_kills) in [(1, 3), (2, 0)] {
             let (has_started, text) = run_tenfour(
                 &cluster,
-                &["admin", "split-group", &group.to_string(), "--yes"],
+                &["admin", "split-group", &group_id.to_string(), "--yes"],
             );
             assert!(has_started, "{text}");
             let (started_at, mut kill_count) = (Instant::now(), 0);
@@ -371,7 +380,7 @@ fn metadata_group_split_survives_leader_kills() {
                     break;
                 }
                 assert!(started_at.elapsed() < TIMEOUT, "{current_split:#}");
-                kill_count += u64::from(kill_count < max_kills && kill_leader(&cluster, group));
+                kill_count += u64::from(kill_count < max_kills && kill_leader(&cluster, group_id));
                 std::thread::sleep(Duration::from_millis(300));
             }
         }

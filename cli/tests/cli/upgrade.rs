@@ -6,8 +6,8 @@
 //! advertises that level, and neither sends nor stores anything that needs a newer level.
 
 use crate::common::{
-    TestCluster, TestDirectory, block_on, first_free_port, installed_tool, retry_until_success,
-    send_signal, tenfour_binary,
+    TestCluster, TestDirectory, block_on, find_installed_tool, first_free_port,
+    retry_until_success, send_signal, tenfour_binary,
 };
 use crate::handles::assert_fallback_on_old_gateway;
 use std::os::unix::fs::PermissionsExt;
@@ -41,22 +41,22 @@ struct BackgroundLoad {
 
 impl BackgroundLoad {
     fn start(clients: Vec<S3>) -> Self {
-        let (stop, retry_count) = (
+        let (stop_flag, retry_count) = (
             Arc::new(AtomicBool::new(false)),
             Arc::new(AtomicU64::new(0)),
         );
-        let (task_stop_flag, task_retry_count) = (Arc::clone(&stop), Arc::clone(&retry_count));
+        let (task_stop_flag, task_retry_count) = (Arc::clone(&stop_flag), Arc::clone(&retry_count));
         let task = tokio::spawn(async move {
-            let mut number = 0;
+            let mut object_number = 0;
             while !task_stop_flag.load(Ordering::Relaxed) {
-                number += 1;
+                object_number += 1;
                 let (key, body) = (
-                    format!("object-{number}"),
-                    Pattern::new(number, 1 + number * 7_001 % 400_000),
+                    format!("object-{object_number}"),
+                    Pattern::new(object_number, 1 + object_number * 7_001 % 400_000),
                 );
                 let started_at = Instant::now();
                 for attempt in 0.. {
-                    let client = &clients[(number as usize + attempt) % clients.len()];
+                    let client = &clients[(object_number as usize + attempt) % clients.len()];
                     let put_and_verify = async {
                         client
                             .put(&key, body)
@@ -79,10 +79,10 @@ impl BackgroundLoad {
                     tokio::time::sleep(Duration::from_millis(100)).await;
                 }
             }
-            number
+            object_number
         });
         Self {
-            stop_flag: stop,
+            stop_flag,
             task,
             retry_count,
         }
@@ -109,23 +109,24 @@ async fn restart_with_level(
     pinned_level: Option<Level>,
 ) {
     for name in process_names {
-        let config_path = cluster.dir.join(name).join("config.toml");
-        let text = std::fs::read_to_string(&config_path)
+        let config_path = cluster.data_dir.join(name).join("config.toml");
+        let old_config_text = std::fs::read_to_string(&config_path)
             .expect("failed to read the process's configuration");
-        let lines_without_level: Vec<&str> = text
+        let lines_without_level: Vec<&str> = old_config_text
             .lines()
             .filter(|line| !line.starts_with("level = "))
             .collect();
         let cluster_header_with_level =
             pinned_level.map_or(String::new(), |level| format!("[cluster]\nlevel = {level}"));
-        let text = if cluster_header_with_level.is_empty() {
+        let old_config_text = if cluster_header_with_level.is_empty() {
             lines_without_level.join("\n")
         } else {
             lines_without_level
                 .join("\n")
                 .replace("[cluster]", &cluster_header_with_level)
         };
-        std::fs::write(&config_path, text).expect("failed to write the process's configuration");
+        std::fs::write(&config_path, old_config_text)
+            .expect("failed to write the process's configuration");
     }
     restart_with_same_config(cluster, metadata, process_names).await;
 }
@@ -154,7 +155,7 @@ async fn restart_with_same_config(
             assert!(
                 started_at.elapsed() < RESTART_TIMEOUT,
                 "{name} did not restart: {}",
-                cluster.log(name)
+                cluster.read_log(name)
             );
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
@@ -164,8 +165,8 @@ async fn restart_with_same_config(
 /// Returns whether a restarted process is serving again. A node must have sent a heartbeat since
 /// the restart. For a metadata replica, the metadata service must tolerate one failure again. A
 /// gateway always counts as serving, because clients fail over to the other gateway.
-async fn is_serving(metadata: &Metadata, name: &str, restarted_at: Instant) -> bool {
-    match name.split_once('-') {
+async fn is_serving(metadata: &Metadata, process_name: &str, restarted_at: Instant) -> bool {
+    match process_name.split_once('-') {
         Some(("node", number)) => match metadata.cluster_query(ClusterQuery::Status).await {
             Ok(ClusterResponse::Status(status)) => {
                 let node_id = NodeId(
@@ -173,9 +174,12 @@ async fn is_serving(metadata: &Metadata, name: &str, restarted_at: Instant) -> b
                         .parse()
                         .expect("a node's name should end with its id"),
                 );
-                status.silent_ms.get(&node_id).is_some_and(|silent_ms| {
-                    u128::from(*silent_ms) + 600 < restarted_at.elapsed().as_millis()
-                })
+                status
+                    .node_silence_ms
+                    .get(&node_id)
+                    .is_some_and(|silent_ms| {
+                        u128::from(*silent_ms) + 600 < restarted_at.elapsed().as_millis()
+                    })
             }
             _ => false,
         },
@@ -190,14 +194,14 @@ async fn is_serving(metadata: &Metadata, name: &str, restarted_at: Instant) -> b
 fn run_admin_level(cluster: &TestCluster, extra_args: &[&str]) -> (bool, String) {
     let output = Command::new(tenfour_binary())
         .args(["admin", "level", "--data"])
-        .arg(&cluster.dir)
+        .arg(&cluster.data_dir)
         .args(extra_args)
         .output();
     let output = output.expect("failed to run the command");
-    let text = [output.stdout, output.stderr].concat();
+    let output_bytes = [output.stdout, output.stderr].concat();
     (
         output.status.success(),
-        String::from_utf8_lossy(&text).into_owned(),
+        String::from_utf8_lossy(&output_bytes).into_owned(),
     )
 }
 
@@ -282,10 +286,10 @@ fn status_works_at_feature_level_1_while_shards_move() {
     let test_dir = TestDirectory::new();
     let cluster = TestCluster::start(&test_dir, 1, &["--nodes", "5", "--level", "1"]);
     // Pause the nodes, so that the shard moves do not complete.
-    send_signal(&cluster.pids("node"), "-STOP");
+    send_signal(&cluster.pids_by_role("node"), "-STOP");
     block_on(async {
         let metadata = connect(
-            &read_local_cluster_section(&cluster.dir)
+            &read_local_cluster_section(&cluster.data_dir)
                 .expect("failed to read the cluster's configuration"),
         )
         .await
@@ -302,10 +306,10 @@ fn status_works_at_feature_level_1_while_shards_move() {
     });
     let output = Command::new(tenfour_binary())
         .args(["status", "--data"])
-        .arg(&cluster.dir)
+        .arg(&cluster.data_dir)
         .output()
         .expect("failed to run tenfour status");
-    send_signal(&cluster.pids("node"), "-CONT");
+    send_signal(&cluster.pids_by_role("node"), "-CONT");
     let output = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
     assert!(output.contains("time left unknown"), "{output}");
 }
@@ -329,7 +333,7 @@ fn feature_level_is_raised_from_1_directly_to_newest() {
                 .expect("failed to store the object");
         }
         let metadata = connect(
-            &read_local_cluster_section(&cluster.dir)
+            &read_local_cluster_section(&cluster.data_dir)
                 .expect("failed to read the cluster's configuration"),
         )
         .await
@@ -346,8 +350,10 @@ fn feature_level_is_raised_from_1_directly_to_newest() {
 fn clients_with_retries_see_no_errors_during_rolling_upgrade_and_rollback() {
     let test_dir = TestDirectory::new();
     let cluster = TestCluster::start(&test_dir, 2, &["--level", &FIRST_RELEASE_LEVEL.to_string()]);
-    let node_names = |numbers: std::ops::RangeInclusive<u32>| {
-        numbers.map(|number| format!("node-{number:02}")).collect()
+    let node_names = |node_numbers: std::ops::RangeInclusive<u32>| {
+        node_numbers
+            .map(|number| format!("node-{number:02}"))
+            .collect()
     };
     block_on(async {
         let client = cluster.client(0, "upgraded");
@@ -360,7 +366,7 @@ fn clients_with_retries_see_no_errors_during_rolling_upgrade_and_rollback() {
             .await
             .expect("failed to store the object");
         let metadata = connect(
-            &read_local_cluster_section(&cluster.dir)
+            &read_local_cluster_section(&cluster.data_dir)
                 .expect("failed to read the cluster's configuration"),
         )
         .await
@@ -371,9 +377,9 @@ fn clients_with_retries_see_no_errors_during_rolling_upgrade_and_rollback() {
             cluster.client(1, "upgraded"),
         ]);
         let started_at = Instant::now();
-        let restart_at_level = |names: Vec<String>, level| {
+        let restart_at_level = |process_names: Vec<String>, level| {
             let (cluster, metadata) = (&cluster, &metadata);
-            async move { restart_with_level(cluster, metadata, &names, level).await }
+            async move { restart_with_level(cluster, metadata, &process_names, level).await }
         };
         restart_at_level(vec!["meta-1".to_owned()], None).await;
         restart_at_level(node_names(1..=3), None).await;
@@ -385,8 +391,8 @@ fn clients_with_retries_see_no_errors_during_rolling_upgrade_and_rollback() {
         // Roll back one replica and one node, as if the new release were faulty.
         restart_at_level(vec!["meta-1".to_owned()], Some(FIRST_RELEASE_LEVEL)).await;
         restart_at_level(node_names(1..=1), Some(FIRST_RELEASE_LEVEL)).await;
-        for replica in 1..=3 {
-            restart_at_level(vec![format!("meta-{replica}")], None).await;
+        for replica_number in 1..=3 {
+            restart_at_level(vec![format!("meta-{replica_number}")], None).await;
         }
         for names in [
             node_names(1..=1),
@@ -397,8 +403,8 @@ fn clients_with_retries_see_no_errors_during_rolling_upgrade_and_rollback() {
         ] {
             restart_at_level(names, None).await;
         }
-        for gateway in 1..=2 {
-            restart_at_level(vec![format!("gateway-{gateway}")], None).await;
+        for gateway_number in 1..=2 {
+            restart_at_level(vec![format!("gateway-{gateway_number}")], None).await;
             tokio::time::sleep(Duration::from_secs(1)).await;
         }
         let error = client
@@ -440,11 +446,18 @@ fn clients_with_retries_see_no_errors_during_rolling_upgrade_and_rollback() {
             .expect("the new version should be readable");
 
         // Metadata groups created by the older release can now be split.
-        for group in ["1", "2"] {
-            let split_args = ["admin", "split-group", group, "--yes", "--wait", "--data"];
+        for group_id in ["1", "2"] {
+            let split_args = [
+                "admin",
+                "split-group",
+                group_id,
+                "--yes",
+                "--wait",
+                "--data",
+            ];
             let split_output = Command::new(tenfour_binary())
                 .args(split_args)
-                .arg(&cluster.dir)
+                .arg(&cluster.data_dir)
                 .output()
                 .expect("failed to run the command");
             assert!(
@@ -467,12 +480,12 @@ fn clients_with_retries_see_no_errors_during_rolling_upgrade_and_rollback() {
     });
     // A node that restarts with an old release (simulated by pinning it to level 2) is rejected,
     // and its log says why.
-    let config_path = cluster.dir.join("node-05/config.toml");
-    let text =
+    let config_path = cluster.data_dir.join("node-05/config.toml");
+    let config_text =
         std::fs::read_to_string(&config_path).expect("failed to read the node's configuration");
     std::fs::write(
         &config_path,
-        text.replace("[cluster]", "[cluster]\nlevel = 2"),
+        config_text.replace("[cluster]", "[cluster]\nlevel = 2"),
     )
     .expect("failed to write the node's configuration");
     send_signal(&cluster.pids_by_name("node-05"), "-TERM");
@@ -481,11 +494,11 @@ fn clients_with_retries_see_no_errors_during_rolling_upgrade_and_rollback() {
         "the cluster is at level {}: run a newer version of tenfour",
         Level::NEWEST
     );
-    while !cluster.log("node-05").contains(&expected_error) {
+    while !cluster.read_log("node-05").contains(&expected_error) {
         assert!(
             started_at.elapsed() < RESTART_TIMEOUT,
             "{}",
-            cluster.log("node-05")
+            cluster.read_log("node-05")
         );
         std::thread::sleep(Duration::from_millis(100));
     }
@@ -496,26 +509,28 @@ fn clients_with_retries_see_no_errors_during_rolling_upgrade_and_rollback() {
 /// until the feature level is raised.
 async fn assert_batches_work(cluster: &TestCluster, rdma_address: &str, bucket: &str) {
     let credentials = &cluster.credentials;
-    let mut config = ClientConfig::new(&credentials.access_key, &credentials.secret_key);
+    let mut client_config = ClientConfig::new(&credentials.access_key, &credentials.secret_key);
     let endpoint = format!("tcp:{rdma_address}").parse();
-    config.endpoints = vec![endpoint.expect("invalid endpoint")];
-    config.retry.overwrite = true;
-    let client = Client::connect(config).await.expect("failed to connect");
-    let items = [("small", 10), ("large", 600_000)].map(|(key, size)| {
+    client_config.endpoints = vec![endpoint.expect("invalid endpoint")];
+    client_config.retry.overwrite = true;
+    let client = Client::connect(client_config)
+        .await
+        .expect("failed to connect");
+    let put_items = [("small", 10), ("large", 600_000)].map(|(key, size)| {
         let body = client.adopt_bytes(vec![key.as_bytes()[0]; size].into());
         PutItem::new(key, body.freeze())
     });
-    let results = client.put_many(bucket, &items).await;
-    for result in results.expect("failed to send the batch") {
+    let put_results = client.put_many(bucket, &put_items).await;
+    for result in put_results.expect("failed to send the batch") {
         result.expect("failed to store an item");
     }
 
-    let items = ["small", "missing", "large"].map(GetItem::new);
+    let put_items = ["small", "missing", "large"].map(GetItem::new);
     let buffer = client.adopt_bytes(vec![0; 600_010].into());
-    let (buffer, result) = client.get_many(bucket, &items, buffer).await;
+    let (buffer, result) = client.get_many(bucket, &put_items, buffer).await;
     let buffer = buffer.expect("the buffer should be returned");
     let batch = result.expect("failed to read the batch");
-    let results: Vec<_> = batch
+    let put_results: Vec<_> = batch
         .items
         .iter()
         .map(|result| match result {
@@ -528,20 +543,20 @@ async fn assert_batches_work(cluster: &TestCluster, rdma_address: &str, bucket: 
         Err(Some("NoSuchKey")),
         Ok(vec![b'l'; 600_000]),
     ];
-    assert!(results == expected_results, "{:?}", batch.items);
+    assert!(put_results == expected_results, "{:?}", batch.items);
 }
 
 /// Upgrades all processes but one to this build, rolls them back to release be64bb09, and then
 /// upgrades every process. Objects and settings written in each phase must stay usable.
 #[test]
 fn cluster_keeps_serving_during_upgrade_from_be64bb09_and_rollback() {
-    let Some(release_binary) = installed_tool("released/be64bb09/tenfour") else {
+    let Some(release_binary) = find_installed_tool("released/be64bb09/tenfour") else {
         return;
     };
     let test_dir = TestDirectory::new();
     // The launcher script runs this build for each process that has a file in `marker_dir`, and the
     // released binary for the others.
-    let (launcher, marker_dir) = (
+    let (launcher_path, marker_dir) = (
         test_dir.path().join("launcher"),
         test_dir.path().join("upgraded"),
     );
@@ -552,12 +567,12 @@ fn cluster_keeps_serving_during_upgrade_from_be64bb09_and_rollback() {
         release_binary.display(),
         marker_dir.display()
     );
-    std::fs::write(&launcher, script).expect("failed to write the launcher script");
-    std::fs::set_permissions(&launcher, std::fs::Permissions::from_mode(0o755))
+    std::fs::write(&launcher_path, script).expect("failed to write the launcher script");
+    std::fs::set_permissions(&launcher_path, std::fs::Permissions::from_mode(0o755))
         .expect("failed to make the launcher script executable");
     let env_vars = [(
         "TENFOUR_LAUNCHER",
-        launcher
+        launcher_path
             .to_str()
             .expect("the launcher's path should be UTF-8"),
     )];
@@ -565,20 +580,20 @@ fn cluster_keeps_serving_during_upgrade_from_be64bb09_and_rollback() {
     let options = ["--nodes", "5", "--rdma", &rdma_address];
     let cluster = TestCluster::try_start(&test_dir, 2, &options, &env_vars)
         .expect("failed to start a cluster with the released binary");
-    let process_names = |role: &str, count: u32, digit_count: usize| -> Vec<String> {
+    let names_for_role = |role: &str, count: u32, digit_count: usize| -> Vec<String> {
         (1..=count)
             .map(|number| format!("{role}-{number:0digit_count$}"))
             .collect()
     };
-    let processes = [
-        process_names("meta", 3, 1),
-        process_names("node", 5, 2),
-        process_names("gateway", 2, 1),
+    let process_names = [
+        names_for_role("meta", 3, 1),
+        names_for_role("node", 5, 2),
+        names_for_role("gateway", 2, 1),
     ]
     .concat();
     // One process keeps running the old release. The feature level then cannot be raised, so a
     // rollback stays possible.
-    let all_processes_but_last = &processes[..processes.len() - 1];
+    let all_processes_but_last = &process_names[..process_names.len() - 1];
     block_on(async {
         let client = cluster.client(0, "upgraded");
         client
@@ -586,7 +601,7 @@ fn cluster_keeps_serving_during_upgrade_from_be64bb09_and_rollback() {
             .await
             .expect("failed to create the bucket");
         let metadata = connect(
-            &read_local_cluster_section(&cluster.dir)
+            &read_local_cluster_section(&cluster.data_dir)
                 .expect("failed to read the cluster's configuration"),
         )
         .await
@@ -632,10 +647,10 @@ fn cluster_keeps_serving_during_upgrade_from_be64bb09_and_rollback() {
             .await;
         };
         let assert_tagged = async |phases: &[&str]| {
-            for (gateway, phase) in
+            for (gateway_index, phase) in
                 (0..2).flat_map(|gateway| phases.iter().map(move |phase| (gateway, phase)))
             {
-                let client = cluster.client(gateway, phase);
+                let client = cluster.client(gateway_index, phase);
                 let response = retry_until_success(async || {
                     client
                         .ask("GET", None, &[("tagging", "")], &[], bytes::Bytes::new())
@@ -670,7 +685,7 @@ fn cluster_keeps_serving_during_upgrade_from_be64bb09_and_rollback() {
         create_tagged_bucket("back").await;
         assert_tagged(&["before", "mixed", "back"]).await;
 
-        for name in &processes {
+        for name in &process_names {
             switch_binary(name, true).await;
         }
         raise_level(&cluster, &metadata).await;
@@ -697,15 +712,15 @@ fn cluster_keeps_serving_during_upgrade_from_be64bb09_and_rollback() {
 #[test]
 fn upgraded_three_node_cluster_restripes_and_then_tolerates_one_node_failure() {
     let test_dir = TestDirectory::new();
-    let launcher = test_dir.path().join("launcher");
+    let launcher_path = test_dir.path().join("launcher");
     let release_binary =
-        installed_tool("released/be64bb09/tenfour").unwrap_or(tenfour_binary().into());
+        find_installed_tool("released/be64bb09/tenfour").unwrap_or(tenfour_binary().into());
     let script = format!(
         "#!/bin/sh\nshift 2\nexec '{}' \"$@\"\n",
         release_binary.display()
     );
-    std::fs::write(&launcher, script).expect("failed to write the launcher script");
-    std::fs::set_permissions(&launcher, std::fs::Permissions::from_mode(0o755))
+    std::fs::write(&launcher_path, script).expect("failed to write the launcher script");
+    std::fs::set_permissions(&launcher_path, std::fs::Permissions::from_mode(0o755))
         .expect("failed to make the launcher script executable");
     let options = [
         "--nodes",
@@ -717,7 +732,7 @@ fn upgraded_three_node_cluster_restripes_and_then_tolerates_one_node_failure() {
     ];
     let env_vars = [(
         "TENFOUR_LAUNCHER",
-        launcher
+        launcher_path
             .to_str()
             .expect("the launcher's path should be UTF-8"),
     )];
@@ -728,11 +743,11 @@ fn upgraded_three_node_cluster_restripes_and_then_tolerates_one_node_failure() {
         &env_vars,
     )
     .expect("failed to start a cluster at level 3");
-    let keys_and_versions = block_on(store_objects_of_every_kind(&cluster.client(0, "wide")));
+    let keys_and_version_ids = block_on(store_objects_of_every_kind(&cluster.client(0, "wide")));
     let read_all_versions = |cluster: &TestCluster| {
         let client = cluster.client(0, "wide");
-        let read_version = async |(key, version): &(String, String)| {
-            let query = [("versionId", version.as_str())];
+        let read_version = async |(key, version_id): &(String, String)| {
+            let query = [("versionId", version_id.as_str())];
             let response = retry_until_success(async || {
                 client
                     .ask("GET", Some(key), &query, &[], bytes::Bytes::new())
@@ -746,13 +761,13 @@ fn upgraded_three_node_cluster_restripes_and_then_tolerates_one_node_failure() {
             )
         };
         block_on(futures::future::join_all(
-            keys_and_versions.iter().map(read_version),
+            keys_and_version_ids.iter().map(read_version),
         ))
     };
     let fetch_status = |cluster: &TestCluster| -> serde_json::Value {
         let output = Command::new(tenfour_binary())
             .args(["status", "--json", "--data"])
-            .arg(&cluster.dir)
+            .arg(&cluster.data_dir)
             .output();
         serde_json::from_slice(&output.expect("failed to run tenfour status").stdout)
             .expect("tenfour status should print valid JSON")
@@ -763,7 +778,7 @@ fn upgraded_three_node_cluster_restripes_and_then_tolerates_one_node_failure() {
 
     let cluster = TestCluster::start(&test_dir, 1, &[&options[..], &["--level", "4"]].concat());
     block_on(async {
-        let cluster_section = read_local_cluster_section(&cluster.dir)
+        let cluster_section = read_local_cluster_section(&cluster.data_dir)
             .expect("failed to read the cluster's configuration");
         raise_level(
             &cluster,
@@ -773,12 +788,12 @@ fn upgraded_three_node_cluster_restripes_and_then_tolerates_one_node_failure() {
         )
         .await;
     });
-    let (started_at, mut saw_unrestriped_objects) = (Instant::now(), false);
+    let (started_at, mut saw_wide_stripes) = (Instant::now(), false);
     loop {
         let status = fetch_status(&cluster);
         let is_ok = status["health"]["state"] == "ok";
         if status["stripe_shape"]["wider_stripes"] != 0 {
-            saw_unrestriped_objects = true;
+            saw_wide_stripes = true;
             assert!(
                 !is_ok && status["nodes_that_may_be_lost"] != 1,
                 "{status:#}"
@@ -789,15 +804,15 @@ fn upgraded_three_node_cluster_restripes_and_then_tolerates_one_node_failure() {
         assert!(started_at.elapsed() < 2 * RESTART_TIMEOUT, "{status:#}");
         std::thread::sleep(Duration::from_millis(500));
     }
-    assert!(saw_unrestriped_objects);
-    for node in 1..=3 {
-        let pids = cluster.node_pids(&[node]);
+    assert!(saw_wide_stripes);
+    for node_number in 1..=3 {
+        let pids = cluster.node_pids(&[node_number]);
         send_signal(&pids, "-STOP");
         let is_unchanged = read_all_versions(&cluster) == responses_before_upgrade;
         send_signal(&pids, "-CONT");
         assert!(
             is_unchanged,
-            "the responses changed while node {node} was paused"
+            "the responses changed while node {node_number} was paused"
         );
     }
 }
@@ -813,13 +828,13 @@ async fn store_objects_of_every_kind(client: &S3) -> Vec<(String, String)> {
         .await
         .expect("failed to create the multipart upload");
     let mut etags = Vec::new();
-    for (number, bytes) in [(1, 5 << 20), (2, 1000)] {
+    for (part_number, part_bytes) in [(1, 5 << 20), (2, 1000)] {
         let etag = client
             .upload_part(
                 "parts",
                 &upload_id,
-                number,
-                Pattern::new(number.into(), bytes),
+                part_number,
+                Pattern::new(part_number.into(), part_bytes),
             )
             .await;
         etags.push(etag.expect("failed to upload a part"));
@@ -832,25 +847,31 @@ async fn store_objects_of_every_kind(client: &S3) -> Vec<(String, String)> {
         .enable_versioning()
         .await
         .expect("failed to enable versioning");
-    let mut versions = vec![("parts".to_owned(), "null".to_owned())];
-    for (seed, bytes) in (0..).zip([0, 1, 4096, 100_000, 300_000, 9 << 20]) {
+    let mut keys_and_version_ids = vec![("parts".to_owned(), "null".to_owned())];
+    for (seed, object_bytes) in (0..).zip([0, 1, 4096, 100_000, 300_000, 9 << 20]) {
         for (key, headers) in [
             ("plain", &[][..]),
             ("encrypted", &[("x-amz-server-side-encryption", "AES256")]),
         ] {
             let response = client
-                .ask("PUT", Some(key), &[], headers, Pattern::new(seed, bytes))
+                .ask(
+                    "PUT",
+                    Some(key),
+                    &[],
+                    headers,
+                    Pattern::new(seed, object_bytes),
+                )
                 .await;
             let response = response.expect("failed to store a version");
-            let version = response
+            let version_id = response
                 .header("x-amz-version-id")
                 .expect("the response should have a version id");
-            versions.push((key.to_owned(), version.to_owned()));
+            keys_and_version_ids.push((key.to_owned(), version_id.to_owned()));
         }
     }
     client
         .delete("plain")
         .await
         .expect("failed to create a delete marker");
-    versions
+    keys_and_version_ids
 }

@@ -95,27 +95,31 @@ extern "C" fn tenfour_get_many(
 ) -> ViewPtr<ErrorView> {
     run_call(client.required("client"), &call, |client| {
         let bucket = bucket.to_required_string("bucket")?;
-        let batch = batch.require_non_null("batch")?;
+        let batch_out = batch.require_non_null("batch")?;
         let mut sdk_items = Vec::new();
         for (index, item) in copy_items(items, count)?.into_iter().enumerate() {
-            let add_index = |error| with_item_index(index, error);
-            let key = item.key.to_required_string("key").map_err(add_index)?;
-            let range = parse_range(item.start, item.length, item.last).map_err(add_index)?;
+            let add_item_index = |error| with_item_index(index, error);
+            let key = item.key.to_required_string("key").map_err(add_item_index)?;
+            let range = parse_range(item.start, item.length, item.last).map_err(add_item_index)?;
             sdk_items.push(GetItem::new(key).with_range(range));
         }
-        let (destination, memory) = client.memory.borrow_for_read(data.to_raw_slice(size)?)?;
+        let (destination, borrowed_memory) =
+            client.memory.borrow_for_read(data.to_raw_slice(size)?)?;
         let ReadDestination::Host(destination) = destination else {
             return Err(device_memory_error());
         };
-        let sdk = client.sdk.clone();
+        let sdk_client = client.sdk.clone();
         let future = async move {
-            let results = sdk.get_many(&bucket, &sdk_items, destination).await.1?;
-            batch.set(|| batch_view_from_get_results(results));
+            let results = sdk_client
+                .get_many(&bucket, &sdk_items, destination)
+                .await
+                .1?;
+            batch_out.set(|| batch_view_from_get_results(results));
             Ok(())
         };
         Ok(PreparedCall {
             future,
-            borrowed_memory: vec![memory.without_early_release()],
+            borrowed_memory: vec![borrowed_memory.without_early_release()],
             is_mutating: false,
         })
     })
@@ -132,28 +136,30 @@ extern "C" fn tenfour_put_many(
 ) -> ViewPtr<ErrorView> {
     run_call(client.required("client"), &call, |client| {
         let bucket = bucket.to_required_string("bucket")?;
-        let batch = batch.require_non_null("batch")?;
+        let batch_out = batch.require_non_null("batch")?;
         let (mut sdk_items, mut borrowed_memory) = (Vec::new(), Vec::new());
         for (index, item) in copy_items(items, count)?.into_iter().enumerate() {
-            let add_index = |error| with_item_index(index, error);
-            let key = item.key.to_required_string("key").map_err(add_index)?;
-            let options = item.options.read().map_err(add_index)?;
-            let options = options.to_sdk_options().map_err(add_index)?;
-            let slice = item.data.to_raw_slice(item.size).map_err(add_index)?;
-            let (WriteSource::Host(body), memory) = client.memory.borrow_for_write(slice)? else {
+            let add_item_index = |error| with_item_index(index, error);
+            let key = item.key.to_required_string("key").map_err(add_item_index)?;
+            let options = item.options.read().map_err(add_item_index)?;
+            let options = options.to_sdk_options().map_err(add_item_index)?;
+            let item_data = item.data.to_raw_slice(item.size).map_err(add_item_index)?;
+            let (WriteSource::Host(body), item_memory) =
+                client.memory.borrow_for_write(item_data)?
+            else {
                 return Err(device_memory_error());
             };
             sdk_items.push(PutItem::new(key, body).with_options(options));
-            borrowed_memory.push(memory.without_early_release());
+            borrowed_memory.push(item_memory.without_early_release());
         }
-        let sdk = client.sdk.clone();
+        let sdk_client = client.sdk.clone();
         let future = async move {
-            let results = sdk.put_many(&bucket, &sdk_items).await?;
-            let views = results
+            let results = sdk_client.put_many(&bucket, &sdk_items).await?;
+            let result_views = results
                 .into_iter()
                 .zip(&sdk_items)
                 .map(result_view_from_put_result);
-            batch.set(|| batch_view(views.collect()));
+            batch_out.set(|| batch_view(result_views.collect()));
             Ok(())
         };
         Ok(PreparedCall {

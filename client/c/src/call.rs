@@ -20,7 +20,7 @@ use std::task::Poll;
 use std::time::Duration;
 use tokio::sync::watch;
 
-type Outcome = Result<(), CallError>;
+type CallResult = Result<(), CallError>;
 /// The completion callback (`tenfour_done` in C).
 type DoneCallback = extern "C" fn(UserData, ViewPtr<ErrorView>);
 
@@ -28,14 +28,14 @@ type DoneCallback = extern "C" fn(UserData, ViewPtr<ErrorView>);
 pub struct Call {
     cancel_tx: watch::Sender<bool>,
     /// How completion is reported; `None` for a synchronous call.
-    completion: Option<Completion>,
+    notifier: Option<Completion>,
 }
 
 impl Call {
     /// Returns whether the call is synchronous and has not been cancelled. Only then may a fast
     /// path return its result directly, without `run_call`.
     pub fn may_return_directly(&self) -> bool {
-        self.completion.is_none() && !*self.cancel_tx.borrow()
+        self.notifier.is_none() && !*self.cancel_tx.borrow()
     }
 }
 
@@ -48,7 +48,7 @@ enum Completion {
 /// A queue of completed calls that the caller has not collected yet (`tenfour_queue` in C).
 #[derive(Default)]
 pub struct Queue {
-    completed_calls: Mutex<VecDeque<(UserData, Outcome)>>,
+    completed_calls: Mutex<VecDeque<(UserData, CallResult)>>,
     not_empty: Condvar,
 }
 
@@ -80,7 +80,7 @@ impl<C> PreparedCall<C> {
 ///
 /// If `prepare` fails (on invalid arguments), this function returns that error itself. The error
 /// never goes to the callback or queue.
-pub fn run_call<C: Future<Output = Outcome> + Send + 'static>(
+pub fn run_call<C: Future<Output = CallResult> + Send + 'static>(
     client: Result<Arc<Client>, CallError>,
     call_handle: &Handle<Call>,
     prepare: impl FnOnce(&Arc<Client>) -> Result<PreparedCall<C>, CallError>,
@@ -93,7 +93,7 @@ pub fn run_call<C: Future<Output = Outcome> + Send + 'static>(
         let runtime_handle = client.runtime_handle.clone();
         let Some(notifier) = call_handle
             .as_ref()
-            .and_then(|call_handle| call_handle.completion.clone())
+            .and_then(|call_handle| call_handle.notifier.clone())
         else {
             return runtime_handle.block_on(run_to_completion(
                 &client,
@@ -110,11 +110,11 @@ pub fn run_call<C: Future<Output = Outcome> + Send + 'static>(
     })
 }
 
-async fn run_to_completion<C: Future<Output = Outcome>>(
+async fn run_to_completion<C: Future<Output = CallResult>>(
     client: &Client,
     call_handle: Option<&Call>,
     prepared_call: PreparedCall<C>,
-) -> Outcome {
+) -> CallResult {
     let PreparedCall {
         future: call_future,
         borrowed_memory,
@@ -123,7 +123,7 @@ async fn run_to_completion<C: Future<Output = Outcome>>(
     let wait_for_cancel = async {
         match call_handle.map(|call_handle| call_handle.cancel_tx.subscribe()) {
             // `wait_for` cannot fail, because the borrowed `Call` keeps the sender alive.
-            Some(mut receiver) => drop(receiver.wait_for(|is_cancelled| *is_cancelled).await),
+            Some(mut cancel_rx) => drop(cancel_rx.wait_for(|is_cancelled| *is_cancelled).await),
             None => pending().await,
         }
     };
@@ -154,24 +154,24 @@ async fn run_to_completion<C: Future<Output = Outcome>>(
 }
 
 impl Completion {
-    async fn notify(self, client: Arc<Client>, outcome: Outcome) {
+    async fn notify(self, client: Arc<Client>, outcome: CallResult) {
         match self {
-            Self::Callback(done_callback, context) => {
+            Self::Callback(done_callback, user_data) => {
                 let callback = move || {
                     done_callback(
-                        context,
+                        user_data,
                         outcome.map_or_else(|err| error_view(&err), |()| ViewPtr::NULL),
                     );
                 };
                 // Use a blocking thread, because the C callback may block or make further calls.
                 drop(tokio::task::spawn_blocking(move || run_callback(&client, callback)).await);
             }
-            Self::Queue(queue, context) => {
+            Self::Queue(queue, user_data) => {
                 queue
                     .completed_calls
                     .lock()
                     .unwrap_or_else(PoisonError::into_inner)
-                    .push_back((context, outcome));
+                    .push_back((user_data, outcome));
                 queue.not_empty.notify_one();
             }
         }
@@ -181,7 +181,7 @@ impl Completion {
 impl Queue {
     /// Removes and returns the oldest completed call, blocking until there is one. Returns `None`
     /// on timeout.
-    fn next(&self, timeout: Option<Duration>) -> Option<(UserData, Outcome)> {
+    fn wait_for_next(&self, timeout: Option<Duration>) -> Option<(UserData, CallResult)> {
         let completed_calls = self
             .completed_calls
             .lock()
@@ -206,7 +206,7 @@ impl Queue {
 fn new_call_handle(notifier: Option<Completion>) -> Handle<Call> {
     Handle::new(Call {
         cancel_tx: watch::Sender::new(false),
-        completion: notifier,
+        notifier,
     })
 }
 
@@ -252,7 +252,7 @@ extern "C" fn tenfour_queue_next(
 ) -> bool {
     catch_panic_or(false, || {
         let completed_call = queue.clone_arc().and_then(|queue| {
-            queue.next(u64::try_from(timeout_ms).ok().map(Duration::from_millis))
+            queue.wait_for_next(u64::try_from(timeout_ms).ok().map(Duration::from_millis))
         });
         let Some((user_data, outcome)) = completed_call else {
             return false;

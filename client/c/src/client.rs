@@ -39,7 +39,7 @@ pub struct Client {
     pub runtime_handle: RuntimeHandle,
     runtime: Mutex<Option<Runtime>>,
     /// Number of calls in flight.
-    calls_in_flight: watch::Sender<usize>,
+    in_flight_call_count: watch::Sender<usize>,
     closed_tx: watch::Sender<bool>,
 }
 
@@ -48,7 +48,7 @@ pub struct CallGuard(Arc<Client>);
 
 impl Drop for CallGuard {
     fn drop(&mut self) {
-        self.0.calls_in_flight.send_modify(|count| *count -= 1);
+        self.0.in_flight_call_count.send_modify(|count| *count -= 1);
     }
 }
 
@@ -66,13 +66,13 @@ impl Client {
                     "failed to start the client's threads: {error}"
                 ))
             })?;
-        let sdk = runtime.block_on(tenfour_client::native::Client::connect(config))?;
+        let sdk_client = runtime.block_on(tenfour_client::native::Client::connect(config))?;
         Ok(Self {
-            memory: Arc::new(MemoryTracker::new(sdk.clone())),
-            sdk,
+            memory: Arc::new(MemoryTracker::new(sdk_client.clone())),
+            sdk: sdk_client,
             runtime_handle: runtime.handle().clone(),
             runtime: Mutex::new(Some(runtime)),
-            calls_in_flight: watch::Sender::new(0),
+            in_flight_call_count: watch::Sender::new(0),
             closed_tx: watch::Sender::new(false),
         })
     }
@@ -85,7 +85,7 @@ impl Client {
                 "this client was created before a fork: create a new one in the child process";
             return Err(CallError::invalid_argument(message.to_owned()));
         }
-        self.calls_in_flight.send_modify(|count| *count += 1);
+        self.in_flight_call_count.send_modify(|count| *count += 1);
         let guard = CallGuard(self.clone());
         if *self.closed_tx.borrow() {
             Err(CallError::cancelled(false))
@@ -111,7 +111,7 @@ impl Client {
         self.closed_tx.send_replace(true);
         drop(
             self.runtime_handle.block_on(
-                self.calls_in_flight
+                self.in_flight_call_count
                     .subscribe()
                     .wait_for(|count| *count <= max_remaining),
             ),
@@ -148,9 +148,9 @@ extern "C" fn tenfour_client_new(
     client: OutPtr<Handle<Client>>,
 ) -> ViewPtr<ErrorView> {
     catch_errors(|| {
-        let client = client.require_non_null("client")?;
+        let client_out = client.require_non_null("client")?;
         let new_client = Client::connect(options.read()?)?;
-        client.set(|| Handle::new(new_client));
+        client_out.set(|| Handle::new(new_client));
         Ok(())
     })
 }
@@ -193,9 +193,9 @@ extern "C" fn tenfour_buffer_new(
     catch_errors(|| {
         let client = client.required("client")?;
         let _guard = client.register_call()?;
-        let buffer = buffer.require_non_null("buffer")?;
+        let buffer_out = buffer.require_non_null("buffer")?;
         let registered_buffer = client.memory.allocate(size)?;
-        buffer.set(|| Handle::new(registered_buffer));
+        buffer_out.set(|| Handle::new(registered_buffer));
         Ok(())
     })
 }
@@ -210,11 +210,11 @@ extern "C" fn tenfour_buffer_of(
     catch_errors(|| {
         let client = client.required("client")?;
         let _guard = client.register_call()?;
-        let buffer = buffer.require_non_null("buffer")?;
+        let buffer_out = buffer.require_non_null("buffer")?;
         let registered_buffer = client
             .memory
             .register_host_memory(data.to_raw_slice(size)?)?;
-        buffer.set(|| Handle::new(registered_buffer));
+        buffer_out.set(|| Handle::new(registered_buffer));
         Ok(())
     })
 }
@@ -229,11 +229,11 @@ extern "C" fn tenfour_buffer_of_device(
     catch_errors(|| {
         let client = client.required("client")?;
         let _guard = client.register_call()?;
-        let buffer = buffer.require_non_null("buffer")?;
+        let buffer_out = buffer.require_non_null("buffer")?;
         let registered_buffer = client
             .memory
             .register_device_memory(data.to_raw_slice(size)?)?;
-        buffer.set(|| Handle::new(registered_buffer));
+        buffer_out.set(|| Handle::new(registered_buffer));
         Ok(())
     })
 }

@@ -162,9 +162,14 @@ mod tests {
             .lines()
             .filter(|line| line.starts_with("    TENFOUR_"))
         {
-            let (name, rest) = line.trim().split_once(" = ").unwrap();
-            let header_value: i32 = rest.split([',', ' ']).next().unwrap().parse().unwrap();
-            let words = name.strip_prefix("TENFOUR_").unwrap().split('_');
+            let (constant_name, value_text) = line.trim().split_once(" = ").unwrap();
+            let header_value: i32 = value_text
+                .split([',', ' '])
+                .next()
+                .unwrap()
+                .parse()
+                .unwrap();
+            let words = constant_name.strip_prefix("TENFOUR_").unwrap().split('_');
             let variant_name: String = words
                 .map(|word| format!("{}{}", &word[..1], word[1..].to_lowercase()))
                 .collect();
@@ -172,7 +177,7 @@ mod tests {
                 .iter()
                 .find(|kind| format!("{kind:?}") == variant_name)
                 .expect(&variant_name);
-            assert_eq!(*kind as i32, header_value, "{name}");
+            assert_eq!(*kind as i32, header_value, "{constant_name}");
             constant_count += 1;
         }
         assert_eq!(constant_count, ALL_KINDS.len());

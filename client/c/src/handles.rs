@@ -51,8 +51,8 @@ fn batch_view_from_open_results(
     results: impl IntoIterator<Item = Result<ObjectHandle, Error>>,
 ) -> ViewPtr<BatchView> {
     let to_view = |result: Result<ObjectHandle, Error>| match result {
-        Ok(handle) => ResultView::success(object_view_from_handle(&handle), 0)
-            .with_handle(wrap_sdk_handle(client, handle)),
+        Ok(sdk_handle) => ResultView::success(object_view_from_handle(&sdk_handle), 0)
+            .with_handle(wrap_sdk_handle(client, sdk_handle)),
         Err(error) => ResultView::failure(&error.into()),
     };
     batch_view(results.into_iter().map(to_view).collect())
@@ -73,10 +73,12 @@ fn run_handle_call<C: Future<Output = Result<(), CallError>> + Send + 'static>(
     call: &Handle<Call>,
     prepare: impl FnOnce(&Arc<Client>, ObjectHandle) -> Result<PreparedCall<C>, CallError>,
 ) -> ViewPtr<ErrorView> {
-    let object = handle.required("handle");
-    let client = object.clone().map(|object| object.client.clone());
+    let open_object = handle.required("handle");
+    let client = open_object
+        .clone()
+        .map(|open_object| open_object.client.clone());
     run_call(client, call, |client| {
-        prepare(client, object?.sdk_handle.clone())
+        prepare(client, open_object?.sdk_handle.clone())
     })
 }
 
@@ -93,10 +95,10 @@ extern "C" fn tenfour_open(
         let bucket = bucket.to_required_string("bucket")?;
         let key = key.to_required_string("key")?;
         let options = options.read()?.to_sdk_options()?;
-        let (handle, client) = (handle.require_non_null("handle")?, client.clone());
+        let (handle_out, client) = (handle.require_non_null("handle")?, client.clone());
         let future = async move {
-            let opened_handle = client.sdk.open(&bucket, &key, &options).await?;
-            handle.set(|| wrap_sdk_handle(&client, opened_handle));
+            let sdk_handle = client.sdk.open(&bucket, &key, &options).await?;
+            handle_out.set(|| wrap_sdk_handle(&client, sdk_handle));
             Ok(())
         };
         Ok(PreparedCall::without_memory(future, false))
@@ -120,10 +122,10 @@ extern "C" fn tenfour_open_many(
             .map(|key| key.to_required_string("key"))
             .collect::<Result<_, _>>()?;
         let options = parse_batch_open_options(options)?;
-        let (batch, client) = (batch.require_non_null("batch")?, client.clone());
+        let (batch_out, client) = (batch.require_non_null("batch")?, client.clone());
         let future = async move {
             let results = client.sdk.open_many(&bucket, &keys, &options).await;
-            batch.set(|| batch_view_from_open_results(&client, results));
+            batch_out.set(|| batch_view_from_open_results(&client, results));
             Ok(())
         };
         Ok(PreparedCall::without_memory(future, false))
@@ -143,10 +145,11 @@ extern "C" fn tenfour_open_prefix(
         let bucket = bucket.to_required_string("bucket")?;
         let prefix = prefix.to_optional_string("prefix")?.unwrap_or_default();
         let options = parse_batch_open_options(options)?;
-        let (batch, client) = (batch.require_non_null("batch")?, client.clone());
+        let (batch_out, client) = (batch.require_non_null("batch")?, client.clone());
         let future = async move {
-            let handles = client.sdk.open_prefix(&bucket, &prefix, &options).await?;
-            batch.set(|| batch_view_from_open_results(&client, handles.into_iter().map(Ok)));
+            let sdk_handles = client.sdk.open_prefix(&bucket, &prefix, &options).await?;
+            batch_out
+                .set(|| batch_view_from_open_results(&client, sdk_handles.into_iter().map(Ok)));
             Ok(())
         };
         Ok(PreparedCall::without_memory(future, false))
@@ -164,19 +167,20 @@ fn try_read_mapped(
     (data, size): (DataPtr, usize),
     call: &Handle<Call>,
 ) -> Option<usize> {
-    let object = handle.clone_arc()?;
+    let open_object = handle.clone_arc()?;
     if call
         .clone_arc()
         .is_some_and(|call| !call.may_return_directly())
     {
         return None;
     }
-    let _call_guard = object.client.register_call().ok()?;
-    let read = |destination: &mut [u8]| object.sdk_handle.try_read_at(offset, destination);
-    object
+    let _call_guard = open_object.client.register_call().ok()?;
+    let read_mapped =
+        |destination: &mut [u8]| open_object.sdk_handle.try_read_at(offset, destination);
+    open_object
         .client
         .memory
-        .fill_host_memory(data.to_raw_slice(size).ok()?, read)?
+        .fill_host_memory(data.to_raw_slice(size).ok()?, read_mapped)?
 }
 
 #[unsafe(no_mangle)]
@@ -188,29 +192,32 @@ extern "C" fn tenfour_handle_read(
     count: OutPtr<usize>,
     call: Handle<Call>,
 ) -> ViewPtr<ErrorView> {
-    if let Some(length) = catch_panic_or(None, || {
+    if let Some(bytes_read) = catch_panic_or(None, || {
         try_read_mapped(&handle, offset, (data, size), &call)
     }) {
-        count.set(|| length);
+        count.set(|| bytes_read);
         return ViewPtr::NULL;
     }
-    run_handle_call(&handle, &call, |client, handle| {
-        let (destination, memory) = client.memory.borrow_for_read(data.to_raw_slice(size)?)?;
-        let uses_intermediate_copy = size < ZERO_COPY_BYTES_MIN && !memory.is_registered();
+    run_handle_call(&handle, &call, |client, sdk_handle| {
+        let (destination, borrowed_memory) =
+            client.memory.borrow_for_read(data.to_raw_slice(size)?)?;
+        let uses_intermediate_copy = size < ZERO_COPY_BYTES_MIN && !borrowed_memory.is_registered();
         let future = async move {
-            let length = match destination {
+            let bytes_read = match destination {
                 ReadDestination::Host(mut buffer) if uses_intermediate_copy => {
-                    handle.read_at(offset, &mut buffer).await?
+                    sdk_handle.read_at(offset, &mut buffer).await?
                 }
-                ReadDestination::Host(buffer) => handle.read_into(offset, buffer).await.1?,
-                ReadDestination::Device(region) => handle.read_to_device(offset, &region).await?,
+                ReadDestination::Host(buffer) => sdk_handle.read_into(offset, buffer).await.1?,
+                ReadDestination::Device(region) => {
+                    sdk_handle.read_to_device(offset, &region).await?
+                }
             };
-            count.set(|| length);
+            count.set(|| bytes_read);
             Ok(())
         };
         Ok(PreparedCall {
             future,
-            borrowed_memory: vec![memory],
+            borrowed_memory: vec![borrowed_memory],
             is_mutating: false,
         })
     })
@@ -247,15 +254,17 @@ extern "C" fn tenfour_handle_view(
     view: OutPtr<ViewPtr<DataView>>,
     call: Handle<Call>,
 ) -> ViewPtr<ErrorView> {
-    run_handle_call(&handle, &call, |_, handle| {
-        let view = view.require_non_null("view")?;
-        let length = handle.size().saturating_sub(offset).min(size as u64);
+    run_handle_call(&handle, &call, |_, sdk_handle| {
+        let view_out = view.require_non_null("view")?;
+        let length = sdk_handle.size().saturating_sub(offset).min(size as u64);
         let future = async move {
-            let data: Box<dyn AsRef<[u8]> + Send> = match handle.try_view(offset..offset + length) {
+            let data: Box<dyn AsRef<[u8]> + Send> = match sdk_handle
+                .try_view(offset..offset + length)
+            {
                 Some(mapped_view) => Box::new(mapped_view),
-                None => Box::new(read_into_new_vec(&handle, offset, length as usize).await?),
+                None => Box::new(read_into_new_vec(&sdk_handle, offset, length as usize).await?),
             };
-            view.set(|| data_view(data));
+            view_out.set(|| data_view(data));
             Ok(())
         };
         Ok(PreparedCall::without_memory(future, false))
@@ -272,8 +281,8 @@ extern "C" fn tenfour_handle_load(
     handle: Handle<OpenObject>,
     call: Handle<Call>,
 ) -> ViewPtr<ErrorView> {
-    run_handle_call(&handle, &call, |_, handle| {
-        let future = async move { Ok(handle.load().await?) };
+    run_handle_call(&handle, &call, |_, sdk_handle| {
+        let future = async move { Ok(sdk_handle.load().await?) };
         Ok(PreparedCall::without_memory(future, false))
     })
 }
@@ -283,9 +292,9 @@ extern "C" fn tenfour_handle_close(
     handle: Handle<OpenObject>,
     call: Handle<Call>,
 ) -> ViewPtr<ErrorView> {
-    run_handle_call(&handle, &call, |_, handle| {
+    run_handle_call(&handle, &call, |_, sdk_handle| {
         let future = async move {
-            handle.close().await;
+            sdk_handle.close().await;
             Ok(())
         };
         Ok(PreparedCall::without_memory(future, false))
@@ -297,25 +306,25 @@ extern "C" fn tenfour_handle_key(
     handle: Handle<OpenObject>,
     length: OutPtr<usize>,
 ) -> *const c_char {
-    handle.clone_arc().map_or(std::ptr::null(), |object| {
-        length.set(|| object.sdk_handle.key().len());
-        object.c_key.as_ptr().cast()
+    handle.clone_arc().map_or(std::ptr::null(), |open_object| {
+        length.set(|| open_object.sdk_handle.key().len());
+        open_object.c_key.as_ptr().cast()
     })
 }
 
 #[unsafe(no_mangle)]
 extern "C" fn tenfour_handle_object(handle: Handle<OpenObject>) -> ViewPtr<ObjectView> {
-    let object = handle.clone_arc();
-    object.map_or(ViewPtr::NULL, |object| {
-        object_view_from_handle(&object.sdk_handle)
+    let open_object = handle.clone_arc();
+    open_object.map_or(ViewPtr::NULL, |open_object| {
+        object_view_from_handle(&open_object.sdk_handle)
     })
 }
 
 #[unsafe(no_mangle)]
 extern "C" fn tenfour_handle_mode(handle: Handle<OpenObject>) -> *const c_char {
     catch_panic_or(std::ptr::null(), || {
-        let object = handle.clone_arc();
-        match object.map(|object| object.sdk_handle.mode()) {
+        let open_object = handle.clone_arc();
+        match open_object.map(|open_object| open_object.sdk_handle.mode()) {
             Some(ReadMode::Mapped) => c"mapped".as_ptr(),
             Some(ReadMode::RdmaRead) => c"rdma-read".as_ptr(),
             Some(ReadMode::Request) => c"request".as_ptr(),
@@ -329,12 +338,12 @@ extern "C" fn tenfour_handle_mode(handle: Handle<OpenObject>) -> *const c_char {
 #[unsafe(no_mangle)]
 extern "C" fn tenfour_handle_free(handle: Handle<OpenObject>) {
     catch_panic_or((), || {
-        if let Some(object) = handle.take()
-            && object.client.memory.is_inherited()
+        if let Some(open_object) = handle.take()
+            && open_object.client.memory.is_inherited()
         {
             // This is a forked child. Dropping the object would close a handle that the parent
             // still uses, so leak it.
-            std::mem::forget(object);
+            std::mem::forget(open_object);
         }
     });
 }

@@ -16,7 +16,7 @@ extern "C" fn tenfour_list_objects(
     call: Handle<Call>,
 ) -> ViewPtr<ErrorView> {
     run_call(client.required("client"), &call, |client| {
-        let (bucket, listing) = (
+        let (bucket, listing_out) = (
             bucket.to_required_string("bucket")?,
             listing.require_non_null("listing")?,
         );
@@ -25,10 +25,10 @@ extern "C" fn tenfour_list_objects(
         let future = async move {
             if list_versions {
                 let page = sdk.list_versions(&bucket, &options).await?;
-                listing.set(|| listing_view(&page.entries, page.next.as_deref()));
+                listing_out.set(|| listing_view(&page.entries, page.next.as_deref()));
             } else {
                 let page = sdk.list(&bucket, &options).await?;
-                listing.set(|| listing_view(&page.entries, page.next.as_deref()));
+                listing_out.set(|| listing_view(&page.entries, page.next.as_deref()));
             }
             Ok(())
         };
@@ -43,11 +43,11 @@ extern "C" fn tenfour_list_buckets(
     call: Handle<Call>,
 ) -> ViewPtr<ErrorView> {
     run_call(client.required("client"), &call, |client| {
-        let listing = listing.require_non_null("listing")?;
+        let listing_out = listing.require_non_null("listing")?;
         let sdk = client.sdk.clone();
         let future = async move {
             let buckets = sdk.list_buckets().await?;
-            listing.set(|| listing_view(&buckets, None));
+            listing_out.set(|| listing_view(&buckets, None));
             Ok(())
         };
         Ok(PreparedCall::without_memory(future, false))

@@ -117,14 +117,14 @@ unsafe impl CudaMemory for CallerMemory {
 }
 
 /// Memory that has been handed to the SDK for use in transfers.
-enum Region {
+enum SdkRegion {
     Host(HostRegion),
     Device(DeviceRegion),
 }
 
 /// A reusable buffer's entry in `MemoryTracker::registered_regions`.
 struct RegisteredRegion {
-    region: Region,
+    region: SdkRegion,
     release_rx: ReleaseReceiver,
 }
 
@@ -146,7 +146,7 @@ pub enum WriteSource {
 
 /// Tracks the memory that one client's calls use.
 pub struct MemoryTracker {
-    sdk: Client,
+    sdk_client: Client,
     registered_regions: Mutex<BTreeMap<AddressRange, RegisteredRegion>>,
     creator_pid: u32,
 }
@@ -202,24 +202,24 @@ fn address_range(slice: RawSlice) -> AddressRange {
 }
 
 /// Returns the reusable buffer that contains `slice`, and the slice's offset in it.
-fn find_buffer(
+fn find_containing_buffer(
     regions: &BTreeMap<AddressRange, RegisteredRegion>,
     slice: RawSlice,
-) -> Option<(&Region, usize)> {
+) -> Option<(&SdkRegion, usize)> {
     let (start, end) = address_range(slice);
     // Buffers may overlap, so the buffer that starts closest before the slice may not contain it.
     // Keep searching backwards.
-    let (bounds, buffer) = regions
+    let (buffer_range, registered_region) = regions
         .range(..=(start, usize::MAX))
         .rfind(|(bounds, _)| end <= bounds.1)?;
-    Some((&buffer.region, start - bounds.0))
+    Some((&registered_region.region, start - buffer_range.0))
 }
 
 impl MemoryTracker {
     /// Creates the tracker for a client.
     pub fn new(sdk: Client) -> Self {
         Self {
-            sdk,
+            sdk_client: sdk,
             registered_regions: Mutex::default(),
             creator_pid: std::process::id(),
         }
@@ -235,7 +235,7 @@ impl MemoryTracker {
     /// connections. While the child holds them open, gateways cannot notice that the parent has
     /// exited. Call once, in the child.
     pub fn close_inherited_fds(&self) {
-        for descriptor in self.sdk.lifelines() {
+        for descriptor in self.sdk_client.lifelines() {
             // SAFETY: nothing else in this process uses or closes the descriptor, since the child
             // never drops the client.
             drop(unsafe { OwnedFd::from_raw_fd(descriptor) });
@@ -253,7 +253,7 @@ impl MemoryTracker {
         slice: RawSlice,
         is_writable: bool,
         pages: Option<PageAllocation>,
-    ) -> (Region, ReleaseReceiver) {
+    ) -> (SdkRegion, ReleaseReceiver) {
         let (release_tx, release_rx) = watch::channel(());
         let caller_memory = CallerMemory {
             slice,
@@ -261,16 +261,19 @@ impl MemoryTracker {
             _pages: pages,
             _release_tx: release_tx,
         };
-        (Region::Host(self.sdk.adopt(caller_memory)), release_rx)
+        (
+            SdkRegion::Host(self.sdk_client.adopt(caller_memory)),
+            release_rx,
+        )
     }
 
     fn lend_to_sdk(
         &self,
         slice: RawSlice,
         is_writable: bool,
-    ) -> (Region, Range<usize>, BorrowedMemory) {
+    ) -> (SdkRegion, Range<usize>, BorrowedMemory) {
         let regions = self.lock_regions();
-        if let Some((region, offset)) = find_buffer(&regions, slice) {
+        if let Some((region, offset)) = find_containing_buffer(&regions, slice) {
             let (release_tx, release_rx) = watch::channel(());
             let borrowed_memory = BorrowedMemory {
                 release_rx,
@@ -278,8 +281,8 @@ impl MemoryTracker {
                 release_flag: ReleaseFlag::default(),
             };
             let region = match region {
-                Region::Host(region) => Region::Host(region.holding(release_tx)),
-                Region::Device(region) => Region::Device(region.holding(release_tx)),
+                SdkRegion::Host(region) => SdkRegion::Host(region.holding(release_tx)),
+                SdkRegion::Device(region) => SdkRegion::Device(region.holding(release_tx)),
             };
             return (region, offset..offset + slice.bytes, borrowed_memory);
         }
@@ -303,7 +306,8 @@ impl MemoryTracker {
         slice: RawSlice,
         fill: impl FnOnce(&mut [u8]) -> T,
     ) -> Option<T> {
-        if let Some((Region::Device(_), _)) = find_buffer(&self.lock_regions(), slice) {
+        if let Some((SdkRegion::Device(_), _)) = find_containing_buffer(&self.lock_regions(), slice)
+        {
             return None;
         }
         // SAFETY: `tenfour.h` requires the caller to keep the memory valid, and not to access it,
@@ -319,13 +323,13 @@ impl MemoryTracker {
         slice: RawSlice,
     ) -> Result<(ReadDestination, BorrowedMemory), CallError> {
         let (region, range, borrowed_memory) = self.lend_to_sdk(slice, true);
-        let memory = match region {
+        let destination = match region {
             // SAFETY: `tenfour.h` forbids the caller to access the memory during the call. If it
             // does anyway, the contents are arbitrary, but memory safety does not depend on them.
-            Region::Host(region) => unsafe { region.buffer(range) }.map(ReadDestination::Host),
-            Region::Device(region) => region.slice(range).map(ReadDestination::Device),
+            SdkRegion::Host(region) => unsafe { region.buffer(range) }.map(ReadDestination::Host),
+            SdkRegion::Device(region) => region.slice(range).map(ReadDestination::Device),
         };
-        Ok((memory.ok_or_else(CallError::bug)?, borrowed_memory))
+        Ok((destination.ok_or_else(CallError::bug)?, borrowed_memory))
     }
 
     /// Lends memory to the SDK as the source of an object write (PUT).
@@ -334,12 +338,12 @@ impl MemoryTracker {
         slice: RawSlice,
     ) -> Result<(WriteSource, BorrowedMemory), CallError> {
         let (region, range, borrowed_memory) = self.lend_to_sdk(slice, false);
-        let memory = match region {
+        let source = match region {
             // SAFETY: as in `borrow_for_read`.
-            Region::Host(region) => unsafe { region.frozen(range) }.map(WriteSource::Host),
-            Region::Device(region) => region.slice(range).map(WriteSource::Device),
+            SdkRegion::Host(region) => unsafe { region.frozen(range) }.map(WriteSource::Host),
+            SdkRegion::Device(region) => region.slice(range).map(WriteSource::Device),
         };
-        Ok((memory.ok_or_else(CallError::bug)?, borrowed_memory))
+        Ok((source.ok_or_else(CallError::bug)?, borrowed_memory))
     }
 
     /// Waits until nothing accesses the memory any more. If that takes longer than
@@ -360,7 +364,7 @@ impl MemoryTracker {
         .await
         .is_err()
         {
-            self.sdk.disconnect().await;
+            self.sdk_client.disconnect().await;
             wait_until_released(&mut release_rx).await;
         }
     }
@@ -372,7 +376,7 @@ impl MemoryTracker {
             start: pages.start,
             bytes: size,
         };
-        self.register(slice, true, self.wrap_host_memory(slice, true, Some(pages)))
+        self.add_registered_region(slice, true, self.wrap_host_memory(slice, true, Some(pages)))
     }
 
     /// Makes the caller's host memory a reusable buffer.
@@ -380,7 +384,7 @@ impl MemoryTracker {
         self: &Arc<Self>,
         slice: RawSlice,
     ) -> Result<RegisteredBuffer, CallError> {
-        self.register(slice, false, self.wrap_host_memory(slice, true, None))
+        self.add_registered_region(slice, false, self.wrap_host_memory(slice, true, None))
     }
 
     /// Makes the caller's GPU memory a reusable buffer.
@@ -395,16 +399,16 @@ impl MemoryTracker {
             _pages: None,
             _release_tx: release_tx,
         };
-        let region = self.sdk.adopt_device(caller_memory);
+        let region = self.sdk_client.adopt_device(caller_memory);
         let region = region.map_err(|error| CallError::invalid_argument(error.to_string()))?;
-        self.register(slice, false, (Region::Device(region), release_rx))
+        self.add_registered_region(slice, false, (SdkRegion::Device(region), release_rx))
     }
 
-    fn register(
+    fn add_registered_region(
         self: &Arc<Self>,
         slice: RawSlice,
         is_library_owned: bool,
-        (region, release_rx): (Region, ReleaseReceiver),
+        (region, release_rx): (SdkRegion, ReleaseReceiver),
     ) -> Result<RegisteredBuffer, CallError> {
         let mut regions = self.lock_regions();
         if regions.contains_key(&address_range(slice)) {

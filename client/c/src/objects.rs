@@ -24,7 +24,7 @@ async fn read_object(
     release_flag: &ReleaseFlag,
 ) -> Result<Got, CallError> {
     let ObjectName { bucket, key } = object_name;
-    let (capacity, result) = match destination {
+    let (buffer_bytes, result) = match destination {
         ReadDestination::Host(destination) => (
             destination.len(),
             read_to_host(
@@ -50,8 +50,8 @@ async fn read_object(
         Err(error) if error.code() == Some("InvalidRequest") => {
             let (start, end) = client.sdk.head_object(bucket, key, options).await?.range;
             let needed_bytes = end.saturating_sub(start);
-            Err(if needed_bytes > capacity as u64 {
-                CallError::buffer_too_small(needed_bytes, capacity)
+            Err(if needed_bytes > buffer_bytes as u64 {
+                CallError::buffer_too_small(needed_bytes, buffer_bytes)
             } else {
                 error.into()
             })
@@ -67,10 +67,11 @@ async fn read_to_host(
     options: &GetOptions,
     (is_registered, release_flag): (bool, &ReleaseFlag),
 ) -> Result<Got, Error> {
-    let (capacity, ObjectName { bucket, key }) = (host_buffer.len(), object_name);
-    let is_too_small_to_register = (1..ZERO_COPY_BYTES_MIN).contains(&capacity) && !is_registered;
+    let (buffer_bytes, ObjectName { bucket, key }) = (host_buffer.len(), object_name);
+    let is_too_small_to_register =
+        (1..ZERO_COPY_BYTES_MIN).contains(&buffer_bytes) && !is_registered;
     if is_too_small_to_register && client.sdk.transport().await? == "verbs" {
-        let pool_buffer = client.sdk.buffer(capacity).await?;
+        let pool_buffer = client.sdk.buffer(buffer_bytes).await?;
         let (pool_buffer, result) = client
             .sdk
             .get_object(bucket, key, pool_buffer, options)
@@ -104,14 +105,14 @@ extern "C" fn tenfour_client_transport(
     call: Handle<Call>,
 ) -> ViewPtr<ErrorView> {
     run_call(client.required("client"), &call, |client| {
-        let (name, sdk) = (name.require_non_null("name")?, client.sdk.clone());
+        let (name_out, sdk) = (name.require_non_null("name")?, client.sdk.clone());
         let future = async move {
             let transport = sdk.transport().await?;
             let transport_names = [c"verbs", c"shm", c"tcp"];
-            let c_name = transport_names
+            let c_transport_name = transport_names
                 .into_iter()
-                .find(|name| name.to_bytes() == transport.as_bytes());
-            name.set(|| c_name.unwrap_or(c"http").as_ptr());
+                .find(|name_out| name_out.to_bytes() == transport.as_bytes());
+            name_out.set(|| c_transport_name.unwrap_or(c"http").as_ptr());
             Ok(())
         };
         Ok(PreparedCall::without_memory(future, false))

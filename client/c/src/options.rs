@@ -120,7 +120,7 @@ pub struct COpenOptions {
 // SAFETY: as above.
 unsafe impl OptionsStruct for COpenOptions {}
 
-fn env_var(name: &str) -> Option<String> {
+fn non_empty_env_var(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
@@ -129,11 +129,13 @@ fn credential_or_env(
     option_name: &str,
     env_name: &str,
 ) -> Result<String, CallError> {
-    explicit_value.or_else(|| env_var(env_name)).ok_or_else(|| {
-        CallError::invalid_argument(format!(
-            "{option_name} is required: pass it, or set {env_name}"
-        ))
-    })
+    explicit_value
+        .or_else(|| non_empty_env_var(env_name))
+        .ok_or_else(|| {
+            CallError::invalid_argument(format!(
+                "{option_name} is required: pass it, or set {env_name}"
+            ))
+        })
 }
 
 impl CClientOptions {
@@ -142,8 +144,9 @@ impl CClientOptions {
     pub fn to_config(self) -> Result<ClientConfig, CallError> {
         let explicit_access_key = self.access_key.to_optional_string("access_key")?;
         let session_token = self.session_token.to_optional_string("session_token")?;
-        let session_token = session_token
-            .or_else(|| env_var("AWS_SESSION_TOKEN").filter(|_| explicit_access_key.is_none()));
+        let session_token = session_token.or_else(|| {
+            non_empty_env_var("AWS_SESSION_TOKEN").filter(|_| explicit_access_key.is_none())
+        });
         let access_key = credential_or_env(explicit_access_key, "access_key", "AWS_ACCESS_KEY_ID")?;
         let secret_key = credential_or_env(
             self.secret_key.to_optional_string("secret_key")?,
@@ -167,8 +170,8 @@ impl CClientOptions {
         config.fallback_http = self.http.to_optional_string("http")?;
         let region = self.region.to_optional_string("region")?;
         let region = region
-            .or_else(|| env_var("AWS_REGION"))
-            .or_else(|| env_var("AWS_DEFAULT_REGION"));
+            .or_else(|| non_empty_env_var("AWS_REGION"))
+            .or_else(|| non_empty_env_var("AWS_DEFAULT_REGION"));
         config.region = region.unwrap_or(config.region);
         match self.pool_bytes {
             0 => {}
@@ -179,8 +182,8 @@ impl CClientOptions {
                 )));
             }
         }
-        let millis_or_default = |milliseconds: u32, default: Duration| match milliseconds {
-            0 => default,
+        let millis_or_default = |milliseconds: u32, default_duration: Duration| match milliseconds {
+            0 => default_duration,
             ms => Duration::from_millis(ms.into()),
         };
         config.connect_deadline =
@@ -356,12 +359,12 @@ impl CDeleteOptions {
 impl CListOptions {
     /// Converts to the SDK's options; also returns whether to list versions.
     pub fn to_sdk_options(self) -> Result<(ListOptions, bool), CallError> {
-        let (token, start_after) = (
+        let (continuation_token, start_after) = (
             self.token.to_optional_string("token")?,
             self.start_after.to_optional_string("start_after")?,
         );
-        let list_start = match (token, start_after) {
-            (Some(token), _) => From::Token(token),
+        let list_start = match (continuation_token, start_after) {
+            (Some(continuation_token), _) => From::Token(continuation_token),
             (None, Some(object_key)) => From::After(object_key),
             (None, None) => From::Start,
         };

@@ -110,12 +110,15 @@ impl<T: OptionsStruct> OptionsPtr<T> {
                 )));
             }
             let copied_bytes = struct_size.min(size_of::<T>());
-            let source = self.0.cast::<u8>();
+            let caller_struct_ptr = self.0.cast::<u8>();
             // SAFETY: the caller's structure has `struct_size` bytes, and `options` has at least
             // `copied_bytes`.
-            unsafe { source.copy_to_nonoverlapping(options.as_mut_ptr().cast(), copied_bytes) };
+            unsafe {
+                caller_struct_ptr.copy_to_nonoverlapping(options.as_mut_ptr().cast(), copied_bytes);
+            }
             // SAFETY: `index` is less than `struct_size`, so it lies within the caller's structure.
-            if (copied_bytes..struct_size).any(|index| unsafe { *source.add(index) } != 0) {
+            let is_byte_set = |index| unsafe { *caller_struct_ptr.add(index) } != 0;
+            if (copied_bytes..struct_size).any(is_byte_set) {
                 return Err(CallError::invalid_argument(
                     "an unknown option is set: this libtenfour is older than the tenfour.h that the program was compiled with".to_owned(),
                 ));
@@ -301,8 +304,8 @@ mod tests {
     #[derive(Clone, Copy, Debug)]
     struct SampleOptions {
         struct_size: usize,
-        first: usize,
-        second: usize,
+        first_field: usize,
+        second_field: usize,
     }
 
     // SAFETY: all fields are integers.
@@ -311,12 +314,12 @@ mod tests {
     fn read_options(struct_size: usize, second: usize) -> Result<(usize, usize), CallError> {
         let options = SampleOptions {
             struct_size,
-            first: 1,
-            second,
+            first_field: 1,
+            second_field: second,
         };
         OptionsPtr(&raw const options)
             .read()
-            .map(|options| (options.first, options.second))
+            .map(|options| (options.first_field, options.second_field))
     }
 
     #[test]
@@ -325,7 +328,7 @@ mod tests {
             OptionsPtr::<SampleOptions>(std::ptr::null())
                 .read()
                 .unwrap()
-                .first,
+                .first_field,
             0
         );
         assert_eq!(read_options(24, 2).unwrap(), (1, 2));
@@ -355,7 +358,7 @@ mod tests {
             OptionsPtr(newer_options.as_ptr().cast::<SampleOptions>())
                 .read()
                 .unwrap()
-                .second,
+                .second_field,
             2
         );
     }

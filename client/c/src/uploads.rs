@@ -19,8 +19,8 @@ pub struct Upload {
     client: Arc<Client>,
     bucket: String,
     key: String,
-    id: String,
-    /// `id` as a C string.
+    upload_id: String,
+    /// `upload_id` as a C string.
     c_upload_id: CString,
     /// The condition on the existing object (`if_match` or `only_if_absent`). It is checked when
     /// the upload is completed, not when it is created.
@@ -49,7 +49,7 @@ extern "C" fn tenfour_upload_new(
             bucket.to_required_string("bucket")?,
             key.to_required_string("key")?,
         );
-        let upload = upload.require_non_null("upload")?;
+        let upload_out = upload.require_non_null("upload")?;
         let PutOptions {
             headers,
             precondition,
@@ -63,12 +63,12 @@ extern "C" fn tenfour_upload_new(
                 .await?;
             let c_upload_id = CString::new(upload_id.as_str()).unwrap_or_default();
             let parts = Mutex::default();
-            upload.set(|| {
+            upload_out.set(|| {
                 Handle::new(Upload {
                     client,
                     bucket,
                     key,
-                    id: upload_id,
+                    upload_id,
                     c_upload_id,
                     precondition,
                     parts,
@@ -104,7 +104,7 @@ extern "C" fn tenfour_upload_part(
                     client,
                     bucket,
                     key,
-                    id,
+                    upload_id: id,
                     ..
                 } = &*upload;
                 let (sdk, options) = (&client.sdk, PutOptions::default());
@@ -150,7 +150,7 @@ extern "C" fn tenfour_upload_complete(
         &call,
         |_| {
             let upload = upload?;
-            let (parts, sizes): (Vec<NamedPart>, Vec<u64>) =
+            let (parts, part_sizes): (Vec<NamedPart>, Vec<u64>) =
                 upload.lock_parts().values().cloned().unzip();
             if parts.is_empty() {
                 return Err(CallError::invalid_argument(
@@ -162,14 +162,14 @@ extern "C" fn tenfour_upload_complete(
                     client,
                     bucket,
                     key,
-                    id,
+                    upload_id: id,
                     ..
                 } = &*upload;
-                let size = sizes.iter().sum();
+                let object_size = part_sizes.iter().sum();
                 let precondition = upload.precondition.clone();
                 let options = CompleteOptions {
                     precondition,
-                    size: Some(size),
+                    size: Some(object_size),
                     ..CompleteOptions::default()
                 };
                 let (completed_object, version_id) = client
@@ -178,7 +178,7 @@ extern "C" fn tenfour_upload_complete(
                     .await?;
                 object.set(|| {
                     stored_object_view(
-                        size,
+                        object_size,
                         &completed_object.etag.to_string(),
                         version_id.as_deref(),
                         &completed_object.served.carrier,
@@ -210,7 +210,7 @@ extern "C" fn tenfour_upload_abort(
                     client,
                     bucket,
                     key,
-                    id,
+                    upload_id: id,
                     ..
                 } = &*upload;
                 Ok(client.sdk.abort_upload(bucket, key, id).await?)

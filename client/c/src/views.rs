@@ -274,13 +274,13 @@ pub fn listing_view(items: &[impl ToEntry], next_token: Option<&str>) -> ViewPtr
         .iter()
         .map(|entry| entry.to_entry(&mut strings))
         .collect();
-    let pointers: Vec<*const EntryView> = entries.iter().map(std::ptr::from_ref).collect();
+    let entry_pointers: Vec<*const EntryView> = entries.iter().map(std::ptr::from_ref).collect();
     let view = ListingView {
-        entries: first_or_null(&pointers),
-        count: pointers.len(),
+        entries: first_or_null(&entry_pointers),
+        count: entry_pointers.len(),
         next: strings.add_optional(next_token),
     };
-    ViewPtr::new(view, (strings, entries, pointers))
+    ViewPtr::new(view, (strings, entries, entry_pointers))
 }
 
 /// The result of one item of a batch. Mirrors `tenfour_result` in `tenfour.h`. Owns its error and
@@ -340,12 +340,12 @@ impl View for BatchView {
 
 /// Builds the list of a batch's results.
 pub fn batch_view(results: Vec<ResultView>) -> ViewPtr<BatchView> {
-    let pointers: Vec<*const ResultView> = results.iter().map(std::ptr::from_ref).collect();
+    let result_pointers: Vec<*const ResultView> = results.iter().map(std::ptr::from_ref).collect();
     let view = BatchView {
-        results: first_or_null(&pointers),
-        count: pointers.len(),
+        results: first_or_null(&result_pointers),
+        count: result_pointers.len(),
     };
-    ViewPtr::new(view, (results, pointers))
+    ViewPtr::new(view, (results, result_pointers))
 }
 
 fn to_c_millis(unix_ms: u64) -> i64 {

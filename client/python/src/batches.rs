@@ -72,7 +72,7 @@ fn require_host_memory(memory: Memory) -> PyResult<PythonMemory> {
 }
 
 /// Reads items into a staging buffer that the client allocates.
-async fn read_staged(
+async fn read_into_staging_buffer(
     core: &ClientCore,
     bucket: &str,
     items: &[GetItem],
@@ -86,8 +86,8 @@ async fn read_staged(
         core.client.adopt_bytes(vec![0; buffer_bytes].into())
     };
     let (buffer, result) = core.client.get_many(bucket, items, buffer).await;
-    let batch = result?;
-    Ok((buffer.ok_or(Error::Broken)?, batch))
+    let batch_result = result?;
+    Ok((buffer.ok_or(Error::Broken)?, batch_result))
 }
 
 /// Reads items into new `bytes` objects. Returns `None` for each item that is too large to benefit
@@ -100,16 +100,18 @@ pub fn get_many(
     items: Vec<KeyAndRangeTuple>,
 ) -> PyResult<Vec<Option<ItemOutcome<Py<PyBytes>>>>> {
     let core = client.core(py)?;
-    let mut outcomes: Vec<_> = items.iter().map(|_| None).collect();
+    let mut item_outcomes: Vec<_> = items.iter().map(|_| None).collect();
     let mut buffer_bytes = items.len() * GUESSED_ITEM_BYTES;
     let mut pending_indexes_and_items: (Vec<usize>, Vec<GetItem>) =
         items.into_iter().map(to_get_item).enumerate().unzip();
     let mut are_sizes_known = false;
     while !pending_indexes_and_items.0.is_empty() {
         let (indexes, items) = std::mem::take(&mut pending_indexes_and_items);
-        let (buffer, batch) = core.wait(py, || read_staged(&core, bucket, &items, buffer_bytes))?;
+        let (buffer, batch_result) = core.wait(py, || {
+            read_into_staging_buffer(&core, bucket, &items, buffer_bytes)
+        })?;
         let requested_count = items.len();
-        for ((index, item), result) in indexes.into_iter().zip(items).zip(batch.items) {
+        for ((index, item), result) in indexes.into_iter().zip(items).zip(batch_result.items) {
             if matches!(&result, Err(error) if error.code() == Some(BUFFER_TOO_SMALL)) {
                 pending_indexes_and_items.0.push(index);
                 pending_indexes_and_items.1.push(item);
@@ -119,21 +121,21 @@ pub fn get_many(
                 core.record_copy(item.bytes);
                 PyBytes::new(py, &buffer[item.span()]).unbind()
             };
-            outcomes[index] = Some(ItemOutcome::new(py, result.map(copy_to_bytes_object)));
+            item_outcomes[index] = Some(ItemOutcome::new(py, result.map(copy_to_bytes_object)));
         }
         // Once the sizes are known, a batch request should read at least one item. If it reads
         // none, the objects are growing or are too large for the staging buffer. The caller then
         // reads them with single GETs.
         let is_stuck = are_sizes_known && pending_indexes_and_items.0.len() == requested_count;
         if is_stuck
-            || batch.missing_bytes
+            || batch_result.missing_bytes
                 > pending_indexes_and_items.0.len() as u64 * BATCH_AVERAGE_ITEM_BYTES_MAX
         {
             break;
         }
-        (buffer_bytes, are_sizes_known) = (batch.missing_bytes as usize, true);
+        (buffer_bytes, are_sizes_known) = (batch_result.missing_bytes as usize, true);
     }
-    Ok(outcomes)
+    Ok(item_outcomes)
 }
 
 /// Reads items into the caller's buffer.
@@ -148,7 +150,7 @@ pub fn get_many_into(
     let core = client.core(py)?;
     let items: Vec<GetItem> = items.into_iter().map(to_get_item).collect();
     let memory = require_host_memory(Memory::from_writable_object(buffer)?)?;
-    let batch = core
+    let batch_result = core
         .wait_or_disconnect(py, || async {
             let destination = core.prepare_destination(memory).await?;
             core.client.get_many(bucket, &items, destination).await.1
@@ -158,14 +160,14 @@ pub fn get_many_into(
         let object = to_object_tuple(item.object);
         (item.offset, item.bytes, item.range.0, object)
     };
-    let outcomes = batch
+    let item_outcomes = batch_result
         .items
         .into_iter()
         .map(|result| ItemOutcome::new(py, result.map(to_tuple)));
     Ok((
-        outcomes.collect(),
-        batch.missing_bytes,
-        batch.served.carrier,
+        item_outcomes.collect(),
+        batch_result.missing_bytes,
+        batch_result.served.carrier,
     ))
 }
 
@@ -190,10 +192,10 @@ pub fn put_many(
     };
     let mut items = Vec::with_capacity(objects.len());
     for (key, data) in objects {
-        let region = core
+        let host_region = core
             .client
             .adopt(require_host_memory(Memory::from_object(&data)?)?);
-        let body = readable_slice(&region, 0..region.bytes())
+        let body = readable_slice(&host_region, 0..host_region.bytes())
             .map_err(|error| errors::to_exception(py, &error))?;
         items.push(PutItem::new(key, body).with_options(options.clone()));
     }

@@ -65,7 +65,7 @@ pub struct ReadRequest<'a> {
 }
 
 impl ReadRequest<'_> {
-    fn options(&self) -> GetOptions {
+    fn to_get_options(&self) -> GetOptions {
         let range = match (self.start, self.stop) {
             (0, None) => Range::All,
             (start, stop) => Range::From(start, stop),
@@ -99,20 +99,20 @@ impl ClientCore {
         cache_bytes: usize,
         part_bytes: usize,
     ) -> PyResult<Self> {
-        let core_count = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
+        let cpu_count = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
         let runtime = Builder::new_multi_thread()
-            .worker_threads(core_count.clamp(1, 4))
+            .worker_threads(cpu_count.clamp(1, 4))
             .thread_name("tenfour")
             .enable_all()
             .build()?;
         let client = block_on_interruptibly(py, runtime.handle(), || Client::connect(config))?
             .map_err(|error| errors::to_exception(py, &error))?;
-        let registrations = RegistrationCache::new(cache_bytes);
-        let weak_registrations = Arc::downgrade(&registrations);
+        let registration_cache = RegistrationCache::new(cache_bytes);
+        let weak_registration_cache = Arc::downgrade(&registration_cache);
         runtime.spawn(async move {
-            while let Some(registrations) = weak_registrations.upgrade() {
-                registrations.evict_idle();
-                drop(registrations);
+            while let Some(registration_cache) = weak_registration_cache.upgrade() {
+                registration_cache.evict_idle();
+                drop(registration_cache);
                 tokio::time::sleep(IDLE_TIMEOUT / 4).await;
             }
         });
@@ -120,7 +120,7 @@ impl ClientCore {
         let runtime = Some(runtime);
         Ok(Self {
             client,
-            registrations,
+            registrations: registration_cache,
             zero_copy_min_bytes,
             part_bytes,
             copied_bytes,
@@ -168,8 +168,8 @@ impl ClientCore {
         match memory {
             Memory::Host(memory) => Ok(ResolvedMemory::Host(memory)),
             Memory::Device(array) => {
-                let region = py.detach(|| self.client.adopt_device(array));
-                region
+                let adopt_result = py.detach(|| self.client.adopt_device(array));
+                adopt_result
                     .map(ResolvedMemory::Device)
                     .map_err(|error| PyBufferError::new_err(error.to_string()))
             }
@@ -190,7 +190,7 @@ impl ClientCore {
         let resolved_memory = self.resolve_memory(py, memory)?;
         let result = self.wait(py, || async {
             let body = match resolved_memory {
-                ResolvedMemory::Host(memory) => Body::Host(self.prepare_body(memory).await?),
+                ResolvedMemory::Host(memory) => Body::Host(self.prepare_put_body(memory).await?),
                 ResolvedMemory::Device(region) => Body::Device(region),
             };
             if body.len() > self.part_bytes {
@@ -207,7 +207,7 @@ impl ClientCore {
         result
     }
 
-    async fn prepare_body(&self, memory: PythonMemory) -> Result<Frozen, Error> {
+    async fn prepare_put_body(&self, memory: PythonMemory) -> Result<Frozen, Error> {
         let len = memory.bytes();
         if !self.uses_rdma_device().await? {
             return readable_slice(&self.client.adopt(memory), 0..len);
@@ -247,7 +247,7 @@ impl ClientCore {
         };
         let (buffer, result) = self
             .client
-            .get_object(bucket, key, buffer, &first_request.options())
+            .get_object(bucket, key, buffer, &first_request.to_get_options())
             .await;
         match (result, buffer) {
             (Ok(response), Some(buffer)) => {
@@ -265,7 +265,7 @@ impl ClientCore {
                 };
                 let head_response = self
                     .client
-                    .head_object(bucket, key, &head_request.options())
+                    .head_object(bucket, key, &head_request.to_get_options())
                     .await?;
                 match head_response.object.size {
                     0 => Ok((
@@ -297,8 +297,8 @@ impl ClientCore {
         } = *request;
         let (mut start, mut last_response) = (request.start, None);
         for chunk_offset in range.clone().step_by(GET_BYTES_MAX) {
-            let end = range.end.min(chunk_offset + GET_BYTES_MAX);
-            let stop = start + (end - chunk_offset) as u64;
+            let chunk_end = range.end.min(chunk_offset + GET_BYTES_MAX);
+            let stop = start + (chunk_end - chunk_offset) as u64;
             let chunk_request = ReadRequest {
                 bucket,
                 key,
@@ -306,13 +306,13 @@ impl ClientCore {
                 stop: Some(stop),
                 etag,
             };
-            let destination = writable_slice(region, chunk_offset..end)?;
+            let chunk_buffer = writable_slice(region, chunk_offset..chunk_end)?;
             let response = self
                 .client
-                .get_object(bucket, key, destination, &chunk_request.options())
+                .get_object(bucket, key, chunk_buffer, &chunk_request.to_get_options())
                 .await
                 .1?;
-            if response.bytes != end - chunk_offset {
+            if response.bytes != chunk_end - chunk_offset {
                 return Err(Error::Broken);
             }
             (start, last_response) = (stop, Some(response));
@@ -327,7 +327,7 @@ impl ClientCore {
         request: &ReadRequest<'_>,
         destination: ResolvedMemory,
     ) -> Result<(usize, ReadResult), Error> {
-        let (capacity, result) = match destination {
+        let (buffer_bytes, result) = match destination {
             ResolvedMemory::Host(memory) => {
                 (memory.bytes(), self.read_into_host(request, memory).await)
             }
@@ -335,7 +335,7 @@ impl ClientCore {
                 let ReadRequest { bucket, key, .. } = *request;
                 let get_result = self
                     .client
-                    .get_to_device(bucket, key, &region, &request.options())
+                    .get_to_device(bucket, key, &region, &request.to_get_options())
                     .await;
                 (
                     region.len(),
@@ -349,11 +349,11 @@ impl ClientCore {
             Err(Error::Refused(error)) if error.code == "InvalidRequest" => {
                 let head_response = self
                     .client
-                    .head_object(request.bucket, request.key, &request.options())
+                    .head_object(request.bucket, request.key, &request.to_get_options())
                     .await?;
                 let needed_bytes = head_response.range.1.saturating_sub(head_response.range.0);
-                Err(Error::Refused(if needed_bytes > capacity as u64 {
-                    buffer_too_small_error(needed_bytes, capacity)
+                Err(Error::Refused(if needed_bytes > buffer_bytes as u64 {
+                    buffer_too_small_error(needed_bytes, buffer_bytes)
                 } else {
                     error
                 }))
@@ -367,17 +367,19 @@ impl ClientCore {
         request: &ReadRequest<'_>,
         memory: PythonMemory,
     ) -> Result<(usize, ReadResult), Error> {
-        let capacity = memory.bytes();
+        let buffer_bytes = memory.bytes();
         let uses_rdma_device = self.uses_rdma_device().await?;
         let RegionSlice { region, offset } = self.adopt(memory, uses_rdma_device);
-        if capacity > GET_BYTES_MAX {
+        if buffer_bytes > GET_BYTES_MAX {
             return self
-                .read_large(request, &region, offset..offset + capacity)
+                .read_in_chunks(request, &region, offset..offset + buffer_bytes)
                 .await;
         }
-        let host_buffer = writable_slice(&region, offset..offset + capacity)?;
-        if uses_rdma_device && capacity < self.zero_copy_min_bytes {
-            let (buffer, result) = self.get(request, self.client.buffer(capacity).await?).await;
+        let host_buffer = writable_slice(&region, offset..offset + buffer_bytes)?;
+        if uses_rdma_device && buffer_bytes < self.zero_copy_min_bytes {
+            let (buffer, result) = self
+                .get_into_buffer(request, self.client.buffer(buffer_bytes).await?)
+                .await;
             let (response, buffer) = (result?, buffer.ok_or(Error::Broken)?);
             let mut host_buffer = host_buffer;
             if let (Some(destination), Some(bytes)) = (
@@ -389,7 +391,7 @@ impl ClientCore {
             self.record_copy(response.bytes);
             return Ok((response.bytes, response.into()));
         }
-        let response = self.get(request, host_buffer).await.1?;
+        let response = self.get_into_buffer(request, host_buffer).await.1?;
         Ok((response.bytes, response.into()))
     }
 
@@ -407,9 +409,9 @@ impl ClientCore {
 
     /// Returns the caller's memory as a buffer that the gateway can write to.
     pub async fn prepare_destination(&self, memory: PythonMemory) -> Result<Buffer, Error> {
-        let capacity = memory.bytes();
+        let buffer_bytes = memory.bytes();
         let RegionSlice { region, offset } = self.adopt(memory, self.uses_rdma_device().await?);
-        writable_slice(&region, offset..offset + capacity)
+        writable_slice(&region, offset..offset + buffer_bytes)
     }
 
     /// Reads from an open object, starting at `position`, into the start of the caller's memory.
@@ -420,11 +422,11 @@ impl ClientCore {
         position: u64,
         memory: PythonMemory,
     ) -> Result<usize, Error> {
-        let capacity = memory.bytes();
+        let buffer_bytes = memory.bytes();
         let uses_rdma_device =
-            !self.read_uses_cpu_copy(handle, capacity) && self.uses_rdma_device().await?;
+            !self.read_uses_cpu_copy(handle, buffer_bytes) && self.uses_rdma_device().await?;
         let RegionSlice { region, offset } = self.adopt(memory, uses_rdma_device);
-        self.read_handle_range(handle, position, &region, offset..offset + capacity)
+        self.read_handle_range(handle, position, &region, offset..offset + buffer_bytes)
             .await
     }
 
@@ -444,12 +446,15 @@ impl ClientCore {
                 .await
                 .inspect(|length| self.record_copy(*length));
         }
-        let mut length = 0;
+        let mut total_bytes_read = 0;
         for start in range.clone().step_by(GET_BYTES_MAX) {
             let chunk = writable_slice(region, start..range.end.min(start + GET_BYTES_MAX))?;
-            length += handle.read_into(position + length as u64, chunk).await.1?;
+            total_bytes_read += handle
+                .read_into(position + total_bytes_read as u64, chunk)
+                .await
+                .1?;
         }
-        Ok(length)
+        Ok(total_bytes_read)
     }
 
     /// Returns whether a read through a handle copies the data with the CPU. The destination memory
@@ -459,25 +464,33 @@ impl ClientCore {
             || matches!(handle.mode(), ReadMode::Mapped | ReadMode::RdmaRead)
     }
 
-    async fn get(
+    async fn get_into_buffer(
         &self,
         request: &ReadRequest<'_>,
         destination: Buffer,
     ) -> (Option<Buffer>, Result<Got, Error>) {
         self.client
-            .get_object(request.bucket, request.key, destination, &request.options())
+            .get_object(
+                request.bucket,
+                request.key,
+                destination,
+                &request.to_get_options(),
+            )
             .await
     }
 
     /// Reads into memory larger than `GET_BYTES_MAX`, restarting if the object is replaced.
-    async fn read_large(
+    async fn read_in_chunks(
         &self,
         request: &ReadRequest<'_>,
         region: &HostRegion,
         range: std::ops::Range<usize>,
     ) -> Result<(usize, ReadResult), Error> {
         for attempt in READ_ATTEMPTS {
-            match self.try_read_large(request, region, range.clone()).await {
+            match self
+                .try_read_in_chunks(request, region, range.clone())
+                .await
+            {
                 Err(error) if request.should_restart(&error, attempt) => {}
                 result => return result,
             }
@@ -485,9 +498,9 @@ impl ClientCore {
         Err(Error::Broken)
     }
 
-    /// Makes one attempt for `read_large`. Every GET requires the ETag from an initial HEAD, so all
+    /// Makes one attempt for `read_in_chunks`. Every GET requires the ETag from an initial HEAD, so all
     /// chunks come from the same version.
-    async fn try_read_large(
+    async fn try_read_in_chunks(
         &self,
         request: &ReadRequest<'_>,
         region: &HostRegion,
@@ -496,7 +509,7 @@ impl ClientCore {
         let ReadRequest { bucket, key, .. } = *request;
         let head_response = self
             .client
-            .head_object(bucket, key, &request.options())
+            .head_object(bucket, key, &request.to_get_options())
             .await?;
         let needed_bytes = head_response.range.1.saturating_sub(head_response.range.0);
         let read_len = usize::try_from(needed_bytes)

@@ -218,13 +218,13 @@ impl NativeClient {
                 etag: Some(read_result.object.etag),
                 ..request
             };
-            let fill_result = core.wait_for_result(py, || {
+            let rest_read_result = core.wait_for_result(py, || {
                 core.read_exact_into(&rest_request, &region, first_chunk.len()..total_len)
             });
             // Dropping the region deregisters its memory from the RDMA device, which is slow, so
             // release the GIL.
             py.detach(move || drop(region));
-            match fill_result? {
+            match rest_read_result? {
                 Ok(_) => {
                     return Ok((
                         bytes,
@@ -473,12 +473,12 @@ impl NativeClient {
     /// child must close. A second call returns an empty list.
     fn left_to_parent(&self) -> Vec<RawFd> {
         let core = self.shared_core.try_lock().and_then(|mut core| core.take());
-        let descriptors = core
+        let inherited_fds = core
             .as_ref()
             .map_or_else(Vec::new, |core| core.client.lifelines());
         // The runtime's threads exist only in the parent, so the child cannot shut the client down.
         std::mem::forget(core);
-        descriptors
+        inherited_fds
     }
 
     /// Closes the client to new calls. The connection closes once the calls in flight have

@@ -9,7 +9,7 @@ use tenfour_rdma::LeaseError;
 pub fn to_exception(py: Python<'_>, error: &Error) -> PyErr {
     new_exception(
         py,
-        exception_class(error),
+        exception_class_name(error),
         &error.to_string(),
         error.code(),
         error.is_retryable(),
@@ -35,9 +35,9 @@ pub fn new_exception(
     build_exception().unwrap_or_else(|error| error)
 }
 
-fn exception_class(error: &Error) -> &'static str {
+fn exception_class_name(error: &Error) -> &'static str {
     match error {
-        Error::Refused(rejection) => exception_class_for_code(&rejection.code),
+        Error::Refused(rejection) => class_name_for_code(&rejection.code),
         Error::Connect(_)
         | Error::Broken
         | Error::Http(
@@ -56,7 +56,7 @@ fn exception_class(error: &Error) -> &'static str {
 }
 
 /// Maps the gateway's S3 error codes to exception classes.
-fn exception_class_for_code(code: &str) -> &'static str {
+fn class_name_for_code(code: &str) -> &'static str {
     match code {
         "NoSuchKey" | "NoSuchVersion" | "NoSuchBucket" | "NoSuchUpload" | "NotFound" => "NotFound",
         "AccessDenied"

@@ -31,7 +31,7 @@ impl NativeHandle {
         self.client.get().core(py)
     }
 
-    fn clamp_length(&self, offset: u64, length: Option<u64>) -> u64 {
+    fn clamp_to_object_end(&self, offset: u64, length: Option<u64>) -> u64 {
         let remaining_bytes = self.handle.size().saturating_sub(offset);
         length.map_or(remaining_bytes, |length| length.min(remaining_bytes))
     }
@@ -56,7 +56,7 @@ impl NativeHandle {
 
     /// Reads a range into a new `bytes` object.
     fn read(&self, py: Python<'_>, offset: u64, length: Option<u64>) -> PyResult<Py<PyBytes>> {
-        let (core, length) = (self.core(py)?, self.clamp_length(offset, length));
+        let (core, length) = (self.core(py)?, self.clamp_to_object_end(offset, length));
         if length <= COPY_UNDER_GIL_BYTES_MAX
             && let Some(view) = self.handle.try_view(offset..offset + length)
         {
@@ -108,7 +108,7 @@ impl NativeHandle {
         length: Option<u64>,
     ) -> PyResult<Option<MappedRange>> {
         self.core(py)?;
-        let range = offset..offset + self.clamp_length(offset, length);
+        let range = offset..offset + self.clamp_to_object_end(offset, length);
         // Release the GIL, because `try_view` verifies the range's checksums, which is slow for a
         // long range.
         let view = py.detach(|| self.handle.try_view(range));
@@ -155,8 +155,8 @@ pub fn open_object(
 ) -> PyResult<NativeHandle> {
     let (py, options) = (client.py(), open_options(version, one_sided));
     let core = client.get().core(py)?;
-    let handle = core.wait(py, || core.client.open(bucket, key, &options))?;
-    Ok(NativeHandle::new(client, handle))
+    let sdk_handle = core.wait(py, || core.client.open(bucket, key, &options))?;
+    Ok(NativeHandle::new(client, sdk_handle))
 }
 
 #[pyfunction]
@@ -168,11 +168,11 @@ pub fn open_many(
 ) -> PyResult<Vec<ItemOutcome<NativeHandle>>> {
     let (py, options) = (client.py(), open_options(None, one_sided));
     let core = client.get().core(py)?;
-    let results = core.wait(py, || async {
+    let open_results = core.wait(py, || async {
         Ok(core.client.open_many(bucket, &keys, &options).await)
     })?;
     let to_native_handle = |handle| NativeHandle::new(client, handle);
-    Ok(results
+    Ok(open_results
         .into_iter()
         .map(|result| ItemOutcome::new(py, result.map(to_native_handle)))
         .collect())
@@ -187,7 +187,7 @@ pub fn open_prefix(
 ) -> PyResult<Vec<NativeHandle>> {
     let (py, options) = (client.py(), open_options(None, one_sided));
     let core = client.get().core(py)?;
-    let handles = core.wait(py, || core.client.open_prefix(bucket, prefix, &options))?;
+    let sdk_handles = core.wait(py, || core.client.open_prefix(bucket, prefix, &options))?;
     let to_native_handle = |handle| NativeHandle::new(client, handle);
-    Ok(handles.into_iter().map(to_native_handle).collect())
+    Ok(sdk_handles.into_iter().map(to_native_handle).collect())
 }

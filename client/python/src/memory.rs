@@ -41,16 +41,16 @@ impl Memory {
     /// Wraps the memory of an object with the buffer protocol, or of an array on a CUDA device.
     pub fn from_object(object: &Bound<'_, PyAny>) -> PyResult<Self> {
         // SAFETY: only inspects the type of a live object.
-        let has_buffer = unsafe { ffi::PyObject_CheckBuffer(object.as_ptr()) } != 0;
-        let array = if has_buffer {
+        let supports_buffer_protocol = unsafe { ffi::PyObject_CheckBuffer(object.as_ptr()) } != 0;
+        let cuda_array = if supports_buffer_protocol {
             None
         } else {
             CudaArray::from_object(object)?
         };
-        match array {
+        match cuda_array {
             // An empty array has no device memory, so treat it as empty host memory.
-            Some(array) if array.bytes() == 0 => Ok(Self::Host(PythonMemory::empty())),
-            Some(array) => Ok(Self::Device(array)),
+            Some(cuda_array) if cuda_array.bytes() == 0 => Ok(Self::Host(PythonMemory::empty())),
+            Some(cuda_array) => Ok(Self::Device(cuda_array)),
             None => PythonMemory::from_object(object).map(Self::Host),
         }
     }
@@ -72,14 +72,14 @@ impl Memory {
 }
 
 /// A Python object reference that may be dropped on any thread.
-struct OwnerRef(Option<Py<PyAny>>);
+struct AnyThreadPyRef(Option<Py<PyAny>>);
 
 /// Host memory, with the Python object that keeps it alive.
 pub struct PythonMemory {
     start: NonNull<u8>,
     bytes: usize,
     is_writable: bool,
-    _owner: OwnerRef,
+    _owner: AnyThreadPyRef,
 }
 
 // SAFETY: the memory is valid on every thread. Whichever thread drops `_owner`, its reference count
@@ -110,7 +110,7 @@ impl PythonMemory {
             start: NonNull::dangling(),
             bytes: 0,
             is_writable: true,
-            _owner: OwnerRef(None),
+            _owner: AnyThreadPyRef(None),
         }
     }
 
@@ -130,7 +130,7 @@ impl PythonMemory {
             start: NonNull::new(buffer.buf_ptr().cast()).unwrap_or(NonNull::dangling()),
             bytes: buffer.len_bytes(),
             is_writable: !buffer.readonly(),
-            _owner: OwnerRef(Some(view.unbind())),
+            _owner: AnyThreadPyRef(Some(view.unbind())),
         };
         buffer.release(py);
         if !is_contiguous {
@@ -153,13 +153,13 @@ impl PythonMemory {
     /// Creates a zeroed `bytes` object, and returns it with its memory. The object must not be
     /// exposed to Python code before it is filled.
     pub fn new_bytes(py: Python<'_>, size: usize) -> PyResult<(Py<PyBytes>, Self)> {
-        let length = ffi::Py_ssize_t::try_from(size)
+        let python_size = ffi::Py_ssize_t::try_from(size)
             .map_err(|_| PyMemoryError::new_err(format!("failed to allocate {size} bytes")))?;
         // SAFETY: returns a new `bytes` object, or NULL with an exception set.
         let object = unsafe {
             Bound::from_owned_ptr_or_err(
                 py,
-                ffi::PyBytes_FromStringAndSize(std::ptr::null(), length),
+                ffi::PyBytes_FromStringAndSize(std::ptr::null(), python_size),
             )?
         };
         // SAFETY: `object` is a live `bytes` object. Python allows writing to one created by
@@ -169,7 +169,7 @@ impl PythonMemory {
             start: NonNull::new(start.cast()).unwrap_or(NonNull::dangling()),
             bytes: size,
             is_writable: true,
-            _owner: OwnerRef(Some(object.clone().unbind())),
+            _owner: AnyThreadPyRef(Some(object.clone().unbind())),
         };
         py.detach(|| {
             // SAFETY: the object has `size` bytes at this address, and is not shared yet.
@@ -179,7 +179,7 @@ impl PythonMemory {
     }
 }
 
-impl Drop for OwnerRef {
+impl Drop for AnyThreadPyRef {
     fn drop(&mut self) {
         // SAFETY: only checks whether this thread has a Python thread state.
         let is_non_python_thread = unsafe { ffi::PyGILState_GetThisThreadState() }.is_null();

@@ -56,7 +56,7 @@ pub struct Upload<'a> {
     bucket: &'a str,
     key: &'a str,
     /// Set once the upload has been created.
-    id: OnceLock<String>,
+    upload_id: OnceLock<String>,
 }
 
 impl<'a> Upload<'a> {
@@ -65,7 +65,7 @@ impl<'a> Upload<'a> {
             client,
             bucket,
             key,
-            id: OnceLock::new(),
+            upload_id: OnceLock::new(),
         }
     }
 
@@ -83,12 +83,12 @@ impl<'a> Upload<'a> {
             key,
             ..
         } = *self;
-        let parts = self.store_parts(
+        let upload_parts_future = self.create_and_upload_parts(
             body,
             options,
             part_bytes.max(body.len().div_ceil(PARTS_MAX as usize)),
         );
-        let parts = parts.await.map_err(|error| match error {
+        let upload_parts_future = upload_parts_future.await.map_err(|error| match error {
             // Creating the upload or uploading a part never changes the object. So even if that
             // step's outcome is unknown, the PUT as a whole has definitely failed.
             Error::OutcomeUnknown => Error::Broken,
@@ -99,9 +99,15 @@ impl<'a> Upload<'a> {
             size: Some(body.len() as u64),
             ..CompleteOptions::default()
         };
-        let upload_id = self.id.get().ok_or(Error::Broken)?;
+        let upload_id = self.upload_id.get().ok_or(Error::Broken)?;
         let (completed_object, version_id) = client
-            .complete_version(bucket, key, upload_id, &parts, &complete_options)
+            .complete_version(
+                bucket,
+                key,
+                upload_id,
+                &upload_parts_future,
+                &complete_options,
+            )
             .await?;
         let checksums = completed_object.checksum.into_iter().collect();
         Ok((
@@ -114,7 +120,7 @@ impl<'a> Upload<'a> {
         ))
     }
 
-    async fn store_parts(
+    async fn create_and_upload_parts(
         &self,
         body: &Body,
         options: &PutOptions,
@@ -129,7 +135,7 @@ impl<'a> Upload<'a> {
         let new_upload_id = client
             .create_upload(bucket, key, &options.headers, None)
             .await?;
-        let upload_id = self.id.get_or_init(|| new_upload_id);
+        let upload_id = self.upload_id.get_or_init(|| new_upload_id);
         let part_options = PutOptions {
             mode: options.mode,
             ..PutOptions::default()
@@ -139,20 +145,27 @@ impl<'a> Upload<'a> {
             let range = start..body.len().min(start + part_bytes);
             let stored_part = match body {
                 Body::Host(bytes) => {
-                    let part = bytes.slice(range).ok_or(Error::Broken)?;
+                    let part_data = bytes.slice(range).ok_or(Error::Broken)?;
                     client
-                        .upload_part(bucket, key, upload_id, part_number, &part, &part_options)
+                        .upload_part(
+                            bucket,
+                            key,
+                            upload_id,
+                            part_number,
+                            &part_data,
+                            &part_options,
+                        )
                         .await?
                 }
                 Body::Device(region) => {
-                    let part = region.slice(range).ok_or(Error::Broken)?;
+                    let part_region = region.slice(range).ok_or(Error::Broken)?;
                     client
                         .upload_part_from_device(
                             bucket,
                             key,
                             upload_id,
                             part_number,
-                            &part,
+                            &part_region,
                             &part_options,
                         )
                         .await?
@@ -169,7 +182,7 @@ impl<'a> Upload<'a> {
 
     /// Aborts the upload, if it was created, to free its parts.
     pub async fn abort(&self) -> Result<(), Error> {
-        let Some(upload_id) = self.id.get() else {
+        let Some(upload_id) = self.upload_id.get() else {
             return Ok(());
         };
         let abort_with_retries = async {

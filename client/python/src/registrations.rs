@@ -26,10 +26,10 @@ pub const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct RegistrationCache {
     bytes_max: usize,
     /// Least recently used first.
-    entries: Mutex<VecDeque<Entry>>,
+    entries: Mutex<VecDeque<CacheEntry>>,
 }
 
-struct Entry {
+struct CacheEntry {
     region: HostRegion,
     last_used: Instant,
 }
@@ -52,7 +52,7 @@ impl RegistrationCache {
     /// caches it unless it exceeds the cache's size limit.
     pub fn get(&self, client: &Client, memory: PythonMemory) -> RegionSlice {
         let evicted_entries;
-        let slice = {
+        let region_slice = {
             let mut entries = self.entries.lock();
             match entries
                 .iter()
@@ -61,38 +61,42 @@ impl RegistrationCache {
                 Some(index) => {
                     evicted_entries = Vec::new();
                     let entry = entries.remove(index);
-                    let slice = entry.and_then(|entry| {
+                    let cached_slice = entry.and_then(|entry| {
                         let offset = offset_in_region(&entry.region, &memory)?;
                         let region = entry.region.clone();
-                        entries.push_back(Entry {
+                        entries.push_back(CacheEntry {
                             last_used: Instant::now(),
                             ..entry
                         });
                         Some(RegionSlice { region, offset })
                     });
-                    slice.unwrap_or_else(|| RegionSlice {
+                    cached_slice.unwrap_or_else(|| RegionSlice {
                         region: client.adopt(memory),
                         offset: 0,
                     })
                 }
                 None => {
                     let region = client.adopt(memory);
-                    evicted_entries = self.insert(&mut entries, &region);
+                    evicted_entries = self.insert_and_evict(&mut entries, &region);
                     RegionSlice { region, offset: 0 }
                 }
             }
         };
         // Deregistration is slow, so drop evicted entries outside the lock.
         drop(evicted_entries);
-        slice
+        region_slice
     }
 
     /// Caches a region, and returns the entries evicted to make space.
-    fn insert(&self, entries: &mut VecDeque<Entry>, region: &HostRegion) -> Vec<Entry> {
+    fn insert_and_evict(
+        &self,
+        entries: &mut VecDeque<CacheEntry>,
+        region: &HostRegion,
+    ) -> Vec<CacheEntry> {
         if region.bytes() > self.bytes_max {
             return Vec::new();
         }
-        entries.push_back(Entry {
+        entries.push_back(CacheEntry {
             region: region.clone(),
             last_used: Instant::now(),
         });
@@ -114,8 +118,8 @@ impl RegistrationCache {
         for entry in entries.iter_mut().filter(|entry| entry.region.is_in_use()) {
             entry.last_used = Instant::now();
         }
-        let is_idle = |entry: &Entry| entry.last_used.elapsed() >= IDLE_TIMEOUT;
-        let (idle_entries, active_entries): (Vec<Entry>, Vec<Entry>) =
+        let is_idle = |entry: &CacheEntry| entry.last_used.elapsed() >= IDLE_TIMEOUT;
+        let (idle_entries, active_entries): (Vec<CacheEntry>, Vec<CacheEntry>) =
             entries.drain(..).partition(is_idle);
         entries.extend(active_entries);
         drop(entries);

@@ -36,7 +36,7 @@ fn venv_python() -> Option<PathBuf> {
     None
 }
 
-fn assert_script_passes(script: &str, arguments: &[&Path]) {
+fn assert_script_passes(script_name: &str, arguments: &[&Path]) {
     let Some(python) = venv_python() else { return };
     let library_path = build_dir().join("lib_native.so");
     assert!(
@@ -44,11 +44,11 @@ fn assert_script_passes(script: &str, arguments: &[&Path]) {
         "{} is missing",
         library_path.display()
     );
-    let script = Path::new(env!("CARGO_MANIFEST_DIR"))
+    let script_name = Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("tests")
-        .join(script);
+        .join(script_name);
     let output = Command::new(python)
-        .arg(script)
+        .arg(script_name)
         .arg("--native")
         .arg(library_path)
         .args(arguments)
@@ -68,10 +68,11 @@ fn array_checks_pass() {
 fn type_hints_pass_mypy() {
     let Some(python) = venv_python() else { return };
     let manifest_dir = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let mut mypy = Command::new(python);
-    mypy.args(["-m", "mypy", "--strict"])
+    let mut mypy_command = Command::new(python);
+    mypy_command
+        .args(["-m", "mypy", "--strict"])
         .arg(manifest_dir.join("tests/check_types.py"));
-    let output = mypy
+    let output = mypy_command
         .env("MYPYPATH", manifest_dir.join("python"))
         .current_dir(env!("CARGO_TARGET_TMPDIR"))
         .output()
@@ -84,14 +85,14 @@ fn type_hints_pass_mypy() {
     );
 }
 
-fn assert_script_passes_with_cluster(script: &str) {
+fn assert_script_passes_with_cluster(script_name: &str) {
     let binary_path = build_dir().parent().unwrap().join("tenfour");
     assert!(
         binary_path.is_file(),
         "{} is missing: cargo test --workspace builds it",
         binary_path.display()
     );
-    assert_script_passes(script, &[Path::new("--tenfour"), &binary_path]);
+    assert_script_passes(script_name, &[Path::new("--tenfour"), &binary_path]);
 }
 
 #[test]

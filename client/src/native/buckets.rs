@@ -2,7 +2,7 @@
 
 use super::config::ListOptions;
 use super::error::{Error, Failure, unexpected_response};
-use super::link::{Event, Link};
+use super::link::{Link, RequestEvent};
 use super::objects::object_request;
 use super::results::Bucket;
 use super::retry::{RetrySafety, RetryState};
@@ -20,7 +20,7 @@ fn is_unsupported_by_gateway(bucket: &str, failure: &Failure) -> bool {
         && (bucket.is_empty() || BucketName::new(bucket).is_ok())
 }
 
-fn gateway_too_old_error() -> Failure {
+fn gateway_too_old_failure() -> Failure {
     let message = "The gateway runs an older release that does not support bucket operations over RDMA. \
          Upgrade the gateway, or configure the client with the gateway's HTTP address.";
     let (code, message) = ("NotImplemented".to_owned(), message.to_owned());
@@ -61,7 +61,7 @@ impl Client {
                         Err(failure) if is_unsupported_by_gateway(bucket, &failure) => {
                             match &self.inner.http {
                                 Some(http) => http.create_bucket(bucket).await,
-                                None => Err(gateway_too_old_error()),
+                                None => Err(gateway_too_old_failure()),
                             }
                         }
                         Err(failure) => Err(failure),
@@ -104,7 +104,7 @@ impl Client {
                         Err(failure) if is_unsupported_by_gateway(bucket, &failure) => {
                             match &self.inner.http {
                                 Some(http) => http.delete_bucket(bucket).await,
-                                None => Err(gateway_too_old_error()),
+                                None => Err(gateway_too_old_failure()),
                             }
                         }
                         Err(failure) => Err(failure),
@@ -134,7 +134,7 @@ impl Client {
                             http.list_buckets().await
                         }
                         (Err(failure), None) if is_unsupported_by_gateway("", &failure) => {
-                            Err(gateway_too_old_error())
+                            Err(gateway_too_old_failure())
                         }
                         (result, _) => result,
                     }
@@ -167,7 +167,7 @@ impl Client {
             ..ListOptions::default()
         };
         let on_event = &mut |event| {
-            let Event::Entries(entries) = event else {
+            let RequestEvent::Entries(entries) = event else {
                 return None;
             };
             let entry_count = entries.len();

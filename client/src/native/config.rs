@@ -91,7 +91,7 @@ impl ClientConfig {
     /// Turns encryption on if there is a customer key. If encryption is required, rejects settings
     /// that could send plaintext.
     pub(super) fn resolve_encryption(&mut self) -> Result<(), Error> {
-        let reason = match (&self.customer_key, self.encryption) {
+        let encryption_reason = match (&self.customer_key, self.encryption) {
             (Some(_), WireEncryption::Never) => {
                 let message =
                     "a customer key requires an encrypted connection, but encryption is `never`";
@@ -104,7 +104,7 @@ impl ClientConfig {
         self.encryption = WireEncryption::Always;
         match &self.fallback_http {
             Some(url) => Err(Error::Config(format!(
-                "{reason}, but the HTTP fallback {url} is unencrypted: remove the HTTP address"
+                "{encryption_reason}, but the HTTP fallback {url} is unencrypted: remove the HTTP address"
             ))),
             None => Ok(()),
         }

@@ -44,33 +44,33 @@ const HOST_COPY_CHUNK_BYTES: usize = 4 << 20;
 /// CUDA device memory, or a range of it, for use in one client's calls. Clones share the memory.
 #[derive(Clone)]
 pub struct DeviceRegion {
-    shared: Arc<SharedDeviceMemory>,
+    allocation: Arc<DeviceAllocation>,
     range: Range<usize>,
     keepalive: Option<Arc<dyn Send + Sync>>,
 }
 
-struct SharedDeviceMemory {
-    memory: Arc<CudaRegion>,
+struct DeviceAllocation {
+    cuda_region: Arc<CudaRegion>,
     /// The memory as exported through DMA-BUF, so that gateways can be granted access to it. Set on
     /// first use; `None` if the export failed and the data must be copied instead.
     exported_memory: OnceLock<Option<ExportedRegion>>,
 }
 
-impl SharedDeviceMemory {
+impl DeviceAllocation {
     fn export_once(&self, pool: &Pool) -> Option<ExportedRegion> {
         let export_dma_buf = || {
-            let memory = &self.memory;
-            let dma_buf = memory
+            let cuda_region = &self.cuda_region;
+            let dma_buf = cuda_region
                 .share()
                 .inspect_err(|error| log_copy_fallback(&error.to_string()))
                 .ok()?;
             Some(pool.adopt_device(DeviceMemory {
-                address: memory.address(),
-                bytes: memory.bytes(),
-                is_writable: memory.is_writable(),
+                address: cuda_region.address(),
+                bytes: cuda_region.bytes(),
+                is_writable: cuda_region.is_writable(),
                 dma_buf_fd: dma_buf.file,
                 offset: dma_buf.offset,
-                owner: Box::new(memory.clone()),
+                owner: Box::new(cuda_region.clone()),
             }))
         };
         self.exported_memory.get_or_init(export_dma_buf).clone()
@@ -89,7 +89,7 @@ impl DeviceRegion {
     }
 
     pub(super) fn check_writable(&self) -> Result<(), Error> {
-        if self.shared.memory.is_writable() {
+        if self.allocation.cuda_region.is_writable() {
             Ok(())
         } else {
             Err(Error::Buffer(
@@ -144,14 +144,14 @@ impl Client {
     /// stream that writes to it, this function waits for that stream. Any other GPU work on the
     /// memory must have finished before the region is passed to a call.
     pub fn adopt_device(&self, memory: impl CudaMemory) -> Result<DeviceRegion, PointerError> {
-        let memory = Arc::new(self.inner.cuda_devices.region(memory)?);
-        let range = 0..memory.bytes();
-        let shared = Arc::new(SharedDeviceMemory {
-            memory,
+        let cuda_region = Arc::new(self.inner.cuda_devices.region(memory)?);
+        let range = 0..cuda_region.bytes();
+        let shared = Arc::new(DeviceAllocation {
+            cuda_region,
             exported_memory: OnceLock::new(),
         });
         Ok(DeviceRegion {
-            shared,
+            allocation: shared,
             range,
             keepalive: None,
         })
@@ -169,7 +169,7 @@ impl Client {
         destination_region.check_writable()?;
         let mut retry_state = RetryState::new(self, RetrySafety::ReadOnly);
         loop {
-            let result = match self.route().await {
+            let result = match self.choose_route().await {
                 Ok(route) => {
                     self.get_to_device_once(&route, (bucket, key), destination_region, options)
                         .await
@@ -195,20 +195,20 @@ impl Client {
         options: &PutOptions,
     ) -> Result<(Stored, Option<String>), Error> {
         let bucket_with_selector = VersionSelector::ReportVersions.append_to(bucket);
-        let call = PutCall {
+        let put_call = PutCall {
             object_or_part: PutDestination::Object,
             bucket: &bucket_with_selector,
             key,
             options,
         };
         match self
-            .put_device_with_retries(self.new_put_retry_state(options), call, source)
+            .put_device_with_retries(self.new_put_retry_state(options), put_call, source)
             .await
         {
             Err(error) if is_selector_unsupported_error(&bucket_with_selector, &error) => {
                 self.put_device_with_retries(
                     self.new_put_retry_state(options),
-                    PutCall { bucket, ..call },
+                    PutCall { bucket, ..put_call },
                     source,
                 )
                 .await
@@ -222,19 +222,19 @@ impl Client {
         &self,
         bucket: &str,
         key: &str,
-        upload: &str,
-        number: u32,
+        upload_id: &str,
+        part_number: u32,
         source: &DeviceRegion,
         options: &PutOptions,
     ) -> Result<Stored, Error> {
-        let call = PutCall {
-            object_or_part: PutDestination::Part(upload, number),
+        let put_call = PutCall {
+            object_or_part: PutDestination::Part(upload_id, part_number),
             bucket,
             key,
             options,
         };
         Ok(self
-            .put_device_with_retries(RetryState::new(self, RetrySafety::Safe), call, source)
+            .put_device_with_retries(RetryState::new(self, RetrySafety::Safe), put_call, source)
             .await?
             .0)
     }
@@ -242,14 +242,17 @@ impl Client {
     async fn put_device_with_retries(
         &self,
         mut retry_state: RetryState,
-        call: PutCall<'_>,
+        put_call: PutCall<'_>,
         source: &DeviceRegion,
     ) -> Result<StoredWithVersionId, Error> {
-        call.check_size(source.len())?;
-        let mut digest = None;
+        put_call.check_size(source.len())?;
+        let mut cached_digest = None;
         loop {
-            let result = match self.route().await {
-                Ok(Route::Rdma(link)) => self.put_in_place(&link, call, source, &mut digest).await,
+            let result = match self.choose_route().await {
+                Ok(Route::Rdma(link)) => {
+                    self.put_in_place(&link, put_call, source, &mut cached_digest)
+                        .await
+                }
                 Ok(Route::Http(_)) => Ok(None),
                 Err(failure) => Err(failure),
             };
@@ -260,7 +263,7 @@ impl Client {
             }
         }
         let host_copy = self.copy_to_host(source).await?;
-        self.put(&mut retry_state, call, &host_copy).await
+        self.put(&mut retry_state, put_call, &host_copy).await
     }
 
     /// Sends a PUT in which the gateway reads the GPU memory in place. Returns `None` if the data
@@ -294,13 +297,13 @@ impl Client {
             };
             grants.device_grants.push(grant);
         }
-        let ranges = grants
+        let remote_ranges = grants
             .device_grants
             .iter()
             .map(DeviceGrant::remote)
             .collect();
         let mut call = link.register_call(grants).await?;
-        call.send(put_call.request(source.len(), digest, TransferMode::Pull(ranges)))
+        call.send(put_call.build_request(source.len(), digest, TransferMode::Pull(remote_ranges)))
             .await?;
         await_put_response(self, link, &mut call, source.len())
             .await
@@ -344,19 +347,19 @@ impl Client {
             }
         };
         let split_read = SplitRead::from_head(head_response, destination_region.len())?;
-        for chunk in split_read.chunks(chunk_bytes) {
+        for chunk_range in split_read.chunk_ranges(chunk_bytes) {
             let destination = destination_region
-                .slice(chunk.clone())
+                .slice(chunk_range.clone())
                 .ok_or_else(unexpected_response)?;
             let result = self
                 .get_via_host_buffer(
                     route,
                     bucket_and_key,
                     &destination,
-                    &split_read.chunk_options(&chunk),
+                    &split_read.chunk_options(&chunk_range),
                 )
                 .await;
-            split_read.check_chunk(&chunk, result)?;
+            split_read.check_chunk(&chunk_range, result)?;
         }
         Ok(split_read.into_result())
     }
@@ -388,22 +391,22 @@ impl Client {
             destination_region.len(),
         )
         .await?;
-        for chunk in split_read.chunks(GRANT_BYTES_MAX) {
+        for chunk_range in split_read.chunk_ranges(GRANT_BYTES_MAX) {
             let destination = destination_region
-                .slice(chunk.clone())
+                .slice(chunk_range.clone())
                 .ok_or_else(unexpected_response)?;
             let result = self
                 .get_with_grant(
                     link,
                     bucket_and_key,
                     (exported_memory, &destination),
-                    &split_read.chunk_options(&chunk),
+                    &split_read.chunk_options(&chunk_range),
                 )
                 .await;
             let Some(result) = result.transpose() else {
                 return Ok(None);
             };
-            split_read.check_chunk(&chunk, result)?;
+            split_read.check_chunk(&chunk_range, result)?;
         }
         Ok(Some(split_read.into_result()))
     }
@@ -448,8 +451,8 @@ impl Client {
             parse_read_response(reply.result?, destination_region.len(), transport_info)?;
         // The grants are revoked, so the gateway can no longer change the data. Make the gateway's
         // RDMA writes visible to GPU kernels, and then verify the digest.
-        self.run_gpu_call(destination_region, 0, |shared, _| {
-            Ok(shared.memory.order_writes()?)
+        self.run_gpu_call(destination_region, 0, |allocation, _| {
+            Ok(allocation.cuda_region.order_writes()?)
         })
         .await?;
         if self.digest_on_gpu(destination_region, result.bytes).await? == digest {
@@ -474,9 +477,11 @@ impl Client {
         };
         let (result, mut buffer) = (result?, buffer.ok_or_else(unexpected_response)?);
         buffer.truncate(result.bytes);
-        self.run_gpu_call(destination_region, result.bytes, move |shared, offset| {
-            shared.memory.write(offset, &buffer)
-        })
+        self.run_gpu_call(
+            destination_region,
+            result.bytes,
+            move |allocation, offset| allocation.cuda_region.write(offset, &buffer),
+        )
         .await?;
         self.inner.record_copy(result.bytes);
         Ok(result)
@@ -485,14 +490,14 @@ impl Client {
     /// Copies the region to host memory, for an ordinary PUT.
     async fn copy_to_host(&self, source: &DeviceRegion) -> Result<Frozen, Error> {
         let len = source.len();
-        let read_to_host = move |shared: &SharedDeviceMemory, offset: usize| {
+        let read_to_host = move |allocation: &DeviceAllocation, offset: usize| {
             let mut host_copy = Vec::new();
             if host_copy.try_reserve_exact(len).is_err() {
                 return Ok(None);
             }
             host_copy.resize(len, 0);
-            shared
-                .memory
+            allocation
+                .cuda_region
                 .read(offset, &mut host_copy)
                 .map(|()| Some(host_copy))
         };
@@ -523,12 +528,14 @@ impl Client {
             log_copy_fallback("the region is not aligned to 16 bytes");
             return Ok(None);
         }
-        let cached_export = match region.shared.exported_memory.get() {
+        let cached_export = match region.allocation.exported_memory.get() {
             Some(exported_memory) => exported_memory.clone(),
             None => {
                 let pool = self.inner.domain.pool().clone();
-                self.run_gpu_call(region, 0, move |shared, _| Ok(shared.export_once(&pool)))
-                    .await?
+                self.run_gpu_call(region, 0, move |allocation, _| {
+                    Ok(allocation.export_once(&pool))
+                })
+                .await?
             }
         };
         let with_keepalive = |exported_memory: ExportedRegion| match &region.keepalive {
@@ -540,23 +547,24 @@ impl Client {
 
     /// Computes the BLAKE3 digest of the region's first `len` bytes on the GPU.
     async fn digest_on_gpu(&self, region: &DeviceRegion, len: usize) -> Result<[u8; 32], Failure> {
-        let compute_digest = move |shared: &SharedDeviceMemory, offset: usize| {
-            shared.memory.blake3(offset..offset + len)
+        let compute_digest = move |allocation: &DeviceAllocation, offset: usize| {
+            allocation.cuda_region.blake3(offset..offset + len)
         };
         self.run_gpu_call(region, len, compute_digest).await
     }
 
-    /// Runs `call` on a blocking thread, because GPU driver calls block. `call` receives the
+    /// Runs `gpu_call` on a blocking thread, because GPU driver calls block. `gpu_call` receives the
     /// region's allocation, and the region's offset in it. The timeout is the same as for
     /// transferring `len` bytes to a gateway.
     async fn run_gpu_call<T: Send + 'static>(
         &self,
         region: &DeviceRegion,
         len: usize,
-        call: impl FnOnce(&SharedDeviceMemory, usize) -> Result<T, PointerError> + Send + 'static,
+        gpu_call: impl FnOnce(&DeviceAllocation, usize) -> Result<T, PointerError> + Send + 'static,
     ) -> Result<T, Failure> {
         let region = region.clone();
-        let task = tokio::task::spawn_blocking(move || call(&region.shared, region.range.start));
+        let task =
+            tokio::task::spawn_blocking(move || gpu_call(&region.allocation, region.range.start));
         match timeout(self.response_timeout(len).scaled(), task).await {
             Ok(Ok(gpu_result)) => gpu_result.map_err(|error| gpu_failure(&error)),
             Ok(Err(_)) | Err(_) => Err(Failure::not_applied(Error::Config(

@@ -9,7 +9,7 @@ use tenfour_types::{Checksum, ChecksumKind};
 /// milliseconds on a slow CPU.
 const HASH_CHUNK_BYTES: usize = 4 << 20;
 
-async fn for_each_chunk(bytes: &[u8], mut consume: impl FnMut(&[u8])) {
+async fn for_each_chunk_yielding(bytes: &[u8], mut consume: impl FnMut(&[u8])) {
     for (index, chunk) in bytes.chunks(HASH_CHUNK_BYTES).enumerate() {
         if index > 0 {
             tokio::task::yield_now().await;
@@ -32,7 +32,7 @@ impl DigestKind {
             Self::Blake3 => blake3_digest(bytes).await,
             Self::Crc64 => {
                 let mut crc = crc_fast::Digest::new(CrcAlgorithm::Crc64Nvme);
-                for_each_chunk(bytes, |chunk| crc.update(chunk)).await;
+                for_each_chunk_yielding(bytes, |chunk| crc.update(chunk)).await;
                 crc64_digest(crc.finalize())
             }
         }
@@ -41,7 +41,7 @@ impl DigestKind {
 
 async fn blake3_digest(bytes: &[u8]) -> [u8; 32] {
     let mut hasher = blake3::Hasher::new();
-    for_each_chunk(bytes, |chunk| {
+    for_each_chunk_yielding(bytes, |chunk| {
         hasher.update(chunk);
     })
     .await;
@@ -51,10 +51,10 @@ async fn blake3_digest(bytes: &[u8]) -> [u8; 32] {
 /// Computes the SHA-256 payload hash of a signed HTTP request.
 pub(super) async fn sha256_digest(bytes: &[u8]) -> [u8; 32] {
     let mut hasher = Context::new(&SHA256);
-    for_each_chunk(bytes, |chunk| hasher.update(chunk)).await;
-    let mut sha256 = [0; 32];
-    sha256.copy_from_slice(hasher.finish().as_ref());
-    sha256
+    for_each_chunk_yielding(bytes, |chunk| hasher.update(chunk)).await;
+    let mut digest_bytes = [0; 32];
+    digest_bytes.copy_from_slice(hasher.finish().as_ref());
+    digest_bytes
 }
 
 /// Verifies an object received over HTTP against its full-object checksum. Supports every algorithm
@@ -95,8 +95,8 @@ impl ChecksumVerifier {
 
     pub(super) fn update(&mut self, bytes: &[u8]) {
         match &mut self.hasher {
-            Hasher::Crc(digest) => digest.update(bytes),
-            Hasher::Sha256(digest) => digest.update(bytes),
+            Hasher::Crc(hasher) => hasher.update(bytes),
+            Hasher::Sha256(hasher) => hasher.update(bytes),
         }
     }
 
@@ -104,8 +104,8 @@ impl ChecksumVerifier {
     pub(super) fn matches(self) -> bool {
         match self.hasher {
             // A 32-bit CRC is in the low bytes of the `u64`.
-            Hasher::Crc(digest) => digest.finalize().to_be_bytes().ends_with(&self.expected),
-            Hasher::Sha256(digest) => digest.finish().as_ref() == self.expected,
+            Hasher::Crc(hasher) => hasher.finalize().to_be_bytes().ends_with(&self.expected),
+            Hasher::Sha256(hasher) => hasher.finish().as_ref() == self.expected,
         }
     }
 }

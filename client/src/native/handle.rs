@@ -70,7 +70,7 @@ struct HandleInner {
     /// Earliest time to load the object again, set when the gateway withdraws its in-memory copy.
     /// After this time, the next read that succeeds through a request starts the load.
     reload_at: RwLock<Option<Instant>>,
-    checksum_mismatches: AtomicU64,
+    checksum_mismatch_count: AtomicU64,
 }
 
 /// How a handle's reads are currently served.
@@ -154,7 +154,7 @@ impl ObjectHandle {
     /// Returns the number of one-sided reads whose data did not match its checksums. Each of them
     /// was repeated as an ordinary request to the gateway.
     pub fn validation_failures(&self) -> u64 {
-        self.inner.checksum_mismatches.load(Ordering::Relaxed)
+        self.inner.checksum_mismatch_count.load(Ordering::Relaxed)
     }
 
     /// Asks the gateway to load the object into its memory for one-sided reads. If that is
@@ -166,7 +166,7 @@ impl ObjectHandle {
         if self.loaded_copy().is_some() {
             return Ok(());
         }
-        let binding = self.usable_binding().await?;
+        let binding = self.binding_or_reopen().await?;
         let Binding::Pinned(pin) = &*binding else {
             let message = "One-sided reads need a gateway that supports object handles, and a connection over shm or \
                            verbs.";
@@ -174,14 +174,14 @@ impl ObjectHandle {
         };
         let (inner, (unmap_signal, unmap_receiver)) =
             (&self.inner, tokio::sync::oneshot::channel());
-        let copy = LoadedCopy::load(
+        let load_future = LoadedCopy::load(
             &inner.client,
             pin,
             self.size(),
             &inner.options,
             unmap_signal,
         );
-        replace_locked(&inner.gateway_copy, Some(Arc::new(copy.await?)));
+        replace_locked(&inner.gateway_copy, Some(Arc::new(load_future.await?)));
         // Once the gateway withdraws its in-memory copy, it counts that memory as free, but our
         // mapping would keep the memory allocated. Spawn a task that unmaps the copy, even if the
         // handle is idle.
@@ -189,11 +189,14 @@ impl ObjectHandle {
         tokio::spawn(async move {
             let _ = unmap_receiver.await;
             if let Some(inner) = inner.upgrade() {
-                let mut copy = inner
+                let mut load_future = inner
                     .gateway_copy
                     .write()
                     .unwrap_or_else(PoisonError::into_inner);
-                if copy.take_if(|copy| copy.is_withdrawn()).is_some() {
+                if load_future
+                    .take_if(|load_future| load_future.is_withdrawn())
+                    .is_some()
+                {
                     replace_locked(&inner.reload_at, Some(Instant::now() + RELOAD_DELAY));
                 }
             }
@@ -215,10 +218,10 @@ impl ObjectHandle {
         let chunk_bytes = STAGING_BYTES_MAX.min(pool_bytes.div_ceil(2));
         let mut position = offset;
         for chunk in destination[..length].chunks_mut(chunk_bytes) {
-            let staging = client.buffer(chunk.len()).await?;
-            let (staging, result) = self.read_by_request(position, staging).await;
+            let staging_buffer = client.buffer(chunk.len()).await?;
+            let (staging_buffer, result) = self.read_by_request(position, staging_buffer).await;
             result?;
-            chunk.copy_from_slice(&staging.ok_or_else(unexpected_response)?);
+            chunk.copy_from_slice(&staging_buffer.ok_or_else(unexpected_response)?);
             position += chunk.len() as u64;
         }
         Ok(length)
@@ -262,21 +265,24 @@ impl ObjectHandle {
         let Some(options) = self.request_options(offset, destination.len())? else {
             return Ok(0);
         };
-        let mut attempts = RetryState::new(client, RetrySafety::ReadOnly);
+        let mut retry_state = RetryState::new(client, RetrySafety::ReadOnly);
         loop {
-            let binding = self.usable_binding().await?;
+            let binding = self.binding_or_reopen().await?;
             let result = match binding.route(client).await {
                 Ok(route) => {
-                    let object = (binding.resource(), self.key());
+                    let bucket_and_key = (binding.bucket_with_selector(), self.key());
                     client
-                        .get_to_device_once(&route, object, destination, &options)
+                        .get_to_device_once(&route, bucket_and_key, destination, &options)
                         .await
                 }
                 Err(failure) => Err(failure),
             };
             match result.and_then(|result| result.check_range(&options)) {
                 Ok(result) => return Ok(result.bytes),
-                Err(failure) => self.prepare_retry(&binding, failure, &mut attempts).await?,
+                Err(failure) => {
+                    self.prepare_retry(&binding, failure, &mut retry_state)
+                        .await?;
+                }
             }
         }
     }
@@ -323,7 +329,7 @@ impl ObjectHandle {
     fn report_if_invalid(&self, is_valid: bool) -> bool {
         if !is_valid {
             self.inner
-                .checksum_mismatches
+                .checksum_mismatch_count
                 .fetch_add(1, Ordering::Relaxed);
             tracing::warn!(
                 bucket = self.bucket(),
@@ -382,32 +388,36 @@ impl ObjectHandle {
             result => return (Some(destination), result.map(|_| 0)),
         };
         let is_caller_memory = destination.is_host();
-        let mut attempts = RetryState::new(client, RetrySafety::ReadOnly);
+        let mut retry_state = RetryState::new(client, RetrySafety::ReadOnly);
         loop {
-            let binding = match self.usable_binding().await {
+            let binding = match self.binding_or_reopen().await {
                 Ok(binding) => binding,
                 Err(error) => return (Some(destination), Err(error)),
             };
-            let (resource, key) = (binding.resource(), self.key());
+            let (bucket_with_selector, key) = (binding.bucket_with_selector(), self.key());
             let (buffer, result) = match binding.route(client).await {
                 Ok(Route::Rdma(link)) => {
                     client
-                        .get_over_rdma(&link, resource, key, destination, &options)
+                        .get_over_rdma(&link, bucket_with_selector, key, destination, &options)
                         .await
                 }
-                Ok(Route::Http(http)) => http.get(resource, key, destination, &options).await,
+                Ok(Route::Http(http)) => {
+                    http.get(bucket_with_selector, key, destination, &options)
+                        .await
+                }
                 Err(failure) => (Some(destination), Err(failure)),
             };
             let failure = match result.and_then(|result| result.check_range(&options)) {
                 Ok(Got { bytes, served, .. }) => {
-                    client.record_transfer(is_caller_memory, &served, bytes);
+                    client.record_transfer_if_copied(is_caller_memory, &served, bytes);
                     self.reload_if_due();
                     return (buffer, Ok(bytes));
                 }
                 Err(failure) => failure,
             };
             match (
-                self.prepare_retry(&binding, failure, &mut attempts).await,
+                self.prepare_retry(&binding, failure, &mut retry_state)
+                    .await,
                 buffer,
             ) {
                 (Ok(()), Some(buffer)) => destination = buffer,
@@ -433,13 +443,13 @@ impl ObjectHandle {
         &self,
         binding: &Arc<Binding>,
         mut failure: Failure,
-        attempts: &mut RetryState,
+        retry_state: &mut RetryState,
     ) -> Result<(), Error> {
         if failure.error.code() == Some(NO_SUCH_HANDLE) || is_version_gone(&failure.error) {
             self.reopen(binding).await?;
             failure = Failure::connection_broken(false);
         }
-        attempts.wait_for_retry(failure).await
+        retry_state.wait_for_retry(failure).await
     }
 
     fn binding(&self) -> Result<Arc<Binding>, Error> {
@@ -452,7 +462,7 @@ impl ObjectHandle {
         })
     }
 
-    async fn usable_binding(&self) -> Result<Arc<Binding>, Error> {
+    async fn binding_or_reopen(&self) -> Result<Arc<Binding>, Error> {
         let binding = self.binding()?;
         if !binding.needs_reopening(&self.inner.client).await {
             return Ok(binding);

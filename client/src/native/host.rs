@@ -69,19 +69,19 @@ impl Client {
 
     /// Returns the counters of transfers with caller-owned memory.
     pub fn host_memory_counters(&self) -> HostMemoryCounters {
-        let fabric_counters = self.inner.domain.pool().host_counters();
+        let pool_counters = self.inner.domain.pool().host_counters();
         HostMemoryCounters {
-            zero_copy_transfers: fabric_counters.device_transfers,
-            zero_copy_bytes: fabric_counters.device_bytes,
+            zero_copy_transfers: pool_counters.device_transfers,
+            zero_copy_bytes: pool_counters.device_bytes,
             copied_bytes: self.inner.copied_bytes.load(Ordering::Relaxed),
-            registrations: fabric_counters.registrations,
-            held_bytes: fabric_counters.adopted_bytes,
+            registrations: pool_counters.registrations,
+            held_bytes: pool_counters.adopted_bytes,
         }
     }
 
     /// Counts the bytes of a call with caller-owned memory as copied, unless its transport is
     /// zero-copy.
-    pub(super) fn record_transfer(
+    pub(super) fn record_transfer_if_copied(
         &self,
         is_caller_memory: bool,
         transport_info: &Served,
@@ -113,7 +113,7 @@ impl Client {
     /// Reads an object into memory that the RDMA device could not register, by reading chunks into
     /// a pool buffer and copying them. The future is boxed because this function and
     /// `get_over_rdma` call each other.
-    pub(super) fn get_by_copy<'a>(
+    pub(super) fn get_via_pool_buffer<'a>(
         &'a self,
         link: &'a Arc<Link>,
         bucket_and_key: (&'a str, &'a str),
@@ -143,16 +143,18 @@ impl Client {
         let split_read =
             SplitRead::start_with_head(self, link, (bucket, key), options, destination.len())
                 .await?;
-        for chunk in split_read
-            .chunks(STAGED_READ_CHUNK_BYTES.min(self.inner.domain.pool().capacity_bytes()))
+        for chunk_range in split_read
+            .chunk_ranges(STAGED_READ_CHUNK_BYTES.min(self.inner.domain.pool().capacity_bytes()))
         {
-            let buffer = self.buffer(chunk.len()).await?;
-            let options = split_read.chunk_options(&chunk);
+            let buffer = self.buffer(chunk_range.len()).await?;
+            let options = split_read.chunk_options(&chunk_range);
             let (buffer, result) = self
                 .get_over_rdma(link, bucket, key, buffer, &options)
                 .await;
-            split_read.check_chunk(&chunk, result)?;
-            let chunk_destination = destination.get_mut(chunk).ok_or_else(unexpected_response)?;
+            split_read.check_chunk(&chunk_range, result)?;
+            let chunk_destination = destination
+                .get_mut(chunk_range)
+                .ok_or_else(unexpected_response)?;
             chunk_destination.copy_from_slice(&buffer.ok_or_else(unexpected_response)?);
         }
         let result = split_read.into_result();

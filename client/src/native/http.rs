@@ -44,7 +44,7 @@ const LIST_PAGE_KEYS_MAX: u64 = 1000;
 /// An S3 client for one HTTP endpoint.
 pub(crate) struct HttpClient {
     signed_http: SignedHttpClient,
-    has_responded: AtomicBool,
+    server_has_responded: AtomicBool,
 }
 
 /// Builds a request for an object. `bucket` may end in a `VersionSelector` suffix, as in
@@ -54,7 +54,7 @@ fn http_object_request(
     bucket: &str,
     key: &str,
 ) -> Result<UnsignedRequest<'static>, Failure> {
-    let (bucket, selector) = VersionSelector::split(bucket);
+    let (bucket, selector) = VersionSelector::split_bucket_field(bucket);
     let mut request = UnsignedRequest::new(
         method,
         object_path(bucket, key).map_err(invalid_name_error)?,
@@ -82,8 +82,8 @@ fn http_read_request(
 ) -> Result<UnsignedRequest<'static>, Failure> {
     let mut request = http_object_request(method, bucket, key)?;
     request.headers = read_request_headers(options)?;
-    if let Range::Part(number) = options.range {
-        request.query.push(("partNumber", number.to_string()));
+    if let Range::Part(part_number) = options.range {
+        request.query.push(("partNumber", part_number.to_string()));
     }
     Ok(request)
 }
@@ -104,21 +104,21 @@ impl HttpClient {
             secret_key,
             session_token,
         };
-        let signed_client = SignedHttpClient::new(
+        let signed_http = SignedHttpClient::new(
             &http_config,
             config.connect_deadline,
             config.answer_deadline,
         );
-        let signed_client = signed_client.map_err(|error| Error::Config(error.to_string()))?;
+        let signed_http = signed_http.map_err(|error| Error::Config(error.to_string()))?;
         Ok(Self {
-            signed_http: signed_client,
-            has_responded: AtomicBool::new(false),
+            signed_http,
+            server_has_responded: AtomicBool::new(false),
         })
     }
 
     /// Returns whether a server has ever responded at this address.
-    pub(super) fn has_responded(&self) -> bool {
-        self.has_responded.load(Ordering::Relaxed)
+    pub(super) fn server_has_responded(&self) -> bool {
+        self.server_has_responded.load(Ordering::Relaxed)
     }
 
     /// Sends a request. If `is_mutation` is set, a broken connection or a timeout is reported as
@@ -130,11 +130,11 @@ impl HttpClient {
     ) -> Result<Response<Incoming>, Failure> {
         let response = self.signed_http.send(request).await;
         if matches!(response, Ok(_) | Err(ClientError::Status { .. })) {
-            self.has_responded.store(true, Ordering::Relaxed);
+            self.server_has_responded.store(true, Ordering::Relaxed);
         }
         // Log the cause: the address may be wrong, and the caller sees only `Error::Broken`.
         if let Err(error @ ClientError::Unreachable(_)) = &response
-            && !self.has_responded()
+            && !self.server_has_responded()
         {
             tracing::warn!(%error, "cannot connect to the HTTP endpoint, and no earlier request reached it either; \
                  check its address");
@@ -165,10 +165,10 @@ impl HttpClient {
             .await?;
         let (object, range) = parse_object_info(response.headers())?;
         let body_len = usize::try_from(range.1 - range.0).map_err(|_| unexpected_response())?;
-        let capacity = destination.len();
+        let buffer_bytes = destination.len();
         let mut unfilled_buffer = destination
             .get_mut(..body_len)
-            .ok_or_else(|| buffer_too_small(range.1 - range.0, capacity))?;
+            .ok_or_else(|| buffer_too_small(range.1 - range.0, buffer_bytes))?;
         let is_whole_object = range == (0, object.size);
         let mut verifier =
             ChecksumVerifier::for_checksums(&object.checksums).filter(|_| is_whole_object);
@@ -275,14 +275,14 @@ impl HttpClient {
                     .headers
                     .extend(precondition_header(&options.precondition));
             }
-            PutDestination::Part(upload_id, number) => {
+            PutDestination::Part(upload_id, part_number) => {
                 request.query = vec![
-                    ("partNumber", number.to_string()),
+                    ("partNumber", part_number.to_string()),
                     ("uploadId", upload_id.to_owned()),
                 ];
             }
         }
-        request.sha256 = Some(sha256_digest(body).await);
+        request.body_sha256 = Some(sha256_digest(body).await);
         request.body = Body::from(Bytes::from_owner(body.clone()));
         let response = self.send(request, true).await?;
         // A response without an ETag cannot have come from an S3 server (it may be a proxy's), so
@@ -308,13 +308,13 @@ impl HttpClient {
         let mut request = http_object_request(Method::DELETE, bucket, key)?;
         request.headers.extend(precondition_header(precondition));
         let response = self.send(request, true).await?;
-        let is_marker = response
+        let is_delete_marker = response
             .headers()
             .get("x-amz-delete-marker")
             .is_some_and(|value| value == "true");
         Ok(Deleted {
             version_id: version_id_from_headers(response.headers()),
-            is_marker,
+            is_marker: is_delete_marker,
         })
     }
 
@@ -336,7 +336,7 @@ impl HttpClient {
 
     pub(super) async fn list_buckets(&self) -> Result<Vec<Bucket>, Failure> {
         let request = UnsignedRequest::new(Method::GET, "/".to_owned());
-        let text = response_text(self.send(request, false).await?, false).await?;
+        let text = read_response_text(self.send(request, false).await?, false).await?;
         xml::parse_buckets(&text).ok_or_else(unexpected_response)
     }
 
@@ -366,9 +366,9 @@ impl HttpClient {
             From::Start => {}
             From::After(key) => request.query.push(("key-marker", key.clone())),
             From::Token(token) => {
-                let (version_id_marker, key) =
+                let (version_id_marker, key_marker) =
                     token.split_once(' ').ok_or_else(unexpected_response)?;
-                request.query.push(("key-marker", key.to_owned()));
+                request.query.push(("key-marker", key_marker.to_owned()));
                 if !version_id_marker.is_empty() {
                     request
                         .query
@@ -376,7 +376,7 @@ impl HttpClient {
                 }
             }
         }
-        let text = response_text(self.send(request, false).await?, false).await?;
+        let text = read_response_text(self.send(request, false).await?, false).await?;
         xml::parse_versions(&text).ok_or_else(unexpected_response)
     }
 
@@ -407,7 +407,7 @@ impl HttpClient {
                 From::After(key) => request.query.push(("start-after", key.clone())),
                 From::Token(token) => request.query.push(("continuation-token", token.clone())),
             }
-            let text = response_text(self.send(request, false).await?, false).await?;
+            let text = read_response_text(self.send(request, false).await?, false).await?;
             let page = parse_object_page(&text).map_err(|_| unexpected_response())?;
             let mut entries: Vec<Entry> = Vec::new();
             for object in page.objects {
@@ -443,12 +443,12 @@ impl HttpClient {
         bucket: &str,
         key: &str,
         headers: &Headers,
-        checksum: Option<(ChecksumKind, bool)>,
+        checksum_kind_and_type: Option<(ChecksumKind, bool)>,
     ) -> Result<String, Failure> {
         let mut request = http_object_request(Method::POST, bucket, key)?;
         request.query.push(("uploads", String::new()));
         request.headers = validate_stored_headers(headers)?;
-        if let Some((kind, is_full_object)) = checksum {
+        if let Some((kind, is_full_object)) = checksum_kind_and_type {
             request.headers.push((
                 "x-amz-checksum-algorithm".to_owned(),
                 checksum_name(kind).to_uppercase(),
@@ -458,7 +458,7 @@ impl HttpClient {
                 checksum_type_name(is_full_object).to_owned(),
             ));
         }
-        let text = response_text(self.send(request, true).await?, true).await?;
+        let text = read_response_text(self.send(request, true).await?, true).await?;
         parse_upload_id(&text).map_err(|_| unexpected_response())
     }
 
@@ -494,11 +494,11 @@ impl HttpClient {
         );
         request.headers = headers;
         let body = xml::complete_upload_body(parts);
-        request.sha256 = Some(sha256_digest(body.as_bytes()).await);
+        request.body_sha256 = Some(sha256_digest(body.as_bytes()).await);
         request.body = Body::from(Bytes::from(body));
         let response = self.send(request, true).await?;
         let completed_version_id = version_id_from_headers(response.headers());
-        let text = response_text(response, true).await?;
+        let text = read_response_text(response, true).await?;
         // If completion is slow, the server sends status 200 before it has finished, and reports
         // any error in the body.
         if let Some(code) = element_text(&text, "Code") {
@@ -553,7 +553,10 @@ fn key_or_prefix(entry: &Entry) -> &str {
 }
 
 /// Reads a response body as text.
-async fn response_text(response: Response<Incoming>, is_mutation: bool) -> Result<String, Failure> {
+async fn read_response_text(
+    response: Response<Incoming>,
+    is_mutation: bool,
+) -> Result<String, Failure> {
     let bytes = read_body(response.into_body())
         .await
         .map_err(|error| classify_http_error(error, is_mutation))?;

@@ -48,7 +48,7 @@ pub(super) const GRANT_BYTES_MAX: usize = 1 << 30;
 const SECONDS_PER_DAY: u64 = 24 * 3600;
 
 /// What a pending request receives: a message from the gateway, or the loss of the connection.
-pub(super) enum Event {
+pub(super) enum RequestEvent {
     /// The index of a chunk of a `PutMode::Push` PUT, and the gateway memory that the client must
     /// write that chunk to.
     ChunkDestination(u32, Remote),
@@ -87,7 +87,7 @@ pub(super) struct RequestGrants {
 
 impl RequestGrants {
     /// Revokes a GET's write grant, and returns its buffer.
-    pub(super) async fn into_buffer(self) -> Option<Buffer> {
+    pub(super) async fn revoke_into_buffer(self) -> Option<Buffer> {
         match self.write_grant {
             Some(grant) => Some(grant.seal().await.into_buffer()),
             None => None,
@@ -126,9 +126,9 @@ pub(super) struct PendingRequest {
     /// Sends events to the caller. The channel is unbounded, but the protocol limits its length.
     /// Besides the final response, it holds at most one of: 4 chunk destinations, 16 listing
     /// messages, the results of one batch, or one message per stripe in flight in a direct read.
-    pub(super) events: mpsc::UnboundedSender<Event>,
+    pub(super) event_tx: mpsc::UnboundedSender<RequestEvent>,
     pub(super) grants: RequestGrants,
-    pub(super) _permit: OwnedSemaphorePermit,
+    pub(super) _request_permit: OwnedSemaphorePermit,
 }
 
 /// The part of a link that the calls share with the receive task.
@@ -158,7 +158,7 @@ pub(super) struct LinkState {
 }
 
 impl LinkCore {
-    pub(super) fn state(&self) -> MutexGuard<'_, LinkState> {
+    pub(super) fn lock_state(&self) -> MutexGuard<'_, LinkState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -169,7 +169,7 @@ pub(crate) struct Link {
     pub(super) digest_kind: DigestKind,
     /// Whether the gateway supports batches. Set by the first batch call, which probes the gateway.
     pub(super) supports_batches: tokio::sync::OnceCell<bool>,
-    sealer: tokio::sync::Mutex<FrameSigner>,
+    frame_signer: tokio::sync::Mutex<FrameSigner>,
     request_permits: Arc<Semaphore>,
     /// The SSE-C key that is sent with object requests. Never set on an unencrypted connection.
     customer_key: Option<CustomerKey>,
@@ -180,7 +180,7 @@ impl Drop for Link {
     fn drop(&mut self) {
         self.receive_task.abort();
         let pending_requests = {
-            let mut state = self.core.state();
+            let mut state = self.core.lock_state();
             state.is_dead = true;
             std::mem::take(&mut state.pending_by_id)
         };
@@ -233,15 +233,15 @@ impl Link {
             .as_secs()
             / SECONDS_PER_DAY;
         let date = format_date(i64::try_from(days_since_epoch).unwrap_or(0));
-        let signing_key = SigningKey::derive(&config.secret_key, &date, &config.region);
+        let signing_key = SigningKey::derive_for_s3(&config.secret_key, &date, &config.region);
         let access_key = format_access_key(&config.access_key, config.session_token.as_deref());
         let credential_scope = (access_key.as_str(), date.as_str(), config.region.as_str());
-        let login_binding = encryption::transport_binding(&connection, &peer_greeting)?;
+        let transport_binding = encryption::transport_binding(&connection, &peer_greeting)?;
         let secrets = LoginSecrets::new(
             signing_key,
             &client_greeting,
             &peer_greeting,
-            login_binding,
+            transport_binding,
             credential_scope,
         );
         let login = Login {
@@ -269,12 +269,15 @@ impl Link {
             Err(_) => return Err(Error::Untrusted("its login response is malformed")),
         }
         let keys = secrets.session_keys();
-        let mut opener = FrameVerifier::new(keys.to_client);
-        let mut message = open_frame(&mut opener, &receive_message(&connection).await?)?;
-        let mut nodes = None;
+        let mut frame_verifier = FrameVerifier::new(keys.to_client);
+        let mut message =
+            verify_and_decode_frame(&mut frame_verifier, &receive_message(&connection).await?)?;
+        let mut node_links = None;
         if let ToClient::DirectReads(offer) = message {
-            nodes = (!connection.is_encrypted()).then(|| NodeLinks::new(domain.clone(), offer));
-            message = open_frame(&mut opener, &receive_message(&connection).await?)?;
+            node_links =
+                (!connection.is_encrypted()).then(|| NodeLinks::new(domain.clone(), offer));
+            message =
+                verify_and_decode_frame(&mut frame_verifier, &receive_message(&connection).await?)?;
         }
         let welcome = match message {
             ToClient::Welcome(welcome) => welcome,
@@ -289,21 +292,21 @@ impl Link {
         };
         Ok(Self::start(
             connection,
-            (FrameSigner::new(keys.to_gateway), opener),
+            (FrameSigner::new(keys.to_gateway), frame_verifier),
             welcome,
             customer_key,
             digest_kind,
-            nodes,
+            node_links,
         ))
     }
 
     fn start(
         connection: Connection,
-        (sealer, opener): (FrameSigner, FrameVerifier),
+        (frame_signer, frame_verifier): (FrameSigner, FrameVerifier),
         welcome: Welcome,
         customer_key: Option<CustomerKey>,
         digest_kind: DigestKind,
-        nodes: Option<Arc<NodeLinks>>,
+        node_links: Option<Arc<NodeLinks>>,
     ) -> Arc<Self> {
         let state = LinkState {
             free_slots: welcome.slots,
@@ -313,15 +316,15 @@ impl Link {
             connection,
             state: Mutex::new(state),
             transport_name: welcome.transport,
-            node_links: nodes,
+            node_links,
         });
-        let receive_task = tokio::spawn(receive::run(core.clone(), opener));
+        let receive_task = tokio::spawn(receive::run_receive_loop(core.clone(), frame_verifier));
         let request_permits = Arc::new(Semaphore::new(welcome.requests_max as usize));
         Arc::new(Self {
             core,
             digest_kind,
             supports_batches: tokio::sync::OnceCell::new(),
-            sealer: tokio::sync::Mutex::new(sealer),
+            frame_signer: tokio::sync::Mutex::new(frame_signer),
             request_permits,
             customer_key,
             receive_task,
@@ -330,7 +333,7 @@ impl Link {
 
     /// Whether the link accepts new calls.
     pub(super) fn is_usable(&self) -> bool {
-        let state = self.core.state();
+        let state = self.core.lock_state();
         !state.is_dead && !state.is_stopping && self.core.connection.is_connected()
     }
 
@@ -346,7 +349,7 @@ impl Link {
     ) -> Result<Call, UnsentRequest> {
         let permit = self.request_permits.clone().acquire_owned().await;
         let (event_tx, event_rx) = mpsc::unbounded_channel();
-        let mut state = self.core.state();
+        let mut state = self.core.lock_state();
         let permit = match permit {
             Ok(permit) if !state.is_dead => permit,
             _ => {
@@ -365,16 +368,16 @@ impl Link {
         state.pending_by_id.insert(
             request_id,
             PendingRequest {
-                events: event_tx,
+                event_tx,
                 grants,
-                _permit: permit,
+                _request_permit: permit,
             },
         );
         drop(state);
         Ok(Call {
             link: self.clone(),
-            id: request_id,
-            events: event_rx,
+            request_id,
+            event_rx,
             is_sent: false,
         })
     }
@@ -382,7 +385,7 @@ impl Link {
     /// Takes a free slot, if any. A slot is a gateway buffer for small PUTs, to which the client is
     /// given write access in advance.
     pub(super) fn take_slot(&self) -> Option<SlotGuard<'_>> {
-        let slot = self.core.state().free_slots.pop()?;
+        let slot = self.core.lock_state().free_slots.pop()?;
         Some(SlotGuard {
             core: &self.core,
             slot,
@@ -392,10 +395,10 @@ impl Link {
 
     async fn send(&self, message: &ToGateway) -> Result<(), OperationError> {
         let message = message.to_bytes();
-        let mut sealer = self.sealer.lock().await;
-        let frame = seal_frame(&sealer, &message)?;
+        let mut frame_signer = self.frame_signer.lock().await;
+        let frame = build_signed_frame(&frame_signer, &message)?;
         self.core.connection.post_send(frame).await?;
-        sealer.advance();
+        frame_signer.advance_sequence();
         Ok(())
     }
 
@@ -406,36 +409,36 @@ impl Link {
         message: &ToGateway,
     ) -> Result<(), OperationError> {
         let message = message.to_bytes();
-        let mut sealer = self.sealer.lock().await;
-        let frame = seal_frame(&sealer, &message)?;
+        let mut frame_signer = self.frame_signer.lock().await;
+        let frame = build_signed_frame(&frame_signer, &message)?;
         self.core
             .connection
             .post_write_then_send(source, remote_region, frame)
             .await?;
-        sealer.advance();
+        frame_signer.advance_sequence();
         Ok(())
     }
 
     /// Writes a request message, followed by the object's data, to a slot in the gateway's memory.
-    /// Both are first copied into `staging`, whose length must be exactly
+    /// Both are first copied into `staging_buffer`, whose length must be exactly
     /// `slot_body_offset(message.len()) + content.len()`.
     async fn write_slot(
         &self,
-        mut staging: Buffer,
+        mut staging_buffer: Buffer,
         mut slot_guard: SlotGuard<'_>,
         message: &[u8],
-        content: &[u8],
+        object_data: &[u8],
     ) -> Result<(), OperationError> {
         let body_offset = slot_body_offset(message.len());
-        let (staging_len, slot) = (staging.len(), slot_guard.slot);
+        let (staging_len, slot) = (staging_buffer.len(), slot_guard.slot);
         let remote_region = u32::try_from(staging_len)
             .ok()
             .and_then(|len| slot.remote.subrange(0, len));
         let remote_region = remote_region
-            .filter(|_| staging_len == body_offset + content.len())
+            .filter(|_| staging_len == body_offset + object_data.len())
             .ok_or(OperationError::LocalProtection)?;
         let mut copy_to_staging = |range: std::ops::Range<usize>, source: &[u8]| {
-            if let Some(destination) = staging
+            if let Some(destination) = staging_buffer
                 .get_mut(range)
                 .filter(|destination| destination.len() == source.len())
             {
@@ -447,19 +450,23 @@ impl Link {
             HEADER_BYTES + message.len()..body_offset,
             &[0; 64][..body_offset - HEADER_BYTES - message.len()],
         );
-        copy_to_staging(body_offset..staging_len, content);
-        let mut sealer = self.sealer.lock().await;
-        let header = sealer
+        copy_to_staging(body_offset..staging_len, object_data);
+        let mut frame_signer = self.frame_signer.lock().await;
+        let header = frame_signer
             .header(message)
             .map_err(|_| OperationError::MessageTooLong)?;
-        if let Some(destination) = staging.get_mut(..HEADER_BYTES) {
+        if let Some(destination) = staging_buffer.get_mut(..HEADER_BYTES) {
             destination.copy_from_slice(&header);
         }
         self.core
             .connection
-            .post_write(staging.freeze(), remote_region, Some(u32::from(slot.index)))
+            .post_write(
+                staging_buffer.freeze(),
+                remote_region,
+                Some(u32::from(slot.index)),
+            )
             .await?;
-        sealer.advance();
+        frame_signer.advance_sequence();
         slot_guard.is_written = true;
         Ok(())
     }
@@ -477,7 +484,7 @@ pub(super) struct SlotGuard<'a> {
 impl Drop for SlotGuard<'_> {
     fn drop(&mut self) {
         if !self.is_written {
-            self.core.state().free_slots.push(self.slot);
+            self.core.lock_state().free_slots.push(self.slot);
         }
     }
 }
@@ -491,8 +498,11 @@ async fn receive_message(connection: &Connection) -> Result<Bytes, Error> {
 }
 
 /// Authenticates and decodes a frame that contains exactly one message.
-pub(super) fn open_frame(opener: &mut FrameVerifier, frame: &[u8]) -> Result<ToClient, Error> {
-    match opener.open(frame) {
+pub(super) fn verify_and_decode_frame(
+    frame_verifier: &mut FrameVerifier,
+    frame: &[u8],
+) -> Result<ToClient, Error> {
+    match frame_verifier.open(frame) {
         Ok((message, [])) => {
             response::decode(message).map_err(|_| Error::Untrusted("it sent a malformed message"))
         }
@@ -502,8 +512,8 @@ pub(super) fn open_frame(opener: &mut FrameVerifier, frame: &[u8]) -> Result<ToC
     }
 }
 
-fn seal_frame(sealer: &FrameSigner, message: &[u8]) -> Result<Bytes, OperationError> {
-    let header = sealer
+fn build_signed_frame(frame_signer: &FrameSigner, message: &[u8]) -> Result<Bytes, OperationError> {
+    let header = frame_signer
         .header(message)
         .map_err(|_| OperationError::MessageTooLong)?;
     let mut frame = BytesMut::with_capacity(HEADER_BYTES + message.len());

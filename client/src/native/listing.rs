@@ -2,7 +2,7 @@
 
 use super::config::ListOptions;
 use super::error::{Error, Failure, unexpected_response};
-use super::link::{Event, Link, RequestGrants};
+use super::link::{Link, RequestEvent, RequestGrants};
 use super::objects::object_request;
 use super::results::{Listed, Served};
 use super::retry::{RetrySafety, RetryState};
@@ -44,13 +44,13 @@ impl Client {
         on_entries: &mut (dyn FnMut(Vec<Entry>) + Send),
     ) -> Result<Option<String>, Error> {
         let mut retry_state = RetryState::new(self, RetrySafety::ReadOnly);
-        let mut has_delivered = false;
+        let mut has_delivered_entries = false;
         loop {
             let on_entries = &mut |entries| {
-                has_delivered = true;
+                has_delivered_entries = true;
                 on_entries(entries);
             };
-            let result = match self.route().await {
+            let result = match self.choose_route().await {
                 Ok(Route::Http(http)) => http.list(bucket, options, on_entries).await,
                 Ok(Route::Rdma(link)) => {
                     self.list_over_rdma(&link, bucket, options, on_entries)
@@ -60,7 +60,7 @@ impl Client {
             };
             match result {
                 Ok((next_token, _)) => return Ok(next_token),
-                Err(failure) if has_delivered => return Err(failure.error),
+                Err(failure) if has_delivered_entries => return Err(failure.error),
                 Err(failure) => retry_state.wait_for_retry(failure).await?,
             }
         }
@@ -74,7 +74,7 @@ impl Client {
         on_entries: &mut (dyn FnMut(Vec<Entry>) + Send),
     ) -> Result<(Option<String>, Served), Failure> {
         let on_event = &mut |event| match event {
-            Event::Entries(entries) => {
+            RequestEvent::Entries(entries) => {
                 let entry_count = entries.len();
                 on_entries(entries);
                 Some(entry_count)
@@ -93,7 +93,7 @@ impl Client {
         link: &Arc<Link>,
         bucket: &str,
         options: &ListOptions,
-        on_event: &mut (dyn FnMut(Event) -> Option<usize> + Send),
+        on_event: &mut (dyn FnMut(RequestEvent) -> Option<usize> + Send),
     ) -> Result<(Option<String>, Served), Failure> {
         let operation = Operation::List {
             prefix: options.prefix.clone(),
@@ -104,24 +104,24 @@ impl Client {
         };
         let mut call = link.register_call(RequestGrants::default()).await?;
         call.send(object_request(bucket, "", operation)).await?;
-        let (mut entry_count, mut unacknowledged_messages) = (0, 0);
+        let (mut entry_count, mut unacknowledged_message_count) = (0, 0);
         loop {
             match call.next_event(self.config().answer_deadline).await {
-                event @ (Event::Entries(_) | Event::Versions(_)) => {
+                event @ (RequestEvent::Entries(_) | RequestEvent::Versions(_)) => {
                     entry_count += on_event(event).ok_or_else(unexpected_response)? as u64;
-                    unacknowledged_messages += 1;
-                    if unacknowledged_messages == LIST_WINDOW_MAX / 2 {
+                    unacknowledged_message_count += 1;
+                    if unacknowledged_message_count == LIST_WINDOW_MAX / 2 {
                         let credit_message = ToGateway::MoreEntries {
-                            id: call.id,
-                            messages: unacknowledged_messages,
+                            id: call.request_id,
+                            message_count: unacknowledged_message_count,
                         };
                         call.send_followup(&credit_message)
                             .await
                             .map_err(|_| Failure::connection_broken(false))?;
-                        unacknowledged_messages = 0;
+                        unacknowledged_message_count = 0;
                     }
                 }
-                Event::Reply(reply) => {
+                RequestEvent::Reply(reply) => {
                     let transport_info = Served {
                         carrier: link.transport_name().to_owned(),
                         fabric: reply.node_transport,
@@ -134,7 +134,7 @@ impl Client {
                         _ => Err(unexpected_response()),
                     };
                 }
-                Event::Broken(_) => return Err(Failure::connection_broken(false)),
+                RequestEvent::Broken(_) => return Err(Failure::connection_broken(false)),
                 _ => return Err(unexpected_response()),
             }
         }

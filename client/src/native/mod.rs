@@ -161,7 +161,7 @@ impl Client {
             inner: Arc::new(inner),
         };
         let mut retry_state = RetryState::new(&client, RetrySafety::ReadOnly);
-        while let Err(failure) = client.route_with_timeout(Duration::MAX).await {
+        while let Err(failure) = client.choose_route_with_timeout(Duration::MAX).await {
             retry_state.wait_for_retry(failure).await?;
         }
         Ok(client)
@@ -182,7 +182,7 @@ impl Client {
     pub async fn transport(&self) -> Result<String, Error> {
         let mut retry_state = RetryState::new(self, RetrySafety::ReadOnly);
         loop {
-            match self.route().await {
+            match self.choose_route().await {
                 Ok(Route::Rdma(link)) => return Ok(link.transport_name().to_owned()),
                 Ok(Route::Http(_)) => return Ok("http".to_owned()),
                 Err(failure) => retry_state.wait_for_retry(failure).await?,

@@ -10,7 +10,7 @@ use std::os::fd::{AsRawFd as _, RawFd};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tenfour_rdma::{ConnectOptions, Connection, Domain};
-use tenfour_types::direct::{Admission, Offer};
+use tenfour_types::direct::{DirectReadOffer, NodeAdmission};
 use tenfour_types::{NodeId, Scaled as _, Wire as _};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
@@ -19,7 +19,7 @@ use tokio::time::{Instant, timeout_at};
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long reads wait for a connection attempt before they let the gateway relay the node's
 /// chunks. They do not wait at all if the previous attempt failed.
-const READ_WAIT_FOR_CONNECT: Duration = Duration::from_secs(1);
+const CONNECT_WAIT_MAX: Duration = Duration::from_secs(1);
 /// Initial and maximum delay before another attempt to connect to a node.
 const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(64));
 
@@ -27,18 +27,18 @@ const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_secs(1), Duration::f
 #[derive(Clone)]
 pub(super) struct NodeLink {
     pub(super) connection: Connection,
-    pub(super) id: u64,
+    pub(super) connection_id: u64,
 }
 
 /// All of one session's connections to nodes.
 pub(super) struct NodeLinks {
     domain: Domain,
-    direct_read_offer: Offer,
-    state: Mutex<State>,
+    direct_read_offer: DirectReadOffer,
+    state: Mutex<NodeLinksState>,
 }
 
 #[derive(Default)]
-struct State {
+struct NodeLinksState {
     nodes: HashMap<NodeId, NodeState>,
     /// Until this time, reads do not ask the gateway for a direct read. This avoids delays for a
     /// client that cannot reach any node. Set when a node fails while no other node is connected.
@@ -71,7 +71,7 @@ impl NodeState {
 }
 
 impl NodeLinks {
-    pub(super) fn new(domain: Domain, offer: Offer) -> Arc<Self> {
+    pub(super) fn new(domain: Domain, offer: DirectReadOffer) -> Arc<Self> {
         Arc::new(Self {
             domain,
             direct_read_offer: offer,
@@ -79,7 +79,7 @@ impl NodeLinks {
         })
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn lock_state(&self) -> MutexGuard<'_, NodeLinksState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -87,31 +87,31 @@ impl NodeLinks {
     pub(super) fn should_request_direct_read(&self, buffer_bytes: usize) -> bool {
         buffer_bytes as u64 >= self.direct_read_offer.min_bytes
             && self
-                .state()
+                .lock_state()
                 .direct_reads_suspended_until
                 .is_none_or(|resume_at| resume_at <= Instant::now())
     }
 
     pub(super) fn set_endpoints(&self, node_id: NodeId, endpoints: Vec<String>) {
-        let mut state = self.state();
+        let mut state = self.lock_state();
         let node = state.nodes.entry(node_id).or_default();
         (node.endpoints, node.backoff) = (endpoints, None);
     }
 
     pub(super) fn get(&self, node_id: NodeId) -> Option<NodeLink> {
-        self.state().nodes.get(&node_id)?.live_link().cloned()
+        self.lock_state().nodes.get(&node_id)?.live_link().cloned()
     }
 
     /// Starts connecting to each given node that is not connected and not in backoff, and waits up
-    /// to `READ_WAIT_FOR_CONNECT` for those attempts.
+    /// to `CONNECT_WAIT_MAX` for those attempts.
     pub(super) async fn connect(self: &Arc<Self>, node_ids: Vec<NodeId>) {
-        let attempts: Vec<_> = node_ids
+        let connect_attempts: Vec<_> = node_ids
             .into_iter()
             .filter_map(|node_id| self.start_connecting(node_id))
             .collect();
-        for (started_at, mut done_receiver) in attempts {
+        for (started_at, mut done_receiver) in connect_attempts {
             let _ = timeout_at(
-                started_at + READ_WAIT_FOR_CONNECT.scaled(),
+                started_at + CONNECT_WAIT_MAX.scaled(),
                 done_receiver.changed(),
             )
             .await;
@@ -126,7 +126,7 @@ impl NodeLinks {
         self: &Arc<Self>,
         node_id: NodeId,
     ) -> Option<(Instant, watch::Receiver<()>)> {
-        let mut state = self.state();
+        let mut state = self.lock_state();
         let node = state.nodes.get_mut(&node_id)?;
         let now = Instant::now();
         if node.live_link().is_some() || node.backoff.is_some_and(|(_, retry_at)| now < retry_at) {
@@ -135,11 +135,11 @@ impl NodeLinks {
         if node.running_attempt().is_none() {
             let (done_sender, done_receiver) = watch::channel(());
             node.connect_attempt = Some((now, done_receiver));
-            let (links, endpoints) = (self.clone(), node.endpoints.clone());
+            let (node_links, endpoints) = (self.clone(), node.endpoints.clone());
             tokio::spawn(async move {
-                match links.connect_to_node(node_id, &endpoints).await {
-                    Some(link) => links.record_link(node_id, link),
-                    None => links.back_off(node_id),
+                match node_links.connect_to_node(node_id, &endpoints).await {
+                    Some(link) => node_links.record_link(node_id, link),
+                    None => node_links.disconnect_and_back_off(node_id),
                 }
                 drop(done_sender);
             });
@@ -161,11 +161,14 @@ impl NodeLinks {
             };
             match self.domain.connect(&endpoint, options).await {
                 Ok(connection) => {
-                    if let Ok(admission) = Admission::from_bytes(connection.peer_private_data())
+                    if let Ok(admission) = NodeAdmission::from_bytes(connection.peer_private_data())
                         && admission.node == node_id
                     {
-                        let id = admission.connection;
-                        return Some(NodeLink { connection, id });
+                        let connection_id = admission.connection_id;
+                        return Some(NodeLink {
+                            connection,
+                            connection_id,
+                        });
                     }
                 }
                 Err(error) => tracing::debug!(
@@ -180,7 +183,7 @@ impl NodeLinks {
     }
 
     fn record_link(&self, node_id: NodeId, link: NodeLink) {
-        let mut state = self.state();
+        let mut state = self.lock_state();
         if let Some(node) = state.nodes.get_mut(&node_id) {
             (node.link, node.backoff) = (Some(link), None);
             state.direct_reads_suspended_until = None;
@@ -188,8 +191,8 @@ impl NodeLinks {
     }
 
     /// Drops the connection to a node, and delays the next attempt with exponential backoff.
-    pub(super) fn back_off(&self, node_id: NodeId) {
-        let mut state = self.state();
+    pub(super) fn disconnect_and_back_off(&self, node_id: NodeId) {
+        let mut state = self.lock_state();
         let Some(node) = state.nodes.get_mut(&node_id) else {
             return;
         };
@@ -205,7 +208,7 @@ impl NodeLinks {
 
     /// Closes all connections, at the end of the session.
     pub(super) fn close(&self) {
-        self.state().nodes.clear();
+        self.lock_state().nodes.clear();
     }
 
     /// Returns the file descriptors by which the nodes detect that this process has exited; see

@@ -55,7 +55,7 @@ impl Client {
             let Some(destination) = buffer.take() else {
                 return (None, Err(Error::Broken));
             };
-            let (returned_buffer, result) = match self.route().await {
+            let (returned_buffer, result) = match self.choose_route().await {
                 Ok(Route::Rdma(link)) => {
                     self.get_over_rdma(&link, bucket, key, destination, options)
                         .await
@@ -66,7 +66,7 @@ impl Client {
             buffer = returned_buffer;
             match result.and_then(|result| result.check_range(options)) {
                 Ok(result) => {
-                    self.record_transfer(is_caller_memory, &result.served, result.bytes);
+                    self.record_transfer_if_copied(is_caller_memory, &result.served, result.bytes);
                     return (buffer, Ok(result));
                 }
                 Err(failure) => {
@@ -104,7 +104,7 @@ impl Client {
         (destination, buffer_range): (Buffer, std::ops::Range<usize>),
         options: &GetOptions,
     ) -> (Option<Buffer>, Result<Got, Failure>) {
-        let bytes = buffer_range.len();
+        let range_len = buffer_range.len();
         let grant =
             match link
                 .core
@@ -112,27 +112,37 @@ impl Client {
                 .grant_write(destination, buffer_range.clone(), GRANT_TTL)
             {
                 Ok(grant) => grant,
-                Err(rejection)
-                    if rejection.error == GrantError::NoResources && rejection.buffer.is_host() =>
+                Err(grant_failure)
+                    if grant_failure.error == GrantError::NoResources
+                        && grant_failure.buffer.is_host() =>
                 {
                     return self
-                        .get_by_copy(
+                        .get_via_pool_buffer(
                             link,
                             (bucket, key),
-                            (rejection.buffer, buffer_range),
+                            (grant_failure.buffer, buffer_range),
                             options,
                         )
                         .await;
                 }
-                Err(rejection) => return (Some(rejection.buffer), Err(rejection.error.into())),
+                Err(grant_failure) => {
+                    return (Some(grant_failure.buffer), Err(grant_failure.error.into()));
+                }
             };
-        let (read, destination) = (options.into(), (bytes > 0).then(|| grant.remote()));
+        let (read_options, remote_destination) =
+            (options.into(), (range_len > 0).then(|| grant.remote()));
         let operation = match link.digest_kind {
-            DigestKind::Blake3 => Operation::Get { read, destination },
-            DigestKind::Crc64 => Operation::GetCrc64 { read, destination },
+            DigestKind::Blake3 => Operation::Get {
+                read: read_options,
+                destination: remote_destination,
+            },
+            DigestKind::Crc64 => Operation::GetCrc64 {
+                read: read_options,
+                destination: remote_destination,
+            },
         };
         let request = object_request(bucket, key, operation);
-        let response_timeout = self.response_timeout(bytes);
+        let response_timeout = self.response_timeout(range_len);
         let (buffer, result) = direct::read(
             link,
             request,
@@ -279,11 +289,11 @@ impl Client {
     }
 }
 
-/// Parses the response to a GET whose destination buffer is `capacity` bytes long. Returns the
+/// Parses the response to a GET whose destination buffer is `buffer_bytes` bytes long. Returns the
 /// result, and the digest that the data must match.
 pub(super) fn parse_read_response(
     response: Response,
-    capacity: usize,
+    buffer_bytes: usize,
     transport_info: Served,
 ) -> Result<(Got, [u8; 32]), Failure> {
     let (object, range, digest) = match response {
@@ -300,7 +310,7 @@ pub(super) fn parse_read_response(
         .checked_sub(range.0)
         .and_then(|len| usize::try_from(len).ok());
     let bytes_read = range_len
-        .filter(|len| *len <= capacity)
+        .filter(|len| *len <= buffer_bytes)
         .ok_or_else(unexpected_response)?;
     Ok((
         Got {
@@ -331,11 +341,12 @@ pub(super) async fn verify_read(
 /// Like [`verify_read`], but the data may have come directly from the storage nodes.
 async fn verify_direct_or_gateway_read(
     link: &Link,
-    read: ReadResponse,
+    read_response: ReadResponse,
     buffer: &[u8],
 ) -> Result<Got, Failure> {
-    let (result, digest) = parse_read_response(read.response, buffer.len(), read.served)?;
+    let (result, digest) =
+        parse_read_response(read_response.response, buffer.len(), read_response.served)?;
     let data = buffer.get(..result.bytes).ok_or_else(unexpected_response)?;
-    read.verifier.verify(link, data, digest).await?;
+    read_response.verifier.verify(link, data, digest).await?;
     Ok(result)
 }

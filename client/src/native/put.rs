@@ -3,7 +3,7 @@
 
 use super::config::{PutDestination, PutMode, PutOptions};
 use super::error::{Error, Failure, unexpected_response};
-use super::link::{Call, Event, GRANT_BYTES_MAX, GRANT_TTL, Link, Reply, RequestGrants};
+use super::link::{Call, GRANT_BYTES_MAX, GRANT_TTL, Link, Reply, RequestEvent, RequestGrants};
 use super::objects::object_request;
 use super::results::{Served, Stored};
 use super::retry::{RetrySafety, RetryState};
@@ -86,15 +86,15 @@ impl Client {
     ) -> Result<StoredWithVersionId, Error> {
         put_call.check_size(body.len())?;
         let PutCall {
-            object_or_part: target,
+            object_or_part,
             bucket,
             key,
             options,
         } = put_call;
         let mut cached_digest = None;
         loop {
-            let result = match self.route().await {
-                Ok(Route::Http(http)) => http.put(target, bucket, key, body, options).await,
+            let result = match self.choose_route().await {
+                Ok(Route::Http(http)) => http.put(object_or_part, bucket, key, body, options).await,
                 Ok(Route::Rdma(link)) => {
                     let digest = match cached_digest {
                         Some((kind, digest)) if kind == link.digest_kind => digest,
@@ -115,7 +115,7 @@ impl Client {
             };
             match result {
                 Ok(result) => {
-                    self.record_transfer(body.is_host(), &result.0.served, body.len());
+                    self.record_transfer_if_copied(body.is_host(), &result.0.served, body.len());
                     return Ok(result);
                 }
                 Err(failure) => retry_state.wait_for_retry(failure).await?,
@@ -144,7 +144,12 @@ impl PutCall<'_> {
     }
 
     /// Builds the request's `Content` field for a body of this size and digest.
-    pub(super) fn content(&self, body_len: usize, digest: [u8; 32], mode: TransferMode) -> Content {
+    pub(super) fn build_content(
+        &self,
+        body_len: usize,
+        digest: [u8; 32],
+        mode: TransferMode,
+    ) -> Content {
         let options = self.options;
         Content {
             size: body_len as u64,
@@ -157,17 +162,22 @@ impl PutCall<'_> {
     }
 
     /// Builds the request for a body of this size and digest.
-    pub(super) fn request(&self, body_len: usize, digest: [u8; 32], mode: TransferMode) -> Request {
-        let (options, content) = (self.options, self.content(body_len, digest, mode));
+    pub(super) fn build_request(
+        &self,
+        body_len: usize,
+        digest: [u8; 32],
+        mode: TransferMode,
+    ) -> Request {
+        let (options, content) = (self.options, self.build_content(body_len, digest, mode));
         let operation = match self.object_or_part {
             PutDestination::Object => Operation::Put {
                 headers: options.headers.clone(),
                 precondition: options.precondition.clone(),
                 content,
             },
-            PutDestination::Part(upload_id, number) => Operation::UploadPart {
+            PutDestination::Part(upload_id, part_number) => Operation::UploadPart {
                 upload: upload_id.to_owned(),
-                number,
+                number: part_number,
                 content,
             },
         };
@@ -188,51 +198,59 @@ impl PutAttempt<'_> {
     async fn run(self) -> Result<StoredWithVersionId, Failure> {
         let mode = self.put_call.options.mode;
         if mode != PutMode::Pull
-            && let Some(stored_version) = self.try_inline().await?
+            && let Some(stored_version) = self.try_send_inline().await?
         {
             return Ok(stored_version);
         }
         match mode {
-            PutMode::Push => self.push().await,
-            PutMode::Auto | PutMode::Pull => self.pull().await,
+            PutMode::Push => self.send_in_push_mode().await,
+            PutMode::Auto | PutMode::Pull => self.send_in_pull_mode().await,
         }
     }
 
-    fn request(&self, mode: TransferMode) -> Request {
-        self.put_call.request(self.body.len(), self.digest, mode)
+    fn build_request(&self, mode: TransferMode) -> Request {
+        self.put_call
+            .build_request(self.body.len(), self.digest, mode)
     }
 
     /// Sends the request and body to a slot (a receive buffer on the gateway) in a single RDMA
     /// WRITE. Returns `None` if the object is too large for a slot, or if no slot or staging buffer
     /// is free.
-    async fn try_inline(&self) -> Result<Option<StoredWithVersionId>, Failure> {
+    async fn try_send_inline(&self) -> Result<Option<StoredWithVersionId>, Failure> {
         if self.body.len() >= REQUEST_SLOT_BYTES {
             return Ok(None);
         }
         let mut call = self.link.register_call(RequestGrants::default()).await?;
         let message = call
-            .build_message(self.request(TransferMode::Inline))
+            .build_message(self.build_request(TransferMode::Inline))
             .to_bytes();
-        let slot_len = slot_body_offset(message.len()) + self.body.len();
-        if slot_len > REQUEST_SLOT_BYTES {
+        let required_slot_bytes = slot_body_offset(message.len()) + self.body.len();
+        if required_slot_bytes > REQUEST_SLOT_BYTES {
             return Ok(None);
         }
-        let Some(buffer) = self.client.inner.domain.pool().try_lease(slot_len) else {
+        let Some(staging_buffer) = self
+            .client
+            .inner
+            .domain
+            .pool()
+            .try_lease(required_slot_bytes)
+        else {
             return Ok(None);
         };
         let Some(slot) = self.link.take_slot() else {
             return Ok(None);
         };
-        call.send_in_slot(buffer, slot, &message, self.body).await?;
+        call.send_in_slot(staging_buffer, slot, &message, self.body)
+            .await?;
         if self.body.is_host() && self.link.uses_rdma_device() {
             self.client.inner.record_copy(self.body.len());
         }
         self.await_put_response(&mut call).await.map(Some)
     }
 
-    async fn pull(&self) -> Result<StoredWithVersionId, Failure> {
+    async fn send_in_pull_mode(&self) -> Result<StoredWithVersionId, Failure> {
         let mut grants = RequestGrants::default();
-        let mut ranges = Vec::new();
+        let mut remote_ranges = Vec::new();
         for start in (0..self.body.len()).step_by(GRANT_BYTES_MAX) {
             let range = start..self.body.len().min(start + GRANT_BYTES_MAX);
             let grant = self
@@ -244,40 +262,44 @@ impl PutAttempt<'_> {
                 Ok(grant) => grant,
                 // Fall back to push: the gateway cannot READ over an encrypted connection, or from
                 // some kinds of caller memory.
-                Err(GrantError::NotShared) => return self.push().await,
-                Err(GrantError::NoResources) if self.body.is_host() => return self.push().await,
+                Err(GrantError::NotShared) => return self.send_in_push_mode().await,
+                Err(GrantError::NoResources) if self.body.is_host() => {
+                    return self.send_in_push_mode().await;
+                }
                 Err(error) => return Err(error.into()),
             };
-            ranges.push(grant.remote());
+            remote_ranges.push(grant.remote());
             grants.read_grants.push(grant);
         }
-        debug_assert!(ranges.len() <= PULL_RANGES_MAX);
+        debug_assert!(remote_ranges.len() <= PULL_RANGES_MAX);
         let mut call = self.link.register_call(grants).await?;
-        call.send(self.request(TransferMode::Pull(ranges))).await?;
+        call.send(self.build_request(TransferMode::Pull(remote_ranges)))
+            .await?;
         self.await_put_response(&mut call).await
     }
 
-    async fn push(&self) -> Result<StoredWithVersionId, Failure> {
+    async fn send_in_push_mode(&self) -> Result<StoredWithVersionId, Failure> {
         let mut call = self.link.register_call(RequestGrants::default()).await?;
-        call.send(self.request(TransferMode::Push)).await?;
+        call.send(self.build_request(TransferMode::Push)).await?;
         let mut written_bytes = 0;
         loop {
             match call.next_event(self.client.config().answer_deadline).await {
-                Event::ChunkDestination(chunk_index, remote) => {
-                    let chunk_len = (remote.bytes as usize).min(self.body.len() - written_bytes);
+                RequestEvent::ChunkDestination(chunk_index, gateway_buffer) => {
+                    let chunk_len =
+                        (gateway_buffer.bytes as usize).min(self.body.len() - written_bytes);
                     let source = self.body.slice(written_bytes..written_bytes + chunk_len);
-                    let destination = remote.subrange(0, chunk_len as u32);
+                    let destination = gateway_buffer.subrange(0, chunk_len as u32);
                     let (Some(source), Some(destination)) = (source, destination) else {
                         return Err(unexpected_response());
                     };
                     let buffer_timeout = self.client.config().answer_deadline.scaled();
-                    let copy_result = timeout(
+                    let sendable_result = timeout(
                         buffer_timeout,
                         self.client.ensure_sendable(&self.link, source),
                     )
                     .await;
                     let source =
-                        copy_result.map_err(|_| Error::Memory(LeaseError::Overloaded))??;
+                        sendable_result.map_err(|_| Error::Memory(LeaseError::Overloaded))??;
                     written_bytes += chunk_len;
                     // The gateway commits nothing until it has the last byte, so the outcome is
                     // unknown only if the last chunk may have arrived.
@@ -286,8 +308,8 @@ impl PutAttempt<'_> {
                         Failure::connection_broken(written_bytes == self.body.len())
                     })?;
                 }
-                Event::Reply(reply) => return parse_put_response(&self.link, *reply),
-                Event::Broken(_) => {
+                RequestEvent::Reply(reply) => return parse_put_response(&self.link, *reply),
+                RequestEvent::Broken(_) => {
                     return Err(Failure::connection_broken(written_bytes == self.body.len()));
                 }
                 _ => return Err(unexpected_response()),

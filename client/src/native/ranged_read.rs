@@ -14,44 +14,47 @@ use tenfour_types::native::{Conditions, Range, Tag};
 /// byte range to read. Every GET requires the ETag from that HEAD.
 pub(super) struct SplitRead {
     head: Head,
-    bytes: usize,
+    total_bytes: usize,
 }
 
 impl SplitRead {
     /// Sends a HEAD to learn the object's current ETag and the range to read. Fails if that range
-    /// does not fit in `capacity` bytes.
+    /// does not fit in `buffer_bytes` bytes.
     pub(super) async fn start_with_head(
         client: &Client,
         link: &Arc<Link>,
         (bucket, key): (&str, &str),
         options: &GetOptions,
-        capacity: usize,
+        buffer_bytes: usize,
     ) -> Result<Self, Failure> {
         Self::from_head(
             client.head_over_rdma(link, bucket, key, options).await?,
-            capacity,
+            buffer_bytes,
         )
     }
 
     /// Plans the read of the version and range that `head` describes. Fails if the range does not
-    /// fit in `capacity` bytes.
-    pub(super) fn from_head(head: Head, capacity: usize) -> Result<Self, Failure> {
+    /// fit in `buffer_bytes` bytes.
+    pub(super) fn from_head(head: Head, buffer_bytes: usize) -> Result<Self, Failure> {
         let range_len = head.range.1.saturating_sub(head.range.0);
-        let bytes = usize::try_from(range_len)
+        let total_bytes = usize::try_from(range_len)
             .ok()
-            .filter(|bytes| *bytes <= capacity);
+            .filter(|bytes| *bytes <= buffer_bytes);
         Ok(Self {
             head,
-            bytes: bytes.ok_or_else(|| buffer_too_small(range_len, capacity))?,
+            total_bytes: total_bytes.ok_or_else(|| buffer_too_small(range_len, buffer_bytes))?,
         })
     }
 
     /// Splits the range into chunks, given as offsets in the caller's buffer.
-    pub(super) fn chunks(&self, max_len: usize) -> impl Iterator<Item = ops::Range<usize>> + use<> {
-        let bytes = self.bytes;
-        (0..bytes)
-            .step_by(max_len)
-            .map(move |start| start..bytes.min(start + max_len))
+    pub(super) fn chunk_ranges(
+        &self,
+        max_chunk_bytes: usize,
+    ) -> impl Iterator<Item = ops::Range<usize>> + use<> {
+        let total_bytes = self.total_bytes;
+        (0..total_bytes)
+            .step_by(max_chunk_bytes)
+            .map(move |start| start..total_bytes.min(start + max_chunk_bytes))
     }
 
     fn range_in_object(&self, chunk: &ops::Range<usize>) -> (u64, u64) {
@@ -103,7 +106,7 @@ impl SplitRead {
         Got {
             object,
             range,
-            bytes: self.bytes,
+            bytes: self.total_bytes,
             served,
         }
     }
@@ -111,14 +114,14 @@ impl SplitRead {
 
 impl Client {
     /// Reads an object that is too large for one GET directly into the buffer, in ranges of at most
-    /// `max_len` bytes.
+    /// `max_chunk_bytes` bytes.
     pub(super) async fn get_by_ranges(
         &self,
         link: &Arc<Link>,
         bucket_and_key: (&str, &str),
         destination: Buffer,
         options: &GetOptions,
-        max_len: usize,
+        max_chunk_bytes: usize,
     ) -> (Option<Buffer>, Result<Got, Failure>) {
         let split_read = match SplitRead::start_with_head(
             self,
@@ -129,11 +132,11 @@ impl Client {
         )
         .await
         {
-            Ok(version) => version,
+            Ok(split_read) => split_read,
             Err(failure) => return (Some(destination), Err(failure)),
         };
         let mut buffer = Some(destination);
-        for chunk in split_read.chunks(max_len) {
+        for chunk in split_read.chunk_ranges(max_chunk_bytes) {
             let Some(destination) = buffer.take() else {
                 return (None, Err(unexpected_response()));
             };

@@ -67,7 +67,7 @@ pub(super) struct RetryState {
     safety: RetrySafety,
     attempts_left: u32,
     retry_timeout: Duration,
-    backoff: Duration,
+    next_backoff: Duration,
     /// Time of the first failure.
     first_failure_time: Option<Instant>,
     /// Whether any attempt may have applied the change.
@@ -92,7 +92,7 @@ impl RetryState {
             safety,
             attempts_left: policy.attempts_max.max(1),
             retry_timeout: policy.patience.min(max_retry_timeout).scaled(),
-            backoff: policy.pause,
+            next_backoff: policy.pause,
             first_failure_time: None,
             may_have_applied: false,
             last_error_code: None,
@@ -122,9 +122,9 @@ impl RetryState {
                 failure.error
             });
         }
-        let jitter = 0.5 + rand::random::<f64>() / 2.0;
-        tokio::time::sleep(self.backoff.mul_f64(jitter)).await;
-        self.backoff = (self.backoff * 2).min(BACKOFF_MAX);
+        let jitter_factor = 0.5 + rand::random::<f64>() / 2.0;
+        tokio::time::sleep(self.next_backoff.mul_f64(jitter_factor)).await;
+        self.next_backoff = (self.next_backoff * 2).min(BACKOFF_MAX);
         Ok(())
     }
 
@@ -147,7 +147,7 @@ impl Client {
         mut attempt_once: impl FnMut(Route<'a>) -> C,
     ) -> Result<T, Error> {
         loop {
-            let result = match self.route().await {
+            let result = match self.choose_route().await {
                 Ok(route) => attempt_once(route).await,
                 Err(failure) => Err(failure),
             };

@@ -41,7 +41,7 @@ pub(crate) enum Route<'a> {
 /// The current connection, and the state needed to establish the next one.
 #[derive(Default)]
 pub(super) struct SharedLink {
-    link: Option<Arc<Link>>,
+    current_link: Option<Arc<Link>>,
     /// When `link` reaches `LINK_MAX_AGE` and has to be replaced.
     pub(super) replacement_time: Option<Instant>,
     /// Index of the endpoint to try first: the last one that accepted a connection, or the next one
@@ -62,15 +62,15 @@ pub(super) struct SharedLink {
 #[derive(Clone)]
 struct PendingConnect {
     started_at: Instant,
-    result: watch::Receiver<Result<Arc<Link>, Error>>,
+    result_receiver: watch::Receiver<Result<Arc<Link>, Error>>,
 }
 
 impl PendingConnect {
     async fn wait(mut self) -> Result<Arc<Link>, Error> {
         // `changed` fails if the connecting task was dropped with its runtime. The result is then
         // the channel's initial value, `Error::Broken`.
-        let _ = self.result.changed().await;
-        self.result.borrow().clone()
+        let _ = self.result_receiver.changed().await;
+        self.result_receiver.borrow().clone()
     }
 }
 
@@ -81,7 +81,7 @@ impl SharedLink {
     /// only its endpoint. That gateway may have no capacity for a second connection. The client
     /// then keeps retrying it until it connects or the current session ends.
     fn endpoints_to_try(&self, endpoints: &[Endpoint]) -> Vec<(usize, Endpoint)> {
-        let endpoint_count = if self.link.is_some() {
+        let endpoint_count = if self.current_link.is_some() {
             1
         } else {
             endpoints.len()
@@ -100,9 +100,9 @@ impl SharedLink {
     /// because the failure may affect all gateways.
     fn fail_over_if_unhealthy(&mut self, endpoint_count: usize) {
         let failing_since = self
-            .link
+            .current_link
             .as_ref()
-            .and_then(|link| link.core.state().unavailable_since);
+            .and_then(|link| link.core.lock_state().unavailable_since);
         let is_unhealthy = failing_since
             .is_some_and(|failing_since| failing_since.elapsed() >= FALLBACK_TIMEOUT.scaled());
         if is_unhealthy
@@ -111,7 +111,7 @@ impl SharedLink {
                 .last_failover_time
                 .is_none_or(|time| time.elapsed() >= RECONNECT_INTERVAL)
         {
-            (self.link, self.last_failover_time) = (None, Some(Instant::now()));
+            (self.current_link, self.last_failover_time) = (None, Some(Instant::now()));
             self.endpoint_index = (self.endpoint_index + 1) % endpoint_count;
         }
     }
@@ -123,7 +123,7 @@ impl SharedLink {
                 self.connections.retain(|core| core.strong_count() > 0);
                 self.connections.push(Arc::downgrade(&link.core));
                 (
-                    self.link,
+                    self.current_link,
                     self.endpoint_index,
                     self.last_connect_failure_time,
                 ) = (Some(link.clone()), *endpoint_index, None);
@@ -137,7 +137,7 @@ impl SharedLink {
 }
 
 impl ClientInner {
-    pub(super) fn shared_link(&self) -> MutexGuard<'_, SharedLink> {
+    pub(super) fn lock_shared_link(&self) -> MutexGuard<'_, SharedLink> {
         self.shared_link
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
@@ -146,10 +146,10 @@ impl ClientInner {
     /// Spawns a task that connects to a gateway. The task keeps running if the calls stop waiting
     /// for it, and is abandoned only when the client is dropped.
     fn connect(self: &Arc<Self>, shared_link: &mut SharedLink) -> PendingConnect {
-        let (sender, result) = watch::channel(Err(Error::Broken));
+        let (result_sender, result) = watch::channel(Err(Error::Broken));
         let pending_connect = PendingConnect {
             started_at: Instant::now(),
-            result,
+            result_receiver: result,
         };
         shared_link.pending_connect = Some(pending_connect.clone());
         let endpoints = shared_link.endpoints_to_try(&self.config.endpoints);
@@ -161,13 +161,13 @@ impl ClientInner {
         tokio::spawn(async move {
             let result = tokio::select! {
                 result = connect_to_first_available(&domain, &config, endpoints) => result,
-                () = sender.closed() => return,
+                () = result_sender.closed() => return,
             };
             if let Some(inner) = inner.upgrade() {
-                inner.shared_link().record_connect_result(&result);
+                inner.lock_shared_link().record_connect_result(&result);
             }
             // Sending fails if no caller is waiting any more, which is harmless.
-            let _ = sender.send(result.map(|(link, _)| link));
+            let _ = result_sender.send(result.map(|(link, _)| link));
         });
         pending_connect
     }
@@ -178,9 +178,9 @@ impl Client {
     /// fail; later calls reconnect.
     pub async fn disconnect(&self) {
         let (link, connections) = {
-            let mut shared_link = self.inner.shared_link();
+            let mut shared_link = self.inner.lock_shared_link();
             (
-                shared_link.link.take(),
+                shared_link.current_link.take(),
                 std::mem::take(&mut shared_link.connections),
             )
         };
@@ -203,9 +203,13 @@ impl Client {
         let open_connections = shared_link.connections.iter().filter_map(Weak::upgrade);
         open_connections
             .flat_map(|core| {
-                let mut lifelines = vec![core.connection.liveness_fd().as_raw_fd()];
-                lifelines.extend(core.node_links.iter().flat_map(|nodes| nodes.lifelines()));
-                lifelines
+                let mut liveness_fds = vec![core.connection.liveness_fd().as_raw_fd()];
+                liveness_fds.extend(
+                    core.node_links
+                        .iter()
+                        .flat_map(|node_links| node_links.lifelines()),
+                );
+                liveness_fds
             })
             .collect()
     }
@@ -215,29 +219,30 @@ impl Client {
         self.inner
             .http
             .as_ref()
-            .is_some_and(HttpClient::has_responded)
-            || self.inner.shared_link().has_connected
+            .is_some_and(HttpClient::server_has_responded)
+            || self.inner.lock_shared_link().has_connected
     }
 
     /// Chooses the transport for a call, connecting if necessary.
-    pub(crate) async fn route(&self) -> Result<Route<'_>, Failure> {
-        self.route_with_timeout(FALLBACK_TIMEOUT.scaled()).await
+    pub(crate) async fn choose_route(&self) -> Result<Route<'_>, Failure> {
+        self.choose_route_with_timeout(FALLBACK_TIMEOUT.scaled())
+            .await
     }
 
-    /// Like `route`, but with `max_wait` in place of `FALLBACK_TIMEOUT`.
-    pub(super) async fn route_with_timeout(
+    /// Like `choose_route`, but with `max_wait` in place of `FALLBACK_TIMEOUT`.
+    pub(super) async fn choose_route_with_timeout(
         &self,
         max_wait: Duration,
     ) -> Result<Route<'_>, Failure> {
         let ClientInner { config, http, .. } = &*self.inner;
         let (connect_attempt, fallback, max_wait) = {
-            let mut shared_link = self.inner.shared_link();
-            drop(shared_link.link.take_if(|link| !link.is_usable()));
+            let mut shared_link = self.inner.lock_shared_link();
+            drop(shared_link.current_link.take_if(|link| !link.is_usable()));
             shared_link.fail_over_if_unhealthy(config.endpoints.len());
             let is_due_for_replacement = shared_link
                 .replacement_time
                 .is_some_and(|time| time <= Instant::now());
-            let fallback = match shared_link.link.clone() {
+            let fallback = match shared_link.current_link.clone() {
                 Some(link) if !is_due_for_replacement => return Ok(Route::Rdma(link)),
                 Some(link) => Some(Route::Rdma(link)),
                 None => http.as_ref().map(Route::Http),
@@ -250,7 +255,7 @@ impl Client {
             let pending_connect = shared_link
                 .pending_connect
                 .clone()
-                .filter(|attempt| attempt.result.has_changed().is_ok());
+                .filter(|attempt| attempt.result_receiver.has_changed().is_ok());
             match (pending_connect, fallback) {
                 (None, Some(fallback)) if is_reconnect_throttled || config.endpoints.is_empty() => {
                     return Ok(fallback);
@@ -293,12 +298,12 @@ async fn connect_to_first_available(
 ) -> Result<(Arc<Link>, usize), Error> {
     let mut last_error =
         Error::Config("no gateway is configured: specify at least one endpoint".to_owned());
-    for (index, endpoint) in endpoints {
+    for (endpoint_index, endpoint) in endpoints {
         match Link::connect(domain, &endpoint, config)
             .await
             .map_err(|error| error.with_endpoint(&endpoint))
         {
-            Ok(link) => return Ok((link, index)),
+            Ok(link) => return Ok((link, endpoint_index)),
             Err(error) if is_fatal_connect_error(&error) => return Err(error),
             // Report a retryable error in preference to a permanent one, so that the call is
             // retried. An unreachable gateway may come back, but a missing local RDMA device will

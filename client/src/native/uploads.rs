@@ -45,20 +45,20 @@ impl Client {
         self.with_retries(&mut retry_state, attempt_once).await
     }
 
-    /// Stores `body` as one part of a multipart upload. `number` is the part number, from 1 to
+    /// Stores `body` as one part of a multipart upload. `part_number` is the part number, from 1 to
     /// 10,000.
     pub async fn upload_part(
         &self,
         bucket: &str,
         key: &str,
         upload_id: &str,
-        number: u32,
+        part_number: u32,
         body: &Frozen,
         options: &PutOptions,
     ) -> Result<Stored, Error> {
         let mut retry_state = RetryState::new(self, RetrySafety::Safe);
         let put_call = PutCall {
-            object_or_part: PutDestination::Part(upload_id, number),
+            object_or_part: PutDestination::Part(upload_id, part_number),
             bucket,
             key,
             options,
@@ -113,7 +113,7 @@ impl Client {
                     call.send(object_request(bucket, key, operation)).await?;
                     for batch in part_batches {
                         let message = ToGateway::MoreParts {
-                            id: call.id,
+                            id: call.request_id,
                             parts: batch.to_vec(),
                         };
                         call.send_followup(&message)
@@ -164,7 +164,7 @@ impl Client {
     ) -> Result<(), Error> {
         let mut retry_state = RetryState::new(self, RetrySafety::Safe);
         loop {
-            let abort_result = match self.route().await {
+            let abort_result = match self.choose_route().await {
                 Ok(Route::Http(http)) => http.abort_upload(bucket, key, upload_id).await,
                 Ok(Route::Rdma(link)) => {
                     let operation = Operation::AbortUpload {

@@ -6,7 +6,7 @@
 
 use super::config::{CompleteOptions, GetOptions, ListOptions, PutOptions};
 use super::error::Error;
-use super::link::Event;
+use super::link::RequestEvent;
 use super::results::{Completed, Deleted, Got, Head, ListedVersions, Stored};
 use super::retry::{RetrySafety, RetryState};
 use super::{Buffer, Client, Route};
@@ -15,19 +15,19 @@ use tenfour_types::BucketName;
 use tenfour_types::native::{NamedPart, Precondition, Refusal, Retry, VersionSelector};
 
 /// Returns whether `error` means that the gateway is too old to support object versioning.
-/// `resource` is the request's bucket name with a `VersionSelector` suffix, as in
+/// `bucket_with_selector` is the request's bucket name with a `VersionSelector` suffix, as in
 /// `photos?versions`. An old gateway treats the suffix as part of the name, and rejects that name
 /// as invalid.
-pub(super) fn is_selector_unsupported_error(resource: &str, error: &Error) -> bool {
-    let (bucket, selector) = VersionSelector::split(resource);
+pub(super) fn is_selector_unsupported_error(bucket_with_selector: &str, error: &Error) -> bool {
+    let (bucket, selector) = VersionSelector::split_bucket_field(bucket_with_selector);
     selector != VersionSelector::None
         && error.code() == Some("InvalidBucketName")
         && BucketName::new(bucket).is_ok()
 }
 
 /// Translates an old gateway's rejection of a version selector into `NotImplemented`.
-pub(super) fn translate_unsupported_error(resource: &str, error: Error) -> Error {
-    if !is_selector_unsupported_error(resource, &error) {
+pub(super) fn translate_unsupported_error(bucket_with_selector: &str, error: Error) -> Error {
+    if !is_selector_unsupported_error(bucket_with_selector, &error) {
         return error;
     }
     let message = "The gateway runs an older release that does not support object versioning. Upgrade the gateway, or omit \
@@ -90,12 +90,12 @@ impl Client {
         &self,
         bucket: &str,
         key: &str,
-        version: &str,
+        version_id: &str,
         destination: Buffer,
         options: &GetOptions,
     ) -> (Option<Buffer>, Result<Got, Error>) {
         self.get_object(
-            &VersionSelector::Id(version).append_to(bucket),
+            &VersionSelector::Id(version_id).append_to(bucket),
             key,
             destination,
             options,
@@ -108,11 +108,11 @@ impl Client {
         &self,
         bucket: &str,
         key: &str,
-        version: &str,
+        version_id: &str,
         options: &GetOptions,
     ) -> Result<Head, Error> {
         self.head_object(
-            &VersionSelector::Id(version).append_to(bucket),
+            &VersionSelector::Id(version_id).append_to(bucket),
             key,
             options,
         )
@@ -126,25 +126,25 @@ impl Client {
         &self,
         bucket: &str,
         key: &str,
-        version: Option<&str>,
+        version_id: Option<&str>,
         precondition: &Precondition,
     ) -> Result<Deleted, Error> {
-        let bucket_with_selector = version
+        let bucket_with_selector = version_id
             .map_or(VersionSelector::ReportVersions, VersionSelector::Id)
             .append_to(bucket);
         // A later PUT can recreate the null version, so deleting that version is not safe to retry.
-        let deletes_unique_version_id = version.is_some_and(|version| version != "null");
+        let is_permanent_delete = version_id.is_some_and(|version_id| version_id != "null");
         match self
             .delete_object_or_version(
                 &bucket_with_selector,
                 key,
                 precondition,
-                deletes_unique_version_id,
+                is_permanent_delete,
             )
             .await
         {
             Err(error)
-                if version.is_none()
+                if version_id.is_none()
                     && is_selector_unsupported_error(&bucket_with_selector, &error) =>
             {
                 self.delete_object_or_version(bucket, key, precondition, false)
@@ -164,8 +164,8 @@ impl Client {
         options: &ListOptions,
     ) -> Result<ListedVersions, Error> {
         let mut retry_state = RetryState::new(self, RetrySafety::ReadOnly);
-        let resource = VersionSelector::ReportVersions.append_to(bucket);
-        let resource = &*resource;
+        let bucket_with_selector = VersionSelector::ReportVersions.append_to(bucket);
+        let bucket_with_selector = &*bucket_with_selector;
         let attempt_once = |route| async move {
             match route {
                 Route::Http(http) => {
@@ -178,7 +178,7 @@ impl Client {
                 Route::Rdma(link) => {
                     let mut entries = Vec::new();
                     let on_event = &mut |event| match event {
-                        Event::Versions(batch) => {
+                        RequestEvent::Versions(batch) => {
                             let entry_count = batch.len();
                             entries.extend(batch);
                             Some(entry_count)
@@ -186,7 +186,7 @@ impl Client {
                         _ => None,
                     };
                     let next_token = self
-                        .stream_listing_over_rdma(&link, resource, options, on_event)
+                        .stream_listing_over_rdma(&link, bucket_with_selector, options, on_event)
                         .await?
                         .0;
                     Ok(ListedVersions {
@@ -197,7 +197,7 @@ impl Client {
             }
         };
         let result = self.with_retries(&mut retry_state, attempt_once).await;
-        result.map_err(|error| translate_unsupported_error(resource, error))
+        result.map_err(|error| translate_unsupported_error(bucket_with_selector, error))
     }
 }
 
@@ -215,12 +215,12 @@ mod tests {
                 retry: Retry::Never,
             })
         };
-        let translated_code = |resource: &str, error_code: &str| {
-            translate_unsupported_error(resource, rejection_with_code(error_code))
+        let translated_code = |bucket_with_selector: &str, error_code: &str| {
+            translate_unsupported_error(bucket_with_selector, rejection_with_code(error_code))
                 .code()
                 .map(str::to_owned)
         };
-        for (resource, error_code, expected) in [
+        for (bucket_with_selector, error_code, expected_code) in [
             (
                 "photos?versionId=null",
                 "InvalidBucketName",
@@ -232,9 +232,9 @@ mod tests {
             ("photos", "InvalidBucketName", "InvalidBucketName"),
         ] {
             assert_eq!(
-                translated_code(resource, error_code).as_deref(),
-                Some(expected),
-                "{resource} {error_code}"
+                translated_code(bucket_with_selector, error_code).as_deref(),
+                Some(expected_code),
+                "{bucket_with_selector} {error_code}"
             );
         }
     }

@@ -27,12 +27,12 @@ impl TokenClient {
     pub async fn connect(&self) -> Result<TokenConnection<'_>, TokenCallError> {
         let queue_pair = self.domain.create_queue_pair(PeerAccess::ReadWrite, None)?;
         let local_address = queue_pair.local_address();
-        let request = Connect {
+        let connect_request = Connect {
             queue_pair: queue_pair_token(&local_address),
             psn: Psn::new(local_address.psn),
         };
         let response_headers = self
-            .send_control_request(CONNECT_PATH, &request.to_headers())
+            .send_control_request(CONNECT_PATH, &connect_request.to_headers())
             .await?;
         let connect_response = ConnectResponse::from_headers(&HeaderMapLookup(&response_headers))?;
         queue_pair
@@ -74,7 +74,7 @@ impl TokenConnection<'_> {
         body: &Frozen,
         headers: &[(&str, &str)],
     ) -> Result<TokenStored, TokenCallError> {
-        self.put(object_path(bucket, key)?, Vec::new(), body, headers)
+        self.send_put(object_path(bucket, key)?, Vec::new(), body, headers)
             .await
     }
 
@@ -82,17 +82,18 @@ impl TokenConnection<'_> {
     pub async fn upload_part(
         &self,
         (bucket, key): (&str, &str),
-        (upload_id, number): (&str, u32),
+        (upload_id, part_number): (&str, u32),
         body: &Frozen,
     ) -> Result<TokenStored, TokenCallError> {
         let query = vec![
-            ("partNumber", number.to_string()),
+            ("partNumber", part_number.to_string()),
             ("uploadId", upload_id.to_owned()),
         ];
-        self.put(object_path(bucket, key)?, query, body, &[]).await
+        self.send_put(object_path(bucket, key)?, query, body, &[])
+            .await
     }
 
-    async fn put(
+    async fn send_put(
         &self,
         path: String,
         query: Vec<(&str, String)>,
@@ -114,8 +115,8 @@ impl TokenConnection<'_> {
             .send_request(Method::PUT, path, query, &request_headers)
             .await;
         grant.revoke();
-        let headers = check_rdma_reply_header(response?)?;
-        let transferred_bytes = parse_bytes_transferred(&headers)?;
+        let response_headers = check_rdma_reply_header(response?)?;
+        let transferred_bytes = parse_bytes_transferred(&response_headers)?;
         if transferred_bytes != body_len {
             return Err(TokenCallError::Length {
                 moved: transferred_bytes,
@@ -123,8 +124,8 @@ impl TokenConnection<'_> {
             });
         }
         Ok(TokenStored {
-            etag: unquoted_header(&headers, "etag")?,
-            headers,
+            etag: unquoted_header(&response_headers, "etag")?,
+            headers: response_headers,
         })
     }
 
@@ -137,7 +138,7 @@ impl TokenConnection<'_> {
         destination: Buffer,
         range: Option<Range<u64>>,
     ) -> Result<TokenRead, (Option<Buffer>, TokenCallError)> {
-        let capacity = destination.len() as u64;
+        let buffer_bytes = destination.len() as u64;
         let path = match object_path(bucket, key) {
             Ok(path) => path,
             Err(error) => return Err((Some(destination), error.into())),
@@ -148,7 +149,7 @@ impl TokenConnection<'_> {
         };
         let mut request_headers = vec![(
             TOKEN,
-            self.token(grant.remote_address(), capacity).to_string(),
+            self.token(grant.remote_address(), buffer_bytes).to_string(),
         )];
         request_headers.extend(range.map(|range| {
             (
@@ -167,7 +168,9 @@ impl TokenConnection<'_> {
             .and_then(check_rdma_reply_header)
             .and_then(|headers| Ok((parse_bytes_transferred(&headers)?, headers)));
         match (result, buffer) {
-            (Ok((transferred_bytes, headers)), Some(buffer)) if transferred_bytes <= capacity => {
+            (Ok((transferred_bytes, headers)), Some(buffer))
+                if transferred_bytes <= buffer_bytes =>
+            {
                 let read_len = usize::try_from(transferred_bytes).unwrap_or(usize::MAX);
                 Ok(TokenRead {
                     buffer,
@@ -183,7 +186,7 @@ impl TokenConnection<'_> {
                 buffer,
                 TokenCallError::Length {
                     moved: transferred_bytes,
-                    wanted: capacity,
+                    wanted: buffer_bytes,
                 },
             )),
             (Err(error), buffer) => Err((buffer, error)),

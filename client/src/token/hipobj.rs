@@ -40,8 +40,8 @@ impl TokenClient {
         body: &Frozen,
     ) -> Result<TokenStored, TokenCallError> {
         let mut request_target = object_path(bucket, key)?;
-        if let Some((upload_id, number)) = part {
-            request_target.push_str(&format!("?partNumber={number}&uploadId={upload_id}"));
+        if let Some((upload_id, part_number)) = part {
+            request_target.push_str(&format!("?partNumber={part_number}&uploadId={upload_id}"));
         }
         let (queue_pair, cookie) = (
             self.domain.create_queue_pair(PeerAccess::ReadWrite, None)?,
@@ -55,7 +55,7 @@ impl TokenClient {
                 cookie,
             )
             .await?;
-        let destination = RemoteAddress {
+        let gateway_buffer_address = RemoteAddress {
             address: prepare_response.queue_pair.address,
             key: prepare_response.queue_pair.key,
         };
@@ -69,7 +69,7 @@ impl TokenClient {
         let write_future = async {
             sleep(CONNECT_GRACE_PERIOD.scaled()).await;
             let mut posted_write = queue_pair
-                .post_write(body.clone(), destination, Some(cookie))
+                .post_write(body.clone(), gateway_buffer_address, Some(cookie))
                 .await?;
             posted_write.wait().await
         };
@@ -78,9 +78,9 @@ impl TokenClient {
             self.send_control_request(READY_PATH, &ready_headers),
             write_future
         );
-        let headers = response?;
+        let response_headers = response?;
         write_result?;
-        let transferred_bytes = parse_bytes_transferred(&headers)?;
+        let transferred_bytes = parse_bytes_transferred(&response_headers)?;
         if transferred_bytes != body_len {
             return Err(TokenCallError::Length {
                 moved: transferred_bytes,
@@ -88,8 +88,8 @@ impl TokenClient {
             });
         }
         Ok(TokenStored {
-            etag: unquoted_header(&headers, ETAG)?,
-            headers,
+            etag: unquoted_header(&response_headers, ETAG)?,
+            headers: response_headers,
         })
     }
 
@@ -169,10 +169,10 @@ impl TokenClient {
             address,
             key,
         };
-        let headers = self
+        let response_headers = self
             .send_control_request(READY_PATH, &ready_request.to_headers())
             .await?;
-        let transferred_bytes = parse_bytes_transferred(&headers)?;
+        let transferred_bytes = parse_bytes_transferred(&response_headers)?;
         let wait_result = timeout(COMPLETION_TIMEOUT.scaled(), queue_pair.next_arrival()).await;
         let completion = wait_result.map_err(|_| tenfour_rdma::OperationError::RetryExceeded)??;
         if completion.value != cookie {
@@ -186,7 +186,7 @@ impl TokenClient {
                 wanted: requested_bytes,
             });
         }
-        Ok(headers)
+        Ok(response_headers)
     }
 
     /// Sends the "prepare" request, which announces a transfer. Then connects the local queue pair
@@ -194,20 +194,20 @@ impl TokenClient {
     async fn prepare_and_connect(
         &self,
         queue_pair: &ForeignPair,
-        (op, target, transfer_bytes, offset): (TransferDirection, String, u64, u64),
+        (direction, request_target, transfer_bytes, offset): (TransferDirection, String, u64, u64),
         cookie: u32,
     ) -> Result<ConnectResponse, TokenCallError> {
         let local_address = queue_pair.local_address();
-        let (token, psn) = (
+        let (local_queue_pair_token, psn) = (
             queue_pair_token(&local_address),
             Psn::new(local_address.psn),
         );
         let prepare_request = PrepareRequest {
-            queue_pair: token,
+            queue_pair: local_queue_pair_token,
             psn,
             cookie,
-            op,
-            target,
+            op: direction,
+            object_path: request_target,
             bytes: transfer_bytes,
             offset,
         };

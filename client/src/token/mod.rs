@@ -183,14 +183,14 @@ impl TokenClient {
             ..
         } = &config;
         let session_token = config.session_token.as_deref();
-        let service_config = SignedHttpConfig {
+        let http_config = SignedHttpConfig {
             endpoint,
             region,
             access_key,
             secret_key,
             session_token,
         };
-        let http = SignedHttpClient::new(&service_config, CONNECT_TIMEOUT, RESPONSE_TIMEOUT)?;
+        let http = SignedHttpClient::new(&http_config, CONNECT_TIMEOUT, RESPONSE_TIMEOUT)?;
         let domain = ForeignDomain::open(ForeignConfig {
             name: "client-tokens".to_owned(),
             pool_bytes: config.pool_bytes,

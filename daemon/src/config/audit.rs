@@ -4,7 +4,7 @@ use super::defaults;
 use anyhow::{Context, Result, bail};
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
-use tenfour_ops::audit::{AuditConfig, AuditTarget, FileTarget, OnFailure};
+use tenfour_ops::audit::{AuditConfig, AuditTarget, LogFileConfig, OnFailure};
 use tenfour_outbound::events::Token;
 use tenfour_report::units::ByteSize;
 
@@ -55,7 +55,7 @@ impl AuditSection {
         let destination = match (&self.file, &self.syslog, &self.webhook) {
             (Some(path), None, None) => {
                 let (path, rotate_bytes) = (path.clone(), self.rotate_size.0);
-                AuditTarget::File(FileTarget {
+                AuditTarget::File(LogFileConfig {
                     path,
                     rotate_bytes,
                     max_rotated_files: self.keep,
@@ -116,13 +116,13 @@ mod tests {
         let file_config =
             parse_config("file = \"/var/log/audit.log\"\nkeep = 3\non_failure = \"refuse\"")
                 .unwrap();
-        let AuditTarget::File(target) = file_config.target else {
+        let AuditTarget::File(file_target) = file_config.target else {
             panic!("{file_config:?}")
         };
         assert_eq!(
             (
-                target.max_rotated_files,
-                target.rotate_bytes,
+                file_target.max_rotated_files,
+                file_target.rotate_bytes,
                 file_config.on_failure
             ),
             (3, 100 << 20, OnFailure::Reject)

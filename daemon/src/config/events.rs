@@ -63,7 +63,7 @@ impl EventsSection {
                 }
             }
             Self {
-                nats: Some(address),
+                nats: Some(servers),
                 subject: Some(subject),
                 jetstream,
                 webhook: None,
@@ -71,7 +71,7 @@ impl EventsSection {
                 topic: None,
                 ..
             } if self.kafka.is_empty() => EventTarget::Nats {
-                address,
+                address: servers,
                 subject,
                 jetstream,
             },

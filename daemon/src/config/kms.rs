@@ -5,7 +5,7 @@ use super::defaults;
 use anyhow::{Result, bail};
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
-use tenfour_kms::service::{ServiceApiConfig, ServiceConfig, Services};
+use tenfour_kms::service::{KeyServices, ServiceApiConfig, ServiceConfig};
 use tenfour_report::units::Period;
 
 /// Contents of the file passed to `tenfour up --kms`.
@@ -113,7 +113,7 @@ impl KmsSection {
         };
         Ok(ServiceConfig {
             url,
-            engine,
+            api: engine,
             keys: self.keys.clone(),
             default_key: self.default_key.clone(),
             ca_file: self.ca_file.clone(),
@@ -151,7 +151,7 @@ pub fn service_configs(sections: &[KmsSection]) -> Result<Vec<ServiceConfig>> {
         .iter()
         .map(KmsSection::to_service_config)
         .collect::<Result<_>>()?;
-    Services::new(&services)?;
+    KeyServices::new(&services)?;
     Ok(services)
 }
 
@@ -178,7 +178,7 @@ mod tests {
             (5, 300)
         );
         assert!(
-            matches!(&configs[0].engine, ServiceApiConfig::Vault { mount, .. } if mount == "transit")
+            matches!(&configs[0].api, ServiceApiConfig::Vault { mount, .. } if mount == "transit")
         );
         for (invalid_text, expected_message) in [
             ("[[kms]]\nkeys = [\"a\"]\n".to_owned(), "either `vault`"),

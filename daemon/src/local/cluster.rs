@@ -105,7 +105,7 @@ impl LocalCluster {
         let nodes = spawn_all(&layout, "node", layout.node_names());
         wait_for_enough_nodes(&nodes, &layout.plan.node_ids(), &metadata).await?;
         match metadata
-            .cluster_command(ClusterCommand::BuildGroups { count: None })
+            .cluster_command(ClusterCommand::BuildPlacementGroups { count: None })
             .await?
         {
             Ok(ClusterSuccess::Epoch(_) | _) | Err(ClusterRejection::PlacementGroupsExist) => {}

@@ -5,7 +5,7 @@ use crate::config::{
     read_cluster_section, read_gateway_key_settings,
 };
 use crate::files::{PathContext, parent_dir, write_private_text};
-use crate::log::notice;
+use crate::log::report_info;
 use anyhow::{Context, Result, bail};
 use rand::RngExt;
 use std::path::{Path, PathBuf};
@@ -61,7 +61,7 @@ pub fn resolve_master_key_file(
         None => {
             create_master_key(&default_path)?;
             if previous_key_file.is_some() {
-                notice(&format!(
+                report_info(&format!(
                     "{0} was missing, so a new master key was generated: replace the file with your \
                      copy of the old key, or encrypted objects will stay unreadable",
                     default_path.display()

@@ -15,17 +15,18 @@ struct HistogramFamily(Vec<(Labels, HistogramSnapshot)>);
 
 impl EncodeMetric for HistogramFamily {
     fn encode(&self, mut encoder: MetricEncoder<'_>) -> fmt::Result {
-        let bounds_seconds = BOUNDS_MICROS
+        let upper_bounds_seconds = BOUNDS_MICROS
             .iter()
             .map(|micros| *micros as f64 / 1e6)
             .chain([f64::INFINITY]);
         for (labels, histogram) in &self.0 {
-            let buckets: Vec<(f64, u64)> = bounds_seconds.clone().zip(histogram.counts).collect();
+            let histogram_buckets: Vec<(f64, u64)> =
+                upper_bounds_seconds.clone().zip(histogram.counts).collect();
             let mut encoder = encoder.encode_family(labels)?;
             encoder.encode_histogram::<NoLabelSet>(
-                histogram.seconds(),
+                histogram.total_seconds(),
                 histogram.count(),
-                &buckets,
+                &histogram_buckets,
                 None,
             )?;
         }
@@ -58,7 +59,7 @@ impl MetricsPage {
     /// Adds the request metrics of each gateway. `gateways` pairs each gateway's name with its
     /// metrics.
     pub fn add_request_metrics(&mut self, gateways: &[(String, RequestMetrics)]) {
-        let gateway_labels = |gateway: &String| vec![("gateway", gateway.clone())];
+        let gateway_labels = |gateway_name: &String| vec![("gateway", gateway_name.clone())];
         let durations = gateways.iter().flat_map(|(gateway, metrics)| {
             metrics.requests.iter().map(move |request_series| {
                 let mut labels = gateway_labels(gateway);
@@ -82,13 +83,13 @@ impl MetricsPage {
             })
             .collect();
         let help = "Time from the request headers to the first byte of the response";
-        let first_byte_times = transfer_series
-            .iter()
-            .map(|(labels, flow)| (labels.clone(), flow.first_byte.clone()));
+        let first_byte_times = transfer_series.iter().map(|(labels, transfer_metrics)| {
+            (labels.clone(), transfer_metrics.first_byte.clone())
+        });
         self.add_histograms("gateway_request_first_byte_seconds", help, first_byte_times);
         let received_bytes = transfer_series
             .iter()
-            .map(|(labels, flow)| (labels.clone(), flow.received as f64));
+            .map(|(labels, transfer_metrics)| (labels.clone(), transfer_metrics.received as f64));
         self.add_counters(
             "gateway_request_received_bytes",
             "Request body bytes received",
@@ -96,13 +97,13 @@ impl MetricsPage {
         );
         let sent_bytes = transfer_series
             .iter()
-            .map(|(labels, flow)| (labels.clone(), flow.sent as f64));
+            .map(|(labels, transfer_metrics)| (labels.clone(), transfer_metrics.sent as f64));
         self.add_counters(
             "gateway_request_sent_bytes",
             "Response body bytes sent",
             sent_bytes,
         );
-        let errors = gateways.iter().flat_map(|(gateway, metrics)| {
+        let error_counts = gateways.iter().flat_map(|(gateway, metrics)| {
             metrics.errors.iter().map(move |(code, count)| {
                 let mut labels = gateway_labels(gateway);
                 labels.push(("code", code.clone()));
@@ -110,11 +111,11 @@ impl MetricsPage {
             })
         });
         let help = "Failed requests by error code, or by HTTP status if the response had no body";
-        self.add_counters("gateway_request_errors", help, errors);
-        self.add_bucket_requests(gateways);
+        self.add_counters("gateway_request_errors", help, error_counts);
+        self.add_bucket_request_metrics(gateways);
     }
 
-    fn add_bucket_requests(&mut self, gateways: &[(String, RequestMetrics)]) {
+    fn add_bucket_request_metrics(&mut self, gateways: &[(String, RequestMetrics)]) {
         let bucket_series = || {
             gateways.iter().flat_map(|(gateway, metrics)| {
                 metrics.buckets.iter().map(move |(bucket, metrics)| {
@@ -164,10 +165,10 @@ impl MetricsPage {
             let node_disks = status.disk_metrics.iter();
             node_disks
                 .flat_map(|(node, disks)| disks.iter().map(|disk| (node.0, disk)))
-                .map(|(node, disk)| {
+                .map(|(node_id, disk)| {
                     (
                         vec![
-                            ("node", node.to_string()),
+                            ("node", node_id.to_string()),
                             ("target", disk.disk.0.to_string()),
                         ],
                         disk,
@@ -207,34 +208,34 @@ impl MetricsPage {
              that the disk is hung";
         let busy_seconds = disk_series().map(|(labels, disk)| (labels, disk.busy_ms as f64 / 1e3));
         self.add_gauges("target_busy_seconds", help, busy_seconds);
-        let errors = disk_series().map(|(labels, disk)| (labels, disk.errors as f64));
+        let error_counts = disk_series().map(|(labels, disk)| (labels, disk.errors as f64));
         self.add_counters(
             "target_errors",
             "Failed disk writes, flushes and reads",
-            errors,
+            error_counts,
         );
-        let unread_segments =
+        let unread_segment_counts =
             disk_series().map(|(labels, disk)| (labels, disk.unread_segments as f64));
         let help = "Segments left to scan while the disk's shard index is being rebuilt";
-        self.add_gauges("target_unread_segments", help, unread_segments);
+        self.add_gauges("target_unread_segments", help, unread_segment_counts);
     }
 
     /// Adds the flush and commit latencies of each metadata replica.
     pub fn add_replica_latencies(&mut self, replicas: &BTreeMap<u64, ReplicaMetrics>) {
-        let replica_label = |id: &u64| ("replica", id.to_string());
-        let flush_histograms = replicas
-            .iter()
-            .map(|(id, metrics)| (vec![replica_label(id)], metrics.flushes.clone()));
+        let replica_label = |replica_id: &u64| ("replica", replica_id.to_string());
+        let flush_histograms = replicas.iter().map(|(replica_id, metrics)| {
+            (vec![replica_label(replica_id)], metrics.flushes.clone())
+        });
         let help = "Time a metadata replica takes to write and flush its log";
         self.add_histograms("metadata_log_flush_seconds", help, flush_histograms);
-        let commit_histograms = replicas.iter().flat_map(|(id, metrics)| {
+        let commit_histograms = replicas.iter().flat_map(|(replica_id, metrics)| {
             let groups_with_commits = metrics
                 .commits
                 .iter()
                 .filter(|(_, histogram)| histogram.count() > 0);
-            groups_with_commits.map(move |(group, histogram)| {
+            groups_with_commits.map(move |(group_id, histogram)| {
                 (
-                    vec![replica_label(id), ("group", group.0.to_string())],
+                    vec![replica_label(replica_id), ("group", group_id.0.to_string())],
                     histogram.clone(),
                 )
             })
@@ -254,18 +255,22 @@ mod tests {
     use tenfour_types::metrics::Histogram;
     use tenfour_types::{DiskId, MetaGroupId, NodeId};
 
-    /// Returns the value of one sample. `metric` is the metric name followed by its labels, exactly
+    /// Returns the value of one sample. `name_with_labels` is the metric name followed by its labels, exactly
     /// as they appear in the text of the metrics page.
-    fn find_metric_value(page: &str, metric: &str) -> Option<f64> {
-        page.lines()
-            .find_map(|line| line.strip_prefix(metric)?.strip_prefix(' ')?.parse().ok())
+    fn find_metric_value(page: &str, name_with_labels: &str) -> Option<f64> {
+        page.lines().find_map(|line| {
+            line.strip_prefix(name_with_labels)?
+                .strip_prefix(' ')?
+                .parse()
+                .ok()
+        })
     }
 
     #[test]
     fn request_metrics_have_all_labels() {
         let request_counters = RequestCounters::default();
         request_counters.set_bucket_limit(1);
-        let bucket = request_counters.bucket_counters("b", |_| true);
+        let bucket_counters = request_counters.bucket_counters("b", |_| true);
         let request = CompletedRequest {
             operation: Operation::GetObject,
             transport: RequestTransport::Http,
@@ -275,16 +280,16 @@ mod tests {
             duration: Duration::from_millis(3),
             bytes_received: 0,
             bytes_sent: 300,
-            bucket: bucket.as_deref(),
+            bucket: bucket_counters.as_deref(),
         };
         request_counters.record(&request, SlowRequest::default);
         let mut page = MetricsPage::default();
         page.add_request_metrics(&[("g\"1".to_owned(), request_counters.metrics())]);
         let page = page.into_text();
-        let metric_value = |metric: &str, labels: &str| {
+        let metric_value = |name_suffix: &str, labels: &str| {
             find_metric_value(
                 &page,
-                &format!("tenfour_gateway_{metric}{{gateway=\"g\\\"1\",{labels}}}"),
+                &format!("tenfour_gateway_{name_suffix}{{gateway=\"g\\\"1\",{labels}}}"),
             )
         };
         let get_object_labels = "operation=\"GetObject\",status=\"4xx\",transport=\"http\"";
@@ -293,8 +298,8 @@ mod tests {
             Some(1.0),
             "{page}"
         );
-        let histogram_bucket_value = |bound: &str| {
-            let labels = format!("le=\"{bound}\",gateway=\"g\\\"1\",{get_object_labels}");
+        let histogram_bucket_value = |upper_bound: &str| {
+            let labels = format!("le=\"{upper_bound}\",gateway=\"g\\\"1\",{get_object_labels}");
             find_metric_value(
                 &page,
                 &format!("tenfour_gateway_request_duration_seconds_bucket{{{labels}}}"),

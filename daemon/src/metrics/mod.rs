@@ -16,7 +16,7 @@ use tokio::net::TcpListener;
 const OPENMETRICS_CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
 /// Serves `/metrics` until the future is dropped.
-pub async fn serve(listener: &TcpListener, build_page: impl AsyncFn() -> MetricsPage) {
+pub async fn serve_metrics(listener: &TcpListener, build_page: impl AsyncFn() -> MetricsPage) {
     let respond = async || {
         let mut response = text_response(StatusCode::OK, build_page().await.into_text());
         response.headers_mut().insert(

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;
 use std::time::{SystemTime, UNIX_EPOCH};
 use tenfour_metadata_client::FlushWait;
-use tenfour_metadata_client::api::Backups;
+use tenfour_metadata_client::api::BackupCatalog;
 use tenfour_metadata_client::api::cluster::ClusterStatus;
 use tenfour_metadata_client::api::index::EventBacklog;
 use tenfour_placement::{ClusterMap, NodeState};
@@ -19,7 +19,7 @@ use tenfour_report::imports::ImportStatus;
 use tenfour_report::lifecycle::LifecycleProgress;
 use tenfour_report::model::Health;
 use tenfour_report::replication::{BucketReplication, ReplicationByBucket};
-use tenfour_report::space::{SpaceUsage, object_bytes_left};
+use tenfour_report::space::{SpaceUsage, free_object_capacity};
 use tenfour_report::usage::BucketUsageReport;
 use tenfour_report::verdict::{State, Verdict};
 
@@ -102,7 +102,7 @@ impl MetricsPage {
     }
 
     /// Adds the age of the newest metadata backup.
-    pub fn add_backups(&mut self, backups: &Backups) {
+    pub fn add_backups(&mut self, backups: &BackupCatalog) {
         if let Some(newest_backup) = backups.newest() {
             let now_seconds = SystemTime::now()
                 .duration_since(UNIX_EPOCH)
@@ -120,14 +120,14 @@ impl MetricsPage {
     /// Adds the progress of the latest lifecycle scan. Adds nothing if no bucket has ever had
     /// lifecycle rules.
     pub fn add_lifecycle(&mut self, lifecycle: &LifecycleProgress) {
-        let Some(midnight_ms) = lifecycle.latest_scan_start_ms() else {
+        let Some(scan_start_ms) = lifecycle.latest_scan_start_ms() else {
             return;
         };
         let help = "Unix time of the midnight at which the latest lifecycle scan was due";
         self.add_gauge(
             "lifecycle_round_timestamp_seconds",
             help,
-            midnight_ms as f64 / 1e3,
+            scan_start_ms as f64 / 1e3,
         );
         let help = "Metadata groups that have finished the latest lifecycle scan";
         self.add_gauge(
@@ -140,21 +140,20 @@ impl MetricsPage {
     /// Adds the backlog metrics of each event target (a destination for bucket notifications).
     fn add_event_backlogs(&mut self, backlogs: &BTreeMap<String, EventBacklog>) {
         let samples_of = |read_field: fn(&EventBacklog) -> f64| {
-            backlogs.iter().map(move |(target, backlog)| {
-                (vec![("target", target.clone())], read_field(backlog))
+            backlogs.iter().map(move |(target_name, backlog)| {
+                (vec![("target", target_name.clone())], read_field(backlog))
             })
         };
         self.add_gauges(
             "events_waiting",
             "Events waiting for delivery to a notification target",
-            samples_of(|backlog| backlog.pending as f64),
+            samples_of(|backlog| backlog.pending_count as f64),
         );
-        let help =
-            "Events dropped because the notification target's backlog was full or the target rejected them";
+        let help = "Events dropped because the notification target's backlog was full or the target rejected them";
         self.add_counters(
             "events_dropped",
             help,
-            samples_of(|backlog| backlog.dropped as f64),
+            samples_of(|backlog| backlog.dropped_count as f64),
         );
         let help = "1 while delivery to a notification target is failing; `tenfour status` shows the error";
         self.add_gauges(
@@ -165,32 +164,33 @@ impl MetricsPage {
     }
 
     fn add_imports(&mut self, imports: &[ImportStatus]) {
-        let mut add = |name: &str, help: &str, read_field: fn(&ImportStatus) -> u64| {
-            let series = imports.iter().map(|import| {
-                (
-                    vec![("bucket", import.bucket.to_string())],
-                    read_field(import) as f64,
-                )
-            });
-            self.add_gauges(name, help, series);
-        };
-        add(
+        let mut add_import_gauges =
+            |name: &str, help: &str, read_field: fn(&ImportStatus) -> u64| {
+                let samples = imports.iter().map(|import| {
+                    (
+                        vec![("bucket", import.bucket.to_string())],
+                        read_field(import) as f64,
+                    )
+                });
+                self.add_gauges(name, help, samples);
+            };
+        add_import_gauges(
             "import_remaining_versions",
             "Versions counted at the source that the current pass has not reached",
             |import| {
                 import
                     .progress
                     .counted
-                    .versions
-                    .saturating_sub(import.progress.copied.versions)
+                    .version_count
+                    .saturating_sub(import.progress.copy_scan.version_count)
             },
         );
-        add(
+        add_import_gauges(
             "import_failed_keys",
             "Keys that the current import pass failed to copy",
-            |import| import.progress.failed_keys,
+            |import| import.progress.failed_key_count,
         );
-        add(
+        add_import_gauges(
             "import_interrupted",
             "1 if the import is interrupted by an outage or a quota",
             |import| u64::from(import.state() == "interrupted"),
@@ -201,10 +201,10 @@ impl MetricsPage {
     fn add_replication(&mut self, replication: &ReplicationByBucket) {
         let mut add_bucket_gauges =
             |name: &str, help: &str, read_field: fn(&BucketReplication) -> u64| {
-                let series = replication.iter().map(|(bucket, state)| {
+                let samples = replication.iter().map(|(bucket, state)| {
                     (vec![("bucket", bucket.clone())], read_field(state) as f64)
                 });
-                self.add_gauges(name, help, series);
+                self.add_gauges(name, help, samples);
             };
         add_bucket_gauges(
             "replication_oldest_pending_seconds",
@@ -214,7 +214,7 @@ impl MetricsPage {
         add_bucket_gauges(
             "replication_pending_versions",
             "Versions waiting to be replicated",
-            |state| state.pending.versions,
+            |state| state.pending.version_count,
         );
         add_bucket_gauges(
             "replication_pending_bytes",
@@ -224,7 +224,7 @@ impl MetricsPage {
         add_bucket_gauges(
             "replication_failed_versions",
             "Versions that could not be replicated, and are not retried automatically",
-            |state| state.failed.versions,
+            |state| state.failed.version_count,
         );
         add_bucket_gauges(
             "replication_failed_bytes",
@@ -236,10 +236,10 @@ impl MetricsPage {
     /// Adds the usage and quotas of each bucket.
     pub fn add_bucket_usage(&mut self, buckets: &[BucketUsageReport]) {
         let samples_of = |read_field: fn(&BucketUsageReport) -> Option<u64>| {
-            let to_sample = |usage: &BucketUsageReport| {
+            let to_sample = |report: &BucketUsageReport| {
                 Some((
-                    vec![("bucket", usage.bucket.name.to_string())],
-                    read_field(usage)? as f64,
+                    vec![("bucket", report.bucket.name.to_string())],
+                    read_field(report)? as f64,
                 ))
             };
             buckets.iter().filter_map(to_sample).collect::<Vec<_>>()
@@ -248,42 +248,42 @@ impl MetricsPage {
         self.add_gauges(
             "bucket_objects",
             help,
-            samples_of(|usage| Some(usage.usage.objects)),
+            samples_of(|report| Some(report.usage.objects)),
         );
         let help =
             "Bytes in the bucket, including all versions and the parts of incomplete uploads";
         self.add_gauges(
             "bucket_bytes",
             help,
-            samples_of(|usage| Some(usage.usage.bytes)),
+            samples_of(|report| Some(report.usage.bytes)),
         );
         let help = "The bucket's object quota, if it has one";
         self.add_gauges(
             "bucket_quota_objects",
             help,
-            samples_of(|usage| usage.quota.objects),
+            samples_of(|report| report.quota.objects),
         );
         let help = "The bucket's byte quota, if it has one";
         self.add_gauges(
             "bucket_quota_bytes",
             help,
-            samples_of(|usage| usage.quota.bytes),
+            samples_of(|report| report.quota.bytes),
         );
     }
 
     /// Adds one gauge for each metadata group on each replica. The gauge shows how long the group's
     /// full memtables have been waiting to be flushed.
     pub fn add_flush_waits(&mut self, waits: &[FlushWait]) {
-        let values = waits.iter().map(|wait| {
+        let samples = waits.iter().map(|wait| {
             let labels = vec![
-                ("replica", wait.replica.to_string()),
+                ("replica", wait.replica_id.to_string()),
                 ("group", wait.group.0.to_string()),
             ];
             (labels, wait.duration.as_secs_f64())
         });
         let help = "Time for which a group's full memtables on a metadata replica have waited without any being flushed; \
              a value of minutes means that flushing has stopped, and memory and disk will fill up";
-        self.add_gauges("metadata_flush_wait_seconds", help, values);
+        self.add_gauges("metadata_flush_wait_seconds", help, samples);
     }
 
     fn add_redundancy(&mut self, health: &Health) {
@@ -361,8 +361,9 @@ impl MetricsPage {
             (labels, f64::from(u8::from(node.state == NodeState::Up)))
         });
         self.add_gauges("node_up", "1 if the node is up", up_flags);
-        let heartbeat_ages = labelled_nodes()
-            .filter_map(|(labels, id, _)| Some((labels, *status.silent_ms.get(id)? as f64 / 1e3)));
+        let heartbeat_ages = labelled_nodes().filter_map(|(labels, id, _)| {
+            Some((labels, *status.node_silence_ms.get(id)? as f64 / 1e3))
+        });
         self.add_gauges(
             "node_silent_seconds",
             "Time since the node's last heartbeat",
@@ -387,16 +388,16 @@ impl MetricsPage {
         );
         let labelled_scrub_progress =
             labelled_nodes().filter_map(|(labels, id, _)| Some((labels, status.scrub.get(id)?)));
-        let bad_shards = labelled_scrub_progress.map(|(labels, scrub)| {
+        let bad_shard_counts = labelled_scrub_progress.map(|(labels, scrub)| {
             (
                 labels,
-                (scrub.damaged + scrub.unreadable + scrub.missing) as f64,
+                (scrub.damaged_shards + scrub.unreadable_shards + scrub.missing_shards) as f64,
             )
         });
         self.add_counters(
             "scrub_bad_shards",
             "Shards that scrubbing found damaged, unreadable or missing",
-            bad_shards,
+            bad_shard_counts,
         );
     }
 
@@ -405,10 +406,10 @@ impl MetricsPage {
             let node_disks = status.disks.iter();
             node_disks
                 .flat_map(|(node, disks)| disks.iter().map(|disk| (node.0, disk)))
-                .map(|(node, disk)| {
+                .map(|(node_id, disk)| {
                     (
                         vec![
-                            ("node", node.to_string()),
+                            ("node", node_id.to_string()),
                             ("target", disk.disk.0.to_string()),
                         ],
                         disk,
@@ -454,7 +455,7 @@ impl MetricsPage {
             "Capacity of all disks that accept new shards, in bytes",
             usage.capacity_bytes as f64,
         );
-        let remaining_capacity = object_bytes_left(status);
+        let remaining_capacity = free_object_capacity(status);
         let help = "Bytes of objects that can still be stored before PUTs are rejected";
         self.add_gauge(
             "object_bytes_left",

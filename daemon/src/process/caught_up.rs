@@ -49,26 +49,26 @@ fn check_caught_up(
         .find(|(address, _)| address == own_address);
     let (_, own_status) =
         own_entry.ok_or_else(|| NotReadyReason::NotResponding(own_address.clone()))?;
-    let replica_id = own_status.replica;
-    let is_responding = |voter: &u64| {
+    let own_replica_id = own_status.replica_id;
+    let is_responding = |voter_id: &u64| {
         status
             .replicas
             .iter()
-            .any(|(_, other_replica)| other_replica.replica == *voter)
+            .any(|(_, other_replica)| other_replica.replica_id == *voter_id)
     };
-    for leader_status in status.groups() {
+    for leader_status in status.group_statuses() {
         let GroupStatus {
             group,
             voters,
             learners,
             ..
         } = leader_status;
-        let is_member = voters.contains(&replica_id) || learners.contains(&replica_id);
+        let is_member = voters.contains(&own_replica_id) || learners.contains(&own_replica_id);
         // Every replica must be a member of group 0, but need not be a member of the other groups.
         // However, this replica may have lost its data and rejoined under a new id. An unresponsive
         // voter in any group may then be its old id, so this replica is not ready until it has
         // replaced that voter.
-        if !voters.contains(&replica_id)
+        if !voters.contains(&own_replica_id)
             && (!voters.iter().all(is_responding) || (!is_member && *group == MetaGroupId(0)))
         {
             return Err(NotReadyReason::NotVoter(group.0));
@@ -76,16 +76,16 @@ fn check_caught_up(
         if !is_member {
             continue;
         }
-        let leader = status
+        let leader_id = status
             .leader(*group)
             .ok_or(NotReadyReason::NoLeader(group.0))?;
         let own_group_status = own_status.groups.iter().find(|group_status| {
-            group_status.group == *group && group_status.leader == Some(leader)
+            group_status.group == *group && group_status.leader_id == Some(leader_id)
         });
         let own_group_status = own_group_status.ok_or(NotReadyReason::NotFollowing(group.0))?;
         let previous_leader_status = previous_status
             .leader(*group)
-            .and_then(|_| previous_status.group(*group))
+            .and_then(|_| previous_status.group_status(*group))
             .unwrap_or(leader_status);
         if own_group_status.applied_index
             < previous_leader_status
@@ -114,11 +114,11 @@ mod tests {
     /// Builds the status of two groups, 0 and 1. `applied_indexes` holds a (replica id, applied log
     /// index) pair for each responding replica. Replica 1 leads both groups. The voters are 1 to 3
     /// in group 0, and `group_1_voters` in group 1.
-    fn status(applied_indexes: &[(u64, u64)], group_1_voters: &[u64]) -> MetadataStatus {
+    fn mock_status(applied_indexes: &[(u64, u64)], group_1_voters: &[u64]) -> MetadataStatus {
         let replica_status = |&(id, applied_index): &(u64, u64)| {
-            let group_status = |group, voters: &[u64]| GroupStatus {
-                group: MetaGroupId(group),
-                leader: Some(1),
+            let group_status = |group_id, voters: &[u64]| GroupStatus {
+                group: MetaGroupId(group_id),
+                leader_id: Some(1),
                 term: 1,
                 voters: voters.to_vec(),
                 learners: Vec::new(),
@@ -129,23 +129,23 @@ mod tests {
             (
                 address(id),
                 ReplicaStatus {
-                    replica: id,
+                    replica_id: id,
                     groups: vec![group_status(0, &[1, 2, 3]), group_status(1, group_1_voters)],
                 },
             )
         };
         MetadataStatus {
             replicas: applied_indexes.iter().map(replica_status).collect(),
-            unreachable: Vec::new(),
+            unreachable_addresses: Vec::new(),
         }
     }
 
     #[test]
     fn follower_is_ready_once_it_reaches_leaders_index_from_previous_poll() {
-        let previous_status = status(&[(1, 100), (2, 10)], &[1, 2, 3]);
+        let previous_status = mock_status(&[(1, 100), (2, 10)], &[1, 2, 3]);
         let is_ready = |applied_index| {
             check_caught_up(
-                &status(&[(1, 150), (2, applied_index)], &[1, 2, 3]),
+                &mock_status(&[(1, 150), (2, applied_index)], &[1, 2, 3]),
                 &previous_status,
                 &address(2),
             )
@@ -158,21 +158,21 @@ mod tests {
     fn replica_is_not_ready_without_leader_or_voter_membership() {
         let is_ready =
             |status: MetadataStatus, id| check_caught_up(&status, &status, &address(id)).is_ok();
-        let replicas = [(1, 9), (2, 9), (3, 9), (4, 9)];
+        let applied_indexes = [(1, 9), (2, 9), (3, 9), (4, 9)];
         assert!(
-            !is_ready(status(&replicas[1..3], &[1, 2, 3]), 2),
+            !is_ready(mock_status(&applied_indexes[1..3], &[1, 2, 3]), 2),
             "a replica whose leader is gone must not be ready"
         );
         assert!(
-            !is_ready(status(&replicas, &[1, 2, 3]), 4),
+            !is_ready(mock_status(&applied_indexes, &[1, 2, 3]), 4),
             "a replica that is in no group must not be ready"
         );
         assert!(
-            !is_ready(status(&replicas[..3], &[1, 2, 7]), 3),
+            !is_ready(mock_status(&applied_indexes[..3], &[1, 2, 7]), 3),
             "a replica that may still have to replace voter 7 must not be ready"
         );
         assert!(
-            is_ready(status(&replicas, &[1, 2, 4]), 3),
+            is_ready(mock_status(&applied_indexes, &[1, 2, 4]), 3),
             "a replica should be ready even if group 1 runs only on other replicas"
         );
     }

@@ -25,10 +25,10 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 pub fn config(
     gateway_file: &GatewayFile,
     s3_config: &HttpConfig,
-    admin: &AdminConfig,
+    admin_config: &AdminConfig,
     s3_port: u16,
 ) -> Result<Option<(HttpConfig, AdminConfig)>> {
-    let Some(listen) = &gateway_file.console else {
+    let Some(listen_option) = &gateway_file.console else {
         return Ok(None);
     };
     let sign_in_configs = gateway_file
@@ -37,7 +37,7 @@ pub fn config(
         .map(SignInSection::config)
         .collect::<Result<_>>()?;
     let http_config = HttpConfig {
-        listen: listen_address(listen).context("invalid `console` option")?,
+        listen: listen_address(listen_option).context("invalid `console` option")?,
         domain: None,
         max_connections: CONNECTIONS_MAX,
         rdma_tokens: TokenConfig::default(),
@@ -51,7 +51,7 @@ pub fn config(
         http_config,
         AdminConfig {
             console: console_config,
-            ..admin.clone()
+            ..admin_config.clone()
         },
     )))
 }
@@ -60,29 +60,29 @@ pub fn config(
 /// If the console's port is in use, keeps retrying the bind; the S3 listener is not affected.
 pub async fn serve(
     gateway: &Gateway,
-    config: Option<(HttpConfig, AdminConfig)>,
+    configs: Option<(HttpConfig, AdminConfig)>,
     shutdown: impl Future<Output = ()> + Send + 'static,
 ) {
-    let Some((config, admin)) = config else {
+    let Some((configs, admin_config)) = configs else {
         return;
     };
     tokio::select! {
-        () = bind_and_serve(gateway, config, &admin, shutdown) => {}
-        () = admin.history.record(gateway.metadata(), &gateway.counters().requests) => {}
+        () = bind_and_serve(gateway, configs, &admin_config, shutdown) => {}
+        () = admin_config.history.run_sampler(gateway.metadata(), &gateway.counters().requests) => {}
     }
 }
 
 async fn bind_and_serve(
     gateway: &Gateway,
-    config: HttpConfig,
-    admin: &AdminConfig,
+    http_config: HttpConfig,
+    admin_config: &AdminConfig,
     shutdown: impl Future<Output = ()> + Send + 'static,
 ) {
-    let config = config.with_counters(gateway.counters());
+    let http_config = http_config.with_counters(gateway.counters());
     let mut shutdown = Box::pin(shutdown);
     let mut has_logged_bind_error = false;
-    let listener = loop {
-        match Server::bind(Arc::new(gateway.clone()), config.clone(), admin).await {
+    let server = loop {
+        match Server::bind(Arc::new(gateway.clone()), http_config.clone(), admin_config).await {
             Ok(listener) => break listener,
             Err(error) if !has_logged_bind_error => {
                 tracing::error!("failed to serve the console: {error}; retrying every few seconds");
@@ -97,9 +97,9 @@ async fn bind_and_serve(
     };
     tracing::info!(
         "the web console is listening at {}",
-        url(listener.local_addr(), config.tls.is_some())
+        url(server.local_addr(), http_config.tls.is_some())
     );
-    listener.run(shutdown).await;
+    server.run(shutdown).await;
 }
 
 /// Returns the console's URL.

@@ -8,7 +8,7 @@ use tenfour_admin::Deployment;
 
 /// Detects the deployment type. `is_supervised` means that the gateway exits with its parent
 /// process, as gateways started by `tenfour up` do.
-pub(super) fn detect(config_path: &Path, is_supervised: bool) -> Deployment {
+pub(super) fn detect_deployment(config_path: &Path, is_supervised: bool) -> Deployment {
     let path = absolute(config_path).unwrap_or_else(|_| config_path.to_owned());
     let cluster_dir = path.ancestors().nth(2);
     if let Some(dir) = cluster_dir.filter(|dir| is_supervised && dir.join("cluster.toml").exists())
@@ -20,10 +20,10 @@ pub(super) fn detect(config_path: &Path, is_supervised: bool) -> Deployment {
     if env::var_os("KUBERNETES_SERVICE_HOST").is_some() {
         return Deployment::Kubernetes { pod: hostname() };
     }
-    let file = path.display().to_string();
+    let config_file = path.display().to_string();
     if read_table(&path).is_ok_and(|table| SharedConfig::is_shared(&table)) {
-        Deployment::SharedFile { file }
+        Deployment::SharedFile { file: config_file }
     } else {
-        Deployment::SeparateFiles { file }
+        Deployment::SeparateFiles { file: config_file }
     }
 }

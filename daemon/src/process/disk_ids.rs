@@ -35,7 +35,7 @@ pub(super) enum DirContents {
 /// 4. the id of one of this node's registered disks that no other directory holds;
 /// 5. an unused id.
 pub(super) fn assign_ids(
-    node: NodeId,
+    node_id: NodeId,
     dirs: &[(&DiskSection, DirContents)],
     map: &ClusterMap,
 ) -> Result<Vec<DiskId>> {
@@ -54,19 +54,21 @@ pub(super) fn assign_ids(
     for (id, (section, _)) in ids.iter_mut().zip(dirs).filter(|(id, _)| id.is_none()) {
         let preferred_id = DiskId(section.id);
         let is_lost = map.disks.contains_key(&preferred_id) && map.is_lost(preferred_id);
-        let belongs_to_other_node = map.node_of(preferred_id).is_some_and(|owner| owner != node);
+        let belongs_to_other_node = map
+            .node_of(preferred_id)
+            .is_some_and(|owner| owner != node_id);
         if section.id != 0 && !is_lost && !belongs_to_other_node && taken_ids.insert(preferred_id) {
             *id = Some(preferred_id);
         }
     }
     let mut choose_id = |contents: DirContents| {
         let unclaimed_registered_ids = || {
-            let own_disks = map.disks.iter().filter(|(_, disk)| disk.node == node);
+            let own_disks = map.disks.iter().filter(|(_, disk)| disk.node == node_id);
             own_disks
                 .map(|(id, _)| *id)
                 .filter(|id| !taken_ids.contains(id))
         };
-        let first_id = node.0.saturating_mul(IDS_PER_NODE).saturating_add(1);
+        let first_id = node_id.0.saturating_mul(IDS_PER_NODE).saturating_add(1);
         let find_unused_id = || {
             let mut candidates = (first_id..FIRST_RESERVED_ID)
                 .take(IDS_PER_NODE as usize - 1)
@@ -87,8 +89,8 @@ pub(super) fn assign_ids(
         taken_ids.insert(id);
         Some(id)
     };
-    let assignments = ids.into_iter().zip(dirs);
-    assignments
+    let ids_with_dirs = ids.into_iter().zip(dirs);
+    ids_with_dirs
         .map(|(id, (section, contents))| {
             id.or_else(|| choose_id(*contents)).with_context(|| {
                 let dir = section.dir.display();
@@ -121,10 +123,10 @@ mod tests {
             };
             map.disks.extend(ids.iter().map(disk));
         }
-        let section = |(id, _): &(u32, _)| {
+        let parse_section = |(id, _): &(u32, _)| {
             toml::from_str(&format!("id = {id}\nautomatic_id = true\nfolder = '/d'")).unwrap()
         };
-        let sections: Vec<DiskSection> = dirs.iter().map(section).collect();
+        let sections: Vec<DiskSection> = dirs.iter().map(parse_section).collect();
         let dirs: Vec<_> = sections
             .iter()
             .zip(dirs.iter().map(|(_, contents)| *contents))
@@ -156,21 +158,27 @@ mod tests {
     #[test]
     fn empty_directory_replaces_only_a_lost_disk() {
         for preferred_id in [0, 7002] {
-            let dirs = |contents| [(7001, holds_disk(7001)), (preferred_id, contents)];
+            let dirs_with_second = |contents| [(7001, holds_disk(7001)), (preferred_id, contents)];
             assert_eq!(
-                assigned_ids(&dirs(Empty), &[7001, 7002], &[]),
+                assigned_ids(&dirs_with_second(Empty), &[7001, 7002], &[]),
                 [7001, 7002],
                 "an empty directory must keep the id of a live disk, which may not be mounted yet"
             );
-            assert_eq!(assigned_ids(&dirs(Unknown), &[7001], &[7002]), [7001, 7002]);
-            assert_eq!(assigned_ids(&dirs(Empty), &[7001], &[7002]), [7001, 7003]);
             assert_eq!(
-                assigned_ids(&dirs(holds_disk(7003)), &[7001, 7003], &[7002]),
+                assigned_ids(&dirs_with_second(Unknown), &[7001], &[7002]),
+                [7001, 7002]
+            );
+            assert_eq!(
+                assigned_ids(&dirs_with_second(Empty), &[7001], &[7002]),
+                [7001, 7003]
+            );
+            assert_eq!(
+                assigned_ids(&dirs_with_second(holds_disk(7003)), &[7001, 7003], &[7002]),
                 [7001, 7003]
             );
             for contents in [Empty, Unknown] {
                 assert_eq!(
-                    assigned_ids(&dirs(contents), &[7001, 7003], &[7002]),
+                    assigned_ids(&dirs_with_second(contents), &[7001, 7003], &[7002]),
                     [7001, 7003],
                     "the directory must keep the id of the replacement disk, which may not be mounted yet"
                 );

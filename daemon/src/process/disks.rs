@@ -11,7 +11,7 @@
 use super::disk_ids::{DirContents, assign_ids};
 use crate::config::{DiskSection, NodeFile};
 use crate::files::filesystem_size_bytes;
-use crate::mounts::require_mounted;
+use crate::mounts::require_disk_mounted;
 use anyhow::{Context, Result, bail};
 use std::ffi::OsString;
 use std::fs;
@@ -21,7 +21,7 @@ use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::ClusterCommand;
 use tenfour_metadata_client::api::cluster::ClusterSuccess;
 use tenfour_node::DiskConfig;
-use tenfour_node::store::{SUPERBLOCK_FILE_NAME, read_superblock_in};
+use tenfour_node::store::{SUPERBLOCK_FILE_NAME, read_superblock_from_dir};
 use tenfour_placement::ClusterMap;
 use tenfour_report::units::ByteSize;
 use tenfour_types::{ClusterId, DiskId, NodeId};
@@ -50,7 +50,7 @@ impl ConfiguredDisk<'_> {
     }
 
     /// Returns the capacity in GiB, but at least 1.
-    pub fn weight(&self) -> u32 {
+    pub fn placement_weight(&self) -> u32 {
         (self.capacity_bytes >> 30).clamp(1, u64::from(u32::MAX)) as u32
     }
 
@@ -61,9 +61,9 @@ impl ConfiguredDisk<'_> {
         let is_still_blocked =
             || self.is_blocked_by_leftovers && has_leftovers(dir).unwrap_or(true);
         self.section.replace_lost
-            && matches!(read_superblock_in(dir), Ok(None))
+            && matches!(read_superblock_from_dir(dir), Ok(None))
             && !is_still_blocked()
-            && require_mounted(dir).is_ok()
+            && require_disk_mounted(dir).is_ok()
     }
 }
 
@@ -78,8 +78,8 @@ pub async fn resolve_configured_disks<'a>(
         bail!("the node's configuration lists no disks: add a [[target]] section");
     }
     let (mut disks, mut unmounted_error) = (Vec::with_capacity(node_config.disks.len()), None);
-    let cluster = node_config.cluster.cluster_id()?;
-    let ids = configured_disk_ids(&node_config.disks, cluster, NodeId(node_config.id), map)?;
+    let cluster_id = node_config.cluster.cluster_id()?;
+    let ids = configured_disk_ids(&node_config.disks, cluster_id, NodeId(node_config.id), map)?;
     for (section, id) in node_config.disks.iter().zip(ids) {
         let disk = resolve_disk(node_config, section, id, map, metadata).await?;
         if !map.disks.contains_key(&disk.id)
@@ -113,19 +113,19 @@ pub(super) fn configured_disk_ids(
 
 /// Determines what a disk's directory holds. Returns `Unknown` without reading it if the disk has a
 /// fixed id.
-fn inspect_dir(section: &DiskSection, cluster: ClusterId, node: NodeId) -> DirContents {
+fn inspect_dir(section: &DiskSection, cluster_id: ClusterId, node_id: NodeId) -> DirContents {
     let dir = &section.dir;
     if !section.has_automatic_id() {
         return DirContents::Unknown;
     }
-    match read_superblock_in(dir) {
-        Ok(Some(superblock)) if (superblock.cluster, superblock.node) == (cluster, node) => {
+    match read_superblock_from_dir(dir) {
+        Ok(Some(superblock)) if (superblock.cluster, superblock.node) == (cluster_id, node_id) => {
             DirContents::Disk(superblock.disk_id)
         }
         Ok(None)
             if dir.is_dir()
                 && has_leftovers(dir).is_ok_and(|has_files| !has_files)
-                && require_mounted(dir).is_ok() =>
+                && require_disk_mounted(dir).is_ok() =>
         {
             DirContents::Empty
         }
@@ -152,7 +152,7 @@ fn capacity_bytes(section: &DiskSection, id: DiskId, map: &ClusterMap) -> u64 {
 /// Fails if a new disk appears not to be mounted.
 pub(super) fn check_new_disk_is_mounted(section: &DiskSection) -> Result<()> {
     if !section.dir.join(SUPERBLOCK_FILE_NAME).exists() {
-        require_mounted(&section.dir)?;
+        require_disk_mounted(&section.dir)?;
     }
     match section.capacity {
         Some(capacity) if !section.replace_lost => check_capacity(&section.dir, capacity),
@@ -193,7 +193,7 @@ async fn resolve_disk<'a>(
     map: &ClusterMap,
     metadata: &Metadata,
 ) -> Result<ConfiguredDisk<'a>> {
-    let node = NodeId(node_config.id);
+    let node_id = NodeId(node_config.id);
     let disk_with_id = |id| ConfiguredDisk {
         section,
         id,
@@ -204,21 +204,22 @@ async fn resolve_disk<'a>(
         return Ok(disk_with_id(configured_id));
     }
     let dir = section.dir.display();
-    match read_superblock_in(&section.dir) {
+    match read_superblock_from_dir(&section.dir) {
         Ok(Some(superblock))
             if superblock.cluster == node_config.cluster.cluster_id()?
-                && superblock.node == node =>
+                && superblock.node == node_id =>
         {
             return Ok(disk_with_id(superblock.disk_id));
         }
         // Replace the disk only if it is mounted; otherwise wait for the mount.
         Ok(None)
-            if map.disks.contains_key(&configured_id) && require_mounted(&section.dir).is_ok() => {}
+            if map.disks.contains_key(&configured_id)
+                && require_disk_mounted(&section.dir).is_ok() => {}
         // Keep the configured id. If the directory has a problem, opening the disk reports it.
         _ => return Ok(disk_with_id(configured_id)),
     }
     let command = ClusterCommand::ReplaceDisk {
-        node,
+        node: node_id,
         disk: configured_id,
     };
     match metadata
@@ -226,15 +227,15 @@ async fn resolve_disk<'a>(
         .await
         .context("failed to allocate a disk id for the replacement of a lost disk")?
     {
-        Ok(ClusterSuccess::Disk(id)) => match move_leftovers_aside(&section.dir) {
+        Ok(ClusterSuccess::Disk(replacement_id)) => match move_leftovers_aside(&section.dir) {
             Ok(()) => {
                 tracing::warn!(
                     configured = %configured_id,
-                    %id,
+                    id = %replacement_id,
                     directory = %dir,
                     "the disk directory's contents were lost; initialising it as a new disk"
                 );
-                Ok(disk_with_id(id))
+                Ok(disk_with_id(replacement_id))
             }
             Err(error)
                 if matches!(
@@ -287,11 +288,11 @@ fn move_leftovers_aside(dir: &Path) -> io::Result<()> {
     }
     let name = dir.file_name().unwrap_or_default().to_string_lossy();
     let mut destination = dir.with_file_name(format!("{name}.lost"));
-    for number in 2.. {
+    for suffix_number in 2.. {
         if !destination.try_exists()? {
             break;
         }
-        destination = dir.with_file_name(format!("{name}.lost-{number}"));
+        destination = dir.with_file_name(format!("{name}.lost-{suffix_number}"));
     }
     fs::rename(dir, destination)
 }

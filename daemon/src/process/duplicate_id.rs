@@ -9,7 +9,7 @@ use crate::config::{DiskSection, NodeFile};
 use anyhow::{Result, bail};
 use futures::future::join_all;
 use std::net::{IpAddr, TcpListener};
-use tenfour_node::store::read_superblock_in;
+use tenfour_node::store::read_superblock_from_dir;
 use tenfour_placement::{ClusterMap, DiskState};
 use tenfour_rdma::{AdvertisedEndpoint, Endpoint, ListenEndpoint};
 use tenfour_types::{ClusterId, NodeId};
@@ -57,13 +57,13 @@ pub async fn reject_duplicate_id(
     let would_create_disk = (!is_same_machine
         && node_config.disks.iter().any(|section| section.replace_lost))
         || has_unregistered_disk(&node_config.disks, cluster_id, node_id, map)?;
-    let is_registered_or_unreadable = |section: &DiskSection| match read_superblock_in(&section.dir)
-    {
-        Ok(Some(superblock)) => {
-            superblock.cluster == cluster_id && map.node_of(superblock.disk_id) == Some(node_id)
-        }
-        result => result.is_err(),
-    };
+    let is_registered_or_unreadable =
+        |section: &DiskSection| match read_superblock_from_dir(&section.dir) {
+            Ok(Some(superblock)) => {
+                superblock.cluster == cluster_id && map.node_of(superblock.disk_id) == Some(node_id)
+            }
+            result => result.is_err(),
+        };
     let has_registered_disks = map
         .disks
         .values()

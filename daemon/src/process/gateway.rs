@@ -24,7 +24,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 use tenfour_admin::AdminConfig;
-use tenfour_admin::commands::Commands;
+use tenfour_admin::commands::CommandRegistry;
 use tenfour_api_rdma::token::TokenConfig;
 use tenfour_api_rdma::{CLIENT_MEMORY_BYTES_MIN, HandleLimits, RdmaConfig, RdmaServer};
 use tenfour_gateway::{EtagKind, Gateway, GatewayConfig};
@@ -69,45 +69,46 @@ pub struct GatewayCommandContext {
 }
 
 /// Creates the commands that a gateway's admin API offers.
-pub type CommandFactory = fn(GatewayCommandContext) -> Arc<dyn Commands>;
+pub type CommandFactory = fn(GatewayCommandContext) -> Arc<dyn CommandRegistry>;
 
 /// Runs the gateway until shutdown is requested.
 pub async fn run(
     arguments: ProcessArguments,
     command_factory: Option<CommandFactory>,
 ) -> Result<()> {
-    let (path, mut gateway_file) = arguments.read_config_file::<GatewayFile>()?;
+    let (config_path, mut gateway_file) = arguments.read_config_file::<GatewayFile>()?;
     logging::apply_and_reload_on_sighup(&arguments, &gateway_file)?;
-    gateway_file.cluster.add_known_replicas(&path);
+    gateway_file.cluster.add_known_replicas(&config_path);
     gateway_file.cluster.apply_to_process();
     raise_descriptor_limit(gateway_file.connections_max);
     exclude_memory_from_core_dumps();
-    let mut signals = ShutdownSignals::listen(arguments.end_with_stdin)?;
+    let mut signals = ShutdownSignals::install(arguments.end_with_stdin)?;
     let mut encoder = codec::open(&gateway_file.codec)?;
-    let (config, http_settings) = (
+    let (config, base_http_config) = (
         gateway_config(&gateway_file, &encoder)?,
         http_config(&gateway_file)?,
     );
     let (mut admin_settings, keys) = (admin_config(&gateway_file)?, config.keys.clone());
-    admin_settings.deployment = super::deployment::detect(&path, arguments.end_with_stdin);
+    admin_settings.deployment =
+        super::deployment::detect_deployment(&config_path, arguments.end_with_stdin);
     let audit_log = open_audit_log(&gateway_file)?;
     let tracer = open_tracer(&gateway_file)?;
     let http_server_config = HttpConfig {
         audit: audit_log.clone(),
         tracer: tracer.clone(),
-        ..http_settings
+        ..base_http_config
     };
-    let socket = ListenSocket::bind(&http_server_config).await?;
+    let listen_socket = ListenSocket::bind(&http_server_config).await?;
     let mut console_configs = console::config(
         &gateway_file,
         &http_server_config,
         &admin_settings,
-        socket.local_addr().port(),
+        listen_socket.local_addr().port(),
     )?;
     let monitoring = MonitoringEndpoints::open(&gateway_file, gateway_name(&gateway_file)).await?;
     let gateway = tokio::select! {
         start_result = start(&gateway_file, config, &mut signals) => start_result?,
-        () = socket.serve_not_ready(STARTING_MESSAGE) => None,
+        () = listen_socket.serve_not_ready(STARTING_MESSAGE) => None,
     };
     let Some(gateway) = gateway else {
         return Ok(());
@@ -116,24 +117,26 @@ pub async fn run(
         create_commands(GatewayCommandContext {
             gateway: gateway.clone(),
             name: gateway_name(&gateway_file),
-            config_path: path.clone(),
+            config_path: config_path.clone(),
             cluster: gateway_file.cluster.clone(),
             keys,
         })
     });
-    if let Some((_, console_admin)) = &mut console_configs {
-        console_admin.commands.clone_from(&admin_settings.commands);
+    if let Some((_, console_admin_config)) = &mut console_configs {
+        console_admin_config
+            .commands
+            .clone_from(&admin_settings.commands);
     }
-    tokio::spawn(replicas::save_addresses_on_change(
-        path,
+    tokio::spawn(replicas::save_addresses_from_client(
+        config_path,
         gateway_file.cluster.id.clone(),
-        gateway.metadata().replicas(),
+        gateway.metadata().watch_replicas(),
     ));
     encoder.calibrate(&gateway);
     gateway.keys().log_master_key_problems();
     let listeners = open_listeners(
         &gateway_file,
-        socket,
+        listen_socket,
         http_server_config,
         &admin_settings,
         &gateway,
@@ -141,7 +144,7 @@ pub async fn run(
     .await;
     let serve_result = match listeners {
         Ok(listeners) => {
-            serve(
+            serve_until_shutdown(
                 &gateway_file,
                 (listeners, console_configs),
                 &monitoring,
@@ -208,7 +211,7 @@ async fn start(
     }
 }
 
-struct Listeners {
+struct ClientListeners {
     http: Server,
     rdma: Option<RdmaServer>,
 }
@@ -216,20 +219,20 @@ struct Listeners {
 async fn open_listeners(
     file: &GatewayFile,
     listen_socket: ListenSocket,
-    http: HttpConfig,
-    admin: &AdminConfig,
+    http_server_config: HttpConfig,
+    admin_settings: &AdminConfig,
     gateway: &Gateway,
-) -> Result<Listeners> {
+) -> Result<ClientListeners> {
     // Parse and cache the IAM users now, so that the first requests do not have to.
     iam_directory(&gateway.metadata().config());
-    let audit_log = http.audit.clone();
+    let audit_log = http_server_config.audit.clone();
     let request_counters = gateway.counters().requests.clone();
     let backend = Arc::new(gateway.clone());
-    let http = Server::with_socket(
+    let http_server_config = Server::with_socket(
         listen_socket,
         backend.clone(),
-        http.with_counters(gateway.counters()),
-        admin,
+        http_server_config.with_counters(gateway.counters()),
+        admin_settings,
     )?;
     let rdma = match rdma_config(file)? {
         Some(config) => Some(
@@ -246,13 +249,19 @@ async fn open_listeners(
         ),
         None => None,
     };
-    Ok(Listeners { http, rdma })
+    Ok(ClientListeners {
+        http: http_server_config,
+        rdma,
+    })
 }
 
 /// Serves until shutdown is requested and in-flight requests have finished.
-async fn serve(
+async fn serve_until_shutdown(
     file: &GatewayFile,
-    (Listeners { http, rdma }, console): (Listeners, Option<(HttpConfig, AdminConfig)>),
+    (ClientListeners { http, rdma }, console_configs): (
+        ClientListeners,
+        Option<(HttpConfig, AdminConfig)>,
+    ),
     monitoring: &MonitoringEndpoints,
     (gateway, audit_log, tracer): (&Gateway, &AuditLog, &Tracer),
     encoder: &Encoder,
@@ -264,7 +273,7 @@ async fn serve(
     let restripe_task = gateway.start_restriping(backup_interval);
     let lifecycle_task = gateway.start_lifecycle();
     let import_task = gateway.start_imports();
-    let event_delivery_task = gateway.deliver_events();
+    let event_delivery_task = gateway.start_event_delivery();
     let replication_task = gateway.start_replication();
     let snapshot_all_counters = &|| {
         let counters = gateway
@@ -284,25 +293,25 @@ async fn serve(
         let mut stop_receiver = stop_receiver.clone();
         async move { drop(stop_receiver.wait_for(|should_stop| *should_stop).await) }
     };
-    let (http_stopped, rdma_stopped, console_stopped) =
+    let (http_stop_signal, rdma_stop_signal, console_stop_signal) =
         (wait_for_stop(), wait_for_stop(), wait_for_stop());
     let wait_for_shutdown = async {
         tokio::select! {
             () = wait_for_signal_and_drain(gateway, file.drain.0, signals) => {}
-            () = monitoring.run(gateway, snapshot_all_counters) => {}
+            () = monitoring.serve_forever(gateway, snapshot_all_counters) => {}
         }
         let _ = stop_sender.send(true);
     };
     let serve_rdma = async {
         if let Some(rdma) = rdma {
-            rdma.run(rdma_stopped).await;
+            rdma.run(rdma_stop_signal).await;
         }
     };
     tokio::join!(
         wait_for_shutdown,
-        http.run(http_stopped),
+        http.run(http_stop_signal),
         serve_rdma,
-        console::serve(gateway, console, console_stopped)
+        console::serve(gateway, console_configs, console_stop_signal)
     );
     drop((
         backup_task,
@@ -446,14 +455,14 @@ fn encryption_settings(file: &GatewayFile) -> EncryptionSettings {
 }
 
 /// Validates the configured length of a lifecycle day.
-pub fn validate_lifecycle_day(day: Period) -> Result<Duration> {
-    if day.0 < LIFECYCLE_DAY_MIN || day.0 > defaults::lifecycle_day().0 {
+pub fn validate_lifecycle_day(day_length: Period) -> Result<Duration> {
+    if day_length.0 < LIFECYCLE_DAY_MIN || day_length.0 > defaults::lifecycle_day().0 {
         bail!(
-            "invalid lifecycle_day = {day}: must be between 1s and 24h; set it only to test \
+            "invalid lifecycle_day = {day_length}: must be between 1s and 24h; set it only to test \
              lifecycle rules"
         );
     }
-    Ok(day.0)
+    Ok(day_length.0)
 }
 
 /// Returns the configuration for S3 over RDMA, if it is enabled.
@@ -490,19 +499,21 @@ pub(super) fn rdma_config(file: &GatewayFile) -> Result<Option<RdmaConfig>> {
 /// Returns the part of `rdma_memory` that is reserved for HTTP requests with an RDMA token
 /// (`x-amz-rdma-token`). Returns 0 if `rdma_listen` is not set or there is no RDMA device.
 fn rdma_token_memory_bytes(file: &GatewayFile) -> Result<usize> {
-    let token_bytes = file.rdma_token_memory.as_usize();
-    if file.rdma_listen.is_empty() || token_bytes == 0 || Provider::Verbs.check_available().is_err()
+    let token_memory_bytes = file.rdma_token_memory.as_usize();
+    if file.rdma_listen.is_empty()
+        || token_memory_bytes == 0
+        || Provider::Verbs.check_available().is_err()
     {
         return Ok(0);
     }
-    if token_bytes + CLIENT_MEMORY_BYTES_MIN > file.rdma_memory.as_usize() {
+    if token_memory_bytes + CLIENT_MEMORY_BYTES_MIN > file.rdma_memory.as_usize() {
         bail!(
             "rdma_token_memory is part of rdma_memory, and must leave at least 16 MiB of it for \
              native protocol clients: raise rdma_memory, or lower rdma_token_memory (0 disables \
              RDMA tokens)"
         );
     }
-    Ok(token_bytes)
+    Ok(token_memory_bytes)
 }
 
 /// Returns the configuration for RDMA transfers requested through HTTP headers. These transfers are
@@ -551,7 +562,7 @@ pub(super) fn http_config(file: &GatewayFile) -> Result<HttpConfig> {
         sigv2: parse_sigv2(&file.sigv2)?,
         max_connections: file.connections_max,
         tls: file.tls.clone(),
-        proxies: file
+        trusted_proxies: file
             .proxies
             .as_ref()
             .map(ProxiesSection::to_proxies)

@@ -8,7 +8,7 @@ use super::{
 use crate::config::{self, Credentials, MetaFile};
 use crate::hosts::listen_address_or_wildcard;
 use crate::joining::join_handler;
-use crate::mounts::require_mounted;
+use crate::mounts::require_disk_mounted;
 use anyhow::{Context, Result, bail};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -28,33 +28,33 @@ const DESCRIPTORS_PER_GROUP: usize = 950;
 
 /// Returns the number of file descriptors that a replica needs. Counts the initial metadata groups,
 /// the groups created by splits, and one spare group for a future split.
-pub fn required_descriptors(file: &MetaFile) -> usize {
+pub fn required_descriptor_count(file: &MetaFile) -> usize {
     let group_count = count_object_metadata_groups(&file.dir).max(usize::from(file.index_groups));
     (group_count + 1).min(usize::from(METADATA_GROUPS_MAX)) * DESCRIPTORS_PER_GROUP
 }
 
 /// Runs the replica until shutdown is requested, or its Raft core or store fails.
 pub async fn run(arguments: ProcessArguments) -> Result<()> {
-    let (path, file) = arguments.read_config_file::<MetaFile>()?;
+    let (config_path, file) = arguments.read_config_file::<MetaFile>()?;
     let (readiness, ready_address) = (Readiness::new(), file.ready_listen.clone());
     tokio::select! {
         biased;
         Err(error) = readiness.serve(ready_address.as_ref()) => Err(error),
-        result = run_replica(arguments, path, file, &readiness) => result,
+        result = run_replica(arguments, config_path, file, &readiness) => result,
     }
 }
 
 async fn run_replica(
     arguments: ProcessArguments,
-    path: PathBuf,
+    config_path: PathBuf,
     mut file: MetaFile,
     readiness: &Readiness,
 ) -> Result<()> {
     logging::apply_and_reload_on_sighup(&arguments, &file)?;
     file.cluster.apply_to_process();
-    raise_descriptor_limit(required_descriptors(&file));
+    raise_descriptor_limit(required_descriptor_count(&file));
     if is_vacant(&file.dir).unwrap_or(false) {
-        require_mounted(&file.dir)?;
+        require_disk_mounted(&file.dir)?;
     }
     if let Err(error) = create_private(&file.dir) {
         let dir = file.dir.display();
@@ -65,11 +65,11 @@ async fn run_replica(
              the secret keys in it"
         );
     }
-    let markers = bootstrap_markers(&path, &file.dir);
-    let mut config = server_config(&file, may_bootstrap(&path, &file))?;
-    config.bootstrap_markers = markers.into();
-    config.discovered_peers = config::load_known_replicas(&path, &file.cluster.id);
-    config.join_handler = Some(join_handler(path.clone(), file.clone()));
+    let marker_paths = bootstrap_marker_paths(&config_path, &file.dir);
+    let mut config = server_config(&file, may_bootstrap(&config_path, &file))?;
+    config.bootstrap_markers = marker_paths.into();
+    config.discovered_peers = config::load_known_replicas(&config_path, &file.cluster.id);
+    config.join_handler = Some(join_handler(config_path.clone(), file.clone()));
     let client_config = MetadataConfig::new(
         config.cluster,
         config.cluster_key.clone(),
@@ -84,30 +84,30 @@ async fn run_replica(
     announce_ready();
     let own_address = file.peers.get(&file.id.to_string()).unwrap_or(&file.listen);
     if let Some(replaced_id) = file.replaces {
-        file.cluster.add_known_replicas(&path);
+        file.cluster.add_known_replicas(&config_path);
         tokio::spawn(replicas::replace_voter_with_retries(
             file.cluster.clone(),
             own_address.clone(),
             replaced_id,
         ));
     }
-    let fatal_reason = tokio::select! {
+    let fatal_error = tokio::select! {
         result = shutdown => { result?; None }
         reason = server.wait_for_fatal_error() => Some(reason),
-        never = replicas::save_addresses_on_membership_change(&server, &path, &file.cluster.id) => match never {},
+        never = replicas::save_addresses_from_server(&server, &config_path, &file.cluster.id) => match never {},
         never = caught_up::monitor_catch_up(&client_config, own_address, readiness), if file.ready_listen.is_some() => match never {},
     };
     readiness.set(Err(NotReadyReason::Stopping));
     server.shutdown().await;
-    fatal_reason.map_or(Ok(()), |reason| {
+    fatal_error.map_or(Ok(()), |reason| {
         bail!("the metadata replica must be restarted: {reason}")
     })
 }
 
 /// Returns the paths of the marker files that record a completed bootstrap: one next to the
 /// configuration file, and one next to the data directory.
-pub fn bootstrap_markers(config_path: &Path, dir: &Path) -> [PathBuf; 2] {
-    [config_path, dir].map(|path| {
+pub fn bootstrap_marker_paths(config_path: &Path, data_dir: &Path) -> [PathBuf; 2] {
+    [config_path, data_dir].map(|path| {
         let mut name = path.file_name().unwrap_or_default().to_owned();
         name.push(".founded");
         path.with_file_name(name)
@@ -119,8 +119,8 @@ pub fn bootstrap_markers(config_path: &Path, dir: &Path) -> [PathBuf; 2] {
 /// Only the bootstrap reads the credentials file. The markers therefore let an operator delete that
 /// file afterwards and leave `bootstrap` set.
 pub(super) fn may_bootstrap(config_path: &Path, file: &MetaFile) -> bool {
-    let markers = bootstrap_markers(config_path, &file.dir);
-    file.bootstrap && !markers.iter().any(|marker| marker.exists())
+    let marker_paths = bootstrap_marker_paths(config_path, &file.dir);
+    file.bootstrap && !marker_paths.iter().any(|marker| marker.exists())
 }
 
 pub(super) fn parse_peers(file: &MetaFile) -> Result<BTreeMap<u64, HostPort>> {
@@ -156,7 +156,7 @@ pub(super) fn server_config(file: &MetaFile, may_bootstrap: bool) -> Result<Meta
     let listen_address = listen_address_or_wildcard(&file.listen).context("listen")?;
     Ok(MetadataServerConfig {
         index_group_count: file.index_groups,
-        bootstrap: file.bootstrap,
+        may_bootstrap: file.bootstrap,
         replace_lost: file.replace_lost,
         root_user: root_credentials.map(|credentials| User {
             access_key: credentials.access_key,
@@ -165,7 +165,7 @@ pub(super) fn server_config(file: &MetaFile, may_bootstrap: bool) -> Result<Meta
             enabled: true,
             root: true,
         }),
-        node_suspect_after: suspect_after(file),
+        node_suspect_after: node_suspect_timeout(file),
         node_down_after: Duration::from_millis(file.node_down_after_ms),
         node_out_after: duration_unless_zero(file.node_out_after_ms),
         gateway_out_after: duration_unless_zero(file.gateway_out_after_ms),
@@ -186,7 +186,7 @@ fn duration_unless_zero(millis: u64) -> Option<Duration> {
 }
 
 /// Returns `node_suspect_after_ms`, which defaults to half of `node_down_after_ms`.
-fn suspect_after(file: &MetaFile) -> Duration {
+fn node_suspect_timeout(file: &MetaFile) -> Duration {
     Duration::from_millis(
         file.node_suspect_after_ms
             .unwrap_or(file.node_down_after_ms / 2),
@@ -217,21 +217,21 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = test_meta_config(&dir.path().join("meta"));
         assert_eq!(
-            required_descriptors(&file),
+            required_descriptor_count(&file),
             3 * DESCRIPTORS_PER_GROUP,
             "expected descriptors for two groups, plus one for a future split"
         );
-        for group in 1..=7 {
-            std::fs::create_dir_all(file.dir.join(format!("group-{group}"))).unwrap();
+        for group_id in 1..=7 {
+            std::fs::create_dir_all(file.dir.join(format!("group-{group_id}"))).unwrap();
         }
         std::fs::create_dir(file.dir.join("log")).unwrap();
-        assert_eq!(required_descriptors(&file), 8 * DESCRIPTORS_PER_GROUP);
+        assert_eq!(required_descriptor_count(&file), 8 * DESCRIPTORS_PER_GROUP);
         let max_groups_file = MetaFile {
             index_groups: METADATA_GROUPS_MAX,
             ..file
         };
         assert_eq!(
-            required_descriptors(&max_groups_file),
+            required_descriptor_count(&max_groups_file),
             usize::from(METADATA_GROUPS_MAX) * DESCRIPTORS_PER_GROUP
         );
     }

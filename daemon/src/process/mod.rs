@@ -70,7 +70,10 @@ impl ProcessArguments {
 }
 
 /// Creates a Tokio runtime with `worker_count` threads, and runs `main_future` on it.
-pub fn run(worker_count: usize, main_future: impl Future<Output = Result<()>>) -> Result<()> {
+pub fn run_on_new_runtime(
+    worker_count: usize,
+    main_future: impl Future<Output = Result<()>>,
+) -> Result<()> {
     let mut builder = match worker_count {
         0 | 1 => tokio::runtime::Builder::new_current_thread(),
         _ => tokio::runtime::Builder::new_multi_thread(),
@@ -79,14 +82,14 @@ pub fn run(worker_count: usize, main_future: impl Future<Output = Result<()>>) -
         .worker_threads(worker_count.max(1))
         .enable_all()
         .build()?;
-    let outcome = runtime.block_on(main_future);
+    let result = runtime.block_on(main_future);
     runtime.shutdown_timeout(std::time::Duration::from_secs(2));
-    outcome
+    result
 }
 
 /// Raises the soft limit on open files, often 1,024 by default, to the hard limit. Warns if the
-/// hard limit is less than `extra_descriptors` plus `CONNECTION_DESCRIPTORS`.
-fn raise_descriptor_limit(extra_descriptors: usize) {
+/// hard limit is less than `extra_descriptor_count` plus `CONNECTION_DESCRIPTORS`.
+fn raise_descriptor_limit(extra_descriptor_count: usize) {
     let hard_limit = getrlimit(Resource::Nofile).maximum;
     if let Err(error) = setrlimit(
         Resource::Nofile,
@@ -97,7 +100,7 @@ fn raise_descriptor_limit(extra_descriptors: usize) {
     ) {
         tracing::warn!(%error, "failed to raise the open file limit");
     }
-    let required_limit = (extra_descriptors + CONNECTION_DESCRIPTORS) as u64;
+    let required_limit = (extra_descriptor_count + CONNECTION_DESCRIPTORS) as u64;
     if let Some(hard_limit) = hard_limit.filter(|hard_limit| *hard_limit < required_limit) {
         tracing::warn!(
             hard_limit,
@@ -125,16 +128,16 @@ pub enum ShutdownKind {
 
 /// Listens for shutdown requests.
 pub struct ShutdownSignals {
-    interrupt: Signal,
-    terminate: Signal,
+    sigint: Signal,
+    sigterm: Signal,
     stdin_closed: Option<oneshot::Receiver<()>>,
 }
 
 impl ShutdownSignals {
     /// Installs the signal handlers. From now on, SIGINT and SIGTERM no longer terminate the
     /// process directly. With `end_with_stdin`, closing standard input also requests a shutdown.
-    pub fn listen(end_with_stdin: bool) -> Result<Self> {
-        let (interrupt, terminate) = (
+    pub fn install(end_with_stdin: bool) -> Result<Self> {
+        let (sigint, sigterm) = (
             signal(SignalKind::interrupt())?,
             signal(SignalKind::terminate())?,
         );
@@ -149,8 +152,8 @@ impl ShutdownSignals {
             stdin_closed
         });
         Ok(Self {
-            interrupt,
-            terminate,
+            sigint,
+            sigterm,
             stdin_closed,
         })
     }
@@ -164,8 +167,8 @@ impl ShutdownSignals {
             }
         };
         tokio::select! {
-            _ = self.interrupt.recv() => ShutdownKind::Immediate,
-            _ = self.terminate.recv() => ShutdownKind::Graceful,
+            _ = self.sigint.recv() => ShutdownKind::Immediate,
+            _ = self.sigterm.recv() => ShutdownKind::Graceful,
             () = wait_for_stdin_close => {
                 self.stdin_closed = None;
                 ShutdownKind::Immediate
@@ -176,7 +179,7 @@ impl ShutdownSignals {
 
 /// Resolves on SIGINT or SIGTERM, or when the supervisor closes standard input.
 pub async fn wait_for_shutdown_signal(end_with_stdin: bool) -> Result<()> {
-    ShutdownSignals::listen(end_with_stdin)?.recv().await;
+    ShutdownSignals::install(end_with_stdin)?.recv().await;
     Ok(())
 }
 
@@ -203,8 +206,8 @@ mod tests {
             parse_example("node"),
             parse_example("gateway"),
         );
-        for section in [meta.cluster, node.cluster, gateway.cluster] {
-            assert!(section.cluster_id().is_ok());
+        for cluster_section in [meta.cluster, node.cluster, gateway.cluster] {
+            assert!(cluster_section.cluster_id().is_ok());
         }
     }
 }

@@ -14,8 +14,8 @@ use tokio::net::TcpListener;
 
 /// A gateway's metrics listeners.
 pub(super) struct MonitoringEndpoints {
-    gateway_label: String,
-    max_buckets: usize,
+    gateway_name: String,
+    max_tracked_buckets: usize,
     counters_socket: Option<CounterSocket>,
     request_metrics_socket: Option<CounterSocket>,
     metrics_listener: Option<TcpListener>,
@@ -32,8 +32,8 @@ impl MonitoringEndpoints {
             None => None,
         };
         Ok(Self {
-            gateway_label: gateway_name,
-            max_buckets: file.metrics_buckets,
+            gateway_name,
+            max_tracked_buckets: file.metrics_buckets,
             counters_socket: counters_path.map(CounterSocket::open).transpose()?,
             request_metrics_socket: counters_path
                 .map(|path| CounterSocket::open(&request_metrics_socket_path(path)))
@@ -43,26 +43,33 @@ impl MonitoringEndpoints {
     }
 
     /// Serves the metrics on all listeners, and logs the counters periodically.
-    pub(super) async fn run(&self, gateway: &Gateway, snapshot_counters: &impl Fn() -> Counters) {
+    pub(super) async fn serve_forever(
+        &self,
+        gateway: &Gateway,
+        snapshot_counters: &impl Fn() -> Counters,
+    ) {
         let request_counters = &gateway.counters().requests;
-        request_counters.set_bucket_limit(self.max_buckets);
-        let request_metrics = || request_counters.metrics();
+        request_counters.set_bucket_limit(self.max_tracked_buckets);
+        let snapshot_request_metrics = || request_counters.metrics();
         let build_page = async || {
             let mut page = MetricsPage::default();
-            page.add_gateway_counters(&[(self.gateway_label.clone(), snapshot_counters())]);
-            page.add_request_metrics(&[(self.gateway_label.clone(), request_metrics())]);
+            page.add_gateway_counters(&[(self.gateway_name.clone(), snapshot_counters())]);
+            page.add_request_metrics(&[(self.gateway_name.clone(), snapshot_request_metrics())]);
             page
         };
         let serve_page = async {
             match &self.metrics_listener {
-                Some(listener) => metrics::serve(listener, build_page).await,
+                Some(listener) => metrics::serve_metrics(listener, build_page).await,
                 None => pending().await,
             }
         };
         tokio::join!(
             counter_socket::log_periodically(snapshot_counters),
             serve_socket(self.counters_socket.as_ref(), snapshot_counters),
-            serve_socket(self.request_metrics_socket.as_ref(), request_metrics),
+            serve_socket(
+                self.request_metrics_socket.as_ref(),
+                snapshot_request_metrics
+            ),
             serve_page
         );
     }

@@ -49,7 +49,7 @@ const OPENING_HEARTBEAT_DELAY: Duration = Duration::from_secs(60);
 
 /// Returns the number of file descriptors that a node needs for its disks, and for the clients that
 /// read from it directly.
-pub fn required_descriptors(file: &NodeFile) -> usize {
+pub fn required_descriptor_count(file: &NodeFile) -> usize {
     file.disks.len() * DESCRIPTORS_PER_DISK
         + file.client_listen.len() * DESCRIPTORS_PER_CLIENT_ADDRESS
 }
@@ -59,12 +59,12 @@ pub fn required_descriptors(file: &NodeFile) -> usize {
 /// A node that is marked out stops serving, but its process keeps running, because the supervisor
 /// would restart it if it exited. The node resumes when an operator returns it to service.
 pub async fn run(arguments: ProcessArguments) -> Result<()> {
-    let (path, file) = arguments.read_config_file::<NodeFile>()?;
+    let (config_path, file) = arguments.read_config_file::<NodeFile>()?;
     let (readiness, ready_address) = (Readiness::new(), file.ready_listen.clone());
     tokio::select! {
         biased;
         Err(error) = readiness.serve(ready_address.as_ref()) => Err(error),
-        result = run_node(arguments, path, file, &readiness) => result,
+        result = run_node(arguments, config_path, file, &readiness) => result,
     }
 }
 
@@ -78,8 +78,8 @@ async fn run_node(
     logging::apply_and_reload_on_sighup(&arguments, &file)?;
     file.cluster.add_known_replicas(&config_path);
     file.cluster.apply_to_process();
-    raise_descriptor_limit(required_descriptors(&file));
-    let id = NodeId(file.id);
+    raise_descriptor_limit(required_descriptor_count(&file));
+    let node_id = NodeId(file.id);
     let mut shutdown = pin!(wait_for_shutdown_signal(arguments.end_with_stdin));
     let connect = async || {
         connect_with_scope_and_retry(
@@ -105,10 +105,10 @@ async fn run_node(
         Ok(metadata) => metadata?,
         Err(shutdown_result) => return shutdown_result,
     };
-    tokio::spawn(replicas::save_addresses_on_change(
+    tokio::spawn(replicas::save_addresses_from_client(
         config_path,
         file.cluster.id.clone(),
-        metadata.replicas(),
+        metadata.watch_replicas(),
     ));
     loop {
         let map = tokio::select! {
@@ -117,21 +117,23 @@ async fn run_node(
         };
         // If the `was_removed` query fails, carry on: the cluster rejects a removed node's
         // registration anyway.
-        if !map.nodes.contains_key(&id) && was_removed(&metadata, id).await.unwrap_or(false) {
-            return Err(NodeRemovedError(id).into());
+        if !map.nodes.contains_key(&node_id)
+            && was_removed(&metadata, node_id).await.unwrap_or(false)
+        {
+            return Err(NodeRemovedError(node_id).into());
         }
-        if !is_out(&map, id) {
-            match serve(&file, &metadata, &map, readiness, shutdown.as_mut()).await? {
+        if !is_out(&map, node_id) {
+            match serve_until_stopped(&file, &metadata, &map, readiness, shutdown.as_mut()).await? {
                 StopReason::Shutdown => return Ok(()),
                 StopReason::MarkedOut | StopReason::NoDiskAvailable => continue,
             }
         }
-        tracing::error!("{}", NotReadyReason::MarkedOut(id.0));
-        readiness.set(Err(NotReadyReason::MarkedOut(id.0)));
+        tracing::error!("{}", NotReadyReason::MarkedOut(node_id.0));
+        readiness.set(Err(NotReadyReason::MarkedOut(node_id.0)));
         announce_ready();
         tokio::select! {
             shutdown_result = shutdown.as_mut() => return shutdown_result,
-            () = wait_for_out_state(&metadata, id, false) => tracing::info!(node = %id, "the node was returned to service"),
+            () = wait_for_out_state(&metadata, node_id, false) => tracing::info!(node = %node_id, "the node was returned to service"),
         }
     }
 }
@@ -146,7 +148,7 @@ enum StopReason {
 }
 
 /// Serves until shutdown is requested, the node is marked out, or a fatal error occurs.
-async fn serve(
+async fn serve_until_stopped(
     file: &NodeFile,
     metadata: &Metadata,
     map: &Arc<ClusterMap>,
@@ -164,20 +166,20 @@ async fn serve(
     let node = &running_node.node;
     let tasks = BackgroundTasks {
         repair: node.start_repair(metadata.clone()),
-        collector: node.start_gc(metadata.clone()),
+        garbage_collector: node.start_gc(metadata.clone()),
         scrub: node.start_scrub(metadata),
     };
     let backup_retention_task = node.start_backup_retention(metadata.clone());
     let topology_task = node.start_topology_recorder(metadata.clone());
     announce_ready();
-    let outcome = tokio::select! {
+    let stop_result = tokio::select! {
         shutdown_result = shutdown => shutdown_result.map(|()| StopReason::Shutdown),
         result = heartbeat_loop(metadata, file, &mut running_node, &tasks, readiness) => result,
     };
     readiness.set(Err(NotReadyReason::Stopping));
     drop((tasks, backup_retention_task, topology_task));
     running_node.node.shutdown().await;
-    outcome
+    stop_result
 }
 
 /// A registered node that is serving its disks.
@@ -210,7 +212,7 @@ async fn open_disks_and_register<'a>(
         tenfour_metadata_client::dir::create_durably(&disk.dir)
             .context("failed to create the directory of a new disk")?;
     }
-    let (id, epoch) = (NodeId(file.id), map.epoch);
+    let (node_id, epoch) = (NodeId(file.id), map.epoch);
     let (disk_configs, missing_disk_timeout) = (config.disks.clone(), config.missing_disk_timeout);
     let to_opening_disk = |disk: &DiskConfig| OfflineDisk {
         disk: disk.id,
@@ -220,14 +222,14 @@ async fn open_disks_and_register<'a>(
     };
     let offline_disks = disk_configs.iter().map(to_opening_disk).collect();
     let heartbeat_template = Heartbeat {
-        node: id,
+        node: node_id,
         epoch,
         is_opening: true,
         offline_disks,
         ..Heartbeat::default()
     };
     let send_heartbeat = || {
-        metadata.heartbeat(Heartbeat {
+        metadata.send_heartbeat(Heartbeat {
             clock_ms: now_ms(),
             ..heartbeat_template.clone()
         })
@@ -266,7 +268,7 @@ async fn open_disks_and_register<'a>(
     );
     tokio::select! {
         () = wait_for_any_disk(&disk_configs) => tracing::info!("one of the node's configured disks is now available; starting the node"),
-        () = wait_for_out_state(metadata, id, true) => {}
+        () = wait_for_out_state(metadata, node_id, true) => {}
     }
     Ok(None)
 }
@@ -304,7 +306,7 @@ async fn heartbeat_while_running<T, B: Future>(
 /// The node's background tasks, which run until this value is dropped.
 struct BackgroundTasks {
     repair: Repair,
-    collector: GarbageCollector,
+    garbage_collector: GarbageCollector,
     scrub: Scrub,
 }
 
@@ -355,10 +357,10 @@ fn is_out(map: &ClusterMap, node_id: NodeId) -> bool {
         .is_some_and(|node| node.state == NodeState::Out)
 }
 
-/// Waits until the node is marked out or, if `expect_out` is false, until it is no longer marked
+/// Waits until the node is marked out or, if `should_be_out` is false, until it is no longer marked
 /// out.
-async fn wait_for_out_state(metadata: &Metadata, node_id: NodeId, expect_out: bool) {
-    while is_out(&metadata.map(), node_id) != expect_out {
+async fn wait_for_out_state(metadata: &Metadata, node_id: NodeId, should_be_out: bool) {
+    while is_out(&metadata.map(), node_id) != should_be_out {
         sleep(OUT_STATE_POLL_INTERVAL.scaled()).await;
     }
 }
@@ -374,7 +376,7 @@ fn node_config(
         staging_bytes: file.staging.as_usize(),
         client_listen: client_listen_endpoints(file)?,
         client_bytes: file.client_memory_bytes(),
-        client_dc_bytes: client_dc_bytes(file)?,
+        client_dc_bytes: client_dc_memory_bytes(file)?,
         segment_bytes: u32::try_from(file.segment.0)
             .context("the `segment` option must be less than 4GiB")?,
         repair: RepairConfig {
@@ -424,7 +426,7 @@ pub(super) fn client_listen_endpoints(file: &NodeFile) -> Result<Vec<ListenEndpo
 /// Returns the `client_token_memory` option: the memory for sending data to clients over RDMA's
 /// Dynamically Connected (DC) transport. Fails if the option is set and this host has no RDMA
 /// device.
-pub(super) fn client_dc_bytes(file: &NodeFile) -> Result<usize> {
+pub(super) fn client_dc_memory_bytes(file: &NodeFile) -> Result<usize> {
     let bytes = file.client_token_memory.as_usize();
     if bytes > 0
         && let Err(reason) = Provider::Verbs.check_available()
@@ -460,11 +462,11 @@ fn parse_listen_option(
     Ok(endpoints)
 }
 
-/// Fails if `unknown_disk` is set. It identifies a disk that has served this cluster, but that the
+/// Fails if `unknown_disk_id` is set. It identifies a disk that has served this cluster, but that the
 /// metadata service does not know. Such a disk shows that the metadata was lost, and that an empty
 /// metadata service was bootstrapped in its place.
-fn reject_reinitialized_metadata(unknown_disk: Option<DiskId>) -> Result<()> {
-    let Some(disk_id) = unknown_disk else {
+fn reject_reinitialized_metadata(unknown_disk_id: Option<DiskId>) -> Result<()> {
+    let Some(disk_id) = unknown_disk_id else {
         return Ok(());
     };
     bail!(
@@ -496,7 +498,7 @@ async fn heartbeat_loop(
     let node_id = NodeId(file.id);
     let mut ticks = interval(Duration::from_millis(NODE_HEARTBEAT_MS).scaled());
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let (mut poisoned_disks, mut open_disks) =
+    let (mut poisoned_disks_watch, mut open_disks_watch) =
         (node.watch_poisoned_disks(), node.watch_open_disks());
     let (mut unconfigured_disks, mut log_limiter) = (
         UnconfiguredDisks::new(node_id, *missing_disk_timeout),
@@ -506,8 +508,8 @@ async fn heartbeat_loop(
         // Report a lost disk, or a disk that opened late, without waiting for the next tick.
         tokio::select! {
             _ = ticks.tick() => {}
-            Ok(()) = poisoned_disks.changed() => {}
-            Ok(()) = open_disks.changed() => {
+            Ok(()) = poisoned_disks_watch.changed() => {}
+            Ok(()) = open_disks_watch.changed() => {
                 // If the query for unknown disks fails, carry on. No data is at risk: garbage
                 // collection on a disk never trusts a metadata service that was bootstrapped after
                 // that disk came into use.
@@ -521,13 +523,13 @@ async fn heartbeat_loop(
         registration
             .register_if_needed(metadata, file, disks, node)
             .await?;
-        let mut lost_disks: Vec<DiskId> = poisoned_disks.borrow_and_update().clone();
+        let mut lost_disk_ids: Vec<DiskId> = poisoned_disks_watch.borrow_and_update().clone();
         // If a lost disk can be replaced, exit instead of reporting the loss. The restarted process
         // reports the loss together with the replacement disk, so that the lost disk's placement
         // group slots are reassigned only once.
         let disk_to_replace = disks
             .iter()
-            .find(|disk| lost_disks.contains(&disk.id) && disk.needs_replacement());
+            .find(|disk| lost_disk_ids.contains(&disk.id) && disk.needs_replacement());
         if let Some(disk) = disk_to_replace {
             let dir = disk.section.dir.display();
             bail!(
@@ -551,24 +553,25 @@ async fn heartbeat_loop(
                     node_id.0
                 );
             }
-            lost_disks.extend(
+            lost_disk_ids.extend(
                 unconfigured_disks
                     .update_and_list_lost(&map, &configured_disk_ids(disks, node, &map)),
             );
         }
-        node.set_map(&map);
+        node.set_cluster_map(&map);
         node.set_feature_level(metadata.level());
         // Once ready, a node stays ready even if repair runs again later, so that such repairs do
         // not hold up a rolling restart.
         if !readiness.is_ready() && registration.is_included_in(&map) {
             readiness.set(check_caught_up(node, &tasks.repair, &map, node_id));
         }
-        let (repair_progress, gc_progress) = (tasks.repair.progress(), tasks.collector.progress());
+        let (repair_progress, gc_progress) =
+            (tasks.repair.progress(), tasks.garbage_collector.progress());
         let scrub_progress = tasks.scrub.progress();
         let heartbeat = Heartbeat {
             node: node_id,
             epoch: map.epoch,
-            poisoned_disks: lost_disks,
+            poisoned_disks: lost_disk_ids,
             repair: repair_progress,
             gc: gc_progress,
             scrub: scrub_progress,
@@ -585,12 +588,12 @@ async fn heartbeat_loop(
                 .chain(unconfigured_disks.offline_disks())
                 .collect(),
             clock_ms: now_ms(),
-            metrics: node.metrics(),
+            disk_metrics: node.metrics(),
         };
-        match metadata.heartbeat(heartbeat).await {
+        match metadata.send_heartbeat(heartbeat).await {
             Err(error) => {
                 if let Some(suppressed_count) =
-                    log_limiter.should_log(&error.to_string(), Instant::now().into_std())
+                    log_limiter.record_occurrence(&error.to_string(), Instant::now().into_std())
                 {
                     tracing::warn!(%error, suppressed = suppressed_count, "failed to send a heartbeat to the metadata service");
                 }

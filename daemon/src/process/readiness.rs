@@ -74,20 +74,14 @@ impl Readiness {
             let listener = TcpListener::bind(socket_address)
                 .await
                 .with_context(error_context)?;
-            let render_page = async || match &*self.0.borrow() {
+            let respond = async || match &*self.0.borrow() {
                 Ok(()) => text_response(StatusCode::OK, "ready\n"),
                 Err(reason) => text_response(
                     StatusCode::SERVICE_UNAVAILABLE,
                     format!("not ready: {reason}\n"),
                 ),
             };
-            http_server::serve(
-                &listener,
-                "/-/ready",
-                "readiness is at /-/ready\n",
-                render_page,
-            )
-            .await;
+            http_server::serve(&listener, "/-/ready", "readiness is at /-/ready\n", respond).await;
         }
         pending().await
     }

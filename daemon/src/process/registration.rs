@@ -24,13 +24,13 @@ use tenfour_types::{DiskId, Epoch, Level, NodeId};
 #[derive(Default)]
 pub(super) struct Registration {
     disk_ids: BTreeSet<DiskId>,
-    epoch: Option<Epoch>,
+    map_epoch: Option<Epoch>,
 }
 
 impl Registration {
     /// Whether `map` is recent enough to include this registration.
     pub(super) fn is_included_in(&self, map: &ClusterMap) -> bool {
-        self.epoch.is_some_and(|epoch| map.epoch >= epoch)
+        self.map_epoch.is_some_and(|epoch| map.epoch >= epoch)
     }
 
     /// Registers the node if it has not registered yet, or has opened a new disk since. Does
@@ -48,7 +48,7 @@ impl Registration {
         };
         let disks_to_register: Vec<&ConfiguredDisk<'_>> =
             disks.iter().filter(is_known_or_open).collect();
-        let is_up_to_date = self.epoch.is_some()
+        let is_up_to_date = self.map_epoch.is_some()
             && disks_to_register
                 .iter()
                 .all(|disk| self.disk_ids.contains(&disk.id));
@@ -61,12 +61,12 @@ impl Registration {
             rack: node_config.rack.clone(),
             disks: disks_to_register
                 .iter()
-                .map(|disk| (disk.id, disk.weight()))
+                .map(|disk| (disk.id, disk.placement_weight()))
                 .collect(),
         };
         let response = retry_until_response(|| metadata.cluster_command(command.clone())).await;
         match response.context("failed to register the node")? {
-            Ok(ClusterSuccess::Epoch(epoch)) => self.epoch = Some(epoch),
+            Ok(ClusterSuccess::Epoch(epoch)) => self.map_epoch = Some(epoch),
             Ok(other) => bail!(
                 "unexpected response from the metadata service when registering the node: {other:?}"
             ),

@@ -9,7 +9,7 @@ use std::convert::Infallible;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tenfour_metadata::MetadataServer;
-use tenfour_metadata_client::{GroupStatus, Replicas};
+use tenfour_metadata_client::{GroupStatus, ReplicaSet};
 use tenfour_types::{HostPort, LogLimiter, Scaled};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
@@ -18,20 +18,20 @@ use tokio::time::{Instant, sleep};
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Saves the replicas' addresses now, and after each change that the metadata client reports.
-pub(super) async fn save_addresses_on_change(
+pub(super) async fn save_addresses_from_client(
     config_path: PathBuf,
     cluster_id: String,
-    mut replicas: watch::Receiver<Replicas>,
+    mut replicas_watch: watch::Receiver<ReplicaSet>,
 ) {
     loop {
-        let addresses = replicas
+        let addresses = replicas_watch
             .borrow_and_update()
             .addresses
             .values()
             .cloned()
             .collect();
         save_addresses(&config_path, &cluster_id, addresses).await;
-        if replicas.changed().await.is_err() {
+        if replicas_watch.changed().await.is_err() {
             return;
         }
     }
@@ -39,7 +39,7 @@ pub(super) async fn save_addresses_on_change(
 
 /// Saves the replicas' addresses whenever they change, according to `server`'s own view of the Raft
 /// membership.
-pub(super) async fn save_addresses_on_membership_change(
+pub(super) async fn save_addresses_from_server(
     server: &MetadataServer,
     config_path: &Path,
     cluster_id: &str,
@@ -51,13 +51,13 @@ pub(super) async fn save_addresses_on_membership_change(
     }
 }
 
-async fn save_addresses(config_path: &Path, cluster_id: &str, replicas: Vec<HostPort>) {
-    if replicas.is_empty() {
+async fn save_addresses(config_path: &Path, cluster_id: &str, addresses: Vec<HostPort>) {
+    if addresses.is_empty() {
         return;
     }
     let (config_path, cluster_id) = (config_path.to_owned(), cluster_id.to_owned());
     let save_task = tokio::task::spawn_blocking(move || {
-        save_known_replicas(&config_path, &cluster_id, &replicas)
+        save_known_replicas(&config_path, &cluster_id, &addresses)
     });
     if let Ok(Err(error)) = save_task.await {
         tracing::info!(
@@ -67,17 +67,19 @@ async fn save_addresses(config_path: &Path, cluster_id: &str, replicas: Vec<Host
     }
 }
 
-/// Makes this process's replica, at `address`, a voter in place of `old_replica_id`. Retries until
+/// Makes this process's replica, at `own_address`, a voter in place of `old_replica_id`. Retries until
 /// that succeeds. Does nothing if the old replica is no longer a member of any metadata group.
 pub(super) async fn replace_voter_with_retries(
     cluster: ClusterSection,
-    address: HostPort,
+    own_address: HostPort,
     old_replica_id: u64,
 ) {
     let mut log_limiter = LogLimiter::default();
-    while let Err(error) = replace_voter(&cluster, &address, old_replica_id).await {
+    while let Err(error) = replace_voter(&cluster, &own_address, old_replica_id).await {
         let reason = format!("{error:#}");
-        if let Some(suppressed_count) = log_limiter.should_log(&reason, Instant::now().into_std()) {
+        if let Some(suppressed_count) =
+            log_limiter.record_occurrence(&reason, Instant::now().into_std())
+        {
             tracing::warn!(
                 suppressed = suppressed_count,
                 "failed to replace replica {old_replica_id} as a voter; will retry: {reason}"
@@ -89,31 +91,31 @@ pub(super) async fn replace_voter_with_retries(
 
 async fn replace_voter(
     cluster: &ClusterSection,
-    address: &HostPort,
+    own_address: &HostPort,
     old_replica_id: u64,
 ) -> Result<()> {
     let metadata = connect(cluster).await?;
     let status = metadata.status().await?;
     // Only a group's leader knows its current voters.
     if let Some(group) = status
-        .groups()
+        .group_statuses()
         .find(|group| status.leader(group.group).is_none())
     {
         bail!("metadata group {} has no leader", group.group);
     }
     // If the cluster can move groups between replicas, the old replica may host some groups without
     // being a voter in group 0, where it is a learner. It must be replaced in that case too.
-    let can_move_groups = metadata.locations().await?.is_some();
+    let can_move_groups = metadata.group_locations().await?.is_some();
     let has_old_replica = |group: &GroupStatus| {
         group.voters.contains(&old_replica_id)
             || (can_move_groups && group.learners.contains(&old_replica_id))
     };
-    if !status.groups().any(has_old_replica) {
+    if !status.group_statuses().any(has_old_replica) {
         return Ok(());
     }
-    let new_replica_id = metadata.replica_id_at(address.clone()).await?;
+    let new_replica_id = metadata.replica_id_at(own_address.clone()).await?;
     metadata
-        .replace_replica(old_replica_id, new_replica_id, address.clone())
+        .replace_replica(old_replica_id, new_replica_id, own_address.clone())
         .await?;
     tracing::info!("replica {new_replica_id} has replaced replica {old_replica_id} as a voter");
     Ok(())

@@ -24,11 +24,13 @@ pub fn configured_disk_ids(
     node: &Node,
     map: &ClusterMap,
 ) -> BTreeSet<DiskId> {
-    let lost_disks = node.watch_poisoned_disks().borrow().clone();
+    let lost_disk_ids = node.watch_poisoned_disks().borrow().clone();
     let is_unreadable = |disk: &ConfiguredDisk<'_>| {
-        disk.section.replace_lost && node.disk(disk.id).is_none() && !lost_disks.contains(&disk.id)
+        disk.section.replace_lost
+            && node.disk(disk.id).is_none()
+            && !lost_disk_ids.contains(&disk.id)
     };
-    let possible_replacements = map
+    let possible_replacement_ids = map
         .disks
         .keys()
         .filter(|_| disks.iter().any(is_unreadable))
@@ -37,13 +39,13 @@ pub fn configured_disk_ids(
         .iter()
         .map(|disk| disk.id)
         .chain(node.misplaced_disks())
-        .chain(possible_replacements)
+        .chain(possible_replacement_ids)
         .collect()
 }
 
 /// Records when each unconfigured disk was first noticed.
 pub struct UnconfiguredDisks {
-    node: NodeId,
+    node_id: NodeId,
     first_noticed_times: BTreeMap<DiskId, Instant>,
     timeout: Duration,
 }
@@ -52,7 +54,7 @@ impl UnconfiguredDisks {
     /// Creates a tracker that reports disks as lost after `timeout`.
     pub fn new(node_id: NodeId, timeout: Duration) -> Self {
         Self {
-            node: node_id,
+            node_id,
             first_noticed_times: BTreeMap::new(),
             timeout,
         }
@@ -66,16 +68,16 @@ impl UnconfiguredDisks {
         configured_ids: &BTreeSet<DiskId>,
     ) -> Vec<DiskId> {
         let Self {
-            node,
-            first_noticed_times: missing_since,
+            node_id: node,
+            first_noticed_times,
             timeout,
         } = self;
-        missing_since.retain(|id, _| !configured_ids.contains(id));
+        first_noticed_times.retain(|id, _| !configured_ids.contains(id));
         let is_unconfigured = |(id, disk): &(&DiskId, &Disk)| {
             disk.node == *node && disk.state != DiskState::Poisoned && !configured_ids.contains(id)
         };
         let mut is_lost = |id: &DiskId| {
-            let first_noticed_time = missing_since.entry(*id).or_insert_with(|| {
+            let first_noticed_time = first_noticed_times.entry(*id).or_insert_with(|| {
                 tracing::error!(
                     target_id = %id,
                     timeout = ?timeout.scaled(),
@@ -132,8 +134,8 @@ mod tests {
 
     #[test]
     fn unconfigured_disk_is_unhealthy_immediately_and_lost_after_timeout() {
-        let make_disk = |node, state| Disk {
-            node: NodeId(node),
+        let make_disk = |node_id, state| Disk {
+            node: NodeId(node_id),
             weight: 1,
             state,
         };
@@ -221,10 +223,10 @@ mod tests {
                 capacity_bytes: capacity.0,
                 is_blocked_by_leftovers: false,
             }];
-            let covered_ids = configured_disk_ids(&disks, &node, &map);
+            let configured_ids = configured_disk_ids(&disks, &node, &map);
             assert_eq!(
                 UnconfiguredDisks::new(NodeId(1), Duration::ZERO)
-                    .update_and_list_lost(&map, &covered_ids),
+                    .update_and_list_lost(&map, &configured_ids),
                 expected_lost_disks
             );
         }

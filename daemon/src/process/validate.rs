@@ -34,20 +34,20 @@ pub trait Validate {
     fn validate_options(&self) -> Result<()>;
     /// Checks the files, disks and addresses that the options refer to. Works only on the process's
     /// own host.
-    fn validate_host(&self, path: &Path) -> Result<()>;
-    fn tcp_listeners(&self) -> Vec<HostPort>;
+    fn validate_host(&self, config_path: &Path) -> Result<()>;
+    fn tcp_listen_addresses(&self) -> Vec<HostPort>;
 }
 
-fn validate_common(cluster: &ClusterSection, file: &impl LogOptions) -> Result<()> {
+fn validate_common_options(cluster: &ClusterSection, file: &impl LogOptions) -> Result<()> {
     cluster.cluster_id()?;
     file.log_level().map_or(Ok(()), crate::log::validate_level)
 }
 
-fn require_at_least(option_name: &str, size: ByteSize, min_bytes: usize) -> Result<()> {
-    let minimum = ByteSize((min_bytes as u64).next_multiple_of(1 << 20));
+fn require_min_size(option_name: &str, size: ByteSize, min_bytes: usize) -> Result<()> {
+    let min_size = ByteSize((min_bytes as u64).next_multiple_of(1 << 20));
     ensure!(
         size.as_usize() >= min_bytes,
-        "{option_name} = {size} is too small: it must be at least {minimum}"
+        "{option_name} = {size} is too small: it must be at least {min_size}"
     );
     Ok(())
 }
@@ -75,19 +75,23 @@ fn parse_fabric_addresses(option_name: &str, addresses: &[String]) -> Result<Vec
 }
 
 /// Fails if two of a host's listeners would take the same port.
-pub fn reject_port_conflicts(listeners: &[HostPort]) -> Result<()> {
+pub fn reject_port_conflicts(listen_addresses: &[HostPort]) -> Result<()> {
     let is_wildcard = |address: &HostPort| matches!(address, HostPort::Ip(socket) if socket.ip().is_unspecified());
-    let port = |address: &HostPort| match address {
+    let port_of = |address: &HostPort| match address {
         HostPort::Ip(socket) => socket.port(),
         HostPort::Name(name) => name.port(),
     };
-    for (position, address) in listeners.iter().enumerate() {
+    for (position, address) in listen_addresses.iter().enumerate() {
         let conflicts_with_address = |other: &&HostPort| {
-            port(other) == port(address)
-                && port(address) != 0
+            port_of(other) == port_of(address)
+                && port_of(address) != 0
                 && (*other == address || is_wildcard(other) || is_wildcard(address))
         };
-        if let Some(other) = listeners.iter().take(position).find(conflicts_with_address) {
+        if let Some(other) = listen_addresses
+            .iter()
+            .take(position)
+            .find(conflicts_with_address)
+        {
             bail!("the listen addresses {other} and {address} use the same port");
         }
     }
@@ -120,7 +124,7 @@ fn require_local_addresses(addresses: &[HostPort]) -> Result<()> {
 
 impl Validate for MetaFile {
     fn validate_options(&self) -> Result<()> {
-        validate_common(&self.cluster, self)?;
+        validate_common_options(&self.cluster, self)?;
         let peers = meta::parse_peers(self)?;
         meta::validate_timeouts(self)?;
         ensure!(self.id > 0, "`id` must be at least 1");
@@ -136,15 +140,15 @@ impl Validate for MetaFile {
         Ok(())
     }
 
-    fn validate_host(&self, path: &Path) -> Result<()> {
-        meta::server_config(self, meta::may_bootstrap(path, self))?;
+    fn validate_host(&self, config_path: &Path) -> Result<()> {
+        meta::server_config(self, meta::may_bootstrap(config_path, self))?;
         if tenfour_metadata::restore::is_vacant(&self.dir).unwrap_or(false) {
-            crate::mounts::require_mounted(&self.dir)?;
+            crate::mounts::require_disk_mounted(&self.dir)?;
         }
-        require_local_addresses(&self.tcp_listeners())
+        require_local_addresses(&self.tcp_listen_addresses())
     }
 
-    fn tcp_listeners(&self) -> Vec<HostPort> {
+    fn tcp_listen_addresses(&self) -> Vec<HostPort> {
         self.ready_listen
             .iter()
             .chain([&self.listen])
@@ -155,9 +159,12 @@ impl Validate for MetaFile {
 
 impl Validate for NodeFile {
     fn validate_options(&self) -> Result<()> {
-        validate_common(&self.cluster, self)?;
+        validate_common_options(&self.cluster, self)?;
         self.fabric.parse::<Fabric>()?;
-        ensure!(!self.listen.is_empty(), "`listen` must contain at least one address");
+        ensure!(
+            !self.listen.is_empty(),
+            "`listen` must contain at least one address"
+        );
         for address in parse_fabric_addresses("listen", &self.listen)? {
             ensure!(
                 !matches!(address, HostPort::Ip(socket) if socket.ip().is_unspecified()),
@@ -175,40 +182,40 @@ impl Validate for NodeFile {
         }
         require_short_socket_paths("client_listen", &self.client_listen)?;
         if let Some(size) = self.client_memory {
-            require_at_least("client_memory", size, CLIENT_BYTES_MIN)?;
+            require_min_size("client_memory", size, CLIENT_BYTES_MIN)?;
         }
         if self.client_token_memory.0 > 0 {
-            require_at_least(
+            require_min_size(
                 "client_token_memory",
                 self.client_token_memory,
                 CLIENT_BYTES_MIN,
             )?;
         }
-        require_at_least("staging", self.staging, STAGING_BYTES_MIN)?;
-        require_at_least("segment", self.segment, 4 * RECORD_BYTES_MAX)?;
+        require_min_size("staging", self.staging, STAGING_BYTES_MIN)?;
+        require_min_size("segment", self.segment, 4 * RECORD_BYTES_MAX)?;
         ensure!(
             self.segment <= ByteSize::mib(1024)
                 && self.segment.as_usize().is_multiple_of(BLOCK_BYTES),
             "`segment` must be a multiple of 4KiB, and at most 1GiB"
         );
         if self.repair_memory.0 > 0 {
-            require_at_least("repair_memory", self.repair_memory, REPAIR_BYTES_MIN)?;
+            require_min_size("repair_memory", self.repair_memory, REPAIR_BYTES_MIN)?;
         }
         ensure!(!self.disks.is_empty(), "the node has no disks");
-        let (mut dirs, mut ids) = (BTreeSet::new(), BTreeSet::new());
+        let (mut seen_dirs, mut seen_ids) = (BTreeSet::new(), BTreeSet::new());
         for disk in &self.disks {
             ensure!(
-                dirs.insert(&disk.dir),
+                seen_dirs.insert(&disk.dir),
                 "the disk directory {} is listed twice",
                 disk.dir.display()
             );
             ensure!(
-                disk.has_automatic_id() || ids.insert(disk.id),
+                disk.has_automatic_id() || seen_ids.insert(disk.id),
                 "two disks have the id {}",
                 disk.id
             );
             if let Some(capacity) = disk.capacity {
-                require_at_least("capacity", capacity, 2 * self.segment.as_usize())?;
+                require_min_size("capacity", capacity, 2 * self.segment.as_usize())?;
             }
         }
         Ok(())
@@ -218,14 +225,14 @@ impl Validate for NodeFile {
         self.cluster.cluster_key()?;
         node::listen_endpoints(self)?;
         node::client_listen_endpoints(self)?;
-        node::client_dc_bytes(self)?;
+        node::client_dc_memory_bytes(self)?;
         self.disks
             .iter()
             .try_for_each(disks::check_new_disk_is_mounted)?;
-        require_local_addresses(&self.tcp_listeners())
+        require_local_addresses(&self.tcp_listen_addresses())
     }
 
-    fn tcp_listeners(&self) -> Vec<HostPort> {
+    fn tcp_listen_addresses(&self) -> Vec<HostPort> {
         let addresses = parse_fabric_addresses("listen", &self.listen).unwrap_or_default();
         addresses
             .into_iter()
@@ -237,7 +244,7 @@ impl Validate for NodeFile {
 
 impl Validate for GatewayFile {
     fn validate_options(&self) -> Result<()> {
-        validate_common(&self.cluster, self)?;
+        validate_common_options(&self.cluster, self)?;
         self.fabric.parse::<Fabric>()?;
         gateway::parse_etag_kind(&self.etag)?;
         gateway::parse_sigv2(&self.sigv2)?;
@@ -247,11 +254,11 @@ impl Validate for GatewayFile {
         if !["auto", "cpu", "gpu"].contains(&self.codec.as_str()) {
             codec::open(&self.codec)?;
         }
-        require_at_least("pool", self.pool, POOL_BYTES_MIN)?;
+        require_min_size("pool", self.pool, POOL_BYTES_MIN)?;
         parse_fabric_addresses("rdma_listen", &self.rdma_listen)?;
         require_short_socket_paths("rdma_listen", &self.rdma_listen)?;
         if !self.rdma_listen.is_empty() {
-            require_at_least("rdma_memory", self.rdma_memory, CLIENT_MEMORY_BYTES_MIN)?;
+            require_min_size("rdma_memory", self.rdma_memory, CLIENT_MEMORY_BYTES_MIN)?;
         }
         if let Some(proxies) = &self.proxies {
             proxies.to_proxies()?;
@@ -293,9 +300,9 @@ impl Validate for GatewayFile {
         }
         if let Some(section) = &self.audit {
             section.config()?;
-            let dir = section.file.as_deref().map(crate::files::parent_dir);
+            let audit_log_dir = section.file.as_deref().map(crate::files::parent_dir);
             ensure!(
-                dir.is_none_or(Path::is_dir),
+                audit_log_dir.is_none_or(Path::is_dir),
                 "audit: the directory that should contain the audit log (the `file` option) does \
                  not exist"
             );
@@ -306,10 +313,10 @@ impl Validate for GatewayFile {
         for address in self.console.iter().chain(&self.metrics) {
             listen_address(address)?;
         }
-        require_local_addresses(&self.tcp_listeners())
+        require_local_addresses(&self.tcp_listen_addresses())
     }
 
-    fn tcp_listeners(&self) -> Vec<HostPort> {
+    fn tcp_listen_addresses(&self) -> Vec<HostPort> {
         let rdma_addresses =
             parse_fabric_addresses("rdma_listen", &self.rdma_listen).unwrap_or_default();
         let http_addresses = self

@@ -27,7 +27,7 @@ pub async fn connect_when_ready(connect: impl AsyncFn() -> Result<Metadata>) -> 
             Err(error) if is_transient(&error) => {
                 let reason = format!("{error:#}");
                 if let Some(suppressed_count) =
-                    log_limiter.should_log(&reason, Instant::now().into_std())
+                    log_limiter.record_occurrence(&reason, Instant::now().into_std())
                 {
                     tracing::warn!(
                         suppressed = suppressed_count,
@@ -54,7 +54,7 @@ pub(super) async fn retry_until_response<T, A: Future<Output = Result<T, Metadat
         match send_request().await {
             Err(error) if error.is_retryable() => {
                 if let Some(suppressed_count) =
-                    log_limiter.should_log(&error.to_string(), Instant::now().into_std())
+                    log_limiter.record_occurrence(&error.to_string(), Instant::now().into_std())
                 {
                     tracing::warn!(
                         %error,
@@ -88,15 +88,16 @@ mod tests {
     async fn only_transient_errors_are_retried() {
         let unavailable_error =
             || Err(MetadataError::Unavailable("no such host".to_owned())).context("at meta-1:9101");
-        let outcomes = Mutex::new(vec![
+        let connect_results = Mutex::new(vec![
             Err(anyhow!("no key")),
             unavailable_error(),
             Err(NotBootstrappedError.into()),
             unavailable_error(),
         ]);
-        let result = connect_when_ready(async || outcomes.lock().unwrap().pop().unwrap()).await;
+        let result =
+            connect_when_ready(async || connect_results.lock().unwrap().pop().unwrap()).await;
         assert_eq!(result.err().unwrap().to_string(), "no key");
-        assert!(outcomes.lock().unwrap().is_empty());
+        assert!(connect_results.lock().unwrap().is_empty());
     }
 
     #[tokio::test]
@@ -109,8 +110,8 @@ mod tests {
             Err(rejection.clone()),
             Err(unavailable_error()),
         ]);
-        let request = async || responses.lock().unwrap().pop().unwrap();
-        assert_eq!(retry_until_response(request).await, Err(rejection));
-        assert_eq!(retry_until_response(request).await, Ok(7));
+        let send_request = async || responses.lock().unwrap().pop().unwrap();
+        assert_eq!(retry_until_response(send_request).await, Err(rejection));
+        assert_eq!(retry_until_response(send_request).await, Ok(7));
     }
 }

@@ -9,7 +9,7 @@ use anyhow::{Context, Result};
 use std::future::Future;
 use std::pin::pin;
 use std::time::Duration;
-use tenfour_node::store::read_superblock_in;
+use tenfour_node::store::read_superblock_from_dir;
 use tenfour_node::{DiskConfig, Node, NodeConfig, STAGING_BYTES_MIN};
 use tenfour_rdma::ListenEndpoint;
 use tenfour_types::{LogLimiter, NodeId, Scaled};
@@ -17,20 +17,20 @@ use tokio::time::{Instant, sleep};
 
 /// Delay before entering backup-only mode, and between failed attempts to enter it. Metadata
 /// replicas that start together with the node have this long to come up.
-const BACKUPS_ONLY_DELAY: Duration = Duration::from_secs(10);
+const BACKUP_ONLY_DELAY: Duration = Duration::from_secs(10);
 
-/// Waits for `connect_future`. If that takes longer than `BACKUPS_ONLY_DELAY`, serves the metadata
+/// Waits for `connect_future`. If that takes longer than `BACKUP_ONLY_DELAY`, serves the metadata
 /// backups until the future completes.
 pub(super) async fn serve_backups_until<T>(
-    node_file: &NodeFile,
+    node_config: &NodeFile,
     listen_endpoints: &[ListenEndpoint],
     connect_future: impl Future<Output = T>,
 ) -> T {
     let (mut connect_future, mut log_limiter) = (pin!(connect_future), LogLimiter::default());
     loop {
         let delayed_start = async {
-            sleep(BACKUPS_ONLY_DELAY.scaled()).await;
-            start_backup_only_node(node_file, listen_endpoints).await
+            sleep(BACKUP_ONLY_DELAY.scaled()).await;
+            start_backup_only_node(node_config, listen_endpoints).await
         };
         let start_result = tokio::select! {
             connect_result = connect_future.as_mut() => return connect_result,
@@ -51,7 +51,7 @@ pub(super) async fn serve_backups_until<T>(
             Err(error) => {
                 let reason = format!("{error:#}");
                 if let Some(suppressed_count) =
-                    log_limiter.should_log(&reason, Instant::now().into_std())
+                    log_limiter.record_occurrence(&reason, Instant::now().into_std())
                 {
                     tracing::warn!(
                         suppressed = suppressed_count,
@@ -72,7 +72,7 @@ async fn start_backup_only_node(
 ) -> Result<Option<Node>> {
     let (cluster_id, node_id) = (node_config.cluster.cluster_id()?, NodeId(node_config.id));
     let disk_config = |section: &DiskSection| {
-        let superblock = read_superblock_in(&section.dir).ok().flatten();
+        let superblock = read_superblock_from_dir(&section.dir).ok().flatten();
         let superblock = superblock
             .filter(|superblock| (superblock.cluster, superblock.node) == (cluster_id, node_id))?;
         let (dir, capacity_bytes) = (section.dir.clone(), section.capacity_bytes());

@@ -20,9 +20,9 @@ const RESPONSE_BYTES_MAX: u64 = 16 << 20;
 pub type Counters = BTreeMap<String, u64>;
 
 /// Returns the counters summed over all gateways that respond, or `None` if none does.
-pub async fn read_totals(sockets: &[PathBuf]) -> Option<Counters> {
+pub async fn read_totals(socket_paths: &[PathBuf]) -> Option<Counters> {
     let mut totals: Option<Counters> = None;
-    for (_, counters) in read_per_gateway(sockets).await {
+    for (_, counters) in read_per_gateway(socket_paths).await {
         let totals = totals.get_or_insert_default();
         counters
             .into_iter()
@@ -33,15 +33,17 @@ pub async fn read_totals(sockets: &[PathBuf]) -> Option<Counters> {
 
 /// Returns the counters of each gateway that responds, paired with the gateway's name (its socket's
 /// file name without the extension).
-pub async fn read_per_gateway(sockets: &[PathBuf]) -> Vec<(String, Counters)> {
-    read_all(sockets.to_vec()).await
+pub async fn read_per_gateway(socket_paths: &[PathBuf]) -> Vec<(String, Counters)> {
+    read_from_each_socket(socket_paths.to_vec()).await
 }
 
-/// Returns the request metrics of each gateway that responds. `sockets` holds the paths of the
+/// Returns the request metrics of each gateway that responds. `socket_paths` holds the paths of the
 /// gateways' counter sockets. Each gateway's request metrics socket is next to its counter socket.
-pub async fn read_request_metrics<T: DeserializeOwned>(sockets: &[PathBuf]) -> Vec<(String, T)> {
-    read_all(
-        sockets
+pub async fn read_request_metrics<T: DeserializeOwned>(
+    socket_paths: &[PathBuf],
+) -> Vec<(String, T)> {
+    read_from_each_socket(
+        socket_paths
             .iter()
             .map(|path| request_metrics_socket_path(path))
             .collect(),
@@ -50,23 +52,27 @@ pub async fn read_request_metrics<T: DeserializeOwned>(sockets: &[PathBuf]) -> V
 }
 
 /// Returns the path of a gateway's request metrics socket, next to its counter socket.
-pub fn request_metrics_socket_path(counters_socket: &Path) -> PathBuf {
-    counters_socket.with_extension("figures")
+pub fn request_metrics_socket_path(counter_socket_path: &Path) -> PathBuf {
+    counter_socket_path.with_extension("figures")
 }
 
-async fn read_all<T: DeserializeOwned>(sockets: Vec<PathBuf>) -> Vec<(String, T)> {
+async fn read_from_each_socket<T: DeserializeOwned>(
+    socket_paths: Vec<PathBuf>,
+) -> Vec<(String, T)> {
     let mut responses = Vec::new();
-    for path in &sockets {
+    for path in &socket_paths {
         match read_json_from_socket(path).await {
             Ok(response) => {
-                let name = path
+                let gateway_name = path
                     .file_stem()
                     .unwrap_or_default()
                     .to_string_lossy()
                     .into_owned();
-                responses.push((name, response));
+                responses.push((gateway_name, response));
             }
-            Err(error) => tracing::debug!(path = %path.display(), "failed to read from a gateway's metrics socket: {error:#}"),
+            Err(error) => {
+                tracing::debug!(path = %path.display(), "failed to read from a gateway's metrics socket: {error:#}");
+            }
         }
     }
     responses
@@ -91,7 +97,7 @@ async fn read_json_from_socket<T: DeserializeOwned>(path: &Path) -> Result<T> {
 #[derive(Clone, Copy, Debug)]
 pub struct StageUsage {
     pub name: &'static str,
-    pub count: u64,
+    pub run_count: u64,
     /// Time spent running, excluding waits.
     pub busy_seconds: f64,
     /// Wall-clock time.
@@ -99,32 +105,36 @@ pub struct StageUsage {
 }
 
 /// The stages of the data path, as `tenfour_ops::counters` names them.
-const STAGES: [&str; 7] = [
+const STAGE_NAMES: [&str; 7] = [
     "receive", "encode", "fanout", "pack", "commit", "lookup", "gather",
 ];
 
 /// Returns the time spent in each stage between two snapshots of the counters, omitting stages that
 /// did not run.
 pub fn stage_usage(old_counters: &Counters, new_counters: &Counters) -> Vec<StageUsage> {
-    let counter_increase = |name: String| {
-        let value_in = |counters: &Counters| counters.get(&name).copied().unwrap_or(0);
+    let counter_increase = |counter_name: String| {
+        let value_in = |counters: &Counters| counters.get(&counter_name).copied().unwrap_or(0);
         value_in(new_counters).saturating_sub(value_in(old_counters))
     };
     let usage_for_stage = |name: &'static str| StageUsage {
         name,
-        count: counter_increase(format!("{name}_times")),
+        run_count: counter_increase(format!("{name}_times")),
         busy_seconds: counter_increase(format!("{name}_busy_nanos")) as f64 / 1e9,
         wall_seconds: counter_increase(format!("{name}_wall_nanos")) as f64 / 1e9,
     };
-    STAGES
+    STAGE_NAMES
         .into_iter()
         .map(usage_for_stage)
-        .filter(|stage| stage.count > 0)
+        .filter(|stage| stage.run_count > 0)
         .collect()
 }
 
 /// Adds each counter's increase between the two snapshots to `sums`.
-pub fn add_delta(sums: &mut Counters, old_counters: &Counters, new_counters: &Counters) {
+pub fn add_counter_increases(
+    sums: &mut Counters,
+    old_counters: &Counters,
+    new_counters: &Counters,
+) {
     for (name, value) in new_counters {
         let counter_increase = value.saturating_sub(old_counters.get(name).copied().unwrap_or(0));
         *sums.entry(name.clone()).or_default() += counter_increase;
@@ -150,7 +160,7 @@ mod tests {
         let [encode_stage] = stage_usage(&old_counters, &new_counters)[..] else {
             panic!("expected exactly one stage")
         };
-        assert_eq!((encode_stage.name, encode_stage.count), ("encode", 2));
+        assert_eq!((encode_stage.name, encode_stage.run_count), ("encode", 2));
         assert!(
             (encode_stage.busy_seconds - 2.0).abs() < 1e-9
                 && (encode_stage.wall_seconds - 3.0).abs() < 1e-9
@@ -159,7 +169,7 @@ mod tests {
 
     #[test]
     fn stage_names_match_the_gateway() {
-        let counters = tenfour_ops::counters::Counters::default();
-        assert_eq!(counters.stages().map(|(name, _)| name), STAGES);
+        let counters = tenfour_ops::counters::GatewayCounters::default();
+        assert_eq!(counters.stages().map(|(name, _)| name), STAGE_NAMES);
     }
 }

@@ -37,7 +37,7 @@ pub fn key_status_lines(config: &Config, counters: Option<&Counters>) -> Vec<Str
     );
     let mut lines = Vec::new();
     if key_count > 0 {
-        let master_key_ids = keyring
+        let master_key_ids_text = keyring
             .master_key_names()
             .into_iter()
             .collect::<Vec<_>>()
@@ -48,7 +48,7 @@ pub fn key_status_lines(config: &Config, counters: Option<&Counters>) -> Vec<Str
             String::new()
         };
         lines.push(format!(
-            "encryption keys: {key_count}, wrapped by the master key {master_key_ids}{pending_deletion_text}"
+            "encryption keys: {key_count}, wrapped by the master key {master_key_ids_text}{pending_deletion_text}"
         ));
     }
     let counter_value = |name: &str| {
@@ -57,11 +57,11 @@ pub fn key_status_lines(config: &Config, counters: Option<&Counters>) -> Vec<Str
             .copied()
             .unwrap_or(0)
     };
-    for (name, problem) in [
+    for (counter_name, problem) in [
         ("master_key_missing", "no master key"),
         ("master_key_wrong", "the wrong master key"),
     ] {
-        let gateway_count = counter_value(name);
+        let gateway_count = counter_value(counter_name);
         if gateway_count > 0 {
             lines.push(format!(
                 "gateways with {problem}: {gateway_count}; these gateways reject requests that \
@@ -75,7 +75,7 @@ pub fn key_status_lines(config: &Config, counters: Option<&Counters>) -> Vec<Str
 /// Describes the encryption keys restored from a backup, and the master keys that wrap them. If
 /// `available_master_keys` is given, also reports whether a required master key is missing. Returns
 /// `None` if there are no encryption keys.
-pub fn describe_restored(
+pub fn describe_restored_keys(
     config: &Config,
     available_master_keys: Option<&MasterKeys>,
 ) -> Option<String> {
@@ -85,10 +85,10 @@ pub fn describe_restored(
     let missing_master_key_count = available_master_keys.map(|keys| {
         master_key_ids
             .iter()
-            .filter(|name| keys.find(name).is_none())
+            .filter(|master_key_id| keys.find(master_key_id).is_none())
             .count()
     });
-    let required_master_key_ids = master_key_ids
+    let master_key_ids_text = master_key_ids
         .iter()
         .copied()
         .collect::<Vec<_>>()
@@ -100,11 +100,11 @@ pub fn describe_restored(
         }
         (_, None) => format!(
             "restored {key_count} encryption keys, wrapped by the master key \
-             {required_master_key_ids}: gateways need that master key to read the objects \
+             {master_key_ids_text}: gateways need that master key to read the objects \
              encrypted with these keys"
         ),
         (_, Some(_)) => format!(
-            "restored {key_count} encryption keys, but THE MASTER KEY {required_master_key_ids} IS MISSING. That master key is needed to \
+            "restored {key_count} encryption keys, but THE MASTER KEY {master_key_ids_text} IS MISSING. That master key is needed to \
              unwrap them: install your copy of it before you start the cluster. Without it, \
              objects encrypted with these keys can never be read; other objects are unaffected"
         ),
@@ -143,7 +143,7 @@ mod tests {
             "{lines:?}"
         );
         assert_eq!(
-            Keyring::from_config(&config).as_json()[0]["state"],
+            Keyring::from_config(&config).metadata_json()[0]["state"],
             "pending-deletion"
         );
     }

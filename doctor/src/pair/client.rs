@@ -1,9 +1,9 @@
 //! Client side of `tenfour doctor --peer`: probes the network path to another host, and turns the
 //! results into findings.
 
-use super::datagrams::{interface_mtu, outgoing_interface, probe_path_mtu};
+use super::datagrams::{outgoing_interface, probe_path_mtu, read_interface_mtu};
 use super::server::now_micros;
-use super::session::{DoctorSession, PeerInfo, Side, TestPort, TimeRequest};
+use super::session::{DoctorSession, HandshakeRole, PeerInfo, TestPort, TimeRequest};
 use super::{DEFAULT_PORT, ROCE_PORT, cluster_key};
 use crate::finding::Finding;
 use crate::link::MTU_MIN;
@@ -35,7 +35,11 @@ const SKEW_WARNING_THRESHOLD: Duration = Duration::from_secs(1);
 const SKEW_FATAL_THRESHOLD: Duration = Duration::from_mins(15);
 
 /// Checks the network path to the host `peer`.
-pub async fn check(root: &HostRoot, host_config: &HostConfig, peer: &str) -> Result<Vec<Finding>> {
+pub async fn check_network_path(
+    root: &HostRoot,
+    host_config: &HostConfig,
+    peer: &str,
+) -> Result<Vec<Finding>> {
     let (key, address) = (cluster_key(host_config)?, parse_address(peer)?);
     let connect_timeout = CONNECT_TIMEOUT.scaled();
     let connect_result = timeout(connect_timeout, connect_stream(&address, connect_timeout)).await;
@@ -54,7 +58,7 @@ pub async fn check(root: &HostRoot, host_config: &HostConfig, peer: &str) -> Res
         raw_peer_address.ip().to_canonical(),
         raw_peer_address.port(),
     );
-    let mut session = DoctorSession::handshake(stream, &key, Side::Client)
+    let mut session = DoctorSession::handshake(stream, &key, HandshakeRole::Client)
         .await
         .with_context(|| address.to_string())?;
     let peer_info: Option<PeerInfo> = timeout(connect_timeout, session.receive())
@@ -111,7 +115,7 @@ async fn check_latency_and_clock_skew(
     session: &mut DoctorSession,
     peer_ip: IpAddr,
 ) -> Result<Vec<Finding>> {
-    let mut samples = Vec::with_capacity(CLOCK_SAMPLE_COUNT);
+    let mut round_trips_and_skews = Vec::with_capacity(CLOCK_SAMPLE_COUNT);
     for _ in 0..CLOCK_SAMPLE_COUNT {
         let (start_time, sent_at_micros) = (Instant::now(), now_micros());
         session.send(&TimeRequest).await?;
@@ -122,18 +126,18 @@ async fn check_latency_and_clock_skew(
             start_time.elapsed(),
             peer_response.context("the peer closed the connection during the clock check")?,
         );
-        samples.push((
+        round_trips_and_skews.push((
             round_trip,
             peer_time_micros.abs_diff(sent_at_micros + round_trip.as_micros() as u64 / 2),
         ));
     }
-    samples.sort_unstable();
+    round_trips_and_skews.sort_unstable();
     // The sample with the shortest round trip gives the most accurate skew.
-    let (min_round_trip, skew_micros) = samples.first().copied().unwrap_or_default();
-    let median_round_trip = samples
+    let (min_round_trip, skew_micros) = round_trips_and_skews.first().copied().unwrap_or_default();
+    let median_round_trip = round_trips_and_skews
         .get(CLOCK_SAMPLE_COUNT / 2)
         .map_or(min_round_trip, |(round_trip, _)| *round_trip);
-    let to_ms = |time: Duration| time.as_secs_f64() * 1e3;
+    let to_ms = |duration: Duration| duration.as_secs_f64() * 1e3;
     let text = format!(
         "round trip to {peer_ip}: {:.3} ms median, {:.3} ms best",
         to_ms(median_round_trip),
@@ -185,9 +189,10 @@ async fn check_mtu(
     needs_rdma: bool,
 ) -> Result<Vec<Finding>> {
     let interface = outgoing_interface(root, local_ip, peer_address.ip());
-    let (Some(local_mtu), Some(peer_mtu)) =
-        (interface_mtu(root, interface.as_deref()), peer_info.mtu)
-    else {
+    let (Some(local_mtu), Some(peer_mtu)) = (
+        read_interface_mtu(root, interface.as_deref()),
+        peer_info.mtu,
+    ) else {
         return Ok(vec![Finding::unchecked(
             TOPIC,
             format!(
@@ -315,11 +320,11 @@ async fn check_tcp_port_reachable(
         "the {role} at {address} is unreachable ({reason}), although a process listens on that port: check \
          the firewall"
     );
-    let fix = format!(
+    let fix_command = format!(
         "ssh {peer_ip} iptables -I INPUT -p tcp --dport {} -j ACCEPT",
         address.port()
     );
-    Finding::fatal(TOPIC, text).with_fix(fix)
+    Finding::fatal(TOPIC, text).with_fix(fix_command)
 }
 
 #[cfg(test)]
@@ -342,8 +347,9 @@ mod tests {
 
     #[test]
     fn dropped_large_packets_are_fatal() {
-        let peer: SocketAddr = "10.0.0.5:9400".parse().unwrap();
-        let small_path_mtu_findings = mtu_findings("eth1", peer, (9000, 9000), Some(1500), false);
+        let peer_address: SocketAddr = "10.0.0.5:9400".parse().unwrap();
+        let small_path_mtu_findings =
+            mtu_findings("eth1", peer_address, (9000, 9000), Some(1500), false);
         let dropped_finding = find_by_prefix(
             &small_path_mtu_findings,
             "packets larger than 1500 bytes are dropped",
@@ -352,14 +358,15 @@ mod tests {
             (dropped_finding.severity, &*dropped_finding.commands[0]),
             (Severity::Fatal, "ip link set dev eth1 mtu 1500")
         );
-        for (needs_rdma, severity) in [(false, Severity::Warning), (true, Severity::Fatal)] {
+        for (needs_rdma, expected_severity) in [(false, Severity::Warning), (true, Severity::Fatal)]
+        {
             let mismatch_findings =
-                mtu_findings("eth1", peer, (1500, 9000), Some(1500), needs_rdma);
+                mtu_findings("eth1", peer_address, (1500, 9000), Some(1500), needs_rdma);
             let mismatch_finding =
                 find_by_prefix(&mismatch_findings, "this host has an MTU of 1500");
             assert_eq!(
                 (mismatch_finding.severity, &*mismatch_finding.commands[0]),
-                (severity, "ip link set dev eth1 mtu 9000")
+                (expected_severity, "ip link set dev eth1 mtu 9000")
             );
             assert_eq!(
                 find_by_prefix(&mismatch_findings, "packets of 1500 bytes pass").severity,
@@ -367,7 +374,7 @@ mod tests {
             );
         }
         assert_eq!(
-            mtu_findings("eth1", peer, (9000, 9000), None, false)[0].severity,
+            mtu_findings("eth1", peer_address, (9000, 9000), None, false)[0].severity,
             Severity::Unchecked
         );
     }
@@ -375,8 +382,9 @@ mod tests {
     #[test]
     fn severity_grows_with_clock_skew() {
         let (peer_ip, round_trip) = ("10.0.0.5".parse().unwrap(), Duration::from_millis(1));
-        let severity_for_skew =
-            |seconds| skew_finding(Duration::from_secs(seconds), round_trip, peer_ip).severity;
+        let severity_for_skew = |skew_seconds| {
+            skew_finding(Duration::from_secs(skew_seconds), round_trip, peer_ip).severity
+        };
         assert_eq!(
             (
                 severity_for_skew(0),

@@ -80,16 +80,16 @@ pub async fn probe_path_mtu(
         HEADER_BYTES_V6
     };
     let max_bytes = max_bytes.min(PACKET_BYTES_MAX);
-    if !is_echoed(&socket, token, PACKET_BYTES_MIN - header_bytes).await {
+    if !send_and_await_echo(&socket, token, PACKET_BYTES_MIN - header_bytes).await {
         return Ok(None);
     }
-    if is_echoed(&socket, token, max_bytes.saturating_sub(header_bytes)).await {
+    if send_and_await_echo(&socket, token, max_bytes.saturating_sub(header_bytes)).await {
         return Ok(Some(max_bytes));
     }
     let (mut largest_echoed_bytes, mut smallest_lost_bytes) = (PACKET_BYTES_MIN, max_bytes);
     while smallest_lost_bytes - largest_echoed_bytes > 1 {
         let probe_bytes = largest_echoed_bytes.midpoint(smallest_lost_bytes);
-        if is_echoed(&socket, token, probe_bytes - header_bytes).await {
+        if send_and_await_echo(&socket, token, probe_bytes - header_bytes).await {
             largest_echoed_bytes = probe_bytes;
         } else {
             smallest_lost_bytes = probe_bytes;
@@ -98,7 +98,7 @@ pub async fn probe_path_mtu(
     Ok(Some(largest_echoed_bytes))
 }
 
-async fn is_echoed(socket: &UdpSocket, token: [u8; 16], payload_bytes: usize) -> bool {
+async fn send_and_await_echo(socket: &UdpSocket, token: [u8; 16], payload_bytes: usize) -> bool {
     let (mut datagram, mut response) = (
         vec![0; payload_bytes.max(token.len())],
         vec![0; PACKET_BYTES_MAX],
@@ -133,10 +133,10 @@ pub fn outgoing_interface(root: &HostRoot, local_ip: IpAddr, peer_ip: IpAddr) ->
         return None;
     };
     let route_table = root.read_text("proc/net/route")?;
-    let parse_hex_ipv4 = |digits: &str| {
-        Some(Ipv4Addr::from(u32::from_str_radix(digits, 16).ok()?.to_ne_bytes()).to_bits())
+    let parse_hex_ipv4 = |hex_digits: &str| {
+        Some(Ipv4Addr::from(u32::from_str_radix(hex_digits, 16).ok()?.to_ne_bytes()).to_bits())
     };
-    let routes = route_table.lines().skip(1).filter_map(|line| {
+    let matching_routes = route_table.lines().skip(1).filter_map(|line| {
         let columns: Vec<&str> = line.split_whitespace().collect();
         let (destination, mask) = (
             parse_hex_ipv4(columns.get(1)?)?,
@@ -145,13 +145,13 @@ pub fn outgoing_interface(root: &HostRoot, local_ip: IpAddr, peer_ip: IpAddr) ->
         let interface = (*columns.first()?).to_owned();
         (peer_ipv4.to_bits() & mask == destination).then_some((mask, interface))
     });
-    routes
+    matching_routes
         .max_by_key(|(mask, _)| *mask)
         .map(|(_, interface)| interface)
 }
 
-pub fn interface_mtu(root: &HostRoot, interface: Option<&str>) -> Option<usize> {
-    root.read_number(format!("sys/class/net/{}/mtu", interface?))?
+pub fn read_interface_mtu(root: &HostRoot, interface_name: Option<&str>) -> Option<usize> {
+    root.read_number(format!("sys/class/net/{}/mtu", interface_name?))?
         .try_into()
         .ok()
 }
@@ -225,8 +225,8 @@ mod tests {
             ),
             ("sys/class/net/eth1/mtu", "9000"),
         ]);
-        let interface_to = |peer: &str| {
-            outgoing_interface(&root, "10.0.0.4".parse().unwrap(), peer.parse().unwrap())
+        let interface_to = |peer_ip: &str| {
+            outgoing_interface(&root, "10.0.0.4".parse().unwrap(), peer_ip.parse().unwrap())
         };
         assert_eq!(
             (
@@ -236,6 +236,6 @@ mod tests {
             (Some("eth1"), Some("eth0"))
         );
         assert_eq!(interface_to("10.0.0.4").as_deref(), Some("lo"));
-        assert_eq!(interface_mtu(&root, Some("eth1")), Some(9000));
+        assert_eq!(read_interface_mtu(&root, Some("eth1")), Some(9000));
     }
 }

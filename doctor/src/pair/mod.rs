@@ -6,7 +6,7 @@ mod datagrams;
 mod server;
 mod session;
 
-pub use client::check;
+pub use client::check_network_path;
 pub use server::serve;
 
 use super::roles::HostConfig;
@@ -14,7 +14,7 @@ use anyhow::{Context, Result};
 use tenfour_rdma::ClusterKey;
 
 /// Default address of `--serve`, for both TCP and UDP.
-pub const DEFAULT_LISTEN: &str = "0.0.0.0:9301";
+pub const DEFAULT_LISTEN_ADDRESS: &str = "0.0.0.0:9301";
 const DEFAULT_PORT: u16 = 9301;
 /// UDP destination port of RoCE v2.
 const ROCE_PORT: u16 = 4791;
@@ -85,7 +85,7 @@ mod tests {
             )
             .await
         });
-        let findings = check(
+        let findings = check_network_path(
             &root,
             &host_config_with_key(client_key_byte, &dir, &[]),
             &peer_address,

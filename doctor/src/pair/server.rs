@@ -3,8 +3,8 @@
 //! this host's tenfour processes. Firewall problems can thus be found before those processes are
 //! started.
 
-use super::datagrams::{bind_no_fragment, echo_datagrams, interface_mtu, outgoing_interface};
-use super::session::{DoctorSession, PeerInfo, Side, TestPort, TimeRequest};
+use super::datagrams::{bind_no_fragment, echo_datagrams, outgoing_interface, read_interface_mtu};
+use super::session::{DoctorSession, HandshakeRole, PeerInfo, TestPort, TimeRequest};
 use super::{ROCE_PORT, cluster_key};
 use crate::devices;
 use crate::roles::HostConfig;
@@ -13,7 +13,7 @@ use anyhow::{Context, Result};
 use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, SystemTime};
-use tenfour_daemon::log::{notice, report_error};
+use tenfour_daemon::log::{report_error, report_info};
 use tenfour_daemon::process::wait_for_shutdown_signal;
 use tenfour_rdma::ClusterKey;
 use tenfour_types::{HostPort, Scaled};
@@ -31,7 +31,7 @@ pub async fn serve(root: &HostRoot, host_config: &HostConfig, address: SocketAdd
     let listener = TcpListener::bind(address)
         .await
         .with_context(|| format!("failed to listen on {address}"))?;
-    notice(&format!(
+    report_info(&format!(
         "listening on {address}, TCP and UDP: run `tenfour doctor --peer ADDRESS` on another host. \
          Press Ctrl-C to stop"
     ));
@@ -62,7 +62,7 @@ pub(super) async fn accept_loop(
             .context("the session timed out")
             .and_then(|result| result)
         {
-            Ok(()) => notice(&format!(
+            Ok(()) => report_info(&format!(
                 "{} finished checking the network path to this host",
                 peer_address.ip()
             )),
@@ -89,7 +89,7 @@ async fn serve_peer(
         peer_address.ip().to_canonical(),
         rand::random(),
     );
-    let mut session = DoctorSession::handshake(stream, key, Side::Server).await?;
+    let mut session = DoctorSession::handshake(stream, key, HandshakeRole::Server).await?;
     let echo_socket = bind_no_fragment(SocketAddr::new(local_ip, local_address.port())).await;
     let echo_socket =
         echo_socket.with_context(|| format!("failed to bind UDP port {}", local_address.port()))?;
@@ -102,7 +102,7 @@ async fn serve_peer(
         false => None,
     };
     let (test_ports, _listeners) = open_test_ports(host_config, local_ip).await;
-    let mtu = interface_mtu(root, outgoing_interface(root, local_ip, peer_ip).as_deref());
+    let mtu = read_interface_mtu(root, outgoing_interface(root, local_ip, peer_ip).as_deref());
     session
         .send(&PeerInfo {
             token,

@@ -52,7 +52,7 @@ pub struct TestPort {
 pub struct TimeRequest;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Side {
+pub enum HandshakeRole {
     Client,
     Server,
 }
@@ -60,31 +60,36 @@ pub enum Side {
 /// An authenticated, encrypted connection.
 pub struct DoctorSession {
     stream: TcpStream,
-    sealer: Sealer,
-    opener: Opener,
+    encryptor: Sealer,
+    decryptor: Opener,
     received_plaintext: Vec<u8>,
 }
 
 impl DoctorSession {
     /// Authenticates both ends with the cluster key.
-    pub async fn handshake(mut stream: TcpStream, key: &ClusterKey, side: Side) -> Result<Self> {
+    pub async fn handshake(
+        mut stream: TcpStream,
+        key: &ClusterKey,
+        role: HandshakeRole,
+    ) -> Result<Self> {
         stream.set_nodelay(true)?;
-        let handshake = async {
-            match side {
-                Side::Client => initiate_session(&mut stream, key, PROTOCOL_HELLO).await,
-                Side::Server => accept_session(&mut stream, key, PROTOCOL_HELLO).await,
+        let handshake_future = async {
+            match role {
+                HandshakeRole::Client => initiate_session(&mut stream, key, PROTOCOL_HELLO).await,
+                HandshakeRole::Server => accept_session(&mut stream, key, PROTOCOL_HELLO).await,
             }
         };
-        let handshake_result = timeout(HANDSHAKE_TIMEOUT.scaled(), handshake).await;
-        let session = handshake_result.context("the handshake with the peer timed out")??;
-        if session.peer_hello() != PROTOCOL_HELLO {
+        let handshake_result = timeout(HANDSHAKE_TIMEOUT.scaled(), handshake_future).await;
+        let authenticated_session =
+            handshake_result.context("the handshake with the peer timed out")??;
+        if authenticated_session.peer_hello() != PROTOCOL_HELLO {
             bail!("the peer is another process of the cluster, not `tenfour doctor --serve`");
         }
-        let (sealer, opener) = session.encrypt(&mut stream).await?;
+        let (encryptor, decryptor) = authenticated_session.encrypt(&mut stream).await?;
         Ok(Self {
             stream,
-            sealer,
-            opener,
+            encryptor,
+            decryptor,
             received_plaintext: Vec::new(),
         })
     }
@@ -92,7 +97,8 @@ impl DoctorSession {
     pub async fn send(&mut self, message: &impl Serialize) -> Result<()> {
         let (mut line, mut ciphertext) = (serde_json::to_vec(message)?, Vec::new());
         line.push(b'\n');
-        self.sealer.seal([&line[..]], usize::MAX, &mut ciphertext);
+        self.encryptor
+            .seal([&line[..]], usize::MAX, &mut ciphertext);
         Ok(self.stream.write_all(&ciphertext).await?)
     }
 
@@ -115,7 +121,7 @@ impl DoctorSession {
             }
             let stream = &self.stream;
             match self
-                .opener
+                .decryptor
                 .read(&mut chunk, |buffer| stream.try_read(buffer))
             {
                 Ok(0) => return Ok(None),

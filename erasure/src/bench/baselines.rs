@@ -5,7 +5,7 @@
 use reed_solomon_erasure::galois_8::ReedSolomon;
 use tenfour_types::limits::CRC_BLOCK_BYTES;
 
-use crate::bench::candidate::{Candidate, plan, sources_and_outputs, split};
+use crate::bench::candidate::{Candidate, plan, split, split_sources_and_outputs};
 use crate::bench::stripes::Shards;
 use crate::bench::{BenchError, Operation, Options};
 use crate::checksum::crc64;
@@ -85,12 +85,15 @@ impl Candidate for ReferenceCandidate {
             }
             Operation::Reconstruct1 | Operation::Reconstruct4 => {
                 let output_indices = operation.output_indices();
-                let mut index = 0;
-                let mut shards = shards.each_mut().map(|shard| {
-                    index += 1;
-                    (&mut **shard, !output_indices.contains(&(index - 1)))
+                let mut visited_shard_count = 0;
+                let mut shards_with_presence = shards.each_mut().map(|shard| {
+                    visited_shard_count += 1;
+                    (
+                        &mut **shard,
+                        !output_indices.contains(&(visited_shard_count - 1)),
+                    )
                 });
-                let result = self.0.reconstruct(&mut shards);
+                let result = self.0.reconstruct(&mut shards_with_presence);
                 debug_assert!(
                     result.is_ok(),
                     "reed-solomon-erasure failed to reconstruct from ten shards"
@@ -156,7 +159,7 @@ impl Candidate for IsaLCandidate {
             Operation::Reconstruct4 => &mut self.reconstruct_tables[1],
         };
         let (sources, mut outputs) =
-            sources_and_outputs(shards, &plan.sources, operation.output_indices());
+            split_sources_and_outputs(shards, &plan.sources, operation.output_indices());
         self.library.product(tables, &sources, &mut outputs);
     }
 }
@@ -187,7 +190,7 @@ impl Candidate for MemoryBandwidthBaseline {
 
     fn run(&mut self, operation: Operation, shards: &mut Shards<'_>) {
         if operation == Operation::Reconstruct1 {
-            let (sources, mut outputs) = sources_and_outputs(
+            let (sources, mut outputs) = split_sources_and_outputs(
                 shards,
                 &self.reconstruct1_plan.sources,
                 operation.output_indices(),

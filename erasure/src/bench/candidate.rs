@@ -42,7 +42,7 @@ pub(super) fn builtin_candidates() -> Vec<Box<dyn Candidate>> {
     #[cfg(target_arch = "x86_64")]
     candidates.extend(
         kernel::baselines::Crc32cEncoder::detect()
-            .map(|kernel| Box::new(Crc32cCandidate(kernel)) as Box<dyn Candidate>),
+            .map(|encoder| Box::new(Crc32cCandidate(encoder)) as Box<dyn Candidate>),
     );
     candidates
 }
@@ -56,9 +56,9 @@ pub(super) fn split<'a>(
 }
 
 /// Splits a stripe into the ten shards that a reconstruction reads and the shards that it writes.
-pub(super) fn sources_and_outputs<'a>(
+pub(super) fn split_sources_and_outputs<'a>(
     shards: &'a mut Shards<'_>,
-    sources: &[usize; DATA_SHARDS],
+    source_indices: &[usize; DATA_SHARDS],
     output_indices: &[usize],
 ) -> ([&'a [u8]; DATA_SHARDS], Vec<&'a mut [u8]>) {
     let mut inputs: [&[u8]; DATA_SHARDS] = [&[]; DATA_SHARDS];
@@ -66,7 +66,9 @@ pub(super) fn sources_and_outputs<'a>(
     for (index, shard) in shards.iter_mut().enumerate() {
         if output_indices.contains(&index) {
             outputs.push(&mut **shard);
-        } else if let Some(source_position) = sources.iter().position(|source| *source == index) {
+        } else if let Some(source_position) =
+            source_indices.iter().position(|source| *source == index)
+        {
             inputs[source_position] = shard;
         }
     }
@@ -181,7 +183,7 @@ impl Candidate for MatrixProductCandidate {
     fn run(&mut self, operation: Operation, shards: &mut Shards<'_>) {
         let plan = plan(operation);
         let (sources, mut outputs) =
-            sources_and_outputs(shards, &plan.sources, operation.output_indices());
+            split_sources_and_outputs(shards, &plan.sources, operation.output_indices());
         self.kernel
             .product(&sources, &plan.rows, &mut outputs, false);
     }

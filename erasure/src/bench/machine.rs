@@ -11,9 +11,9 @@ pub fn machine() -> String {
         .lines()
         .find_map(|line| line.strip_prefix("model name")?.split_once(": "));
     let cpu_model = cpu_model.map_or(std::env::consts::ARCH, |(_, name)| name);
-    let cache_size = |index: usize| {
+    let cache_size = |cache_index: usize| {
         let size = read_file(&format!(
-            "/sys/devices/system/cpu/cpu0/cache/index{index}/size"
+            "/sys/devices/system/cpu/cpu0/cache/index{cache_index}/size"
         ));
         if size.is_empty() {
             "?".to_owned()

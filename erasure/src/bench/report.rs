@@ -43,20 +43,21 @@ pub struct Row {
 
 impl Row {
     pub(super) fn new(
-        entry: &Entry,
+        series: &Entry,
         samples: &Samples,
         shard_bytes: usize,
         residency: Residency,
     ) -> Self {
-        let operation = entry.operation;
-        let ratio_to =
-            |kernel: &str| samples.ratio((&entry.kernel, operation), (kernel, operation));
+        let operation = series.operation;
+        let ratio_to = |baseline_name: &str| {
+            samples.ratio((&series.kernel, operation), (baseline_name, operation))
+        };
         Self {
-            kernel: entry.kernel.clone(),
+            kernel: series.kernel.clone(),
             operation,
             shard_bytes,
             residency,
-            gb_per_s: median(entry.rates.clone()),
+            gb_per_s: median(series.rates.clone()),
             to_bound: ratio_to(MEMORY_BANDWIDTH_NAME),
             to_reference: ratio_to(REFERENCE_NAME),
             to_isa_l: ratio_to(ISA_L_NAME),
@@ -68,12 +69,12 @@ impl Row {
 /// processor can run both of the candidates that it compares.
 #[derive(Debug, Clone)]
 pub(super) struct GoalResult {
-    goal: &'static Goal,
-    ratio: f64,
+    goal: &'static ThroughputGoal,
+    measured_ratio: f64,
 }
 
 #[derive(Debug)]
-struct Goal {
+struct ThroughputGoal {
     subject: (&'static str, Operation),
     baseline: (&'static str, Operation),
     shard_bytes: usize,
@@ -85,18 +86,18 @@ const SMALL_SHARD_BYTES: usize = 64 << 10;
 const MIB: usize = 1 << 20;
 
 #[rustfmt::skip]
-static GOALS: [Goal; 7] = {
+static GOALS: [ThroughputGoal; 7] = {
     use Operation::{Encode, EncodeAndSum, Reconstruct4};
     use Residency::{Cold, Warm};
-    const BEST_KERNEL: &str = "tenfour-gfni512";
+    const FASTEST_CANDIDATE: &str = "tenfour-gfni512";
     [
-        Goal { subject: (BEST_KERNEL, Encode), baseline: (MEMORY_BANDWIDTH_NAME, Encode), shard_bytes: SMALL_SHARD_BYTES, residency: Warm, min_ratio: 0.90 },
-        Goal { subject: (BEST_KERNEL, Encode), baseline: (MEMORY_BANDWIDTH_NAME, Encode), shard_bytes: MIB, residency: Cold, min_ratio: 0.85 },
-        Goal { subject: (BEST_KERNEL, Encode), baseline: (REFERENCE_NAME, Encode), shard_bytes: SMALL_SHARD_BYTES, residency: Warm, min_ratio: 5.0 },
-        Goal { subject: (BEST_KERNEL, Encode), baseline: (REFERENCE_NAME, Encode), shard_bytes: MIB, residency: Cold, min_ratio: 2.8 },
-        Goal { subject: (BEST_KERNEL, EncodeAndSum), baseline: (BEST_KERNEL, Encode), shard_bytes: MIB, residency: Cold, min_ratio: 0.95 },
-        Goal { subject: (BEST_KERNEL, Reconstruct4), baseline: ("tenfour-gfni512-matrix", Reconstruct4), shard_bytes: SMALL_SHARD_BYTES, residency: Warm, min_ratio: 1.35 },
-        Goal { subject: ("tenfour-avx2", Encode), baseline: (ISA_L_AVX2_NAME, Encode), shard_bytes: SMALL_SHARD_BYTES, residency: Warm, min_ratio: 2.5 },
+        ThroughputGoal { subject: (FASTEST_CANDIDATE, Encode), baseline: (MEMORY_BANDWIDTH_NAME, Encode), shard_bytes: SMALL_SHARD_BYTES, residency: Warm, min_ratio: 0.90 },
+        ThroughputGoal { subject: (FASTEST_CANDIDATE, Encode), baseline: (MEMORY_BANDWIDTH_NAME, Encode), shard_bytes: MIB, residency: Cold, min_ratio: 0.85 },
+        ThroughputGoal { subject: (FASTEST_CANDIDATE, Encode), baseline: (REFERENCE_NAME, Encode), shard_bytes: SMALL_SHARD_BYTES, residency: Warm, min_ratio: 5.0 },
+        ThroughputGoal { subject: (FASTEST_CANDIDATE, Encode), baseline: (REFERENCE_NAME, Encode), shard_bytes: MIB, residency: Cold, min_ratio: 2.8 },
+        ThroughputGoal { subject: (FASTEST_CANDIDATE, EncodeAndSum), baseline: (FASTEST_CANDIDATE, Encode), shard_bytes: MIB, residency: Cold, min_ratio: 0.95 },
+        ThroughputGoal { subject: (FASTEST_CANDIDATE, Reconstruct4), baseline: ("tenfour-gfni512-matrix", Reconstruct4), shard_bytes: SMALL_SHARD_BYTES, residency: Warm, min_ratio: 1.35 },
+        ThroughputGoal { subject: ("tenfour-avx2", Encode), baseline: (ISA_L_AVX2_NAME, Encode), shard_bytes: SMALL_SHARD_BYTES, residency: Warm, min_ratio: 2.5 },
     ]
 };
 
@@ -113,7 +114,7 @@ pub(super) fn evaluate_goals(
         .filter_map(|goal| {
             Some(GoalResult {
                 goal,
-                ratio: samples.ratio(goal.subject, goal.baseline)?,
+                measured_ratio: samples.ratio(goal.subject, goal.baseline)?,
             })
         })
         .collect()
@@ -141,7 +142,11 @@ impl fmt::Display for Report {
                 "median ratio over all rounds", "ratio", "goal"
             )?;
         }
-        for GoalResult { goal, ratio } in &self.goal_results {
+        for GoalResult {
+            goal,
+            measured_ratio: ratio,
+        } in &self.goal_results
+        {
             let (subject, baseline) = (goal.subject, goal.baseline);
             let case_label = format!(
                 "{} {}",
@@ -158,14 +163,14 @@ impl fmt::Display for Report {
                 subject.0,
                 subject.1.name()
             );
-            let missed_marker = if *ratio < goal.min_ratio {
+            let missed_suffix = if *ratio < goal.min_ratio {
                 "  goal missed"
             } else {
                 ""
             };
             writeln!(
                 formatter,
-                "{goal_label:<66}{ratio:>8.2}{:>10.2}{missed_marker}",
+                "{goal_label:<66}{ratio:>8.2}{:>10.2}{missed_suffix}",
                 goal.min_ratio
             )?;
         }
@@ -182,14 +187,14 @@ fn write_table(
     rows: &[&Row],
 ) -> fmt::Result {
     let mut columns: Vec<(usize, Residency)> = Vec::new();
-    let mut kernels: Vec<&str> = Vec::new();
+    let mut candidate_names: Vec<&str> = Vec::new();
     for row in rows {
         let column = (row.shard_bytes, row.residency);
         if !columns.contains(&column) {
             columns.push(column);
         }
-        if !kernels.contains(&row.kernel.as_str()) {
-            kernels.push(&row.kernel);
+        if !candidate_names.contains(&row.kernel.as_str()) {
+            candidate_names.push(&row.kernel);
         }
     }
     write!(formatter, "\n{:<34}", operation.name())?;
@@ -201,17 +206,17 @@ fn write_table(
         )?;
     }
     writeln!(formatter)?;
-    let find_row = |kernel: &str, column: &(usize, Residency)| {
+    let find_row = |candidate_name: &str, column: &(usize, Residency)| {
         let mut rows = rows.iter().copied();
-        rows.find(|row| row.kernel == kernel && (row.shard_bytes, row.residency) == *column)
+        rows.find(|row| row.kernel == candidate_name && (row.shard_bytes, row.residency) == *column)
     };
     let mut write_line = |row_label: &str,
-                          kernel: &str,
+                          candidate_name: &str,
                           cell_value: &dyn Fn(&Row) -> Option<f64>,
                           precision: usize| {
         write!(formatter, "  {row_label:<32}")?;
         for column in &columns {
-            let value = find_row(kernel, column).and_then(cell_value);
+            let value = find_row(candidate_name, column).and_then(cell_value);
             write!(
                 formatter,
                 "{:>13}",
@@ -220,26 +225,31 @@ fn write_table(
         }
         writeln!(formatter)
     };
-    for kernel in &kernels {
-        write_line(kernel, kernel, &|row| Some(row.gb_per_s), 1)?;
+    for candidate_name in &candidate_names {
+        write_line(candidate_name, candidate_name, &|row| Some(row.gb_per_s), 1)?;
     }
-    let Some(first_kernel) = kernels.first() else {
+    let Some(first_candidate_name) = candidate_names.first() else {
         return Ok(());
     };
     write_line(
-        &format!("{first_kernel} / {MEMORY_BANDWIDTH_NAME}"),
-        first_kernel,
+        &format!("{first_candidate_name} / {MEMORY_BANDWIDTH_NAME}"),
+        first_candidate_name,
         &|row| row.to_bound,
         2,
     )?;
     write_line(
         "        / reed-solomon-erasure",
-        first_kernel,
+        first_candidate_name,
         &|row| row.to_reference,
         2,
     )?;
     if rows.iter().any(|row| row.to_isa_l.is_some()) {
-        write_line("        / isa-l", first_kernel, &|row| row.to_isa_l, 2)?;
+        write_line(
+            "        / isa-l",
+            first_candidate_name,
+            &|row| row.to_isa_l,
+            2,
+        )?;
     }
     Ok(())
 }

@@ -20,8 +20,11 @@ const BENCH_SHARD_BYTES_MAX: usize = 16 << 20;
 /// encoding 20 kB.
 const BYTES_PER_CLOCK_READ: usize = 4 << 20;
 
-/// Runs the benchmark, calling `progress` with a description before each stage.
-pub fn measure(options: &Options, mut progress: impl FnMut(&str)) -> Result<Report, BenchError> {
+/// Runs the benchmark, calling `report_progress` with a description before each stage.
+pub fn measure(
+    options: &Options,
+    mut report_progress: impl FnMut(&str),
+) -> Result<Report, BenchError> {
     let is_invalid_shard_size = |bytes: &&usize| {
         **bytes == 0 || !bytes.is_multiple_of(64) || **bytes > BENCH_SHARD_BYTES_MAX
     };
@@ -30,14 +33,14 @@ pub fn measure(options: &Options, mut progress: impl FnMut(&str)) -> Result<Repo
     }
     let mut candidates = builtin_candidates();
     candidates.extend(baselines(options)?);
-    let mut region = Region::new()?;
+    let mut stripe_memory = Region::new()?;
     let (mut rows, mut goal_results) = (Vec::new(), Vec::new());
     for shard_bytes in options.shard_bytes.iter().copied() {
-        progress(&format!("{shard_bytes}-byte shards: verifying outputs"));
-        let mut stripes = region.stripes(shard_bytes);
-        verify_candidates(&mut candidates, &mut stripes)?;
+        report_progress(&format!("{shard_bytes}-byte shards: verifying outputs"));
+        let mut stripes = stripe_memory.stripes(shard_bytes);
+        encode_and_verify_candidates(&mut candidates, &mut stripes)?;
         for residency in [Residency::Warm, Residency::Cold] {
-            progress(&format!("{shard_bytes}-byte shards, {}", residency.name()));
+            report_progress(&format!("{shard_bytes}-byte shards, {}", residency.name()));
             let stripe_count = if residency == Residency::Warm {
                 1
             } else {
@@ -72,7 +75,7 @@ pub fn measure(options: &Options, mut progress: impl FnMut(&str)) -> Result<Repo
 
 /// Encodes all stripes with `reed-solomon-erasure`, and verifies every candidate's output on the
 /// first stripe.
-fn verify_candidates(
+fn encode_and_verify_candidates(
     candidates: &mut [Box<dyn Candidate>],
     stripes: &mut [Shards<'_>],
 ) -> Result<(), BenchError> {
@@ -123,7 +126,7 @@ fn run_rounds(
     options: &Options,
 ) -> Samples {
     let mut schedule = Vec::new();
-    let mut entries = Vec::new();
+    let mut all_series = Vec::new();
     for operation in Operation::ALL {
         for (candidate_index, candidate) in candidates
             .iter()
@@ -131,7 +134,7 @@ fn run_rounds(
             .filter(|(_, candidate)| candidate.supports(operation))
         {
             schedule.push((candidate_index, operation));
-            entries.push(Entry {
+            all_series.push(Entry {
                 kernel: candidate.name().to_owned(),
                 operation,
                 rates: Vec::new(),
@@ -139,9 +142,9 @@ fn run_rounds(
         }
     }
     let mut next_stripe_index = 0;
-    for round in 0..options.rounds.max(1) {
-        for turn in 0..schedule.len() {
-            let schedule_index = (turn + round) % schedule.len();
+    for round_index in 0..options.rounds.max(1) {
+        for turn_index in 0..schedule.len() {
+            let schedule_index = (turn_index + round_index) % schedule.len();
             let (candidate_index, operation) = schedule[schedule_index];
             let rate = measure_gb_per_s(
                 &mut *candidates[candidate_index],
@@ -150,38 +153,38 @@ fn run_rounds(
                 &mut next_stripe_index,
                 options,
             );
-            entries[schedule_index].rates.push(rate);
+            all_series[schedule_index].rates.push(rate);
         }
     }
     Samples {
-        entries: merge_bandwidth_entries(entries),
+        entries: merge_bandwidth_series(all_series),
     }
 }
 
 /// Merges the results of the memory bandwidth baselines into one series per operation. Keeps the
 /// highest rate of each round.
-fn merge_bandwidth_entries(entries: Vec<Entry>) -> Vec<Entry> {
-    let mut merged_entries: Vec<Entry> = Vec::new();
-    for entry in entries {
-        let is_bandwidth_entry_for_operation = |other: &&mut Entry| {
-            other.kernel == MEMORY_BANDWIDTH_NAME && other.operation == entry.operation
+fn merge_bandwidth_series(all_series: Vec<Entry>) -> Vec<Entry> {
+    let mut merged_series: Vec<Entry> = Vec::new();
+    for series in all_series {
+        let is_matching_bandwidth_series = |other: &&mut Entry| {
+            other.kernel == MEMORY_BANDWIDTH_NAME && other.operation == series.operation
         };
-        match merged_entries
+        match merged_series
             .iter_mut()
-            .find(is_bandwidth_entry_for_operation)
-            .filter(|_| entry.kernel == MEMORY_BANDWIDTH_NAME)
+            .find(is_matching_bandwidth_series)
+            .filter(|_| series.kernel == MEMORY_BANDWIDTH_NAME)
         {
-            Some(merged_entry) => {
-                merged_entry
+            Some(bandwidth_series) => {
+                bandwidth_series
                     .rates
                     .iter_mut()
-                    .zip(entry.rates)
+                    .zip(series.rates)
                     .for_each(|(best_rate, rate)| *best_rate = best_rate.max(rate));
             }
-            None => merged_entries.push(entry),
+            None => merged_series.push(series),
         }
     }
-    merged_entries
+    merged_series
 }
 
 fn measure_gb_per_s(

@@ -24,11 +24,12 @@ impl Samples {
         subject: (&str, Operation),
         baseline: (&str, Operation),
     ) -> Option<f64> {
-        let find_entry = |(kernel, operation): (&str, Operation)| {
-            let mut entries = self.entries.iter();
-            entries.find(|entry| entry.kernel == kernel && entry.operation == operation)
+        let find_series = |(candidate_name, operation): (&str, Operation)| {
+            let mut all_series = self.entries.iter();
+            all_series
+                .find(|series| series.kernel == candidate_name && series.operation == operation)
         };
-        let (subject, baseline) = (find_entry(subject)?, find_entry(baseline)?);
+        let (subject, baseline) = (find_series(subject)?, find_series(baseline)?);
         Some(median(
             subject
                 .rates

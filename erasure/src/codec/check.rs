@@ -11,13 +11,13 @@ pub(super) fn validate_encode(
     parity: &[&mut [u8]; PARITY_SHARDS],
     with_checksums: bool,
 ) -> Result<usize, CodecError> {
-    let shard_bytes = check_shard_bytes(data[0].len())?;
+    let shard_bytes = check_aligned_length(data[0].len())?;
     let lengths = data
         .iter()
         .map(|shard| shard.len())
         .chain(parity.iter().map(|shard| shard.len()));
-    for (index, found_bytes) in lengths.enumerate() {
-        check_length(index, shard_bytes, found_bytes)?;
+    for (shard_index, found_bytes) in lengths.enumerate() {
+        check_equal_length(shard_index, shard_bytes, found_bytes)?;
     }
     if with_checksums && !BlockSums::fits(shard_bytes) {
         return Err(CodecError::TooManyBlocks { shard_bytes });
@@ -35,14 +35,14 @@ pub(super) fn validate_reconstruct(
         present_lengths
             .iter()
             .enumerate()
-            .filter_map(|(index, bytes)| Some((index, (*bytes)?)))
+            .filter_map(|(index, length)| Some((index, (*length)?)))
     };
     let (_, first_shard_bytes) = present_shards()
         .next()
         .ok_or(CodecError::TooFewShards { present: 0 })?;
-    let shard_bytes = check_shard_bytes(first_shard_bytes)?;
+    let shard_bytes = check_aligned_length(first_shard_bytes)?;
     for (index, found_bytes) in present_shards() {
-        check_length(index, shard_bytes, found_bytes)?;
+        check_equal_length(index, shard_bytes, found_bytes)?;
     }
     let mut is_requested = [false; TOTAL_SHARDS];
     for (index, found_bytes) in requested_shards {
@@ -57,7 +57,7 @@ pub(super) fn validate_reconstruct(
         if std::mem::replace(was_requested, true) {
             return Err(CodecError::AskedTwice { index });
         }
-        check_length(index, shard_bytes, found_bytes)?;
+        check_equal_length(index, shard_bytes, found_bytes)?;
     }
     let present_count = present_shards().count();
     if present_count < DATA_SHARDS {
@@ -87,33 +87,39 @@ pub(super) fn validate_reconstruct_verified(
 
 /// Validates the arguments of `update`, and returns the common shard length.
 pub(super) fn validate_update(
-    index: usize,
+    data_shard_index: usize,
     old_data: &[u8],
     new_data: &[u8],
     parity: &[&mut [u8]; PARITY_SHARDS],
 ) -> Result<usize, CodecError> {
-    if index >= DATA_SHARDS {
-        return Err(CodecError::NotData { index });
+    if data_shard_index >= DATA_SHARDS {
+        return Err(CodecError::NotData {
+            index: data_shard_index,
+        });
     }
-    let shard_bytes = check_shard_bytes(old_data.len())?;
-    check_length(index, shard_bytes, new_data.len())?;
+    let shard_bytes = check_aligned_length(old_data.len())?;
+    check_equal_length(data_shard_index, shard_bytes, new_data.len())?;
     for (parity_index, shard) in parity.iter().enumerate() {
-        check_length(DATA_SHARDS + parity_index, shard_bytes, shard.len())?;
+        check_equal_length(DATA_SHARDS + parity_index, shard_bytes, shard.len())?;
     }
     Ok(shard_bytes)
 }
 
-fn check_shard_bytes(shard_bytes: usize) -> Result<usize, CodecError> {
+fn check_aligned_length(shard_bytes: usize) -> Result<usize, CodecError> {
     if shard_bytes == 0 || !shard_bytes.is_multiple_of(SHARD_ALIGN_BYTES) {
         return Err(CodecError::ShardBytes { shard_bytes });
     }
     Ok(shard_bytes)
 }
 
-fn check_length(index: usize, expected_bytes: usize, found_bytes: usize) -> Result<(), CodecError> {
+fn check_equal_length(
+    shard_index: usize,
+    expected_bytes: usize,
+    found_bytes: usize,
+) -> Result<(), CodecError> {
     if found_bytes != expected_bytes {
         return Err(CodecError::UnequalShards {
-            index,
+            index: shard_index,
             expected_bytes,
             found_bytes,
         });

@@ -65,7 +65,7 @@ impl Codec for KernelCodec {
                     .encode_block(data, parity, block_range, non_temporal);
                 sums.iter_mut()
                     .zip(block_crcs)
-                    .for_each(|(sums, crc)| push_block_crc(sums, crc));
+                    .for_each(|(shard_sums, crc)| push_block_crc(shard_sums, crc));
             }
         } else {
             self.kernel.encode(data, parity, non_temporal);
@@ -136,12 +136,12 @@ impl Codec for KernelCodec {
         let shard_bytes = check::validate_reconstruct_verified(present_shards, shards_to_rebuild)?;
         let (mut outputs, mut output_sums) =
             (OutputShards::default(), [const { None }; PARITY_SHARDS]);
-        for (output_sums_entry, Rebuilt { index, bytes, sums }) in
+        for (output_sums_slot, Rebuilt { index, bytes, sums }) in
             output_sums.iter_mut().zip(shards_to_rebuild)
         {
             outputs.add(*index, bytes);
             sums.clear();
-            *output_sums_entry = Some(sums);
+            *output_sums_slot = Some(sums);
         }
         if outputs.count == 0 {
             return Ok(());
@@ -188,16 +188,16 @@ impl Codec for KernelCodec {
 
     fn update(
         &self,
-        index: usize,
+        data_shard_index: usize,
         old_data: &[u8],
         new_data: &[u8],
         parity: &mut [&mut [u8]; PARITY_SHARDS],
     ) -> Result<(), CodecError> {
-        check::validate_update(index, old_data, new_data, parity)?;
+        check::validate_update(data_shard_index, old_data, new_data, parity)?;
         self.kernel.update(
             old_data,
             new_data,
-            PARITY_MATRIX.map(|row| row[index]),
+            PARITY_MATRIX.map(|row| row[data_shard_index]),
             parity,
         );
         Ok(())
@@ -213,8 +213,8 @@ struct OutputShards<'a> {
 }
 
 impl<'a> OutputShards<'a> {
-    fn add(&mut self, index: usize, buffer: &'a mut [u8]) {
-        self.shard_indices[self.count] = index;
+    fn add(&mut self, shard_index: usize, buffer: &'a mut [u8]) {
+        self.shard_indices[self.count] = shard_index;
         self.buffers[self.count] = buffer;
         self.count += 1;
     }

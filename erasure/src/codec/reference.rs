@@ -46,8 +46,8 @@ impl Codec for ReferenceCodec {
                 .iter()
                 .copied()
                 .chain(parity.iter().map(|shard| &**shard));
-            for (sums, shard) in sums.iter_mut().zip(shards) {
-                *sums = block_sums(shard);
+            for (shard_sums, shard) in sums.iter_mut().zip(shards) {
+                *shard_sums = block_sums(shard);
             }
         }
         Ok(())
@@ -80,21 +80,21 @@ impl Codec for ReferenceCodec {
     /// The erasure code is linear, so the change in parity equals the parity of the change in data.
     fn update(
         &self,
-        index: usize,
+        data_shard_index: usize,
         old_data: &[u8],
         new_data: &[u8],
         parity: &mut [&mut [u8]; PARITY_SHARDS],
     ) -> Result<(), CodecError> {
-        let shard_bytes = check::validate_update(index, old_data, new_data, parity)?;
-        let mut data = vec![vec![0; shard_bytes]; DATA_SHARDS];
-        data[index] = old_data
+        let shard_bytes = check::validate_update(data_shard_index, old_data, new_data, parity)?;
+        let mut data_deltas = vec![vec![0; shard_bytes]; DATA_SHARDS];
+        data_deltas[data_shard_index] = old_data
             .iter()
             .zip(new_data)
             .map(|(old_byte, new_byte)| old_byte ^ new_byte)
             .collect();
         let mut parity_deltas = vec![vec![0; shard_bytes]; PARITY_SHARDS];
         self.0
-            .encode_sep(&data, &mut parity_deltas)
+            .encode_sep(&data_deltas, &mut parity_deltas)
             .map_err(CodecError::Reference)?;
         for (shard, parity_delta) in parity.iter_mut().zip(&parity_deltas) {
             shard

@@ -38,18 +38,23 @@ impl Vector for V {
 
     #[inline(always)]
     unsafe fn factor(constant: u8) -> [uint8x16_t; 2] {
-        let [low, high] = &NIBBLE_TABLES[usize::from(constant)];
+        let [low_nibble_table, high_nibble_table] = &NIBBLE_TABLES[usize::from(constant)];
         // SAFETY: the CPU supports the instruction set; the tables are 16 bytes.
-        unsafe { [vld1q_u8(low.as_ptr()), vld1q_u8(high.as_ptr())] }
+        unsafe {
+            [
+                vld1q_u8(low_nibble_table.as_ptr()),
+                vld1q_u8(high_nibble_table.as_ptr()),
+            ]
+        }
     }
 
     #[inline(always)]
-    unsafe fn multiply(self, [low, high]: [uint8x16_t; 2]) -> Self {
+    unsafe fn multiply(self, [low_nibble_table, high_nibble_table]: [uint8x16_t; 2]) -> Self {
         // SAFETY: the CPU supports the instruction set.
         unsafe {
-            let low = vqtbl1q_u8(low, vandq_u8(self.0, vdupq_n_u8(15)));
-            let high = vqtbl1q_u8(high, vshrq_n_u8::<4>(self.0));
-            Self(veorq_u8(low, high))
+            let low_nibble_table = vqtbl1q_u8(low_nibble_table, vandq_u8(self.0, vdupq_n_u8(15)));
+            let high_nibble_table = vqtbl1q_u8(high_nibble_table, vshrq_n_u8::<4>(self.0));
+            Self(veorq_u8(low_nibble_table, high_nibble_table))
         }
     }
 

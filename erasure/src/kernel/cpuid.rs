@@ -10,7 +10,7 @@ const CACHE_DESCRIPTORS_MAX: u32 = 8;
 /// Returns the size of the unified L2 cache, or `None` if no leaf reports it.
 pub(super) fn detect_l2_bytes() -> Option<usize> {
     CACHE_PARAMETER_LEAVES.iter().find_map(|leaf| {
-        (0..CACHE_DESCRIPTORS_MAX).find_map(|index| unified_l2_bytes(*leaf, index))
+        (0..CACHE_DESCRIPTORS_MAX).find_map(|subleaf| unified_l2_bytes(*leaf, subleaf))
     })
 }
 
@@ -36,20 +36,20 @@ fn unified_l2_bytes(leaf: u32, subleaf: u32) -> Option<usize> {
         return None;
     }
     let registers = __cpuid_count(leaf, subleaf);
-    let (cache_type, level) = (registers.eax & 31, registers.eax >> 5 & 7);
-    if (cache_type, level) != (3, 2) {
+    let (cache_type, cache_level) = (registers.eax & 31, registers.eax >> 5 & 7);
+    if (cache_type, cache_level) != (3, 2) {
         return None;
     }
-    let ways = (registers.ebx >> 22) + 1;
-    let partitions = (registers.ebx >> 12 & 0x3ff) + 1;
+    let way_count = (registers.ebx >> 22) + 1;
+    let partition_count = (registers.ebx >> 12 & 0x3ff) + 1;
     let line_bytes = (registers.ebx & 0xfff) + 1;
-    let sets = registers.ecx.checked_add(1)?;
-    let bytes = [ways, partitions, line_bytes, sets]
+    let set_count = registers.ecx.checked_add(1)?;
+    let cache_bytes = [way_count, partition_count, line_bytes, set_count]
         .iter()
         .try_fold(1_u64, |product, factor| {
             product.checked_mul(u64::from(*factor))
         })?;
-    usize::try_from(bytes).ok()
+    usize::try_from(cache_bytes).ok()
 }
 
 #[cfg(test)]

@@ -313,17 +313,17 @@ pub(super) fn common_length(inputs: &[&[u8]], outputs: &[&mut [u8]]) -> usize {
 
 /// Asserts that a checksum block is non-empty, aligned to cache lines, and within the slices.
 #[cfg(target_arch = "x86_64")]
-pub(super) fn check_block(block: &std::ops::Range<usize>, shard_bytes: usize) {
+pub(super) fn check_block(block_range: &std::ops::Range<usize>, shard_bytes: usize) {
     assert!(
-        block.start < block.end && block.end <= shard_bytes,
+        block_range.start < block_range.end && block_range.end <= shard_bytes,
         "checksum block is empty or outside the shards"
     );
     assert!(
-        block.start.is_multiple_of(SHARD_ALIGN_BYTES),
+        block_range.start.is_multiple_of(SHARD_ALIGN_BYTES),
         "block start is not a multiple of 64 bytes"
     );
     assert!(
-        block.end.is_multiple_of(SHARD_ALIGN_BYTES),
+        block_range.end.is_multiple_of(SHARD_ALIGN_BYTES),
         "block end is not a multiple of 64 bytes"
     );
 }
@@ -351,9 +351,10 @@ pub(super) fn output_pointers<V: super::vector::Vector>(
 /// Returns the number of columns of `syndrome_matrix`, not counting trailing columns that are all
 /// zero.
 pub(super) fn used_column_count(syndrome_matrix: &[[u8; PARITY_SHARDS]]) -> usize {
-    let is_nonzero_column = |column: usize| syndrome_matrix.iter().any(|row| row[column] != 0);
+    let is_nonzero_column =
+        |column_index: usize| syndrome_matrix.iter().any(|row| row[column_index] != 0);
     (0..PARITY_SHARDS)
         .rev()
-        .find(|column| is_nonzero_column(*column))
-        .map_or(0, |last_column| last_column + 1)
+        .find(|column_index| is_nonzero_column(*column_index))
+        .map_or(0, |last_column_index| last_column_index + 1)
 }

@@ -86,9 +86,9 @@ pub(super) unsafe fn compute_parity<V: Vector>(
 
         let [a5, a6] = extrapolate_pairs(constants, [a0, a1, a2, a3, a4]);
         let [b5, b6] = extrapolate_pairs(constants, [b0, b1, b2, b3, b4]);
-        let e5 = b5.add(a5.multiply(constants.by_10));
-        let e6 = b6.add(a6.multiply(constants.by_12));
-        [a5.add(e5), e5, a6.add(e6), e6]
+        let parity_1 = b5.add(a5.multiply(constants.by_10));
+        let parity_3 = b6.add(a6.multiply(constants.by_12));
+        [a5.add(parity_1), parity_1, a6.add(parity_3), parity_3]
     }
 }
 
@@ -158,23 +158,28 @@ unsafe fn encode_with_prefetch<
     // access goes past its end.
     unsafe {
         let constants = ParityConstants::<V>::new();
-        let checksum = S::new();
-        let mut checksum_states = [checksum.start(); TOTAL_SHARDS];
+        let checksummer = S::new();
+        let mut checksum_states = [checksummer.start(); TOTAL_SHARDS];
         let mut offset = range.start;
         while offset < range.end {
-            let values = load_all::<V>(data, offset);
-            let parity_values = compute_parity(&constants, &values);
+            let data_values = load_all::<V>(data, offset);
+            let parity_values = compute_parity(&constants, &data_values);
             store_all::<V, PARITY_SHARDS, STREAM>(&parity_values, parity, offset);
             if FAR_PREFETCH {
                 prefetch_far_ahead::<V, STREAM>(data, offset);
             } else if S::NEEDS_PREFETCH {
                 prefetch_near_ahead(data, offset);
             }
-            update_checksums(checksum, &mut checksum_states, 0, &values);
-            update_checksums(checksum, &mut checksum_states, DATA_SHARDS, &parity_values);
+            update_checksums(checksummer, &mut checksum_states, 0, &data_values);
+            update_checksums(
+                checksummer,
+                &mut checksum_states,
+                DATA_SHARDS,
+                &parity_values,
+            );
             offset += V::BYTES;
         }
-        finish_checksums(checksum, &checksum_states)
+        finish_checksums(checksummer, &checksum_states)
     }
 }
 
@@ -194,13 +199,13 @@ pub(super) unsafe fn product<V: Vector, S: Checksum<V>, const ROWS: usize, const
     // access goes past its end.
     unsafe {
         let factors = prepare_factors::<V, DATA_SHARDS, ROWS>(rows);
-        let checksum = S::new();
-        let mut checksum_states = [checksum.start(); TOTAL_SHARDS];
+        let checksummer = S::new();
+        let mut checksum_states = [checksummer.start(); TOTAL_SHARDS];
         let use_far_prefetch = STREAM && benefits_from_far_prefetch();
         let mut offset = range.start;
         while offset < range.end {
             let first_value = V::load(sources[0].add(offset));
-            checksum_states[0] = checksum.fold(checksum_states[0], first_value);
+            checksum_states[0] = checksummer.fold(checksum_states[0], first_value);
             let mut products = [first_value; ROWS];
             let mut row = 0;
             while row < ROWS {
@@ -210,7 +215,8 @@ pub(super) unsafe fn product<V: Vector, S: Checksum<V>, const ROWS: usize, const
             let mut source_index = 1;
             while source_index < DATA_SHARDS {
                 let value = V::load(sources[source_index].add(offset));
-                checksum_states[source_index] = checksum.fold(checksum_states[source_index], value);
+                checksum_states[source_index] =
+                    checksummer.fold(checksum_states[source_index], value);
                 let mut row = 0;
                 while row < ROWS {
                     products[row] = products[row].add(value.multiply(factors[row][source_index]));
@@ -218,14 +224,14 @@ pub(super) unsafe fn product<V: Vector, S: Checksum<V>, const ROWS: usize, const
                 }
                 source_index += 1;
             }
-            update_checksums(checksum, &mut checksum_states, DATA_SHARDS, &products);
+            update_checksums(checksummer, &mut checksum_states, DATA_SHARDS, &products);
             store_all::<V, ROWS, STREAM>(&products, outputs, offset);
             if use_far_prefetch {
                 prefetch_far_ahead::<V, STREAM>(sources, offset);
             }
             offset += V::BYTES;
         }
-        finish_checksums(checksum, &checksum_states)
+        finish_checksums(checksummer, &checksum_states)
     }
 }
 
@@ -237,7 +243,7 @@ pub(super) unsafe fn product<V: Vector, S: Checksum<V>, const ROWS: usize, const
 ///
 /// # Safety
 /// As for [`encode`], applied to `data`, the first `COLUMNS` of `stored_parity`, the first `ROWS`
-/// of `outputs`, and the range from 0 to `bytes`. There must be no more rows than columns.
+/// of `outputs`, and the range from 0 to `shard_bytes`. There must be no more rows than columns.
 #[inline(always)]
 pub(super) unsafe fn syndrome<
     V: Vector,
@@ -249,16 +255,16 @@ pub(super) unsafe fn syndrome<
     stored_parity: &[*const u8; PARITY_SHARDS],
     syndrome_matrix: &[[u8; PARITY_SHARDS]; PARITY_SHARDS],
     outputs: &[*mut u8; PARITY_SHARDS],
-    bytes: usize,
+    shard_bytes: usize,
 ) {
-    // SAFETY: guaranteed by the caller. `bytes` is a multiple of the vector size, so no access goes
+    // SAFETY: guaranteed by the caller. `shard_bytes` is a multiple of the vector size, so no access goes
     // past it.
     unsafe {
         let constants = ParityConstants::<V>::new();
         let factors = prepare_factors::<V, PARITY_SHARDS, ROWS>(syndrome_matrix);
         let use_far_prefetch = STREAM && benefits_from_far_prefetch();
         let mut offset = 0;
-        while offset < bytes {
+        while offset < shard_bytes {
             let mut syndromes = compute_parity(&constants, &load_all::<V>(data, offset));
             let mut output_values = [syndromes[0]; ROWS];
             let mut column = 0;
@@ -298,16 +304,16 @@ pub(super) unsafe fn syndrome<
 /// `z` are the surviving shards of the other four pairs.
 ///
 /// # Safety
-/// As for [`encode`], applied to `sources`, `outputs` and the range from 0 to `bytes`.
+/// As for [`encode`], applied to `sources`, `outputs` and the range from 0 to `shard_bytes`.
 #[inline(always)]
 pub(super) unsafe fn correct<V: Vector, const COLLINEAR: bool, const STREAM: bool>(
     sources: &[*const u8; DATA_SHARDS],
     third_basis_coefficients: [u8; 2],
     rows: &[[u8; CORRECTION_TERM_COUNT]; PARITY_SHARDS],
     outputs: &[*mut u8; PARITY_SHARDS],
-    bytes: usize,
+    shard_bytes: usize,
 ) {
-    // SAFETY: guaranteed by the caller. `bytes` is a multiple of the vector size, so no access goes
+    // SAFETY: guaranteed by the caller. `shard_bytes` is a multiple of the vector size, so no access goes
     // past it.
     unsafe {
         let third_basis_factors = [
@@ -317,7 +323,7 @@ pub(super) unsafe fn correct<V: Vector, const COLLINEAR: bool, const STREAM: boo
         let factors = prepare_factors::<V, CORRECTION_TERM_COUNT, PARITY_SHARDS>(rows);
         let use_far_prefetch = STREAM && benefits_from_far_prefetch();
         let mut offset = 0;
-        while offset < bytes {
+        while offset < shard_bytes {
             let [a, b, c, a_first, b_first, c_first, w, x, y, z] = load_all::<V>(sources, offset);
             let [sum_a, sum_b, sum_c] = if COLLINEAR {
                 [
@@ -342,11 +348,11 @@ pub(super) unsafe fn correct<V: Vector, const COLLINEAR: bool, const STREAM: boo
             let mut output_values = [w, x, y, z];
             let mut row = 0;
             while row < PARITY_SHARDS {
-                let mut term = 0;
-                while term < CORRECTION_TERM_COUNT {
-                    output_values[row] =
-                        output_values[row].add(terms[term].multiply(factors[row][term]));
-                    term += 1;
+                let mut term_index = 0;
+                while term_index < CORRECTION_TERM_COUNT {
+                    output_values[row] = output_values[row]
+                        .add(terms[term_index].multiply(factors[row][term_index]));
+                    term_index += 1;
                 }
                 row += 1;
             }
@@ -363,7 +369,7 @@ pub(super) unsafe fn correct<V: Vector, const COLLINEAR: bool, const STREAM: boo
 /// new_data)`.
 ///
 /// # Safety
-/// As for [`encode`], applied to `old_data`, `new_data`, `parity` and the range from 0 to `bytes`.
+/// As for [`encode`], applied to `old_data`, `new_data`, `parity` and the range from 0 to `shard_bytes`.
 /// The parity must also be readable.
 #[inline(always)]
 pub(super) unsafe fn update<V: Vector>(
@@ -371,9 +377,9 @@ pub(super) unsafe fn update<V: Vector>(
     new_data: *const u8,
     parity_coefficients: [u8; PARITY_SHARDS],
     parity: &[*mut u8; PARITY_SHARDS],
-    bytes: usize,
+    shard_bytes: usize,
 ) {
-    // SAFETY: guaranteed by the caller. `bytes` is a multiple of the vector size, so no access goes
+    // SAFETY: guaranteed by the caller. `shard_bytes` is a multiple of the vector size, so no access goes
     // past it.
     unsafe {
         let factors = prepare_factors::<V, 1, PARITY_SHARDS>(&[
@@ -383,14 +389,14 @@ pub(super) unsafe fn update<V: Vector>(
             [parity_coefficients[3]],
         ]);
         let mut offset = 0;
-        while offset < bytes {
+        while offset < shard_bytes {
             let delta = V::load(old_data.add(offset)).add(V::load(new_data.add(offset)));
             let mut row = 0;
             while row < PARITY_SHARDS {
-                let pointer = parity[row].add(offset);
-                V::load(pointer)
+                let parity_pointer = parity[row].add(offset);
+                V::load(parity_pointer)
                     .add(delta.multiply(factors[row][0]))
-                    .store(pointer);
+                    .store(parity_pointer);
                 row += 1;
             }
             offset += V::BYTES;
@@ -426,16 +432,16 @@ unsafe fn prepare_factors<V: Vector, const COLUMNS: usize, const ROWS: usize>(
 /// The CPU must support the instruction set.
 #[inline(always)]
 unsafe fn update_checksums<V: Vector, S: Checksum<V>, const COUNT: usize>(
-    checksum: S,
+    checksummer: S,
     states: &mut [S::State; TOTAL_SHARDS],
-    first_shard: usize,
+    first_shard_index: usize,
     values: &[V; COUNT],
 ) {
     let mut index = 0;
     while index < COUNT {
         // SAFETY: guaranteed by the caller.
-        states[first_shard + index] =
-            unsafe { checksum.fold(states[first_shard + index], values[index]) };
+        states[first_shard_index + index] =
+            unsafe { checksummer.fold(states[first_shard_index + index], values[index]) };
         index += 1;
     }
 }
@@ -444,15 +450,15 @@ unsafe fn update_checksums<V: Vector, S: Checksum<V>, const COUNT: usize>(
 /// The CPU must support the instruction set.
 #[inline(always)]
 unsafe fn finish_checksums<V: Vector, S: Checksum<V>>(
-    checksum: S,
+    checksummer: S,
     states: &[S::State; TOTAL_SHARDS],
 ) -> [u64; TOTAL_SHARDS] {
     let mut checksums = [0; TOTAL_SHARDS];
-    let mut shard = 0;
-    while shard < TOTAL_SHARDS {
+    let mut shard_index = 0;
+    while shard_index < TOTAL_SHARDS {
         // SAFETY: guaranteed by the caller.
-        checksums[shard] = unsafe { checksum.finish(states[shard]) };
-        shard += 1;
+        checksums[shard_index] = unsafe { checksummer.finish(states[shard_index]) };
+        shard_index += 1;
     }
     checksums
 }

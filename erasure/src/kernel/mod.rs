@@ -149,12 +149,12 @@ fn encode_then_checksum<K: Kernel + ?Sized>(
     parity: &mut [&mut [u8]; PARITY_SHARDS],
     block_range: Range<usize>,
 ) -> [u64; TOTAL_SHARDS] {
-    let data = data.map(|shard| &shard[block_range.clone()]);
-    let mut parity = parity
+    let data_blocks = data.map(|shard| &shard[block_range.clone()]);
+    let mut parity_blocks = parity
         .each_mut()
         .map(|shard| &mut shard[block_range.clone()]);
-    kernel.encode(&data, &mut parity, false);
-    checksum_slices(&data, &parity)
+    kernel.encode(&data_blocks, &mut parity_blocks, false);
+    checksum_slices(&data_blocks, &parity_blocks)
 }
 
 fn product_then_checksum<K: Kernel + ?Sized>(
@@ -164,15 +164,20 @@ fn product_then_checksum<K: Kernel + ?Sized>(
     outputs: &mut [&mut [u8]],
     block_range: Range<usize>,
 ) -> [u64; TOTAL_SHARDS] {
-    let sources = sources.map(|shard| &shard[block_range.clone()]);
+    let source_blocks = sources.map(|shard| &shard[block_range.clone()]);
     let mut output_blocks: [&mut [u8]; PARITY_SHARDS] = Default::default();
     let output_count = outputs.len();
     output_blocks
         .iter_mut()
         .zip(outputs)
         .for_each(|(output_block, output)| *output_block = &mut output[block_range.clone()]);
-    kernel.product(&sources, rows, &mut output_blocks[..output_count], false);
-    checksum_slices(&sources, &output_blocks[..output_count])
+    kernel.product(
+        &source_blocks,
+        rows,
+        &mut output_blocks[..output_count],
+        false,
+    );
+    checksum_slices(&source_blocks, &output_blocks[..output_count])
 }
 
 /// Returns the checksums of the inputs, followed by those of the outputs. Unused entries are zero.

@@ -24,12 +24,12 @@ const LOW_BIT_OF_EACH_BYTE: u64 = 0x0101_0101_0101_0101;
 /// Multiplies every byte by 2 in GF(2^8): shifts the byte left, and XORs it with 0x1d on overflow.
 #[inline(always)]
 fn gf_double(word: u64) -> u64 {
-    let carry = (word >> 7) & LOW_BIT_OF_EACH_BYTE;
+    let overflow_bits = (word >> 7) & LOW_BIT_OF_EACH_BYTE;
     ((word & !(LOW_BIT_OF_EACH_BYTE << 7)) << 1)
-        ^ carry
-        ^ (carry << 2)
-        ^ (carry << 3)
-        ^ (carry << 4)
+        ^ overflow_bits
+        ^ (overflow_bits << 2)
+        ^ (overflow_bits << 3)
+        ^ (overflow_bits << 4)
 }
 
 impl Vector for Words {
@@ -40,31 +40,31 @@ impl Vector for Words {
     #[inline(always)]
     unsafe fn factor(constant: u8) -> [u64; 8] {
         let mut bit_masks = [0; 8];
-        let mut bit = 0;
-        while bit < 8 {
-            bit_masks[bit] = if constant >> bit & 1 == 1 {
+        let mut bit_index = 0;
+        while bit_index < 8 {
+            bit_masks[bit_index] = if constant >> bit_index & 1 == 1 {
                 u64::MAX
             } else {
                 0
             };
-            bit += 1;
+            bit_index += 1;
         }
         bit_masks
     }
 
     #[inline(always)]
-    unsafe fn multiply(self, factor: [u64; 8]) -> Self {
+    unsafe fn multiply(self, bit_masks: [u64; 8]) -> Self {
         let mut doubled_operand = self.0;
         let mut product = [0; WORDS_PER_VECTOR];
-        let mut bit = 0;
-        while bit < 8 {
-            let mut word = 0;
-            while word < WORDS_PER_VECTOR {
-                product[word] ^= doubled_operand[word] & factor[bit];
-                doubled_operand[word] = gf_double(doubled_operand[word]);
-                word += 1;
+        let mut bit_index = 0;
+        while bit_index < 8 {
+            let mut word_index = 0;
+            while word_index < WORDS_PER_VECTOR {
+                product[word_index] ^= doubled_operand[word_index] & bit_masks[bit_index];
+                doubled_operand[word_index] = gf_double(doubled_operand[word_index]);
+                word_index += 1;
             }
-            bit += 1;
+            bit_index += 1;
         }
         Self(product)
     }
@@ -72,10 +72,10 @@ impl Vector for Words {
     #[inline(always)]
     unsafe fn add(self, other: Self) -> Self {
         let mut sum = self.0;
-        let mut word = 0;
-        while word < WORDS_PER_VECTOR {
-            sum[word] ^= other.0[word];
-            word += 1;
+        let mut word_index = 0;
+        while word_index < WORDS_PER_VECTOR {
+            sum[word_index] ^= other.0[word_index];
+            word_index += 1;
         }
         Self(sum)
     }

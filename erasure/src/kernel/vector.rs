@@ -67,7 +67,7 @@ pub(in crate::kernel) trait Checksum<V: Vector>: Copy {
     ///
     /// # Safety
     /// The CPU must support the instruction set.
-    unsafe fn fold(self, state: Self::State, next: V) -> Self::State;
+    unsafe fn fold(self, state: Self::State, input: V) -> Self::State;
     /// Returns the checksum. At least one vector must have been folded.
     /// # Safety
     /// The CPU must support the instruction set.
@@ -112,10 +112,10 @@ pub(super) unsafe fn load_all<V: Vector>(
     // SAFETY: guaranteed by the caller.
     unsafe {
         let mut values = [V::load(inputs[0].add(offset)); DATA_SHARDS];
-        let mut index = 1;
-        while index < DATA_SHARDS {
-            values[index] = V::load(inputs[index].add(offset));
-            index += 1;
+        let mut input_index = 1;
+        while input_index < DATA_SHARDS {
+            values[input_index] = V::load(inputs[input_index].add(offset));
+            input_index += 1;
         }
         values
     }
@@ -133,16 +133,16 @@ pub(super) unsafe fn store_all<V: Vector, const ROWS: usize, const STREAM: bool>
     outputs: &[*mut u8; PARITY_SHARDS],
     offset: usize,
 ) {
-    let mut row = 0;
-    while row < ROWS {
+    let mut output_index = 0;
+    while output_index < ROWS {
         // SAFETY: guaranteed by the caller.
         unsafe {
             if STREAM {
-                values[row].stream(outputs[row].add(offset));
+                values[output_index].stream(outputs[output_index].add(offset));
             } else {
-                values[row].store(outputs[row].add(offset));
+                values[output_index].store(outputs[output_index].add(offset));
             }
         }
-        row += 1;
+        output_index += 1;
     }
 }

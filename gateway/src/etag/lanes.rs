@@ -23,7 +23,7 @@ use std::sync::atomic::Ordering;
 use std::thread::JoinHandle;
 use std::time::Instant;
 use tenfour_erasure::{Md5, Md5Lanes, crc64, crc64_combine};
-use tenfour_ops::counters::Counters;
+use tenfour_ops::counters::GatewayCounters;
 use tokio::sync::oneshot;
 
 /// Bytes hashed per stream before the batch is re-formed to include newly queued streams.
@@ -36,13 +36,13 @@ const THREADS_MAX: usize = 8;
 
 /// The pool of hashing threads. Dropping the pool stops the threads.
 pub(crate) struct Md5Threads<P> {
-    shared: Arc<PoolState<P>>,
+    pool_state: Arc<PoolState<P>>,
     threads: Vec<JoinHandle<()>>,
 }
 
 struct PoolState<P> {
     md5_kernel: Md5Lanes,
-    counters: Arc<Counters>,
+    counters: Arc<GatewayCounters>,
     table: Mutex<StreamTable<P>>,
     /// Signalled when a batch may be ready to hash.
     work_available: Condvar,
@@ -55,7 +55,7 @@ struct StreamTable<P> {
     ready_streams: BTreeSet<(bool, u64)>,
     /// Number of streams that are being hashed.
     active_count: usize,
-    next_id: u64,
+    next_stream_id: u64,
     is_stopped: bool,
 }
 
@@ -81,7 +81,7 @@ struct Run<P> {
     chunks: VecDeque<P>,
     /// Bytes of the first chunk that are already hashed.
     offset: usize,
-    completion: oneshot::Sender<()>,
+    completion_sender: oneshot::Sender<()>,
 }
 
 /// A stream that a thread has taken for hashing.
@@ -92,35 +92,35 @@ struct ActiveStream<P> {
 }
 
 impl<P: AsRef<[u8]> + Send + 'static> Md5Threads<P> {
-    pub(crate) fn start(counters: Arc<Counters>) -> std::io::Result<Self> {
+    pub(crate) fn start(counters: Arc<GatewayCounters>) -> std::io::Result<Self> {
         let cpu_count = std::thread::available_parallelism().map_or(1, usize::from);
-        Self::with_lanes(
+        Self::with_kernel(
             Md5Lanes::best(),
             cpu_count.div_ceil(CPUS_PER_THREAD).min(THREADS_MAX),
             counters,
         )
     }
 
-    fn with_lanes(
-        lanes: Md5Lanes,
+    fn with_kernel(
+        md5_kernel: Md5Lanes,
         thread_count: usize,
-        counters: Arc<Counters>,
+        counters: Arc<GatewayCounters>,
     ) -> std::io::Result<Self> {
         let table = StreamTable {
             streams: HashMap::new(),
             ready_streams: BTreeSet::new(),
             active_count: 0,
-            next_id: 0,
+            next_stream_id: 0,
             is_stopped: false,
         };
         let pool_state = Arc::new(PoolState {
-            md5_kernel: lanes,
+            md5_kernel,
             counters,
             table: Mutex::new(table),
             work_available: Condvar::new(),
         });
         let mut pool = Self {
-            shared: pool_state.clone(),
+            pool_state: pool_state.clone(),
             threads: Vec::with_capacity(thread_count),
         };
         for thread_number in 1..=thread_count {
@@ -135,9 +135,9 @@ impl<P: AsRef<[u8]> + Send + 'static> Md5Threads<P> {
     /// Opens an empty stream. `with_crc64` also requests the CRC-64/NVME, which costs almost
     /// nothing extra when the stream is the only one in its batch.
     pub(crate) fn open(&self, with_crc64: bool) -> Stream<P> {
-        let mut table = self.shared.table.lock();
-        let id = table.next_id;
-        table.next_id += 1;
+        let mut table = self.pool_state.table.lock();
+        let id = table.next_stream_id;
+        table.next_stream_id += 1;
         let checksums = Checksums {
             md5: Md5::new(),
             crc64: with_crc64.then_some(0),
@@ -150,7 +150,7 @@ impl<P: AsRef<[u8]> + Send + 'static> Md5Threads<P> {
         };
         table.streams.insert(id, state);
         Stream {
-            shared: self.shared.clone(),
+            pool_state: self.pool_state.clone(),
             id,
         }
     }
@@ -158,8 +158,8 @@ impl<P: AsRef<[u8]> + Send + 'static> Md5Threads<P> {
 
 impl<P> Drop for Md5Threads<P> {
     fn drop(&mut self) {
-        self.shared.table.lock().is_stopped = true;
-        self.shared.work_available.notify_all();
+        self.pool_state.table.lock().is_stopped = true;
+        self.pool_state.work_available.notify_all();
         for thread in self.threads.drain(..) {
             // Ignore the error: the panic hook has already reported a thread's panic.
             let _ = thread.join();
@@ -169,14 +169,14 @@ impl<P> Drop for Md5Threads<P> {
 
 /// The MD5 computation of one object. Dropping it discards the runs that are still queued.
 pub(crate) struct Stream<P> {
-    shared: Arc<PoolState<P>>,
+    pool_state: Arc<PoolState<P>>,
     id: u64,
 }
 
 impl<P> Stream<P> {
     pub(crate) fn submitter(&self) -> RunSubmitter<P> {
         RunSubmitter {
-            shared: self.shared.clone(),
+            pool_state: self.pool_state.clone(),
             stream_id: self.id,
         }
     }
@@ -184,7 +184,7 @@ impl<P> Stream<P> {
     /// Returns the MD5 of the stream's data, and its CRC-64/NVME if requested. Returns `None` if a
     /// run has not been hashed yet.
     pub(crate) fn finish(self) -> Option<([u8; 16], Option<u64>)> {
-        let state = self.shared.table.lock().remove(self.id)?;
+        let state = self.pool_state.table.lock().remove(self.id)?;
         let Checksums { md5, crc64 } = state.checksums.filter(|_| state.runs.is_empty())?;
         Some((md5.finish(), crc64))
     }
@@ -192,11 +192,11 @@ impl<P> Stream<P> {
 
 impl<P> Drop for Stream<P> {
     fn drop(&mut self) {
-        let mut table = self.shared.table.lock();
+        let mut table = self.pool_state.table.lock();
         let removed_state = table.remove(self.id);
         // Other streams may have been waiting for this one to queue a run, so a batch may now be
         // due.
-        self.shared.wake_thread_if_needed(&table);
+        self.pool_state.wake_thread_if_needed(&table);
         drop(table);
         drop(removed_state);
     }
@@ -204,14 +204,14 @@ impl<P> Drop for Stream<P> {
 
 /// Submits runs to a stream.
 pub(crate) struct RunSubmitter<P> {
-    shared: Arc<PoolState<P>>,
+    pool_state: Arc<PoolState<P>>,
     stream_id: u64,
 }
 
 impl<P> Clone for RunSubmitter<P> {
     fn clone(&self) -> Self {
         Self {
-            shared: self.shared.clone(),
+            pool_state: self.pool_state.clone(),
             stream_id: self.stream_id,
         }
     }
@@ -220,7 +220,7 @@ impl<P> Clone for RunSubmitter<P> {
 impl<P> RunSubmitter<P> {
     /// Returns the number of open streams in the whole pool, including this one.
     pub(crate) fn open_stream_count(&self) -> usize {
-        self.shared.table.lock().streams.len().max(1)
+        self.pool_state.table.lock().streams.len().max(1)
     }
 
     /// Queues a run. `run_number` counts from 0. Each run must be submitted exactly once, but the
@@ -230,52 +230,52 @@ impl<P> RunSubmitter<P> {
         run_number: usize,
         chunks: impl IntoIterator<Item = P>,
     ) -> PendingHash<P> {
-        let (completion, receiver) = oneshot::channel();
-        let mut table = self.shared.table.lock();
+        let (completion_sender, completion_receiver) = oneshot::channel();
+        let mut table = self.pool_state.table.lock();
         if let Some(state) = table.streams.get_mut(&self.stream_id) {
             state.runs.insert(
                 run_number,
                 Run {
                     chunks: chunks.into_iter().collect(),
                     offset: 0,
-                    completion,
+                    completion_sender,
                 },
             );
             table.update_ready_entry(self.stream_id);
         }
-        self.shared.wake_thread_if_needed(&table);
+        self.pool_state.wake_thread_if_needed(&table);
         PendingHash {
-            shared: self.shared.clone(),
+            pool_state: self.pool_state.clone(),
             stream_id: self.stream_id,
             run_number,
-            completion: receiver,
+            completion_receiver,
         }
     }
 }
 
 /// Handle to a submitted run.
 pub(crate) struct PendingHash<P> {
-    shared: Arc<PoolState<P>>,
+    pool_state: Arc<PoolState<P>>,
     stream_id: u64,
     run_number: usize,
-    completion: oneshot::Receiver<()>,
+    completion_receiver: oneshot::Receiver<()>,
 }
 
 impl<P> PendingHash<P> {
     /// Waits until this run and all earlier ones are hashed. Returns false if the run was discarded
     /// without being hashed.
     pub(crate) async fn wait(mut self) -> bool {
-        match self.completion.try_recv() {
+        match self.completion_receiver.try_recv() {
             Ok(()) => return true,
             Err(oneshot::error::TryRecvError::Closed) => return false,
             Err(oneshot::error::TryRecvError::Empty) => {}
         }
         {
-            let mut table = self.shared.table.lock();
+            let mut table = self.pool_state.table.lock();
             table.mark_awaited(self.stream_id, self.run_number + 1);
-            self.shared.wake_thread_if_needed(&table);
+            self.pool_state.wake_thread_if_needed(&table);
         }
-        self.completion.await.is_ok()
+        self.completion_receiver.await.is_ok()
     }
 }
 
@@ -341,7 +341,7 @@ impl<P> StreamTable<P> {
     /// Puts streams back into the table after hashing. Returns the completion senders of the runs
     /// that finished.
     fn put_back(&mut self, active_streams: Vec<ActiveStream<P>>) -> Vec<oneshot::Sender<()>> {
-        let mut completions = Vec::new();
+        let mut completion_senders = Vec::new();
         self.active_count -= active_streams.len();
         for ActiveStream {
             stream_id,
@@ -356,13 +356,13 @@ impl<P> StreamTable<P> {
             state.checksums = Some(checksums);
             if run.chunks.is_empty() {
                 state.hashed_run_count += 1;
-                completions.push(run.completion);
+                completion_senders.push(run.completion_sender);
             } else {
                 state.runs.insert(state.hashed_run_count, run);
             }
             self.update_ready_entry(stream_id);
         }
-        completions
+        completion_senders
     }
 }
 
@@ -386,13 +386,13 @@ impl<P: AsRef<[u8]>> PoolState<P> {
             // Wake another thread if the remaining streams form a second batch.
             self.wake_thread_if_needed(&table);
             MutexGuard::unlocked(&mut table, || self.hash_slice(&mut active_streams));
-            let completions = table.put_back(active_streams);
-            if !completions.is_empty() {
+            let completion_senders = table.put_back(active_streams);
+            if !completion_senders.is_empty() {
                 // Unlock the table before notifying, because the woken tasks lock it immediately.
                 MutexGuard::unlocked(&mut table, || {
-                    for completion in completions {
+                    for completion_sender in completion_senders {
                         // The waiter may have been dropped.
-                        let _ = completion.send(());
+                        let _ = completion_sender.send(());
                     }
                 });
             }
@@ -413,8 +413,8 @@ impl<P: AsRef<[u8]>> PoolState<P> {
             (total_bytes, bytes_per_stream) =
                 (total_bytes + hashed_bytes, bytes_per_stream + step_bytes);
         }
-        let nanos = started_at.elapsed().as_nanos() as u64;
-        self.counters.hash.record_execution(nanos, nanos);
+        let elapsed_ns = started_at.elapsed().as_nanos() as u64;
+        self.counters.hash.record_execution(elapsed_ns, elapsed_ns);
         self.counters
             .hash_bytes
             .fetch_add(total_bytes as u64, Ordering::Relaxed);
@@ -434,7 +434,7 @@ impl<P: AsRef<[u8]>> PoolState<P> {
         let block_counts = active_streams
             .iter()
             .map(|stream| stream.run.first_chunk_remainder().len() / BLOCK_BYTES)
-            .filter(|blocks| *blocks > 0);
+            .filter(|block_count| *block_count > 0);
         let step_bytes = block_counts
             .min()
             .unwrap_or(0)
@@ -492,14 +492,14 @@ impl<P: AsRef<[u8]>> Run<P> {
 
     /// Marks up to `max_bytes` of the first chunk as hashed, and returns how many bytes that was.
     fn advance(&mut self, max_bytes: usize) -> usize {
-        let remaining = self.first_chunk_remainder().len();
-        if max_bytes < remaining {
+        let remaining_bytes = self.first_chunk_remainder().len();
+        if max_bytes < remaining_bytes {
             self.offset += max_bytes;
             return max_bytes;
         }
         self.chunks.pop_front();
         self.offset = 0;
-        remaining
+        remaining_bytes
     }
 }
 
@@ -524,11 +524,15 @@ mod tests {
             .into_iter()
             .find(|kernel| kernel.lanes() == lane_count)
             .unwrap();
-        Md5Threads::with_lanes(kernel, thread_count, Arc::default()).unwrap()
+        Md5Threads::with_kernel(kernel, thread_count, Arc::default()).unwrap()
     }
 
     fn hashed_bytes(threads: &Md5Threads<Vec<u8>>) -> u64 {
-        threads.shared.counters.hash_bytes.load(Ordering::Relaxed)
+        threads
+            .pool_state
+            .counters
+            .hash_bytes
+            .load(Ordering::Relaxed)
     }
 
     async fn wait_until_hashed(threads: &Md5Threads<Vec<u8>>, expected_bytes: usize) {
@@ -576,7 +580,7 @@ mod tests {
         assert!(pending_hashes.next().unwrap().wait().await);
         wait_until_hashed(&threads, 3 << 20).await;
         let step_bytes = threads
-            .shared
+            .pool_state
             .counters
             .hash_step_bytes
             .load(Ordering::Relaxed);
@@ -625,7 +629,7 @@ mod tests {
         );
         assert!(!pending_hash.wait().await);
         assert!(!submitter.submit(1, [test_data(10, 1)]).wait().await);
-        assert!(threads.shared.table.lock().ready_streams.is_empty());
+        assert!(threads.pool_state.table.lock().ready_streams.is_empty());
         drop(other_stream);
     }
 
@@ -634,24 +638,25 @@ mod tests {
         for kernel_index in 0..Md5Lanes::all().len() {
             for thread_count in [1, 3] {
                 let kernel = Md5Lanes::all().swap_remove(kernel_index);
-                let threads =
-                    Arc::new(Md5Threads::with_lanes(kernel, thread_count, Arc::default()).unwrap());
+                let threads = Arc::new(
+                    Md5Threads::with_kernel(kernel, thread_count, Arc::default()).unwrap(),
+                );
                 let tasks: Vec<_> = (0..40_usize)
                     .map(|seed| {
                         let threads = threads.clone();
                         tokio::spawn(async move {
-                            let lengths: Vec<usize> = (0..seed % 5)
+                            let run_lengths: Vec<usize> = (0..seed % 5)
                                 .map(|run_number| seed * 977 * (run_number + 1) % 150_000)
                                 .collect();
-                            let object = test_data(lengths.iter().sum(), seed);
+                            let object = test_data(run_lengths.iter().sum(), seed);
                             let stream = threads.open(true);
                             let mut offset = 0;
                             let mut runs: Vec<(usize, Vec<Vec<u8>>)> = Vec::new();
-                            for (run_number, length) in lengths.iter().enumerate() {
-                                let run = &object[offset..offset + length];
+                            for (run_number, length) in run_lengths.iter().enumerate() {
+                                let run_data = &object[offset..offset + length];
                                 offset += length;
                                 let (first_chunk, second_chunk) =
-                                    run.split_at(length / 3 / BLOCK_BYTES * BLOCK_BYTES);
+                                    run_data.split_at(length / 3 / BLOCK_BYTES * BLOCK_BYTES);
                                 runs.push((
                                     run_number,
                                     vec![first_chunk.to_vec(), second_chunk.to_vec()],

@@ -20,7 +20,7 @@ use plain::PlaintextQueue;
 use std::sync::Arc;
 use tenfour_erasure::geometry::StripeGeometry;
 use tenfour_erasure::{Md5, block_sums, crc64, crc64_combine};
-use tenfour_ops::counters::Counters;
+use tenfour_ops::counters::GatewayCounters;
 use tenfour_ops::transfer::{ComputedDigests, Source};
 use tenfour_rdma::Frozen;
 use tenfour_types::ETag;
@@ -67,7 +67,7 @@ impl EtagOptions {
         Self {
             needs_md5: source.wants_md5(),
             needs_crc64: source.wants_crc64(),
-            uses_random_etag: source.hides_md5(),
+            uses_random_etag: source.needs_random_etag(),
             is_encrypted: source.data_key().is_some(),
         }
     }
@@ -110,15 +110,15 @@ pub(crate) type PendingHash = lanes::PendingHash<Chunk>;
 pub(crate) struct HashError;
 
 impl EtagFactory {
-    pub(crate) fn start(kind: EtagKind, counters: Arc<Counters>) -> std::io::Result<Self> {
+    pub(crate) fn start(kind: EtagKind, counters: Arc<GatewayCounters>) -> std::io::Result<Self> {
         Ok(Self {
             kind,
             md5_threads: lanes::Md5Threads::start(counters)?,
         })
     }
 
-    /// Starts hashing an object of `size` bytes.
-    pub(crate) fn new_hasher(&self, size: u64, options: EtagOptions) -> EtagHasher {
+    /// Starts hashing an object of `object_bytes` bytes.
+    pub(crate) fn new_hasher(&self, object_bytes: u64, options: EtagOptions) -> EtagHasher {
         let EtagOptions {
             needs_md5,
             needs_crc64,
@@ -126,17 +126,17 @@ impl EtagFactory {
             is_encrypted,
         } = options;
         let is_fast = self.kind == EtagKind::Fast && !is_random;
-        let fast_hasher = is_fast.then(|| Box::new(new_fast_hasher(size)));
+        let fast_hasher = is_fast.then(|| Box::new(new_fast_hasher(object_bytes)));
         let computes_md5 = needs_md5 || !(is_fast || is_random);
         let md5_thread_computes_crc = is_encrypted && computes_md5 && !is_fast;
-        let md5 = computes_md5.then(|| {
+        let md5_stream = computes_md5.then(|| {
             self.md5_threads
                 .open(needs_crc64 && md5_thread_computes_crc)
         });
         EtagHasher {
             crc64: (needs_crc64 && !md5_thread_computes_crc).then_some(0),
             fast_hasher,
-            md5_stream: md5,
+            md5_stream,
             is_random,
             plaintext_queue: PlaintextQueue::default(),
         }
@@ -148,7 +148,7 @@ impl EtagFactory {
         &self,
         bytes: &[u8],
         options: EtagOptions,
-        counters: &Counters,
+        counters: &GatewayCounters,
     ) -> ComputedDigests {
         let compute_md5 = || {
             let mut md5 = Md5::new();
@@ -156,7 +156,7 @@ impl EtagFactory {
             md5.finish()
         };
         let crc64 = options.needs_crc64.then(|| crc64(bytes));
-        counters.hash.run(|| match self.kind {
+        counters.hash.time_closure(|| match self.kind {
             _ if options.uses_random_etag => ComputedDigests {
                 etag: random_etag(),
                 md5: options.needs_md5.then(compute_md5),
@@ -250,9 +250,9 @@ fn random_etag() -> ETag {
     }
 }
 
-fn new_fast_hasher(size: u64) -> blake3::Hasher {
+fn new_fast_hasher(object_bytes: u64) -> blake3::Hasher {
     let mut hasher = blake3::Hasher::new_derive_key(FAST_ETAG_CONTEXT);
-    hasher.update(&size.to_le_bytes());
+    hasher.update(&object_bytes.to_le_bytes());
     hasher
 }
 
@@ -315,14 +315,14 @@ mod tests {
 
     #[tokio::test]
     async fn encrypted_object_etag_is_plaintext_md5_or_random() {
-        let counters = Arc::<Counters>::default();
+        let counters = Arc::<GatewayCounters>::default();
         let etag_factory = EtagFactory::start(EtagKind::Md5, counters.clone()).unwrap();
         let bytes: Vec<u8> = (0..5_000_000)
             .map(|index| (index * 7 % 251) as u8)
             .collect();
-        let expected = etag_factory.digest_bytes(&bytes, WITH_MD5, &counters);
+        let expected_digests = etag_factory.digest_bytes(&bytes, WITH_MD5, &counters);
         let (mut seen_etags, pool) = (Vec::new(), BufferPool::new(65_508));
-        for (needs_md5, needs_crc64, is_random) in [
+        for (needs_md5, needs_crc64, uses_random_etag) in [
             (false, true, false),
             (true, true, true),
             (false, false, true),
@@ -331,28 +331,31 @@ mod tests {
             let options = EtagOptions {
                 needs_md5,
                 needs_crc64,
-                uses_random_etag: is_random,
+                uses_random_etag,
                 is_encrypted: true,
             };
             let mut hasher = etag_factory.new_hasher(bytes.len() as u64, options);
             for chunk in bytes.chunks(65_508) {
                 let mut package = pool.take(chunk.len());
                 package.unfilled_space(chunk.len()).copy_from_slice(chunk);
-                package.advance(chunk.len());
+                package.mark_filled(chunk.len());
                 hasher.add_plaintext(package).await.unwrap();
-                let pending_count = hasher.plaintext_queue.pending_packages();
+                let pending_count = hasher.plaintext_queue.pending_package_count();
                 assert!(
                     pending_count <= 136,
                     "too many packages await hashing: {pending_count}"
                 );
             }
             let digests = hasher.finish().await.unwrap();
-            assert_eq!(digests.crc64, expected.crc64.filter(|_| needs_crc64));
+            assert_eq!(
+                digests.crc64,
+                expected_digests.crc64.filter(|_| needs_crc64)
+            );
             assert_eq!(
                 digests.md5,
-                (needs_md5 || !is_random).then_some(expected.etag.md5)
+                (needs_md5 || !uses_random_etag).then_some(expected_digests.etag.md5)
             );
-            assert_eq!(digests.etag == expected.etag, !is_random);
+            assert_eq!(digests.etag == expected_digests.etag, !uses_random_etag);
             assert!(!seen_etags.contains(&digests.etag) && digests.etag.parts.is_none());
             seen_etags.push(digests.etag);
         }
@@ -368,7 +371,7 @@ mod tests {
         assert!(
             random_digests.md5.is_none()
                 && !seen_etags.contains(&random_digests.etag)
-                && random_digests.crc64 == expected.crc64
+                && random_digests.crc64 == expected_digests.crc64
         );
     }
 
@@ -377,7 +380,7 @@ mod tests {
         let config =
             DomainConfig::new(Provider::Shm, "etag-test", ClusterKey::generate(), 16 << 20);
         let domain = Domain::open(config).unwrap();
-        let counters = Arc::<Counters>::default();
+        let counters = Arc::<GatewayCounters>::default();
         let stripe_id = StripeId {
             meta_group: MetaGroupId(1),
             lease: LeaseId(1),
@@ -390,7 +393,7 @@ mod tests {
                 let geometry = StripeGeometry::new(length).unwrap();
                 let buffers = buffer_sizes(geometry)
                     .into_iter()
-                    .map(|bytes| domain.pool().try_lease(bytes).unwrap());
+                    .map(|buffer_bytes| domain.pool().try_lease(buffer_bytes).unwrap());
                 let mut builder = StripeBuilder::new(buffers.collect(), geometry).unwrap();
                 builder.append(&bytes);
                 assert!(builder.is_full());

@@ -68,12 +68,12 @@ impl PlaintextQueue {
         self.submitted_run_count += 1;
     }
 
-    /// Waits until at most `max_pending` runs are pending. Runs are hashed in order, so awaiting
+    /// Waits until at most `max_pending_runs` runs are pending. Runs are hashed in order, so awaiting
     /// the last excess run is enough.
-    async fn wait_for_pending(&mut self, max_pending: usize) -> Result<(), HashError> {
+    async fn wait_for_pending(&mut self, max_pending_runs: usize) -> Result<(), HashError> {
         let Some(last_excess_run) = self
             .pending_runs
-            .drain(..self.pending_runs.len().saturating_sub(max_pending))
+            .drain(..self.pending_runs.len().saturating_sub(max_pending_runs))
             .next_back()
         else {
             return Ok(());
@@ -83,7 +83,7 @@ impl PlaintextQueue {
 
     /// Returns an upper bound on the number of packages not yet hashed.
     #[cfg(test)]
-    pub(super) fn pending_packages(&self) -> usize {
+    pub(super) fn pending_package_count(&self) -> usize {
         self.pending_runs.len() * PACKAGES_PER_RUN + self.current_run.len()
     }
 }

@@ -9,7 +9,7 @@
 //! backup with low tolerance is better than none.
 
 use super::FanoutError;
-use crate::nodes::{HealthView, Nodes, RejectReason};
+use crate::nodes::{HealthView, NodeRegistry, RejectReason};
 use std::collections::BTreeMap;
 use tenfour_placement::{ClusterMap, Tolerance};
 use tenfour_types::limits::TOTAL_SHARDS;
@@ -22,7 +22,7 @@ const FULL_DISKS_LISTED_MAX: usize = 8;
 pub(super) struct UnavailableDisks<'a> {
     map: &'a ClusterMap,
     reject_reasons: BTreeMap<DiskId, RejectReason>,
-    health: HealthView,
+    health_view: HealthView,
     /// Whether to also avoid degraded disks: those that are slow, or that reject writes for a
     /// reason other than being full.
     avoids_degraded_disks: bool,
@@ -31,13 +31,13 @@ pub(super) struct UnavailableDisks<'a> {
 }
 
 impl<'a> UnavailableDisks<'a> {
-    pub(super) fn current(
+    pub(super) fn with_current_health(
         stripe_id: StripeId,
         map: &'a ClusterMap,
-        nodes: &Nodes,
+        nodes: &NodeRegistry,
         avoids_degraded_disks: bool,
     ) -> Self {
-        Self::with_view(
+        Self::with_health_view(
             stripe_id,
             map,
             nodes,
@@ -46,14 +46,14 @@ impl<'a> UnavailableDisks<'a> {
         )
     }
 
-    pub(super) fn with_view(
+    pub(super) fn with_health_view(
         stripe_id: StripeId,
         map: &'a ClusterMap,
-        nodes: &Nodes,
+        nodes: &NodeRegistry,
         health_view: HealthView,
         avoids_degraded_disks: bool,
     ) -> Self {
-        let min_tolerance_cap = if stripe_id.meta_group == MetaGroupId::BACKUPS {
+        let min_tolerance_cap = if stripe_id.meta_group == MetaGroupId::BACKUP_STRIPES {
             Tolerance::default()
         } else {
             Tolerance::MAX
@@ -61,16 +61,16 @@ impl<'a> UnavailableDisks<'a> {
         Self {
             map,
             reject_reasons: nodes.rejecting_disks(),
-            health: health_view,
+            health_view,
             avoids_degraded_disks,
             min_tolerance_cap,
         }
     }
 
-    /// Caps the required tolerance at `min_tolerance`. Without the cap, a node that recovers in the
+    /// Caps the required tolerance at `cap`. Without the cap, a node that recovers in the
     /// middle of a write could raise the requirement, and make that write fail.
-    pub(super) fn cap_tolerance(mut self, min_tolerance: Tolerance) -> Self {
-        self.min_tolerance_cap = self.min_tolerance_cap.min_with(min_tolerance);
+    pub(super) fn cap_tolerance(mut self, cap: Tolerance) -> Self {
+        self.min_tolerance_cap = self.min_tolerance_cap.min_with(cap);
         self
     }
 
@@ -87,9 +87,9 @@ impl<'a> UnavailableDisks<'a> {
             return false;
         };
         if self.avoids_degraded_disks {
-            self.health.is_ready(node, disk) && !self.is_out_of_service(disk)
+            self.health_view.is_ready(node, disk) && !self.is_out_of_service(disk)
         } else {
-            self.health.is_connected(node)
+            self.health_view.is_connected(node)
         }
     }
 
@@ -111,14 +111,14 @@ impl<'a> UnavailableDisks<'a> {
     /// requirement. A stripe written with a lower tolerance would keep it, because repair cannot
     /// move a shard back to its assigned disk while that disk is full.
     pub(super) fn min_tolerance(&self) -> Tolerance {
-        let mut disk_counts = self.disks_per_node(|disk| self.is_responsive(disk));
+        let mut disk_counts = self.count_disks_per_node(|disk| self.is_responsive(disk));
         if disk_counts.len() < Tolerance::NODES_FOR_ANY_MIN_TOLERANCE {
             let is_on_responsive_node = |disk| {
                 self.map
                     .node_of(disk)
                     .is_some_and(|node| disk_counts.contains_key(&node))
             };
-            disk_counts = self.disks_per_node(is_on_responsive_node);
+            disk_counts = self.count_disks_per_node(is_on_responsive_node);
         }
         Tolerance::for_disks_per_node(
             &disk_counts.into_values().collect::<Vec<_>>(),
@@ -140,10 +140,10 @@ impl<'a> UnavailableDisks<'a> {
     /// Counts, per node, the disks that are in service and match `predicate`. Stops after
     /// `NODES_FOR_ANY_MIN_TOLERANCE` nodes to save time in large clusters, since more nodes do not change
     /// the required tolerance.
-    fn disks_per_node(&self, predicate: impl Fn(DiskId) -> bool) -> BTreeMap<NodeId, usize> {
+    fn count_disks_per_node(&self, predicate: impl Fn(DiskId) -> bool) -> BTreeMap<NodeId, usize> {
         let mut disk_counts: BTreeMap<NodeId, usize> = BTreeMap::new();
         for (disk_id, disk) in &self.map.disks {
-            if self.map.accepts_shards(*disk_id)
+            if self.map.accepts_substitute_shards(*disk_id)
                 && !self.is_out_of_service(*disk_id)
                 && predicate(*disk_id)
             {
@@ -158,15 +158,15 @@ impl<'a> UnavailableDisks<'a> {
 
     /// Whether enough nodes and disks have free space for another stripe.
     pub(super) fn has_enough_space(&self) -> bool {
-        let disks_with_space = || {
-            self.disks_per_node(|disk| !self.contains(disk))
+        let non_full_disk_counts = || {
+            self.count_disks_per_node(|disk| !self.contains(disk))
                 .into_values()
                 .collect::<Vec<_>>()
         };
         !self.any_full()
             || self
                 .min_tolerance()
-                .fits(&disks_with_space(), self.map.shape())
+                .fits(&non_full_disk_counts(), self.map.shape())
     }
 
     /// Returns whether a stripe on these disks meets the minimum tolerance. A shard that has no
@@ -184,8 +184,8 @@ impl<'a> UnavailableDisks<'a> {
             let known_location = disk.and_then(|disk| Some((self.map.node_of(disk)?, disk)));
             known_location.unwrap_or((NodeId(u32::MAX - position), DiskId(0)))
         };
-        let shards: Vec<_> = shape.shards().map(node_and_disk_of).collect();
-        Tolerance::for_shards(&shards, shape)
+        let shard_locations: Vec<_> = shape.shards().map(node_and_disk_of).collect();
+        Tolerance::for_shards(&shard_locations, shape)
             .is_some_and(|tolerance| tolerance.is_at_least(self.min_tolerance()))
     }
 
@@ -211,7 +211,10 @@ impl<'a> UnavailableDisks<'a> {
         if full_disks.len() > FULL_DISKS_LISTED_MAX {
             disk_list += &format!(" and {} more", full_disks.len() - FULL_DISKS_LISTED_MAX);
         }
-        let Tolerance { nodes, disks } = self.min_tolerance();
+        let Tolerance {
+            nodes: node_loss_count,
+            disks: disk_loss_count,
+        } = self.min_tolerance();
         let format_count = |count, unit| {
             if count == 1 {
                 format!("a {unit}")
@@ -220,14 +223,16 @@ impl<'a> UnavailableDisks<'a> {
             }
         };
         let risk_prefix = "a new object would not survive the loss of";
-        let reason = match (nodes, disks) {
+        let reason = match (node_loss_count, disk_loss_count) {
             (_, 0) => "there is no space for a new object".to_owned(),
-            (0, _) => format!("{risk_prefix} {}", format_count(disks, "disk")),
-            _ if nodes == disks => format!("{risk_prefix} {}", format_count(nodes, "node")),
+            (0, _) => format!("{risk_prefix} {}", format_count(disk_loss_count, "disk")),
+            _ if node_loss_count == disk_loss_count => {
+                format!("{risk_prefix} {}", format_count(node_loss_count, "node"))
+            }
             _ => format!(
                 "{risk_prefix} {}, or of {}",
-                format_count(nodes, "node"),
-                format_count(disks, "disk")
+                format_count(node_loss_count, "node"),
+                format_count(disk_loss_count, "disk")
             ),
         };
         FanoutError::Full(format!(
@@ -263,7 +268,7 @@ mod tests {
         let unavailable_with_nodes_up = |node_count: u32| UnavailableDisks {
             map: &map,
             reject_reasons: [(DiskId(0), RejectReason::Full)].into(),
-            health: HealthView::all_connected(node_count),
+            health_view: HealthView::all_connected(node_count),
             avoids_degraded_disks: node_count < 7,
             min_tolerance_cap: Tolerance::MAX,
         };

@@ -4,8 +4,8 @@
 
 use super::FanoutError;
 use super::availability::UnavailableDisks;
-use crate::nodes::{Credit, DiskFill};
-use crate::shared::Shared;
+use crate::nodes::{Credit, DiskFillLevels};
+use crate::shared::GatewayState;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -43,16 +43,20 @@ pub(super) struct Reservation {
 /// Chooses a placement, and acquires the staging slots for all its shards atomically. Keeps waiting
 /// for slots while their nodes are responsive. If a node stops responding, chooses another
 /// placement.
-pub(super) async fn reserve(
-    shared: &Shared,
-    stripe: StripeId,
+pub(super) async fn reserve_placement(
+    gateway_state: &GatewayState,
+    stripe_id: StripeId,
     shape: Shape,
     deadline: Instant,
 ) -> Result<Reservation, FanoutError> {
     loop {
-        let map = shared.metadata.map();
-        let (placement, min_tolerance) = Placement::choose(shared, stripe, shape, &map).await?;
-        if let Some(credits) = placement.acquire_credits(shared, &map, deadline).await {
+        let map = gateway_state.metadata.map();
+        let (placement, min_tolerance) =
+            Placement::choose(gateway_state, stripe_id, shape, &map).await?;
+        if let Some(credits) = placement
+            .acquire_credits(gateway_state, &map, deadline)
+            .await
+        {
             return Ok(Reservation {
                 map,
                 placement,
@@ -75,7 +79,7 @@ pub(super) async fn reserve(
 /// other entries are unused.
 pub(super) struct Placement {
     shape: Shape,
-    pub(super) group: PlacementGroupId,
+    pub(super) group_id: PlacementGroupId,
     pub(super) home_disks: [DiskId; TOTAL_SHARDS],
     pub(super) initial_disks: [DiskId; TOTAL_SHARDS],
 }
@@ -94,7 +98,7 @@ impl Placement {
     /// by a substitute before the first write. If too few disks are healthy, also uses disks that
     /// are slow or have rejected writes. If that fails too, retries for up to `PLACEMENT_TIMEOUT`.
     async fn choose(
-        gateway_state: &Shared,
+        gateway_state: &GatewayState,
         stripe_id: StripeId,
         shape: Shape,
         map: &ClusterMap,
@@ -103,13 +107,13 @@ impl Placement {
         let deadline = Instant::now() + PLACEMENT_TIMEOUT.scaled();
         loop {
             for avoids_degraded_disks in [true, false] {
-                let unavailable_disks = UnavailableDisks::current(
+                let unavailable_disks = UnavailableDisks::with_current_health(
                     stripe_id,
                     map,
                     &gateway_state.nodes,
                     avoids_degraded_disks,
                 );
-                let (disk_fill, max_per_disk) = (
+                let (disk_fill, max_shards_per_disk) = (
                     gateway_state.nodes.disk_fill(),
                     unavailable_disks.max_shards_per_disk(),
                 );
@@ -118,7 +122,7 @@ impl Placement {
                     shape,
                     |disk| unavailable_disks.contains(disk),
                     &disk_fill,
-                    max_per_disk,
+                    max_shards_per_disk,
                     seed,
                 );
                 if let Some(placement) = placement.filter(|placement| {
@@ -133,7 +137,7 @@ impl Placement {
                 }
             }
             let unavailable_disks =
-                UnavailableDisks::current(stripe_id, map, &gateway_state.nodes, false);
+                UnavailableDisks::with_current_health(stripe_id, map, &gateway_state.nodes, false);
             if !unavailable_disks.has_enough_space() {
                 return Err(unavailable_disks.disks_full_error());
             }
@@ -147,13 +151,13 @@ impl Placement {
     }
 
     /// Samples a few placement groups, and picks the group with the fewest unavailable disks,
-    /// breaking ties in favour of less full disks. No disk gets more than `max_per_disk` shards.
+    /// breaking ties in favour of less full disks. No disk gets more than `max_shards_per_disk` shards.
     fn best_of_sampled_groups(
         map: &ClusterMap,
         shape: Shape,
         is_unavailable: impl Fn(DiskId) -> bool,
-        disk_fill: &DiskFill,
-        max_per_disk: usize,
+        disk_fill: &DiskFillLevels,
+        max_shards_per_disk: usize,
         seed: u64,
     ) -> Option<Self> {
         let mut best_group: Option<(PlacementGroupId, Vec<ShardIndex>, u64)> = None;
@@ -165,7 +169,7 @@ impl Placement {
             {
                 break;
             }
-            let group_id = map.choose_group(seed.wrapping_add(attempt))?;
+            let group_id = map.choose_placement_group(seed.wrapping_add(attempt))?;
             let sampled_group = map.placement_group(group_id)?;
             let unavailable_shards: Vec<_> = shape
                 .shards()
@@ -210,7 +214,7 @@ impl Placement {
         );
         let mut used_disks: Vec<DiskId> = Vec::with_capacity(TOTAL_SHARDS);
         let has_max_shards = |used_disks: &[DiskId], disk| {
-            used_disks.iter().filter(|other| **other == disk).count() >= max_per_disk
+            used_disks.iter().filter(|other| **other == disk).count() >= max_shards_per_disk
         };
         for index in shape.shards() {
             let disk = home_disks[index.get()];
@@ -237,7 +241,7 @@ impl Placement {
         }
         Some(Self {
             shape,
-            group: group_id,
+            group_id,
             home_disks,
             initial_disks,
         })
@@ -248,11 +252,11 @@ impl Placement {
     /// slots, a disk becomes slow, or the deadline passes.
     async fn acquire_credits(
         &self,
-        gateway_state: &Shared,
+        gateway_state: &GatewayState,
         map: &ClusterMap,
         deadline: Instant,
     ) -> Option<Vec<Option<Credit>>> {
-        let (nodes, credits) = (&gateway_state.nodes, gateway_state.nodes.credits());
+        let (nodes, credit_pool) = (&gateway_state.nodes, gateway_state.nodes.credits());
         let mut requested_nodes: Vec<NodeId> = Vec::with_capacity(TOTAL_SHARDS);
         let mut gets_credit = [false; TOTAL_SHARDS];
         for ((_, disk), gets_credit) in self.initial_locations().zip(&mut gets_credit) {
@@ -264,12 +268,12 @@ impl Placement {
             // A node's first shard always gets a staging slot, so the usual case skips the
             // `slot_count` lookup.
             *gets_credit =
-                earlier_shard_count == 0 || earlier_shard_count < credits.slot_count(node);
+                earlier_shard_count == 0 || earlier_shard_count < credit_pool.slot_count(node);
             if *gets_credit {
                 requested_nodes.push(node);
             }
         }
-        let mut acquire_future = pin!(credits.acquire_all(&requested_nodes));
+        let mut acquire_future = pin!(credit_pool.acquire_all(&requested_nodes));
         let acquired_credits = loop {
             let max_wait = nodes.store_hedge_delay().max(HEALTH_CHECK_INTERVAL);
             match timeout(max_wait, &mut acquire_future).await {
@@ -324,14 +328,14 @@ mod tests {
     /// before that one.
     fn count_stripes_on_14_nodes(
         map: &ClusterMap,
-        capacity: impl Fn(DiskId) -> u64,
+        disk_capacity: impl Fn(DiskId) -> u64,
         tracks_fill: bool,
     ) -> u64 {
         let mut used_bytes: BTreeMap<DiskId, u64> =
             map.disks.keys().map(|disk| (*disk, 0)).collect();
-        let mut disk_fill = DiskFill::default();
+        let mut disk_fill = DiskFillLevels::default();
         for stripe_count in 0.. {
-            let is_full = |disk: DiskId| used_bytes[&disk] >= capacity(disk);
+            let is_full = |disk: DiskId| used_bytes[&disk] >= disk_capacity(disk);
             let placement = Placement::best_of_sampled_groups(
                 map,
                 Shape::FULL,
@@ -356,9 +360,9 @@ mod tests {
             if tracks_fill && stripe_count % 50 == 0 {
                 let statuses: Vec<_> = used_bytes
                     .iter()
-                    .map(|(id, used_bytes)| disk_status(*id, *used_bytes, capacity(*id)))
+                    .map(|(id, used_bytes)| disk_status(*id, *used_bytes, disk_capacity(*id)))
                     .collect();
-                disk_fill = DiskFill::from_statuses(statuses.iter());
+                disk_fill = DiskFillLevels::from_statuses(statuses.iter());
             }
         }
         unreachable!("some disk must eventually fill up")
@@ -401,12 +405,12 @@ mod tests {
         map.groups = plan(&map, 256);
         // The disks differ in capacity but have equal weights, so the placement groups alone would
         // fill the small disks first.
-        let capacity = |disk: DiskId| if disk.0 < 10 { 1000 } else { 1900 };
-        let free_bytes: Vec<u64> = map.disks.keys().map(|disk| capacity(*disk)).collect();
+        let disk_capacity = |disk: DiskId| if disk.0 < 10 { 1000 } else { 1900 };
+        let free_bytes: Vec<u64> = map.disks.keys().map(|disk| disk_capacity(*disk)).collect();
         let max_stripe_count =
             free_capacity(&free_bytes, Shape::FULL).bytes_at_full_tolerance / TOTAL_SHARDS as u64;
-        let [count_without_tracking, count_with_tracking] =
-            [false, true].map(|tracks_fill| count_stripes_on_14_nodes(&map, capacity, tracks_fill));
+        let [count_without_tracking, count_with_tracking] = [false, true]
+            .map(|tracks_fill| count_stripes_on_14_nodes(&map, disk_capacity, tracks_fill));
         assert!(
             count_with_tracking > max_stripe_count * 9 / 10
                 && count_with_tracking <= max_stripe_count,

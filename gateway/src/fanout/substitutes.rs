@@ -8,10 +8,10 @@ use tenfour_types::{DiskId, ShardIndex};
 
 impl Fanout<'_> {
     fn unavailable_disks(&self, avoids_degraded_disks: bool) -> UnavailableDisks<'_> {
-        UnavailableDisks::current(
+        UnavailableDisks::with_current_health(
             self.stripe.id(),
             &self.map,
-            &self.shared.nodes,
+            &self.gateway_state.nodes,
             avoids_degraded_disks,
         )
         .cap_tolerance(self.min_tolerance)
@@ -39,8 +39,8 @@ impl Fanout<'_> {
     /// disk. Returns `None` if there is no such disk, or if full disks would leave the stripe below
     /// its minimum failure tolerance.
     pub(super) fn choose_substitute(&self, index: ShardIndex) -> Option<DiskId> {
-        let nodes = &self.shared.nodes;
-        let slow_or_unavailable_disks = UnavailableDisks::with_view(
+        let nodes = &self.gateway_state.nodes;
+        let slow_or_unavailable_disks = UnavailableDisks::with_health_view(
             self.stripe.id(),
             &self.map,
             nodes,
@@ -53,20 +53,20 @@ impl Fanout<'_> {
             .iter()
             .filter(|attempt| attempt.index == index);
         let tried_disks: Vec<DiskId> = shard_attempts.map(|attempt| attempt.disk).collect();
-        let (other_disks, disk_fill, seed) = (
+        let (occupied_disks, disk_fill, seed) = (
             self.disks_to_spread_away_from(index, &unavailable_disks),
             nodes.disk_fill(),
             rand::random(),
         );
         let mut shard_disks = self.expected_disks();
         shard_disks[index.get()] = None;
-        let max_per_disk = unavailable_disks.max_shards_per_disk();
+        let max_shards_per_disk = unavailable_disks.max_shards_per_disk();
         let has_max_shards = move |disk| {
             shard_disks
                 .iter()
                 .filter(|other| **other == Some(disk))
                 .count()
-                >= max_per_disk
+                >= max_shards_per_disk
         };
         let fallback_tiers = [
             (&slow_or_unavailable_disks, &tried_disks[..]),
@@ -91,7 +91,7 @@ impl Fanout<'_> {
                 };
                 let (_, substitute) = self
                     .map
-                    .choose_substitutes(&other_disks, &[index], substitute_weight, seed)?
+                    .choose_substitutes(&occupied_disks, &[index], substitute_weight, seed)?
                     .first()
                     .copied()?;
                 shard_disks[index.get()] = Some(substitute);
@@ -104,7 +104,7 @@ impl Fanout<'_> {
     /// Counts the shard's write attempts toward `ATTEMPTS_MAX`. Attempts on full disks do not
     /// count. They are bounded anyway, because each full disk is tried only once.
     pub(super) fn attempt_count(&self, index: ShardIndex) -> usize {
-        let reject_reasons = self.shared.nodes.rejecting_disks();
+        let reject_reasons = self.gateway_state.nodes.rejecting_disks();
         let counts_as_attempt = |disk| reject_reasons.get(&disk) != Some(&RejectReason::Full);
         self.attempts
             .iter()
@@ -163,8 +163,8 @@ impl Fanout<'_> {
 
     /// Checks that the disks that finally hold the shards meet the minimum tolerance. When disks
     /// are full, hedged writes may have left the stripe on too few nodes or disks.
-    pub(super) fn check_spread(&self) -> Result<(), FanoutError> {
-        if self.shared.nodes.rejecting_disks().is_empty() {
+    pub(super) fn check_min_tolerance(&self) -> Result<(), FanoutError> {
+        if self.gateway_state.nodes.rejecting_disks().is_empty() {
             return Ok(());
         }
         let unavailable_disks = self.unavailable_disks(false);

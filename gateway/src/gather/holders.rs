@@ -65,11 +65,11 @@ impl Gather {
         if self.excluded_parity_shards.contains(&index) {
             return None;
         }
-        let holders = self
+        let holder_disks = self
             .map
             .shard_locations(&self.row, index)
             .chain(self.home_disk_fallback(index));
-        holders
+        holder_disks
             .filter(|disk| !self.has_failed(index, *disk))
             .find_map(|disk| {
                 let node = self
@@ -89,12 +89,12 @@ impl Gather {
     fn home_disk_fallback(&self, index: ShardIndex) -> Option<DiskId> {
         self.row
             .override_for(index)
-            .filter(|override_disk| self.lacks_copy(index, *override_disk))?;
+            .filter(|override_disk| self.lacks_intact_shard(index, *override_disk))?;
         self.map.home_disk_of(&self.row, index)
     }
 
     /// Returns whether the disk has reported that the shard is missing or damaged.
-    fn lacks_copy(&self, index: ShardIndex, disk: DiskId) -> bool {
+    fn lacks_intact_shard(&self, index: ShardIndex, disk: DiskId) -> bool {
         self.failed_holders.iter().any(|failed_holder| {
             (failed_holder.index, failed_holder.disk) == (index, disk)
                 && failed_holder.is_permanent()
@@ -123,12 +123,12 @@ impl Gather {
         if self.excluded_parity_shards.contains(&index) {
             return false;
         }
-        let holders = self
+        let holder_disks = self
             .map
             .shard_locations(&self.row, index)
             .chain(self.home_disk_fallback(index));
-        holders
-            .filter(|disk| !self.lacks_copy(index, *disk))
+        holder_disks
+            .filter(|disk| !self.lacks_intact_shard(index, *disk))
             .any(|disk| {
                 let node = self
                     .map
@@ -146,7 +146,7 @@ impl Gather {
         let retry_deadline = *self.retry_state.deadline.get_or_insert(retry_deadline);
         let backoff = self.retry_state.backoff;
         if backoff.is_zero() {
-            if let Ok(map) = self.shared.metadata.refresh_map().await {
+            if let Ok(map) = self.gateway_state.metadata.refresh_map().await {
                 self.map = map;
             }
         } else {
@@ -183,7 +183,7 @@ impl Gather {
     /// before a retry, and also while all outstanding fetches are overdue: their connections may be
     /// dead, so that no response ever arrives.
     pub(super) fn readmit_holders(&mut self) {
-        self.health_view = self.shared.nodes.view_for_reading();
+        self.health_view = self.gateway_state.nodes.view_for_reading();
         self.failed_holders.retain(FailedHolder::is_permanent);
         self.refresh_shard_flags();
     }
@@ -196,14 +196,14 @@ impl Gather {
     /// Fetches a newer map after a node reported that a shard has moved since `stale_epoch`. Waits
     /// no longer than the hedge delay, since the shard can be reconstructed instead.
     pub(super) async fn refresh_map(&mut self, stale_epoch: Epoch) {
-        increment(&self.shared.counters.stale_map_rejections);
+        increment(&self.gateway_state.counters.stale_map_rejections);
         if self.map.epoch > stale_epoch {
             return;
         }
-        let gateway_state = self.shared.clone();
+        let gateway_state = self.gateway_state.clone();
         if let Ok(Some(map)) = timeout(
             gateway_state.nodes.fetch_hedge_delay(),
-            gateway_state.newer_map(stale_epoch),
+            gateway_state.fetch_newer_map(stale_epoch),
         )
         .await
         {
@@ -262,14 +262,14 @@ impl Gather {
         &mut self,
         index: ShardIndex,
         disk: DiskId,
-        failure: NodeError,
+        reason: NodeError,
     ) {
         if let NodeError::Rejected(
             error @ (ShardError::Damaged | ShardError::NotFound | ShardError::UnknownDisk),
-        ) = failure
+        ) = reason
             && !(self.may_have_moved(index) && error != ShardError::Damaged)
         {
-            increment(&self.shared.counters.bad_shards);
+            increment(&self.gateway_state.counters.bad_shards);
             tracing::warn!(
                 stripe = %self.row.id,
                 %index,
@@ -281,7 +281,7 @@ impl Gather {
         self.record_failed_holder(FailedHolder {
             index,
             disk,
-            reason: failure,
+            reason,
         });
     }
 

@@ -10,7 +10,7 @@ use super::are_blocks_intact;
 use super::plan::needed_ranges;
 use crate::memory::Flow;
 use crate::nodes::{FetchManyResponse, Inbox};
-use crate::shared::Shared;
+use crate::shared::GatewayState;
 use bytes::Bytes;
 use std::ops::Range;
 use std::sync::Arc;
@@ -36,7 +36,7 @@ const FRAMING_BYTES_MAX: usize = 16;
 const HEDGE_DELAYS_MAX: usize = 8;
 
 /// Blocks to fetch from one shard.
-struct Fetch<'a> {
+struct ShardFetch<'a> {
     node: NodeId,
     row: &'a StripeRow,
     shard: ShardRef,
@@ -47,89 +47,98 @@ struct Fetch<'a> {
 /// The part of a requested range that lies in one shard.
 struct Chunk {
     /// `(index of the requested range, index of this chunk within that range)`.
-    position: (usize, usize),
+    output_position: (usize, usize),
     payload_range: Range<usize>,
 }
 
 /// Returns the verified data of each requested range, or `None` for a range that this fast path
 /// could not read. Waits for pool memory, so the caller must hold none.
 pub(crate) async fn gather_many(
-    shared: &Shared,
-    flow: Flow,
+    gateway_state: &GatewayState,
+    memory_account: Flow,
     ranges: &[(Arc<StripeRow>, Range<usize>)],
 ) -> Vec<Option<Vec<Bytes>>> {
-    let (fetches, chunk_counts) = plan_fetches(shared, ranges);
+    let (fetches, chunk_counts) = plan_fetches(gateway_state, ranges);
     let fetches = merge_adjacent(fetches);
-    let mut chunks: Vec<Vec<Option<Bytes>>> = chunk_counts
+    let mut chunks_by_range: Vec<Vec<Option<Bytes>>> = chunk_counts
         .into_iter()
         .map(|count| vec![None; count.max(1)])
         .collect();
     let (requests, inbox) = (split_into_requests(&fetches), Inbox::new());
     let request_bytes =
-        |request: &&[Fetch<'_>]| request.iter().map(|fetch| fetch.blocks.len()).sum();
-    let lengths: Vec<usize> = requests.iter().map(request_bytes).collect();
+        |request: &&[ShardFetch<'_>]| request.iter().map(|fetch| fetch.blocks.len()).sum();
+    let buffer_lengths: Vec<usize> = requests.iter().map(request_bytes).collect();
     let mut sent_count = 0;
-    if lengths.iter().sum::<usize>() <= shared.memory.pool().capacity_bytes() / 2 {
-        let buffers = shared
+    if buffer_lengths.iter().sum::<usize>() <= gateway_state.memory.pool().capacity_bytes() / 2 {
+        let buffers = gateway_state
             .memory
-            .take_for_user(flow, &lengths)
+            .take_for_user(memory_account, &buffer_lengths)
             .await
             .unwrap_or_default();
-        for (tag, (request, buffer)) in requests.iter().zip(buffers).enumerate() {
-            sent_count += usize::from(send_request(shared, request, buffer, &inbox, tag).is_some());
+        for (request_index, (request, buffer)) in requests.iter().zip(buffers).enumerate() {
+            sent_count += usize::from(
+                send_request(gateway_state, request, buffer, &inbox, request_index).is_some(),
+            );
         }
     }
-    let responses = collect_responses(shared, &inbox, sent_count).await;
+    let responses = collect_responses(gateway_state, &inbox, sent_count).await;
     for FetchManyResponse { tag, result } in responses {
-        let Some((grant, tables)) = result else {
+        let Some((grant, checksum_tables)) = result else {
             continue;
         };
         let mut response_data = Bytes::from_owner(grant.seal().await.into_buffer().freeze());
-        for (fetch, table) in requests[tag].iter().zip(tables) {
-            let (blocks, start) = (
+        for (fetch, checksum_table) in requests[tag].iter().zip(checksum_tables) {
+            let (blocks, blocks_start) = (
                 response_data.split_to(fetch.blocks.len()),
                 fetch.blocks.start,
             );
             let index = fetch.shard.index;
-            if table.is_ok_and(|table| are_blocks_intact(fetch.row, index, start, &blocks, &table))
-            {
+            if checksum_table.is_ok_and(|checksum_table| {
+                are_blocks_intact(fetch.row, index, blocks_start, &blocks, &checksum_table)
+            }) {
                 for Chunk {
-                    position,
+                    output_position: position,
                     payload_range,
                 } in &fetch.chunks
                 {
-                    let chunk =
-                        blocks.slice(payload_range.start - start..payload_range.end - start);
-                    chunks[position.0][position.1] = Some(chunk);
+                    let chunk = blocks.slice(
+                        payload_range.start - blocks_start..payload_range.end - blocks_start,
+                    );
+                    chunks_by_range[position.0][position.1] = Some(chunk);
                 }
             }
         }
     }
-    let all_chunks_or_none = |chunks: Vec<Option<Bytes>>| chunks.into_iter().collect();
-    chunks.into_iter().map(all_chunks_or_none).collect()
+    let all_chunks_or_none =
+        |chunks_by_range: Vec<Option<Bytes>>| chunks_by_range.into_iter().collect();
+    chunks_by_range
+        .into_iter()
+        .map(all_chunks_or_none)
+        .collect()
 }
 
-/// Waits for `count` responses, for at most `HEDGE_DELAYS_MAX` hedge delays. Once some have
+/// Waits for `expected_count` responses, for at most `HEDGE_DELAYS_MAX` hedge delays. Once some have
 /// arrived, gives up as soon as a hedge delay passes without another. While none has arrived, keeps
 /// waiting: the nodes are probably all busy, and falling back to one request per range would add to
 /// their load.
 async fn collect_responses(
-    shared: &Shared,
+    gateway_state: &GatewayState,
     inbox: &Inbox<FetchManyResponse>,
-    count: usize,
+    expected_count: usize,
 ) -> Vec<FetchManyResponse> {
-    let mut responses = Vec::with_capacity(count);
+    let mut responses = Vec::with_capacity(expected_count);
     for _ in 0..HEDGE_DELAYS_MAX {
-        if responses.len() >= count {
+        if responses.len() >= expected_count {
             break;
         }
-        let remaining_responses = inbox.take(count - responses.len());
-        let arrived = timeout(shared.nodes.fetch_hedge_delay(), remaining_responses).await;
-        let arrived = arrived.unwrap_or_else(|_| inbox.take_now());
-        if arrived.is_empty() && !responses.is_empty() {
+        let remaining_responses = inbox.take(expected_count - responses.len());
+        let wait_result =
+            timeout(gateway_state.nodes.fetch_hedge_delay(), remaining_responses).await;
+        let wait_result = wait_result.unwrap_or_else(|_| inbox.take_now());
+        if wait_result.is_empty() && !responses.is_empty() {
             break;
         }
-        responses.extend(arrived);
+        responses.extend(wait_result);
     }
     responses
 }
@@ -137,11 +146,14 @@ async fn collect_responses(
 /// Returns one fetch per chunk, and the number of chunks of each range. A range is skipped, with a
 /// count of 0, unless all its disks are ready.
 fn plan_fetches<'a>(
-    shared: &Shared,
+    gateway_state: &GatewayState,
     ranges: &'a [(Arc<StripeRow>, Range<usize>)],
-) -> (Vec<Fetch<'a>>, Vec<usize>) {
-    let (map, health_view) = (shared.metadata.map(), shared.nodes.view_for_reading());
-    let plan_range = |range_index: usize| -> Option<Vec<Fetch<'a>>> {
+) -> (Vec<ShardFetch<'a>>, Vec<usize>) {
+    let (map, health_view) = (
+        gateway_state.metadata.map(),
+        gateway_state.nodes.view_for_reading(),
+    );
+    let plan_range = |range_index: usize| -> Option<Vec<ShardFetch<'a>>> {
         let (row, range) = &ranges[range_index];
         let geometry = StripeGeometry::with_shape(row.data_bytes as usize, row.shape())?;
         let shard_ranges = needed_ranges(geometry, range.clone()).into_iter();
@@ -149,7 +161,7 @@ fn plan_fetches<'a>(
             let index = shard_range.index;
             let disk = map.shard_locations(row, index).next()?;
             let node = map.node_of(disk)?;
-            (health_view.is_ready(node, disk) && !map.is_lost(disk)).then(|| Fetch {
+            (health_view.is_ready(node, disk) && !map.is_lost(disk)).then(|| ShardFetch {
                 node,
                 row,
                 shard: ShardRef {
@@ -160,7 +172,7 @@ fn plan_fetches<'a>(
                 },
                 blocks: shard_range.block_range,
                 chunks: vec![Chunk {
-                    position: (range_index, chunk_index),
+                    output_position: (range_index, chunk_index),
                     payload_range: shard_range.payload_range,
                 }],
             })
@@ -177,7 +189,7 @@ fn plan_fetches<'a>(
 }
 
 /// Sorts the fetches by node, and merges those that overlap or touch.
-fn merge_adjacent(mut fetches: Vec<Fetch<'_>>) -> Vec<Fetch<'_>> {
+fn merge_adjacent(mut fetches: Vec<ShardFetch<'_>>) -> Vec<ShardFetch<'_>> {
     fetches.sort_unstable_by_key(|fetch| {
         let ShardRef { stripe, index, .. } = fetch.shard;
         (fetch.node, stripe, index.get(), fetch.blocks.start)
@@ -198,7 +210,9 @@ fn merge_adjacent(mut fetches: Vec<Fetch<'_>>) -> Vec<Fetch<'_>> {
 
 /// Splits sorted fetches into requests. Each request goes to one node, and stays within the
 /// protocol's limits.
-fn split_into_requests<'a, 'row>(mut fetches: &'a [Fetch<'row>]) -> Vec<&'a [Fetch<'row>]> {
+fn split_into_requests<'a, 'row>(
+    mut fetches: &'a [ShardFetch<'row>],
+) -> Vec<&'a [ShardFetch<'row>]> {
     let mut requests = Vec::new();
     while let Some(first) = fetches.first() {
         let (mut data_bytes, mut response_bytes) = (0, FRAMING_BYTES_MAX);
@@ -210,8 +224,8 @@ fn split_into_requests<'a, 'row>(mut fetches: &'a [Fetch<'row>]) -> Vec<&'a [Fet
                 && data_bytes <= FETCH_MANY_BYTES_MAX
                 && response_bytes <= MESSAGE_BYTES_MAX
         });
-        let count = fitting_fetches.count().clamp(1, FETCH_MANY_RANGES_MAX);
-        let (request, rest) = fetches.split_at(count);
+        let fetch_count = fitting_fetches.count().clamp(1, FETCH_MANY_RANGES_MAX);
+        let (request, rest) = fetches.split_at(fetch_count);
         requests.push(request);
         fetches = rest;
     }
@@ -220,22 +234,26 @@ fn split_into_requests<'a, 'row>(mut fetches: &'a [Fetch<'row>]) -> Vec<&'a [Fet
 
 /// Sends one request for `fetches`. Returns `None` if the node is not connected or is busy.
 fn send_request(
-    shared: &Shared,
-    fetches: &[Fetch<'_>],
+    gateway_state: &GatewayState,
+    fetches: &[ShardFetch<'_>],
     buffer: Buffer,
     inbox: &Arc<Inbox<FetchManyResponse>>,
-    tag: usize,
+    request_index: usize,
 ) -> Option<()> {
-    let link = shared.nodes.link(fetches.first()?.node)?;
-    let bytes = buffer.len();
-    let to_block_range = |fetch: &Fetch<'_>| BlockRange {
+    let link = gateway_state.nodes.link_or_wake(fetches.first()?.node)?;
+    let byte_count = buffer.len();
+    let to_block_range = |fetch: &ShardFetch<'_>| BlockRange {
         shard: fetch.shard,
         offset: fetch.blocks.start as u32,
         bytes: fetch.blocks.len() as u32,
     };
     let ranges = fetches.iter().map(to_block_range).collect();
-    link.fetch_many(ranges, buffer, inbox, tag).ok()?;
-    shared.counters.traffic.record_fetch(link.provider(), bytes);
-    increment(&shared.counters.batched_fetches);
+    link.send_fetch_many(ranges, buffer, inbox, request_index)
+        .ok()?;
+    gateway_state
+        .counters
+        .traffic
+        .record_fetch(link.provider(), byte_count);
+    increment(&gateway_state.counters.batched_fetches);
     Some(())
 }

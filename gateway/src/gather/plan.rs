@@ -37,8 +37,8 @@ pub(super) struct ShardState {
 
 /// Returns the state of each shard before anything is fetched.
 pub(super) fn initial_states(shape: Shape) -> [ShardState; TOTAL_SHARDS] {
-    std::array::from_fn(|shard| ShardState {
-        is_omitted: ShardIndex::new(shard).is_some_and(|index| !shape.stores(index)),
+    std::array::from_fn(|shard_number| ShardState {
+        is_omitted: ShardIndex::new(shard_number).is_some_and(|index| !shape.stores(index)),
         ..ShardState::default()
     })
 }
@@ -135,15 +135,15 @@ fn covering_range_and_shards<'a>(
 ) -> Option<(Range<usize>, Vec<ShardIndex>)> {
     let mut range_and_shards: Option<(Range<usize>, Vec<ShardIndex>)> = None;
     for shard_range in shard_ranges {
-        let (range, indexes) =
+        let (range, shard_indexes) =
             range_and_shards.get_or_insert_with(|| (shard_range.block_range.clone(), Vec::new()));
-        *range = union(range, &shard_range.block_range);
-        indexes.push(shard_range.index);
+        *range = covering_range(range, &shard_range.block_range);
+        shard_indexes.push(shard_range.index);
     }
     range_and_shards
 }
 
-fn union(a: &Range<usize>, b: &Range<usize>) -> Range<usize> {
+fn covering_range(a: &Range<usize>, b: &Range<usize>) -> Range<usize> {
     a.start.min(b.start)..a.end.max(b.end)
 }
 
@@ -194,7 +194,10 @@ pub(super) fn plan_fetches(
         match missing_range_of(index) {
             _ if is_in_flight => rebuild_input_count += 1,
             Some(shard_range) if rebuild_input_count < DATA_SHARDS => {
-                fetches.push((index, union(&shard_range.block_range, &rebuild_range)));
+                fetches.push((
+                    index,
+                    covering_range(&shard_range.block_range, &rebuild_range),
+                ));
                 rebuild_input_count += 1;
             }
             Some(shard_range) if should_request(&shard_range) => {
@@ -221,7 +224,7 @@ pub(super) fn plan_fetches(
         if !shard.is_in_flight(&rebuild_range) {
             let fetch_range = missing_range_of(index).map_or_else(
                 || rebuild_range.clone(),
-                |shard_range| union(&shard_range.block_range, &rebuild_range),
+                |shard_range| covering_range(&shard_range.block_range, &rebuild_range),
             );
             fetches.push((index, fetch_range));
         }
@@ -272,9 +275,9 @@ mod tests {
             for index in stored_shards.by_ref().take(4) {
                 shards[index.get()].is_failed = true;
             }
-            let requests = unwrap_fetches(plan_fetches(&shard_ranges, &shards));
+            let fetches = unwrap_fetches(plan_fetches(&shard_ranges, &shards));
             assert!(
-                requests
+                fetches
                     .iter()
                     .map(|(index, _)| *index)
                     .eq(stored_shards.map(ShardIndex::get))
@@ -322,15 +325,15 @@ mod tests {
         let mut shards = initial_states();
         shards[0].is_failed = true;
         shards[3].is_late = true;
-        let requests = unwrap_fetches(plan_fetches(&shard_ranges, &shards));
-        let indexes: Vec<_> = requests.iter().map(|(index, _)| *index).collect();
+        let fetches = unwrap_fetches(plan_fetches(&shard_ranges, &shards));
+        let indexes: Vec<_> = fetches.iter().map(|(index, _)| *index).collect();
         assert_eq!(indexes, [1, 2, 4, 5, 6, 7, 8, 9, 10, 11]);
         assert!(
-            requests
+            fetches
                 .iter()
                 .all(|(_, range)| *range == (0..CRC_BLOCK_BYTES))
         );
-        for (index, range) in requests {
+        for (index, range) in fetches {
             shards[index].in_flight_range = Some(range);
         }
         assert_eq!(unwrap_fetches(plan_fetches(&shard_ranges, &shards)), []);
@@ -347,10 +350,10 @@ mod tests {
         for lost_index in [0, 4, 7, 12] {
             shards[lost_index].is_failed = true;
         }
-        let requests = unwrap_fetches(plan_fetches(&shard_ranges, &shards));
-        assert_eq!(requests.len(), DATA_SHARDS);
+        let fetches = unwrap_fetches(plan_fetches(&shard_ranges, &shards));
+        assert_eq!(fetches.len(), DATA_SHARDS);
         assert!(
-            requests
+            fetches
                 .iter()
                 .all(|(index, range)| *range == WHOLE_SHARD_RANGE && ![0, 4, 7, 12].contains(index))
         );
@@ -394,8 +397,8 @@ mod tests {
         for shard in &mut shards[0..5] {
             shard.is_late = true;
         }
-        let requests = unwrap_fetches(plan_fetches(&shard_ranges, &shards));
-        assert_eq!(requests.len(), TOTAL_SHARDS);
+        let fetches = unwrap_fetches(plan_fetches(&shard_ranges, &shards));
+        assert_eq!(fetches.len(), TOTAL_SHARDS);
         for shard in &mut shards {
             shard.is_failed = true;
         }
@@ -420,12 +423,12 @@ mod tests {
             3
         );
         shards[4].is_failed = true;
-        let requests = unwrap_fetches(plan_fetches(&shard_ranges, &shards));
-        assert_eq!(requests.len(), DATA_SHARDS);
+        let fetches = unwrap_fetches(plan_fetches(&shard_ranges, &shards));
+        assert_eq!(fetches.len(), DATA_SHARDS);
         assert!(
-            requests.contains(&(3, WHOLE_SHARD_RANGE))
-                && requests.contains(&(2, WHOLE_SHARD_RANGE))
-                && requests.contains(&(0, 0..CRC_BLOCK_BYTES))
+            fetches.contains(&(3, WHOLE_SHARD_RANGE))
+                && fetches.contains(&(2, WHOLE_SHARD_RANGE))
+                && fetches.contains(&(0, 0..CRC_BLOCK_BYTES))
         );
     }
 

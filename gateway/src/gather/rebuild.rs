@@ -52,26 +52,30 @@ impl Gather {
             let range_in_blocks = range.start - blocks.range.start..range.end - blocks.range.start;
             input_shards[blocks.index.get()] = blocks.bytes.get(range_in_blocks);
         }
-        let mut buffers: Vec<(usize, Vec<u8>)> = missing_shards
+        let mut output_buffers: Vec<(usize, Vec<u8>)> = missing_shards
             .iter()
             .map(|index| (index.get(), vec![0; range.len()]))
             .collect();
-        let mut outputs: Vec<(usize, &mut [u8])> = buffers
+        let mut output_slices: Vec<(usize, &mut [u8])> = output_buffers
             .iter_mut()
             .map(|(index, bytes)| (*index, bytes.as_mut_slice()))
             .collect();
-        reconstruct_shortened(&*self.shared.codec, shape, &input_shards, &mut outputs).map_err(
-            |error| {
-                tracing::error!(%error, stripe = %self.row.id, "failed to reconstruct a stripe");
-                self.unavailable_error()
-            },
-        )?;
-        self.shared
+        reconstruct_shortened(
+            &*self.gateway_state.codec,
+            shape,
+            &input_shards,
+            &mut output_slices,
+        )
+        .map_err(|error| {
+            tracing::error!(%error, stripe = %self.row.id, "failed to reconstruct a stripe");
+            self.unavailable_error()
+        })?;
+        self.gateway_state
             .counters
             .reconstructions
             .fetch_add(1, Ordering::Relaxed);
         let mut rebuilt_blocks = Vec::with_capacity(missing_shards.len());
-        for (index, (_, bytes)) in missing_shards.into_iter().zip(buffers) {
+        for (index, (_, bytes)) in missing_shards.into_iter().zip(output_buffers) {
             if range.len() == self.row.shard_bytes() && !self.matches_digest(index, &bytes) {
                 return self.exclude_next_parity(&range, index).map(|()| None);
             }

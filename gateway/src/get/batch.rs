@@ -51,26 +51,27 @@ impl Gateway {
         // often a stripe.
         let mut sorted_reads: Vec<_> = reads.iter().enumerate().collect();
         sorted_reads.sort_unstable_by_key(|&(_, &(key, _))| key);
-        for (position, &(key, range)) in sorted_reads {
+        for (read_index, &(key, range)) in sorted_reads {
             if !matches!(range, ReadRange::Part(_)) {
                 let (start, end) = lookup_range(range).unwrap_or_default();
-                let group = metadata.group_of(bucket_id, key);
-                let (positions, group_reads) = reads_by_group.entry(group).or_default();
+                let group_id = metadata.group_of(bucket_id, key);
+                let (read_indexes, group_reads) = reads_by_group.entry(group_id).or_default();
                 let end = end.min(start.saturating_add(LOCATED_BYTES_MAX));
-                positions.push(position);
+                read_indexes.push(read_index);
                 group_reads.push((key.clone(), (start, end)));
             }
         }
         let lease = &self.lease();
-        let queries = reads_by_group
-            .into_iter()
-            .map(|(group, (positions, reads))| async move {
-                let query = IndexQuery::Objects {
-                    bucket: bucket_id,
-                    reads,
-                };
-                (group, positions, lease.query(group, query).await)
-            });
+        let queries =
+            reads_by_group
+                .into_iter()
+                .map(|(group_id, (read_indexes, reads))| async move {
+                    let query = IndexQuery::Objects {
+                        bucket: bucket_id,
+                        keys_and_ranges: reads,
+                    };
+                    (group_id, read_indexes, lease.query(group_id, query).await)
+                });
         let lookup_future = self.counters().lookup.measure(join_all(queries));
         let responses = trace::with_span("look up", lookup_future).await;
 
@@ -92,15 +93,15 @@ impl Gateway {
             // The bucket was recreated.
             return Ok(lookup);
         }
-        for (group, positions, result) in responses {
-            let (response, ticket) = match result {
+        for (group_id, read_indexes, result) in responses {
+            let (response, read_ticket) = match result {
                 Ok(response_and_ticket) => response_and_ticket,
                 Err(error @ MetadataError::Unavailable(_)) => {
                     // Fail these reads now: looking them up one by one would only wait for the same
                     // group again.
-                    for position in positions {
+                    for read_index in read_indexes {
                         let error = ReadError::Metadata(error.to_string());
-                        lookup.objects[position] = Some(Err(error));
+                        lookup.objects[read_index] = Some(Err(error));
                     }
                     continue;
                 }
@@ -109,19 +110,20 @@ impl Gateway {
             let IndexResponse::Objects(views) = response.response else {
                 return Err(super::unexpected_response());
             };
-            for (position, view) in positions.into_iter().zip(views) {
-                let (key, range) = reads[position];
+            for (read_index, view) in read_indexes.into_iter().zip(views) {
+                let (key, range) = reads[read_index];
                 // A split of the metadata group may have moved the key to another group since the
                 // query was built.
-                if !may_have_split || metadata.group_of(bucket_id, key) == group {
-                    let (read, view_and_ticket) = ((key, None, range), (view, ticket.clone()));
+                if !may_have_split || metadata.group_of(bucket_id, key) == group_id {
+                    let (read_request, view_and_ticket) =
+                        ((key, None, range), (view, read_ticket.clone()));
                     let result = self.open_looked_up_version(
                         authorizer,
                         &authorization,
-                        read,
+                        read_request,
                         view_and_ticket,
                     );
-                    lookup.objects[position] = Some(result.map(OpenObject::boxed));
+                    lookup.objects[read_index] = Some(result.map(OpenObject::boxed));
                 }
             }
         }
@@ -136,32 +138,32 @@ impl Gateway {
     ) -> Vec<Result<(), ReadError>> {
         let mut results = vec![Ok(()); bodies.len()];
         let mut readers: Vec<(usize, &mut ObjectReader)> = Vec::new();
-        for (position, body) in bodies.into_iter().enumerate() {
+        for (body_index, body) in bodies.into_iter().enumerate() {
             if let Some(reader) = body
                 .as_any()
                 .and_then(<dyn std::any::Any>::downcast_mut::<ObjectReader>)
                 && reader.needs_fetch()
             {
-                readers.push((position, reader));
+                readers.push((body_index, reader));
             }
         }
         if self.metadata().level() >= BATCHED_READS_LEVEL {
             self.fetch_together(&mut readers).await;
         }
         let mut single_reads = Vec::new();
-        for (position, reader) in readers {
+        for (body_index, reader) in readers {
             if reader.needs_fetch() {
                 single_reads.push(Box::pin(async move {
                     let result = reader.fill_buffer().await.map(drop);
                     reader.park_buffer();
-                    (position, result)
+                    (body_index, result)
                 }));
             }
         }
         let mut single_reads =
             futures::stream::iter(single_reads).buffer_unordered(CONCURRENT_SINGLE_READS_MAX);
-        while let Some((position, result)) = single_reads.next().await {
-            results[position] = result;
+        while let Some((body_index, result)) = single_reads.next().await {
+            results[body_index] = result;
         }
         results
     }
@@ -170,26 +172,29 @@ impl Gateway {
         let (mut steps, mut ranges) = (Vec::new(), Vec::new());
         for (_, reader) in readers {
             if let Some((segment, step)) = reader.single_step_read() {
-                ranges.push((segment.row.clone(), step.stored_range.clone()));
+                ranges.push((segment.stripe_row.clone(), step.stored_range.clone()));
                 steps.push((reader.cache_pages_for(&segment), step, reader));
             }
         }
-        let Some(flow) = steps.first().map(|(_, _, reader)| reader.memory_account) else {
+        let Some(memory_account) = steps.first().map(|(_, _, reader)| reader.memory_account) else {
             return;
         };
-        let shared = &self.shared;
-        let gather_future = shared
-            .counters
-            .gather
-            .measure(gather_many(shared, flow, &ranges));
-        let results = trace::with_span("read stripes", gather_future).await;
+        let gateway_state = &self.shared;
+        let gather_future = gateway_state.counters.gather.measure(gather_many(
+            gateway_state,
+            memory_account,
+            &ranges,
+        ));
+        let chunks_by_range = trace::with_span("read stripes", gather_future).await;
         let now = Instant::now();
-        for ((pages, step, reader), chunks) in steps.into_iter().zip(results) {
+        for ((paged_extent, step, reader), chunks) in steps.into_iter().zip(chunks_by_range) {
             let Some(chunks) = chunks else { continue };
             let stored_range = step.stored_range.clone();
-            shared.cache.offer_pages(pages, stored_range, &chunks);
+            gateway_state
+                .cache
+                .offer_pages(paged_extent, stored_range, &chunks);
             reader.advance_past(&step);
-            reader.buffer.add(&step, chunks);
+            reader.buffer.push_step_data(&step, chunks);
             reader.buffer_ready_at = now;
             reader.park_buffer();
         }
@@ -199,16 +204,16 @@ impl Gateway {
 impl ObjectReader {
     /// Returns whether the reader has data left to read, and none of it is fetched or buffered yet.
     fn needs_fetch(&self) -> bool {
-        self.fetch_offset == self.delivered_offset && self.fetch_offset < self.end
+        self.fetch_offset == self.delivered_offset && self.fetch_offset < self.end_offset
     }
 
     /// If the read is short and lies within one stripe, returns its segment and the single step
     /// that reads all of it.
     fn single_step_read(&self) -> Option<(Segment, ReadStep)> {
         let segment = self.segments.front().filter(|segment| {
-            self.end - self.fetch_offset <= BATCHED_READ_BYTES_MAX
+            self.end_offset - self.fetch_offset <= BATCHED_READ_BYTES_MAX
                 && segment.object_offset <= self.fetch_offset
-                && self.end <= segment.object_offset + u64::from(segment.extent.bytes)
+                && self.end_offset <= segment.object_offset + u64::from(segment.extent.bytes)
         })?;
         let step = self.next_step(segment, self.max_step_bytes);
         Some((segment.clone(), step))

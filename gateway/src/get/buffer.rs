@@ -2,7 +2,7 @@
 
 use super::encrypted::EncryptedPackages;
 use crate::cache;
-use crate::memory::readahead_pool::Readahead;
+use crate::memory::readahead_pool::ReadaheadData;
 use crate::single_flight::SharedRead;
 use bytes::Bytes;
 use std::collections::VecDeque;
@@ -22,8 +22,12 @@ pub(super) struct ReadBuffer {
 
 impl ReadBuffer {
     /// Appends the fetched data of a read step.
-    pub(super) fn add(&mut self, step: &ReadStep, chunks: impl IntoIterator<Item = Bytes>) {
-        match &step.packages {
+    pub(super) fn push_step_data(
+        &mut self,
+        step: &ReadStep,
+        chunks: impl IntoIterator<Item = Bytes>,
+    ) {
+        match &step.package_range {
             None => self
                 .ready_chunks
                 .extend(chunks.into_iter().filter(|bytes| !bytes.is_empty())),
@@ -43,7 +47,7 @@ impl ReadBuffer {
     }
 }
 
-impl Readahead for ReadBuffer {
+impl ReadaheadData for ReadBuffer {
     fn bytes(&self) -> usize {
         let chunk_sizes = self
             .ready_chunks
@@ -69,12 +73,12 @@ pub(super) struct ReadStep {
     /// The range of stored bytes within the stripe.
     pub(super) stored_range: Range<usize>,
     /// If the object is encrypted, the packages (separately encrypted chunks) that cover the range.
-    pub(super) packages: Option<PackageRange>,
+    pub(super) package_range: Option<PackageRange>,
 }
 
 /// An in-progress read from the nodes.
 pub(super) struct Prefetch {
     pub(super) gather: SharedRead,
     pub(super) step: ReadStep,
-    pub(super) pages: cache::PagedExtent,
+    pub(super) paged_extent: cache::PagedExtent,
 }

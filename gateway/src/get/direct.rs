@@ -26,7 +26,7 @@ use tenfour_ops::counters::increment;
 use tenfour_ops::direct::ClientRoute;
 use tenfour_ops::transfer::{BodyStream, DirectStripe, ReadError};
 use tenfour_types::direct::{
-    Chunk, DC_WRITE_START_TIMEOUT, DC_WRITE_TIMEOUT, Delivery, DeliveryError, Destination,
+    Chunk, ChunkDelivery, DC_WRITE_START_TIMEOUT, DC_WRITE_TIMEOUT, DeliveryError, Destination,
     DigestKind, DirectReadSupport,
 };
 use tenfour_types::level::DIRECT_READS_LEVEL;
@@ -37,14 +37,14 @@ use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
 /// A node may write to a DC (RDMA Dynamically Connected) target only for a limited time. The
 /// gateway waits this much longer, to allow for clock drift and for packets still in the network.
-const DC_WRITE_LEASE_MARGIN: Duration = Duration::from_secs(1);
+const DC_WRITE_TIMEOUT_MARGIN: Duration = Duration::from_secs(1);
 
 /// The state of a reader whose data is written to the client directly by the nodes.
 #[derive(Clone, Copy)]
 pub(super) struct DirectRead {
     route: ClientRoute,
     /// Offset of the requested range in the object.
-    start: u64,
+    range_start: u64,
 }
 
 impl ObjectReader {
@@ -52,17 +52,18 @@ impl ObjectReader {
     /// cached, and a node can deliver at least part of the first stripe. Returns whether it
     /// switched.
     pub(super) async fn try_start_direct(&mut self, route: ClientRoute) -> bool {
-        let shared = self.gateway.shared.clone();
-        let is_eligible = shared.direct_reads.is_enabled()
-            && self.end - self.delivered_offset >= shared.direct_reads.min_bytes.max(1)
+        let gateway_state = self.gateway.shared.clone();
+        let is_eligible = gateway_state.direct_reads.is_enabled()
+            && self.end_offset - self.delivered_offset
+                >= gateway_state.direct_reads.min_bytes.max(1)
             && matches!(self.key_state, KeyState::Unencrypted)
-            && shared.metadata.level() >= DIRECT_READS_LEVEL;
-        if !is_eligible || self.is_served_from_cache().await {
+            && gateway_state.metadata.level() >= DIRECT_READS_LEVEL;
+        if !is_eligible || self.keep_buffer_if_cached().await {
             return false;
         }
         let direct_read = DirectRead {
             route,
-            start: self.fetch_offset,
+            range_start: self.fetch_offset,
         };
         // On an error, fall back to the ordinary read path, which will report it.
         let Ok(stripe) = self.plan_stripe(direct_read).await else {
@@ -71,7 +72,7 @@ impl ObjectReader {
         if stripe.sources.iter().all(Option::is_none) {
             return false;
         }
-        increment(&shared.counters.direct_reads);
+        increment(&gateway_state.counters.direct_reads);
         self.version_pin
             .renew_or_release(&self.gateway, &self.object, true);
         self.direct_read = Some(direct_read);
@@ -81,7 +82,7 @@ impl ObjectReader {
     /// Returns whether the cache holds both the first and the last page that the read needs from
     /// its first stripe. If it holds only the first, such as a file's header, the rest is probably
     /// not cached. That page is then dropped from the buffer, and the reader is rewound.
-    async fn is_served_from_cache(&mut self) -> bool {
+    async fn keep_buffer_if_cached(&mut self) -> bool {
         if self.fetch_offset == self.delivered_offset {
             return false;
         }
@@ -89,8 +90,11 @@ impl ObjectReader {
         let is_cached = self.current_segment().await.is_ok_and(|segment| {
             let step = self.next_step(&segment, STRIPE_DATA_BYTES_MAX);
             let last_byte = step.stored_range.end - 1..step.stored_range.end;
-            let (cache, pages) = (&self.gateway.shared.cache, self.cache_pages_for(&segment));
-            cache.first_cached_page_index(pages, last_byte).is_some()
+            let (cache, paged_extent) =
+                (&self.gateway.shared.cache, self.cache_pages_for(&segment));
+            cache
+                .first_cached_page_index(paged_extent, last_byte)
+                .is_some()
         });
         if is_cached {
             self.fetch_offset = buffered_end;
@@ -103,7 +107,10 @@ impl ObjectReader {
     pub(super) async fn next_planned_stripe(
         &mut self,
     ) -> Result<Option<Box<dyn DirectStripe>>, ReadError> {
-        let Some(direct_read) = self.direct_read.filter(|_| self.fetch_offset < self.end) else {
+        let Some(direct_read) = self
+            .direct_read
+            .filter(|_| self.fetch_offset < self.end_offset)
+        else {
             return Ok(None);
         };
         let stripe = self.plan_stripe(direct_read).await?;
@@ -117,9 +124,9 @@ impl ObjectReader {
     /// capped at the number of bytes that may be in flight to one client.
     async fn plan_stripe(&mut self, direct_read: DirectRead) -> Result<PlannedStripe, ReadError> {
         let segment = self.current_segment().await?;
-        let shared = self.gateway.shared.clone();
-        let row = &segment.row;
-        let max_bytes = STRIPE_DATA_BYTES_MAX.min(shared.direct_reads.window_bytes as usize);
+        let gateway_state = self.gateway.shared.clone();
+        let row = &segment.stripe_row;
+        let max_bytes = STRIPE_DATA_BYTES_MAX.min(gateway_state.direct_reads.window_bytes as usize);
         let stored_range = self.next_step(&segment, max_bytes).stored_range;
         let geometry = StripeGeometry::with_shape(row.data_bytes as usize, row.shape())
             .filter(|geometry| !stored_range.is_empty() && stored_range.end <= geometry.data_bytes)
@@ -129,51 +136,53 @@ impl ObjectReader {
                     row.id
                 ))
             })?;
-        let map = shared.metadata.map();
-        shared.nodes.wake_holders(&map, row).await;
-        let health_view = shared.nodes.view_for_reading();
-        let find_holder = |shard: usize| {
-            let index = ShardIndex::new(shard)?;
+        let map = gateway_state.metadata.map();
+        gateway_state.nodes.wake_stripe_nodes(&map, row).await;
+        let health_view = gateway_state.nodes.view_for_reading();
+        let find_holder = |shard_number: usize| {
+            let index = ShardIndex::new(shard_number)?;
             map.shard_locations(row, index).find_map(|disk| {
                 let is_ready = |node: &_| health_view.is_ready(*node, disk) && !map.is_lost(disk);
-                let link = shared.nodes.link(map.node_of(disk).filter(is_ready)?)?;
-                link.request_client_access();
-                let shard = ShardRef {
+                let link = gateway_state
+                    .nodes
+                    .link_or_wake(map.node_of(disk).filter(is_ready)?)?;
+                link.query_direct_read_support();
+                let shard_number = ShardRef {
                     stripe: row.id,
                     index,
                     disk,
                     digest: row.digests[index.get()],
                 };
-                Some((link, shard))
+                Some((link, shard_number))
             })
         };
         let holders: Vec<_> = geometry
             .touched(stored_range)
             .map(|span| (find_holder(span.shard), span.within))
             .collect();
-        let deadline = Instant::now() + shared.nodes.delivery_hedge_delay();
+        let deadline = Instant::now() + gateway_state.nodes.delivery_hedge_delay();
         let (mut chunks, mut sources) = (Vec::new(), Vec::new());
-        let mut offset = self.fetch_offset - direct_read.start;
+        let mut offset_in_range = self.fetch_offset - direct_read.range_start;
         for (holder, payload_range) in holders {
             let mut source = None;
             if let Some((link, shard)) = holder
-                && let Some(access) = link.wait_for_client_access(deadline).await
-                && direct_read.route.is_supported_by_node(&access)
+                && let Some(direct_read_support) = link.await_direct_read_support(deadline).await
+                && direct_read.route.is_supported_by_node(&direct_read_support)
             {
                 source = Some(ChunkSource {
                     link,
-                    access,
+                    direct_read_support,
                     shard,
                     payload_offset: payload_range.start as u32,
                 });
             }
             chunks.push(Chunk {
-                offset,
+                offset: offset_in_range,
                 bytes: payload_range.len() as u32,
                 node: source.as_ref().map(|source| source.link.node()),
             });
             sources.push(source);
-            offset += payload_range.len() as u64;
+            offset_in_range += payload_range.len() as u64;
         }
         // Reconstructing a chunk reads the whole stripe. If several chunks have no node, it is
         // cheaper for the gateway to read the stripe once, and to send all of it.
@@ -185,7 +194,7 @@ impl ObjectReader {
             gateway: self.gateway.clone(),
             object: self.object.clone(),
             flow: self.memory_account,
-            start: direct_read.start,
+            range_start: direct_read.range_start,
             version_pin: self.version_pin.share(),
             shard_bytes: geometry.shard_bytes as u32,
             segment,
@@ -198,7 +207,7 @@ impl ObjectReader {
 /// The node and shard from which a chunk is delivered.
 struct ChunkSource {
     link: Arc<Link>,
-    access: Arc<DirectReadSupport>,
+    direct_read_support: Arc<DirectReadSupport>,
     shard: ShardRef,
     payload_offset: u32,
 }
@@ -209,7 +218,7 @@ struct PlannedStripe {
     object: ObjectVersion,
     flow: Flow,
     /// Offset of the requested range in the object.
-    start: u64,
+    range_start: u64,
     shard_bytes: u32,
     version_pin: VersionPin,
     segment: Segment,
@@ -222,14 +231,17 @@ struct PlannedStripe {
 struct DeliveryRequest<'a> {
     chunk_index: usize,
     link: &'a Link,
-    delivery: Delivery,
+    delivery: ChunkDelivery,
 }
 
 impl DeliveryRequest<'_> {
     /// Returns the request's id. The response arrives in `inbox`, tagged with the chunk's index.
     fn send(&self, inbox: &Arc<Inbox<DeliveryResponse>>) -> Result<u32, NodeError> {
         let delivery = self.delivery;
-        let to_message = |request| ToNode::Deliver { request, delivery };
+        let to_message = |request_id| ToNode::Deliver {
+            request_id,
+            delivery,
+        };
         self.link
             .send_delivery_request(to_message, inbox, self.chunk_index)
     }
@@ -241,8 +253,8 @@ impl DirectStripe for PlannedStripe {
         &self.chunks
     }
 
-    fn client_access(&self, chunk_index: usize) -> Option<&Arc<DirectReadSupport>> {
-        Some(&self.sources.get(chunk_index)?.as_ref()?.access)
+    fn node_connection_details(&self, chunk_index: usize) -> Option<&Arc<DirectReadSupport>> {
+        Some(&self.sources.get(chunk_index)?.as_ref()?.direct_read_support)
     }
 
     async fn deliver(
@@ -252,20 +264,22 @@ impl DirectStripe for PlannedStripe {
     ) -> Vec<Option<[u8; 32]>> {
         let (mut connection_requests, mut dc_deliveries) = (Vec::new(), Vec::new());
         let hedge_delay = self.gateway.shared.nodes.delivery_hedge_delay();
-        for (index, (source, destination)) in self.sources.iter().zip(destinations).enumerate() {
+        for (chunk_index, (source, destination)) in
+            self.sources.iter().zip(destinations).enumerate()
+        {
             let (Some(source), Some(destination)) = (source, *destination) else {
                 continue;
             };
-            let delivery = Delivery {
+            let delivery = ChunkDelivery {
                 shard: source.shard,
                 shard_bytes: self.shard_bytes,
                 offset: source.payload_offset,
-                bytes: self.chunks[index].bytes,
+                bytes: self.chunks[chunk_index].bytes,
                 destination,
                 digest_kind,
             };
             let request = DeliveryRequest {
-                chunk_index: index,
+                chunk_index,
                 link: &source.link,
                 delivery,
             };
@@ -283,19 +297,19 @@ impl DirectStripe for PlannedStripe {
         let counters = self.gateway.counters();
         let failure_count = (request_count - delivered_chunks.len()) as u64;
         counters
-            .direct_failures
+            .direct_chunk_failures
             .fetch_add(failure_count, Ordering::Relaxed);
         let mut digests = vec![None; self.chunks.len()];
-        for (index, digest) in delivered_chunks {
-            digests[index] = Some(digest);
-            let bytes = u64::from(self.chunks[index].bytes);
+        for (chunk_index, digest) in delivered_chunks {
+            digests[chunk_index] = Some(digest);
+            let bytes = u64::from(self.chunks[chunk_index].bytes);
             counters.direct_bytes.fetch_add(bytes, Ordering::Relaxed);
         }
         digests
     }
 
     fn read(&self, range: Range<u64>) -> Box<dyn BodyStream> {
-        let (start, end) = (self.start + range.start, self.start + range.end);
+        let (start, end) = (self.range_start + range.start, self.range_start + range.end);
         Box::new(FallbackReader(ObjectReader {
             gateway: self.gateway.clone(),
             object: self.object.clone(),
@@ -303,7 +317,7 @@ impl DirectStripe for PlannedStripe {
             are_segments_stale: false,
             delivered_offset: start,
             fetch_offset: start,
-            end,
+            end_offset: end,
             key_state: KeyState::Unencrypted,
             memory_account: self.flow,
             max_step_bytes: STRIPE_DATA_BYTES_MAX,
@@ -375,24 +389,25 @@ async fn deliver_in_two_phases(
 ) -> Option<(usize, [u8; 32])> {
     let inbox = Inbox::new();
     let next_response = || async { inbox.take(1).await.pop() };
-    let (link, index) = (request.link, request.chunk_index);
-    let prepared = request.send(&inbox).ok()?;
-    let ready: DeliveryResponse = timeout(hedge_delay, next_response()).await.ok()??;
-    ready.result.ok()?;
+    let (link, chunk_index) = (request.link, request.chunk_index);
+    let deliver_request_id = request.send(&inbox).ok()?;
+    let ready_response: DeliveryResponse = timeout(hedge_delay, next_response()).await.ok()??;
+    ready_response.result.ok()?;
 
-    let last_packet_deadline = ready.received_at
-        + (DC_WRITE_START_TIMEOUT + DC_WRITE_TIMEOUT + DC_WRITE_LEASE_MARGIN).scaled();
-    let to_message = |request| ToNode::StartWrite {
-        request,
-        deliver_request_id: prepared,
+    let last_packet_deadline = ready_response.received_at
+        + (DC_WRITE_START_TIMEOUT + DC_WRITE_TIMEOUT + DC_WRITE_TIMEOUT_MARGIN).scaled();
+    let to_message = |request_id| ToNode::StartWrite {
+        request_id,
+        deliver_request_id,
     };
-    link.send_delivery_request(to_message, &inbox, index).ok()?;
+    link.send_delivery_request(to_message, &inbox, chunk_index)
+        .ok()?;
     match timeout_at(last_packet_deadline, next_response())
         .await
         .ok()??
         .result
     {
-        Ok(digest) => return Some((index, digest)),
+        Ok(digest) => return Some((chunk_index, digest)),
         // The node never started the write.
         Err(NodeError::NotDelivered(DeliveryError::Expired)) => {}
         Err(_) => sleep_until(last_packet_deadline).await,

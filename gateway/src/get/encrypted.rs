@@ -46,11 +46,11 @@ pub(super) enum KeyState {
 /// Ciphertext packages fetched from the storage nodes, and the plaintext range to return from them.
 pub(super) struct EncryptedPackages {
     extent: Extent,
-    next_package: u32,
+    next_package_number: u32,
     /// Plaintext bytes to skip at the start of the next package.
     skip_bytes: usize,
     remaining_plaintext_bytes: usize,
-    ciphertext: VecDeque<Bytes>,
+    ciphertext_chunks: VecDeque<Bytes>,
     /// Created when the first package is decrypted.
     decryptor: Option<ExtentDecryptor>,
 }
@@ -60,26 +60,26 @@ impl EncryptedPackages {
         extent: Extent,
         package_range: &PackageRange,
         requested_bytes: usize,
-        ciphertext: Vec<Bytes>,
+        ciphertext_chunks: Vec<Bytes>,
     ) -> Self {
         let PackageRange {
-            first_package: first_package_number,
+            first_package_number,
             skip_bytes: initial_skip_bytes,
             ..
         } = *package_range;
         Self {
             extent,
-            next_package: first_package_number,
+            next_package_number: first_package_number,
             skip_bytes: initial_skip_bytes,
             remaining_plaintext_bytes: requested_bytes,
-            ciphertext: ciphertext.into(),
+            ciphertext_chunks: ciphertext_chunks.into(),
             decryptor: None,
         }
     }
 
     /// Returns an upper bound on the pool memory that the packages hold, in bytes.
     pub(super) fn buffered_bytes(&self) -> usize {
-        self.ciphertext.iter().map(Bytes::len).sum()
+        self.ciphertext_chunks.iter().map(Bytes::len).sum()
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -122,12 +122,12 @@ impl EncryptedPackages {
                 .decryptor
                 .get_or_insert_with(|| key.extent_decryptor(&self.extent));
             let plaintext_len = decryptor.open(
-                self.next_package,
+                self.next_package_number,
                 &package,
                 plaintext.unfilled_space(PACKAGE_PLAINTEXT_BYTES),
             )?;
-            plaintext.advance(plaintext_len);
-            self.next_package += 1;
+            plaintext.mark_filled(plaintext_len);
+            self.next_package_number += 1;
         }
         let plaintext = Bytes::from_owner(plaintext);
         let requested_range = self.skip_bytes..end.min(plaintext.len());
@@ -150,23 +150,27 @@ impl EncryptedPackages {
     /// shards.
     fn take_package(&mut self) -> Bytes {
         if let Some(first_chunk) = self
-            .ciphertext
+            .ciphertext_chunks
             .front_mut()
             .filter(|first_chunk| first_chunk.len() >= PACKAGE_BYTES)
         {
             let package = first_chunk.split_to(PACKAGE_BYTES);
             if first_chunk.is_empty() {
-                self.ciphertext.pop_front();
+                self.ciphertext_chunks.pop_front();
             }
             return package;
         }
         let (mut package, mut missing_bytes) = (Vec::with_capacity(PACKAGE_BYTES), PACKAGE_BYTES);
-        while let Some(chunk) = self.ciphertext.front_mut().filter(|_| missing_bytes > 0) {
+        while let Some(chunk) = self
+            .ciphertext_chunks
+            .front_mut()
+            .filter(|_| missing_bytes > 0)
+        {
             let prefix = chunk.split_to(missing_bytes.min(chunk.len()));
             missing_bytes -= prefix.len();
             package.extend_from_slice(&prefix);
             if chunk.is_empty() {
-                self.ciphertext.pop_front();
+                self.ciphertext_chunks.pop_front();
             }
         }
         package.into()
@@ -193,9 +197,9 @@ mod tests {
         ciphertext: &[u8],
         extent: &Extent,
         range: Range<usize>,
-        (max_bytes, chunk_bytes, batch_size): (usize, usize, usize),
+        (max_bytes, chunk_bytes, max_packages): (usize, usize, usize),
     ) -> Result<Vec<u8>, ReadError> {
-        let (mut output, mut gathered_bytes) = (Vec::new(), 0);
+        let (mut output, mut fetched_bytes) = (Vec::new(), 0);
         let buffer_pool = BufferPool::new(2 * PACKAGE_PLAINTEXT_BYTES);
         while output.len() < range.len() {
             let remaining_range = range.start + output.len()..range.end;
@@ -209,20 +213,20 @@ mod tests {
                 .chunks(chunk_bytes)
                 .map(Bytes::copy_from_slice)
                 .collect();
-            gathered_bytes += package_range.stored_range.len();
+            fetched_bytes += package_range.stored_range.len();
             let mut packages =
                 EncryptedPackages::new(*extent, &package_range, step_range.len(), chunks);
             while !packages.is_empty() {
                 output.extend_from_slice(&packages.decrypt(
                     &KeyState::Unlocked(key.clone()),
-                    batch_size,
+                    max_packages,
                     &buffer_pool,
                 )?);
             }
             assert_eq!(packages.buffered_bytes(), 0);
         }
         assert!(
-            gathered_bytes <= stored_bytes(range.len()) + 2 * PACKAGE_BYTES,
+            fetched_bytes <= stored_bytes(range.len()) + 2 * PACKAGE_BYTES,
             "a package was fetched twice"
         );
         Ok(output)
@@ -240,7 +244,7 @@ mod tests {
         ) {
             let (key, plaintext): (_, Vec<u8>) = (DataKey::random(), (0..size).map(|offset| (offset / 7) as u8).collect());
             let extent = Extent { stripe: STRIPE, offset: 5, bytes: size as u32 };
-            let mut ciphertext = key.extent_encryptor(STRIPE, 5).seal_all(&plaintext);
+            let mut ciphertext = key.extent_encryptor(STRIPE, 5).encrypt_extent(&plaintext);
             let [a, b] = range_bounds.map(|end| end.index(size));
             let range = a.min(b)..a.max(b) + 1;
             let Some(corruption_index) = corruption_index else {
@@ -265,7 +269,7 @@ mod tests {
             offset: 0,
             bytes: 10,
         };
-        let ciphertext = Bytes::from(key.extent_encryptor(STRIPE, 0).seal_all(&[7; 10]));
+        let ciphertext = Bytes::from(key.extent_encryptor(STRIPE, 0).encrypt_extent(&[7; 10]));
         for key_state in [
             KeyState::Unencrypted,
             KeyState::Locked,

@@ -39,8 +39,8 @@ async fn pin_until_dropped(
     object: ObjectVersion,
     pin_sender: oneshot::Sender<MetadataPin>,
 ) {
-    let (lease, group) = (gateway.lease(), object.group);
-    let Some(pin_id) = commit_with_retry(&gateway, &lease, group, object.pin_command()).await
+    let (lease, group_id) = (gateway.lease(), object.group_id);
+    let Some(pin_id) = commit_with_retry(&gateway, &lease, group_id, object.pin_command()).await
     else {
         return;
     };
@@ -49,28 +49,28 @@ async fn pin_until_dropped(
         _unpin_signal: unpin_signal,
     }));
     let _ = unpin_receiver.await;
-    commit_with_retry(&gateway, &lease, group, object.unpin_command(pin_id)).await;
+    commit_with_retry(&gateway, &lease, group_id, object.unpin_command(pin_id)).await;
 }
 
 /// Resends a command until it gets a reply or the lease ends. Returns its id if it succeeded.
 async fn commit_with_retry(
     gateway: &Gateway,
     lease: &Lease,
-    group: MetaGroupId,
+    group_id: MetaGroupId,
     command: IndexCommand,
 ) -> Option<CommandId> {
     let _permit = gateway.shared.pin_commit_permits.acquire().await.ok()?;
-    let ticket = lease.allocate_command();
+    let command_ticket = lease.allocate_command();
     let envelope = Envelope {
-        id: ticket.id(),
+        id: command_ticket.id(),
         // Pins need no authorization. The highest configuration version is never rejected as stale.
         config: ConfigVersion(u64::MAX),
         command,
     };
     while !lease.is_ended() {
-        match gateway.metadata().commit(group, envelope.clone()).await {
+        match gateway.metadata().commit(group_id, envelope.clone()).await {
             Ok(reply) => {
-                ticket.mark_decided();
+                command_ticket.mark_decided();
                 return reply.is_ok().then_some(envelope.id);
             }
             Err(MetadataError::FeatureLevelTooLow { .. }) => break,
@@ -78,6 +78,6 @@ async fn commit_with_retry(
         }
         sleep(RETRY_INTERVAL.scaled()).await;
     }
-    ticket.abandon();
+    command_ticket.abandon();
     None
 }

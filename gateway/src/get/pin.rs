@@ -180,15 +180,15 @@ impl VersionPin {
     }
 
     /// Caches segments for a handle, unless the ticket was renewed during their lookup. The lookup
-    /// started in `generation`.
+    /// started in `lookup_generation`.
     pub(super) fn cache_segments<'a>(
         &self,
-        generation: u64,
+        lookup_generation: u64,
         segments: impl IntoIterator<Item = &'a Segment>,
     ) {
         if let Some(renewal) = &self.renewal {
             let mut location = renewal.location.lock();
-            if location.generation == generation {
+            if location.generation == lookup_generation {
                 location.add_segments(segments);
             }
         }
@@ -203,10 +203,10 @@ impl TicketRenewal {
         location: PinnedLocation,
     ) -> Arc<Self> {
         let location = Arc::new(Mutex::new(location));
-        let renewal =
+        let renewal_future =
             renew_while_current(gateway.clone(), object.clone(), ticket, location.clone());
         Arc::new(Self {
-            task: tokio::spawn(renewal),
+            task: tokio::spawn(renewal_future),
             location,
         })
     }
@@ -249,7 +249,7 @@ async fn renew_while_current(
     if is_handle && let Some(_pin) = MetadataPin::acquire(&gateway, &object).await {
         // Look the segments up again: the data may have moved between the last renewal and the
         // version's replacement.
-        start_generation(&Box::pin(first_segments(&gateway, &object)).await);
+        start_generation(&Box::pin(look_up_first_segments(&gateway, &object)).await);
         drop(ticket);
         return std::future::pending().await;
     }
@@ -272,10 +272,12 @@ async fn renew_ticket(
     let query = object.manifest_query(gateway.metadata().level(), range);
     let (response, ticket) = gateway
         .single_flight
-        .query(&lease, object.group, query)
+        .query(&lease, object.group_id, query)
         .await?;
     Ok(match response.response {
-        IndexResponse::Object(Some(view)) if view.manifest.version == object.created_by => {
+        IndexResponse::Object(Some(view))
+            if view.manifest.version == object.creating_command_id =>
+        {
             Some((ticket, view.segments))
         }
         _ => None,
@@ -284,9 +286,9 @@ async fn renew_ticket(
 
 /// Looks up the first page of a pinned version's segments. Returns an empty list on failure, in
 /// which case each reader does its own lookup.
-async fn first_segments(gateway: &Gateway, object: &ObjectVersion) -> Vec<Segment> {
+async fn look_up_first_segments(gateway: &Gateway, object: &ObjectVersion) -> Vec<Segment> {
     let query = object.segments_query((0, u64::MAX));
-    let result = gateway.metadata().query(object.group, query).await;
+    let result = gateway.metadata().query(object.group_id, query).await;
     match result.map(|response| response.response) {
         Ok(IndexResponse::Segments(Some(segments))) => segments,
         _ => Vec::new(),

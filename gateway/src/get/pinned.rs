@@ -11,7 +11,7 @@ use crate::memory::Flow;
 use std::sync::Arc;
 use tenfour_ops::counters::increment;
 use tenfour_ops::transfer::{BodyStream, PinnedBody};
-use tenfour_ops::transport::Transports;
+use tenfour_ops::transport::TransportSet;
 use tenfour_types::limits::STRIPE_DATA_BYTES_MAX;
 use tokio::time::Instant;
 
@@ -26,8 +26,9 @@ pub(super) struct PinnedObject {
 impl PinnedObject {
     /// Returns `None` if the reader has already delivered data.
     pub(super) fn new(mut reader: ObjectReader, keeps_data_key: bool) -> Option<Self> {
-        let pin = &mut reader.version_pin;
-        let renewal = pin.renew_for_handle(&reader.gateway, &reader.object, &reader.segments)?;
+        let version_pin = &mut reader.version_pin;
+        let renewal =
+            version_pin.renew_for_handle(&reader.gateway, &reader.object, &reader.segments)?;
         Some(Self {
             gateway: reader.gateway,
             object: reader.object,
@@ -42,7 +43,7 @@ impl PinnedObject {
 }
 
 impl PinnedBody for PinnedObject {
-    fn read(&self, range @ (start, end): (u64, u64)) -> (Box<dyn BodyStream>, Transports) {
+    fn read(&self, range @ (start, end): (u64, u64)) -> (Box<dyn BodyStream>, TransportSet) {
         let version_pin = VersionPin::for_handle_read(&self.renewal);
         let mut reader = ObjectReader {
             gateway: self.gateway.clone(),
@@ -51,7 +52,7 @@ impl PinnedBody for PinnedObject {
             are_segments_stale: false,
             delivered_offset: start,
             fetch_offset: start,
-            end,
+            end_offset: end,
             key_state: self.key_state.clone(),
             memory_account: self.memory_account,
             max_step_bytes: STRIPE_DATA_BYTES_MAX,

@@ -7,28 +7,28 @@ use tenfour_types::{BucketId, CommandId, Level, MetaGroupId, ObjectKey, VersionI
 
 #[derive(Clone)]
 pub(super) struct ObjectVersion {
-    pub(super) group: MetaGroupId,
+    pub(super) group_id: MetaGroupId,
     bucket_id: BucketId,
     pub(super) key: ObjectKey,
-    pub(super) created_by: CommandId,
+    pub(super) creating_command_id: CommandId,
     /// The S3 version id. Set only in versioned buckets.
     version_id: Option<VersionId>,
 }
 
 impl ObjectVersion {
     pub(super) fn new(
-        group: MetaGroupId,
+        group_id: MetaGroupId,
         authorization: &Authorization,
         key: &ObjectKey,
         (creating_command_id, version_id): (CommandId, VersionId),
     ) -> Self {
-        let bucket = authorization.bucket.id;
+        let bucket_id = authorization.bucket.id;
         let version_id = authorization.bucket.is_versioned().then_some(version_id);
         Self {
-            group,
-            bucket_id: bucket,
+            group_id,
+            bucket_id,
             key: key.clone(),
-            created_by: creating_command_id,
+            creating_command_id,
             version_id,
         }
     }
@@ -59,7 +59,7 @@ impl ObjectVersion {
         IndexCommand::PinVersion {
             bucket: self.bucket_id,
             key: self.key.clone(),
-            version: self.created_by,
+            version: self.creating_command_id,
         }
     }
 
@@ -67,14 +67,14 @@ impl ObjectVersion {
         IndexCommand::UnpinVersion {
             bucket: self.bucket_id,
             key: self.key.clone(),
-            version: self.created_by,
-            pin: pin_command_id,
+            version: self.creating_command_id,
+            pin_command_id,
         }
     }
 
     /// Builds a query for the segments that cover `range`.
     pub(super) fn segments_query(&self, range: (u64, u64)) -> IndexQuery {
-        let (bucket, key, version) = (self.bucket_id, self.key.clone(), self.created_by);
+        let (bucket, key, version) = (self.bucket_id, self.key.clone(), self.creating_command_id);
         match self.version_id {
             None => IndexQuery::Segments {
                 bucket,
@@ -86,7 +86,7 @@ impl ObjectVersion {
                 bucket,
                 key,
                 version,
-                id: version_id,
+                version_id,
                 range,
             },
         }

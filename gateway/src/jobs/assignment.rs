@@ -18,8 +18,8 @@ pub const COMMAND_GATEWAY_SUFFIX: &str = "/command";
 
 impl Gateway {
     /// Whether the group is currently assigned to this gateway.
-    pub(crate) async fn is_assigned(&self, group: MetaGroupId) -> Result<bool, MetadataError> {
-        Ok(self.assigned_groups().await?.contains(&group))
+    pub(crate) async fn is_assigned(&self, group_id: MetaGroupId) -> Result<bool, MetadataError> {
+        Ok(self.assigned_groups().await?.contains(&group_id))
     }
 
     /// Returns the groups that are currently assigned to this gateway.
@@ -29,10 +29,12 @@ impl Gateway {
         else {
             return Err(unexpected_response());
         };
-        let (live_leases, own_lease) = (live_gateways(&status), self.lease().id());
+        let (live_leases, own_lease_id) = (live_gateway_leases(&status), self.lease().id());
         let groups = metadata.index_groups().into_iter().enumerate();
         Ok(groups
-            .filter(|(position, _)| assigned_gateway(&live_leases, *position) == Some(own_lease))
+            .filter(|(group_index, _)| {
+                assigned_gateway(&live_leases, *group_index) == Some(own_lease_id)
+            })
             .map(|(_, group)| group)
             .collect())
     }
@@ -43,17 +45,17 @@ pub(crate) fn unexpected_response() -> MetadataError {
 }
 
 /// Returns the leases of the live gateways, sorted.
-fn live_gateways(status: &ClusterStatus) -> Vec<LeaseId> {
+fn live_gateway_leases(status: &ClusterStatus) -> Vec<LeaseId> {
     let is_alive = |lease: &LeaseId| {
         let heartbeat_age = status
-            .holders_silent_ms
+            .holder_silence_ms
             .get(lease)
             .copied()
             .map(Duration::from_millis);
         heartbeat_age.is_none_or(|heartbeat_age| heartbeat_age < LIVENESS_TIMEOUT.scaled())
     };
     let mut live_leases: Vec<LeaseId> = status
-        .gateways()
+        .gateway_leases()
         .filter(|(_, name)| !name.ends_with(COMMAND_GATEWAY_SUFFIX))
         .map(|(lease, _)| lease)
         .filter(is_alive)
@@ -62,11 +64,11 @@ fn live_gateways(status: &ClusterStatus) -> Vec<LeaseId> {
     live_leases
 }
 
-/// Returns the gateway that is responsible for the metadata group at `position` in the list of
+/// Returns the gateway that is responsible for the metadata group at `group_index` in the list of
 /// groups.
-fn assigned_gateway(live_gateways: &[LeaseId], position: usize) -> Option<LeaseId> {
-    live_gateways
-        .get(position.checked_rem(live_gateways.len())?)
+fn assigned_gateway(live_leases: &[LeaseId], group_index: usize) -> Option<LeaseId> {
+    live_leases
+        .get(group_index.checked_rem(live_leases.len())?)
         .copied()
 }
 
@@ -77,17 +79,17 @@ mod tests {
 
     #[test]
     fn groups_are_distributed_among_live_gateways() {
-        let names = ["a", "gone", "b", "host/command"].map(str::to_owned);
+        let gateway_names = ["a", "gone", "b", "host/command"].map(str::to_owned);
         let status = ClusterStatus {
-            leases: (1..).map(LeaseId).zip(names).collect(),
-            holders_silent_ms: BTreeMap::from([(LeaseId(1), 9_000), (LeaseId(2), 3_600_000)]),
+            leases: (1..).map(LeaseId).zip(gateway_names).collect(),
+            holder_silence_ms: BTreeMap::from([(LeaseId(1), 9_000), (LeaseId(2), 3_600_000)]),
             ..ClusterStatus::default()
         };
-        let live_leases = live_gateways(&status);
-        let owners: Vec<_> = (0..4)
-            .filter_map(|position| assigned_gateway(&live_leases, position))
+        let live_leases = live_gateway_leases(&status);
+        let assigned_leases: Vec<_> = (0..4)
+            .filter_map(|group_index| assigned_gateway(&live_leases, group_index))
             .collect();
-        assert_eq!(owners, [1, 3, 1, 3].map(LeaseId));
+        assert_eq!(assigned_leases, [1, 3, 1, 3].map(LeaseId));
         assert_eq!(assigned_gateway(&[], 0), None);
     }
 }

@@ -25,13 +25,13 @@ use tenfour_erasure::geometry::StripeGeometry;
 use tenfour_metadata_client::api::backup::FinishedBackup;
 use tenfour_metadata_client::api::cluster::ClusterSuccess;
 use tenfour_metadata_client::api::{
-    BackupInfo, Backups, ClusterCommand, ClusterQuery, ClusterRejection, ClusterResponse,
+    BackupCatalog, BackupInfo, ClusterCommand, ClusterQuery, ClusterRejection, ClusterResponse,
 };
 use tenfour_metadata_client::backup::{
-    Backup, Catalogue, GroupSnapshot, SealError, Sealer, chunk_bytes_max, chunk_stripe_id,
+    Backup, Catalogue, ChunkSealer, GroupSnapshot, SealError, chunk_bytes_max, chunk_stripe_id,
     stripe_id_with_shape,
 };
-use tenfour_metadata_client::{Export, GroupLogIndexes, MetadataError};
+use tenfour_metadata_client::{GroupExport, GroupLogIndexes, MetadataError};
 use tenfour_ops::now_ms;
 use tenfour_types::{DiskId, MetaGroupId, Shape, StripeId, Wire};
 use thiserror::Error;
@@ -82,7 +82,7 @@ impl Gateway {
     }
 
     /// Returns the backups that the metadata service knows of.
-    pub async fn backups(&self) -> Result<Backups, MetadataError> {
+    pub async fn backups(&self) -> Result<BackupCatalog, MetadataError> {
         match self.metadata().cluster_query(ClusterQuery::Backups).await? {
             ClusterResponse::Backups(backups) => Ok(backups),
             _ => Err(MetadataError::Rejected(
@@ -95,7 +95,7 @@ impl Gateway {
     /// `last_known_number` has been started. A crash leaves the allocated number unused.
     async fn allocate_backup_number(&self, command: ClusterCommand) -> Result<u64, BackupError> {
         match self.metadata().cluster_command(command).await?? {
-            ClusterSuccess::Backup(number) => Ok(number),
+            ClusterSuccess::BackupNumber(number) => Ok(number),
             _ => Err(MetadataError::Rejected(
                 "unexpected response type from the metadata service".to_owned(),
             )
@@ -110,19 +110,22 @@ impl Gateway {
         &self,
         series: &SeriesStatus,
     ) -> Result<Option<BackupInfo>, BackupError> {
-        let Some((newest_backup, base_positions)) = series.increment_base() else {
+        let Some((newest_backup, base_log_indexes)) = series.increment_base() else {
             return Ok(None);
         };
         let backup_number = self
             .allocate_backup_number(ClusterCommand::StartBackup {
-                last_known_number: series.state.backups.last_started,
+                last_known_number: series.backup_series.backups.last_started_number,
             })
             .await?;
         hold::acquire(self).await?;
-        let Some(exports) = self.metadata().export_since(&base_positions).await? else {
+        let Some(exports) = self.metadata().export_since(&base_log_indexes).await? else {
             return Ok(None);
         };
-        let (series_id, retention) = (series.state.full.series, series.retention);
+        let (series_id, retention) = (
+            series.backup_series.full_backups.series_id,
+            series.retention,
+        );
         let pending_backup = PendingBackup {
             number: backup_number,
             series_id,
@@ -138,16 +141,18 @@ impl Gateway {
         Ok(Some(backup))
     }
 
-    /// Takes a full backup, at no more than `rate_limit` if that is set. Stores the backup's number
+    /// Takes a full backup, at no more than `max_bytes_per_second` if that is set. Stores the backup's number
     /// in `started_number` as soon as it is allocated.
     async fn back_up_full(
         &self,
         series: &SeriesStatus,
-        rate_limit: Option<u64>,
+        max_bytes_per_second: Option<u64>,
         started_number: &AtomicU64,
     ) -> Result<BackupInfo, BackupError> {
-        let (last_started_number, retention) =
-            (series.state.backups.last_started, series.retention);
+        let (last_started_number, retention) = (
+            series.backup_series.backups.last_started_number,
+            series.retention,
+        );
         if !series.supports_increments {
             let backup_number = self
                 .allocate_backup_number(ClusterCommand::StartBackup {
@@ -167,7 +172,7 @@ impl Gateway {
                 .store_backup(
                     pending_backup,
                     self.metadata().export_all().await?,
-                    rate_limit,
+                    max_bytes_per_second,
                 )
                 .await;
         }
@@ -182,7 +187,7 @@ impl Gateway {
             .await?;
         started_number.store(backup_number, Ordering::Relaxed);
         hold::acquire(self).await?;
-        let series_id = match series.state.full.series {
+        let series_id = match series.backup_series.full_backups.series_id {
             0 => rand::random_range(1..=u128::MAX),
             series_id => series_id,
         };
@@ -196,7 +201,7 @@ impl Gateway {
         self.store_backup(
             pending_backup,
             self.metadata().export_all().await?,
-            rate_limit,
+            max_bytes_per_second,
         )
         .await
     }
@@ -207,8 +212,8 @@ impl Gateway {
     async fn store_backup(
         &self,
         pending_backup: PendingBackup,
-        exports: Vec<Export>,
-        rate_limit: Option<u64>,
+        exports: Vec<GroupExport>,
+        max_bytes_per_second: Option<u64>,
     ) -> Result<BackupInfo, BackupError> {
         let PendingBackup {
             number,
@@ -222,13 +227,16 @@ impl Gateway {
         //    catalogue references.
         let mut writer = BackupWriter {
             gateway: self,
-            sealer: Arc::new(Sealer::new(&self.shared.cluster_key, self.shared.cluster)),
-            number,
+            sealer: Arc::new(ChunkSealer::new(
+                &self.shared.cluster_key,
+                self.shared.cluster_id,
+            )),
+            backup_number: number,
             shape: self.metadata().map().shape(),
             next_chunk_number: 1,
-            max_bytes_per_second: rate_limit,
+            max_bytes_per_second,
         };
-        let base_positions = exports
+        let base_log_indexes = exports
             .iter()
             .filter_map(|export| Some((export.group, export.base_log_index?)))
             .collect();
@@ -237,7 +245,7 @@ impl Gateway {
             snapshots.push(writer.write_snapshot(export).await?);
         }
         let catalogue = Catalogue {
-            cluster: self.shared.cluster,
+            cluster: self.shared.cluster_id,
             number,
             created_ms: taken_at_ms,
             snapshots,
@@ -246,10 +254,10 @@ impl Gateway {
             number,
             taken_ms: taken_at_ms,
             bytes: catalogue.bytes(),
-            applied: catalogue
+            applied_indexes: catalogue
                 .snapshots
                 .iter()
-                .map(|snapshot| (snapshot.group, snapshot.applied))
+                .map(|snapshot| (snapshot.group, snapshot.applied_index))
                 .collect(),
         };
         let (catalogue_bytes, finish_command) = if series_id == 0 {
@@ -264,15 +272,15 @@ impl Gateway {
                 .saturating_sub(u64::try_from(retention.as_millis()).unwrap_or(u64::MAX));
             let finished_backup = FinishedBackup {
                 backup: backup.clone(),
-                series: series_id,
+                series_id,
                 lost_disks,
-                keep_from_ms,
+                retention_start_ms: keep_from_ms,
             };
             let stored_backup = Backup {
                 catalogue,
-                series: series_id,
-                parent: base_number,
-                base_log_indexes: base_positions,
+                series_id,
+                parent_number: base_number,
+                base_log_indexes,
             };
             (
                 stored_backup.to_bytes(),
@@ -313,7 +321,7 @@ struct PendingBackup {
 /// Returns the Raft log index up to which a backup covers each metadata group other than group 0.
 fn backup_log_indexes(backup: &BackupInfo) -> GroupLogIndexes {
     backup
-        .applied
+        .applied_indexes
         .iter()
         .filter(|(group, _)| *group != MetaGroupId(0))
         .copied()
@@ -323,8 +331,8 @@ fn backup_log_indexes(backup: &BackupInfo) -> GroupLogIndexes {
 /// Writes the chunks of one backup.
 struct BackupWriter<'a> {
     gateway: &'a Gateway,
-    sealer: Arc<Sealer>,
-    number: u64,
+    sealer: Arc<ChunkSealer>,
+    backup_number: u64,
     /// The stripe shape (number of data shards) used for every chunk.
     shape: Shape,
     next_chunk_number: u64,
@@ -333,31 +341,34 @@ struct BackupWriter<'a> {
 
 impl BackupWriter<'_> {
     /// Writes one group's snapshot.
-    async fn write_snapshot(&mut self, mut export: Export) -> Result<GroupSnapshot, BackupError> {
+    async fn write_snapshot(
+        &mut self,
+        mut export: GroupExport,
+    ) -> Result<GroupSnapshot, BackupError> {
         let mut snapshot = GroupSnapshot {
             group: export.group,
-            applied: export.applied_index,
-            first_chunk: self.next_chunk_number,
+            applied_index: export.applied_index,
+            first_chunk_number: self.next_chunk_number,
             chunk_count: 0,
             bytes: 0,
         };
         let (mut buffer, chunk_bytes) = (Vec::new(), chunk_bytes_max(self.shape));
         loop {
-            let chunk = export.next_chunk().await?;
-            let is_snapshot_exhausted = chunk.is_none();
-            let chunk = chunk.unwrap_or_default();
-            snapshot.bytes += chunk.len() as u64;
-            buffer.extend_from_slice(&chunk);
+            let exported_data = export.next_chunk().await?;
+            let is_snapshot_exhausted = exported_data.is_none();
+            let exported_data = exported_data.unwrap_or_default();
+            snapshot.bytes += exported_data.len() as u64;
+            buffer.extend_from_slice(&exported_data);
             while buffer.len() >= chunk_bytes || (is_snapshot_exhausted && !buffer.is_empty()) {
-                let rest = buffer.split_off(buffer.len().min(chunk_bytes));
-                let content = std::mem::replace(&mut buffer, rest);
+                let remaining_data = buffer.split_off(buffer.len().min(chunk_bytes));
+                let plaintext = std::mem::replace(&mut buffer, remaining_data);
                 let min_write_duration = self.max_bytes_per_second.map(|rate_limit| {
-                    Duration::from_secs_f64(content.len() as f64 / rate_limit.max(1) as f64)
+                    Duration::from_secs_f64(plaintext.len() as f64 / rate_limit.max(1) as f64)
                 });
                 let next_write_at = Instant::now() + min_write_duration.unwrap_or_default();
                 self.write_chunk(
-                    chunk_stripe_id(self.number, self.next_chunk_number),
-                    content,
+                    chunk_stripe_id(self.backup_number, self.next_chunk_number),
+                    plaintext,
                 )
                 .await?;
                 // Pace each chunk separately, so that a slow write is not followed by a burst.
@@ -372,15 +383,15 @@ impl BackupWriter<'_> {
     }
 
     /// Encrypts one chunk, and stores it durably.
-    async fn write_chunk(&self, chunk: StripeId, content: Vec<u8>) -> Result<(), BackupError> {
-        let stripe = stripe_id_with_shape(chunk, self.shape);
+    async fn write_chunk(&self, chunk_id: StripeId, plaintext: Vec<u8>) -> Result<(), BackupError> {
+        let stripe_id = stripe_id_with_shape(chunk_id, self.shape);
         let sealer = Arc::clone(&self.sealer);
-        let seal_task = tokio::task::spawn_blocking(move || sealer.seal(stripe, &content));
+        let seal_task = tokio::task::spawn_blocking(move || sealer.seal(stripe_id, &plaintext));
         let ciphertext = seal_task.await.map_err(|error| store_error(&error))??;
-        let shared = &*self.gateway.shared;
+        let gateway_state = &*self.gateway.shared;
         let geometry =
             StripeGeometry::with_shape(ciphertext.len(), self.shape).ok_or(SealError::TooLong)?;
-        let buffers = shared
+        let buffers = gateway_state
             .memory
             .take(&buffer_sizes(geometry))
             .await
@@ -389,9 +400,11 @@ impl BackupWriter<'_> {
             BackupError::Store("the memory pool did not return 14 shard buffers".to_owned())
         })?;
         builder.append(&ciphertext);
-        let encode_result = builder.encode_yielding(stripe, &*shared.codec).await;
+        let encode_result = builder
+            .encode_yielding(stripe_id, &*gateway_state.codec)
+            .await;
         let encoded_stripe = encode_result.map_err(|error| store_error(&error))?;
-        write_stripe_shards(shared, encoded_stripe, |_| {})
+        write_stripe_shards(gateway_state, encoded_stripe, |_| {})
             .await
             .map_err(|error| store_error(&error))?;
         Ok(())

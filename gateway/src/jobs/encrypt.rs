@@ -70,7 +70,7 @@ impl Gateway {
         let level_check = self.metadata().require_level(ENCRYPT_IN_PLACE_LEVEL).await;
         level_check.map_err(|error| OpError::InsufficientFeatureLevel(error.to_string()))?;
         let config = self.refresh_config().await?;
-        let bucket = access_request.resolve_bucket(self).await?;
+        let bucket = access_request.authorize_with_refresh(self).await?;
         let encryption_request =
             DefaultEncryptionRule::from_settings(&config.bucket_settings(bucket.id))
                 .unwrap_or_default()
@@ -177,7 +177,7 @@ impl Gateway {
         let object_metadata = self
             .get_version(access_request, &key, Some(version), ReadRange::Head)
             .await?;
-        let plaintext_created_by = object_metadata.manifest.version;
+        let plaintext_command_id = object_metadata.manifest.version;
         if object_metadata.attributes.encryption.is_some() {
             return Ok(false);
         }
@@ -200,7 +200,7 @@ impl Gateway {
             ));
         }
         while has_more {
-            let source_version = (plaintext_created_by, object_metadata.attributes.id);
+            let source_version = (plaintext_command_id, object_metadata.attributes.id);
             let page = reading::list_parts(
                 self,
                 access_request,
@@ -229,7 +229,7 @@ impl Gateway {
         let encryption = write_encryption
             .encryption()
             .ok_or_else(|| OpError::unexpected_response("a data key request"))?;
-        let authorizer = write_encryption.guard_authorizer(access_request);
+        let authorizer = write_encryption.wrap_authorizer(access_request);
         let authorization = self.authorize(&authorizer).await.map_err(ReadError::from)?;
         let bucket_id = authorization.bucket.id;
         let group = self.metadata().group_of(bucket_id, &key);
@@ -240,7 +240,7 @@ impl Gateway {
             let opened_object = self
                 .get_version(access_request, &key, Some(version), range)
                 .await?;
-            if opened_object.manifest.version != plaintext_created_by {
+            if opened_object.manifest.version != plaintext_command_id {
                 return Err(OpError::PreconditionFailed);
             }
             let mut relay = RelaySource::new(
@@ -265,13 +265,13 @@ impl Gateway {
         }
 
         let DurableData {
-            stripe_tickets: tickets,
+            stripe_tickets,
             rows: stripes,
             extents,
             ..
         } = written_data;
         let encrypted_copy = EncryptedCopy {
-            source: plaintext_created_by,
+            source: plaintext_command_id,
             encryption: encryption.clone(),
             extents,
             stripes,
@@ -287,7 +287,7 @@ impl Gateway {
             authorization,
             &key,
             Some(bucket_id),
-            tickets,
+            stripe_tickets,
             make_command,
         )
         .await?;

@@ -50,32 +50,40 @@ impl Gateway {
             .metadata()
             .config()
             .buckets_with_document(IMPORT_DOCUMENT);
-        tasks.retain(|bucket, _| buckets.contains_key(bucket));
-        for import in buckets.keys().filter_map(|bucket| self.import(*bucket)) {
-            let (bucket, settings) = (import.bucket.id, import.settings.clone());
+        tasks.retain(|bucket_id, _| buckets.contains_key(bucket_id));
+        for import in buckets
+            .keys()
+            .filter_map(|bucket_id| self.import(*bucket_id))
+        {
+            let (bucket_id, settings) = (import.bucket.id, import.settings.clone());
             if tasks
-                .get(&bucket)
+                .get(&bucket_id)
                 .is_none_or(|(old_settings, _)| *old_settings != settings)
             {
                 let task = tokio::spawn(self.clone().run_import(import));
-                tasks.insert(bucket, (settings, ImportTask(task)));
+                tasks.insert(bucket_id, (settings, ImportTask(task)));
             }
         }
     }
 
     /// Removes the import tombstones (markers of keys deleted during an import) of deleted buckets.
-    /// `known_buckets` holds the buckets that had tombstones at the last call, and is updated.
+    /// `buckets_with_tombstones` holds the buckets that had tombstones at the last call, and is updated.
     ///
     /// Errors are only logged: bucket ids are not reused, so leftover tombstones only take up
     /// space.
-    fn clear_tombstones_of_deleted_buckets(&self, known_buckets: &mut BTreeSet<BucketId>) {
+    fn clear_tombstones_of_deleted_buckets(
+        &self,
+        buckets_with_tombstones: &mut BTreeSet<BucketId>,
+    ) {
         let config = self.metadata().config();
         let buckets = config.buckets_with_document(TOMBSTONES_DOCUMENT);
-        for bucket in std::mem::replace(known_buckets, buckets.keys().copied().collect()) {
-            if config.bucket_by_id(bucket).is_none() {
+        for bucket_id in
+            std::mem::replace(buckets_with_tombstones, buckets.keys().copied().collect())
+        {
+            if config.bucket_by_id(bucket_id).is_none() {
                 let metadata = self.metadata().clone();
                 tokio::spawn(async move {
-                    if let Err(error) = clear_tombstones(&metadata, bucket).await {
+                    if let Err(error) = clear_tombstones(&metadata, bucket_id).await {
                         tracing::warn!(%error, "failed to remove the import tombstones of a deleted bucket");
                     }
                 });
@@ -103,10 +111,10 @@ impl Gateway {
     ///
     /// The bucket's id selects a metadata group. The gateway that is assigned that group's
     /// background work also runs the import. This spreads imports over the gateways.
-    async fn wait_for_assignment(&self, bucket: BucketId, should_be_assigned: bool) {
+    async fn wait_for_assignment(&self, bucket_id: BucketId, should_be_assigned: bool) {
         loop {
             let groups = self.metadata().index_groups();
-            if let Some(&group) = groups.get(bucket.0 as usize % groups.len().max(1))
+            if let Some(&group) = groups.get(bucket_id.0 as usize % groups.len().max(1))
                 && self.is_assigned(group).await == Ok(should_be_assigned)
             {
                 return;

@@ -22,7 +22,7 @@ use std::time::Duration;
 use tenfour_metadata_client::MetadataError;
 use tenfour_metadata_client::api::index::{IMPORT_DOCUMENT, LifecycleScanProgress};
 use tenfour_metadata_client::api::{IndexQuery, IndexResponse};
-use tenfour_ops::lifecycle::{RulesCache, round_down_to_midnight};
+use tenfour_ops::lifecycle::{LifecycleRulesCache, round_down_to_midnight};
 use tenfour_types::{BucketId, MetaGroupId, Scaled};
 use thiserror::Error;
 use tokio::sync::Semaphore;
@@ -58,7 +58,7 @@ impl Gateway {
         let scanner = LifecycleScanner {
             gateway: self.clone(),
             day_length: self.shared.lifecycle_day_length,
-            rules_cache: RulesCache::default(),
+            rules_cache: LifecycleRulesCache::default(),
             scan_permits: Semaphore::new(CONCURRENT_SCANS_MAX),
         };
         LifecycleTask(tokio::spawn(async move { scanner.run().await }))
@@ -81,7 +81,7 @@ enum ScanError {
 struct LifecycleScanner {
     gateway: Gateway,
     day_length: Duration,
-    rules_cache: RulesCache,
+    rules_cache: LifecycleRulesCache,
     scan_permits: Semaphore,
 }
 
@@ -92,7 +92,7 @@ impl LifecycleScanner {
             for group in self.gateway.metadata().index_groups() {
                 if !started_groups.contains(&group) {
                     started_groups.push(group);
-                    group_tasks.push(self.run_group(group));
+                    group_tasks.push(self.run_daily_scans(group));
                 }
             }
             // Check periodically for new metadata groups, which are created when a group is split.
@@ -103,7 +103,7 @@ impl LifecycleScanner {
         }
     }
 
-    async fn run_group(&self, group: MetaGroupId) {
+    async fn run_daily_scans(&self, group: MetaGroupId) {
         let mut stall_detector = StallDetector::default();
         loop {
             sleep(
@@ -141,7 +141,7 @@ impl LifecycleScanner {
         let Ok(_permit) = self.scan_permits.acquire().await else {
             return Ok(());
         };
-        let cluster_now_ms = self.cluster_time(group).await?;
+        let cluster_now_ms = self.read_cluster_time_ms(group).await?;
         // If the local clock has passed midnight but cluster time has not, refresh cluster time for
         // the next poll. The local clock only triggers this refresh; it never decides what expires.
         if cluster_now_ms < round_down_to_midnight(tenfour_ops::now_ms(), self.day_length) {
@@ -183,11 +183,11 @@ impl LifecycleScanner {
             .scaled()
     }
 
-    /// Returns the first bucket, starting at `min_id`, that has an enabled lifecycle rule.
-    fn next_bucket_with_rules(&self, min_id: BucketId) -> Option<BucketWithRules> {
+    /// Returns the first bucket, starting at `min_bucket_id`, that has an enabled lifecycle rule.
+    fn next_bucket_with_rules(&self, min_bucket_id: BucketId) -> Option<BucketWithRules> {
         let config = self.gateway.metadata().config();
         let buckets = config.buckets_with_document(tenfour_ops::lifecycle::DOCUMENT_NAME);
-        buckets.range(min_id..).find_map(|(bucket_id, ())| {
+        buckets.range(min_bucket_id..).find_map(|(bucket_id, ())| {
             // Skip a bucket that is being imported: its version history is incomplete, so rules
             // could expire the wrong versions.
             let settings = config
@@ -205,7 +205,7 @@ impl LifecycleScanner {
         })
     }
 
-    async fn cluster_time(&self, group: MetaGroupId) -> Result<u64, MetadataError> {
+    async fn read_cluster_time_ms(&self, group: MetaGroupId) -> Result<u64, MetadataError> {
         match self
             .gateway
             .metadata()

@@ -23,7 +23,7 @@ use tenfour_erasure::crc64;
 use tenfour_kms::KeyError;
 use tenfour_metadata_client::MetadataError;
 use tenfour_metadata_client::api::cluster::ClusterStatus;
-use tenfour_metadata_client::api::index::{RepackPage, Repackable};
+use tenfour_metadata_client::api::index::{RepackCandidate, RepackPage};
 use tenfour_metadata_client::api::{
     Bucket, ClusterQuery, ClusterResponse, Config, IndexCommand, IndexQuery, IndexResponse,
 };
@@ -53,9 +53,9 @@ const CONCURRENT_READS_MAX: usize = 16;
 const MIN_FREE_DIVISOR: u64 = 16;
 
 /// Handle to the background repacking task, which stops when this is dropped.
-pub struct Repacker(JoinHandle<()>);
+pub struct RepackTask(JoinHandle<()>);
 
-impl Drop for Repacker {
+impl Drop for RepackTask {
     fn drop(&mut self) {
         self.0.abort();
     }
@@ -93,16 +93,16 @@ impl Authorize for InternalAccess {
 impl Gateway {
     /// Starts daily repacking of the metadata groups assigned to this gateway. `backup_interval` is
     /// the interval of automatic metadata backups, or zero if they are disabled.
-    pub fn start_repacking(&self, backup_interval: Duration) -> Repacker {
+    pub fn start_repacking(&self, backup_interval: Duration) -> RepackTask {
         let (gateway, day_length) = (self.clone(), self.shared.lifecycle_day_length);
-        Repacker(tokio::spawn(async move {
+        RepackTask(tokio::spawn(async move {
             let mut delay = day_length / START_DELAY_DAY_DIVISOR;
             loop {
                 sleep(delay).await;
                 delay = day_length;
                 for group in gateway.metadata().index_groups() {
                     if let Err(error) = gateway
-                        .repack_if_assigned(group, !backup_interval.is_zero())
+                        .repack_if_allowed(group, !backup_interval.is_zero())
                         .await
                     {
                         tracing::warn!(
@@ -133,7 +133,7 @@ impl Gateway {
 
     /// Repacks the metadata group if the feature level supports repacking and `may_move_objects`
     /// allows it.
-    async fn repack_if_assigned(
+    async fn repack_if_allowed(
         &self,
         group: MetaGroupId,
         has_automatic_backups: bool,
@@ -150,8 +150,8 @@ impl Gateway {
     /// Repacks a metadata group's eligible small objects. Leftover objects that do not fill a
     /// stripe stay in place. Returns the number of objects moved.
     pub async fn repack(&self, group: MetaGroupId) -> Result<usize, MetadataError> {
-        let mut batches_by_size_class: BTreeMap<u32, Vec<Repackable>> = BTreeMap::new();
-        let (mut marker, mut moved_count) = (None, 0);
+        let mut batches_by_size_class: BTreeMap<u32, Vec<RepackCandidate>> = BTreeMap::new();
+        let (mut page_marker, mut moved_count) = (None, 0);
         loop {
             let started_at = Instant::now();
             if self.is_nearly_full(MIN_FREE_DIVISOR).await? {
@@ -164,7 +164,7 @@ impl Gateway {
                 return Ok(moved_count);
             }
             let query = IndexQuery::Repackable {
-                after: marker,
+                after: page_marker,
                 limit: ROWS_PER_PAGE,
                 bytes_max: SMALL_BYTES_MAX as u32,
             };
@@ -175,23 +175,27 @@ impl Gateway {
             };
             let RepackPage {
                 candidates,
-                after: next_marker,
+                after: next_page_marker,
             } = page;
-            for object in candidates {
+            for candidate in candidates {
                 // Batch objects of similar size (the same power of two), so that no object is too
                 // large for the batch's stripe.
                 let batch = batches_by_size_class
-                    .entry(object.extent.bytes.next_power_of_two())
+                    .entry(candidate.extent.bytes.next_power_of_two())
                     .or_default();
-                batch.push(object);
-                if fills_stripe(batch.iter().map(|object| object.extent.bytes as usize)) {
+                batch.push(candidate);
+                if fills_stripe(
+                    batch
+                        .iter()
+                        .map(|candidate| candidate.extent.bytes as usize),
+                ) {
                     moved_count += self.repack_batch(group, batch).await;
                 }
             }
-            if next_marker.is_none() {
+            if next_page_marker.is_none() {
                 return Ok(moved_count);
             }
-            marker = next_marker;
+            page_marker = next_page_marker;
             sleep((started_at.elapsed() * PAUSE_FACTOR).min(PAUSE_MAX)).await;
         }
     }
@@ -207,36 +211,39 @@ impl Gateway {
 
     /// Writes a batch to one stripe, and returns the number of objects moved. Unreadable objects
     /// are skipped; if the rest no longer fill a stripe, they stay in `batch`.
-    async fn repack_batch(&self, group: MetaGroupId, batch: &mut Vec<Repackable>) -> usize {
-        let reads = std::mem::take(batch).into_iter().map(|object| async move {
-            let read_result = self.read_object(&object).await;
-            read_result
-                .inspect_err(|error| log_skipped(&object, error))
-                .ok()
-                .map(|small_object| (object, small_object))
-        });
+    async fn repack_batch(&self, group: MetaGroupId, batch: &mut Vec<RepackCandidate>) -> usize {
+        let reads = std::mem::take(batch)
+            .into_iter()
+            .map(|candidate| async move {
+                let read_result = self.read_into_pack_buffer(&candidate).await;
+                read_result
+                    .inspect_err(|error| log_skipped(&candidate, error))
+                    .ok()
+                    .map(|small_object| (candidate, small_object))
+            });
         let reads = futures::stream::iter(reads).buffered(CONCURRENT_READS_MAX);
-        let loaded_objects: Vec<(Repackable, SmallObject)> =
+        let loaded_objects: Vec<(RepackCandidate, SmallObject)> =
             reads.filter_map(std::future::ready).collect().await;
-        let (objects, small_objects): (Vec<_>, Vec<_>) = loaded_objects.into_iter().unzip();
+        let (candidates, small_objects): (Vec<_>, Vec<_>) = loaded_objects.into_iter().unzip();
         if !fills_stripe(
             small_objects
                 .iter()
                 .map(|small_object| small_object.bytes.len()),
         ) {
-            *batch = objects;
+            *batch = candidates;
             return 0;
         }
-        let handles = self.packer.enqueue_together(group, small_objects);
-        let commits = objects
-            .into_iter()
-            .zip(handles)
-            .map(|(object, handle)| async move {
-                let commit_result = self.commit_new_location(&object, handle).await;
-                commit_result
-                    .inspect_err(|error| log_skipped(&object, error))
-                    .is_ok()
-            });
+        let pack_handles = self.packer.enqueue_together(group, small_objects);
+        let commits =
+            candidates
+                .into_iter()
+                .zip(pack_handles)
+                .map(|(candidate, pack_handle)| async move {
+                    let commit_result = self.commit_new_location(&candidate, pack_handle).await;
+                    commit_result
+                        .inspect_err(|error| log_skipped(&candidate, error))
+                        .is_ok()
+                });
         join_all(commits)
             .await
             .into_iter()
@@ -244,32 +251,35 @@ impl Gateway {
             .count()
     }
 
-    async fn read_object(&self, object: &Repackable) -> Result<SmallObject, RepackError> {
-        let authorizer = InternalAccess(object.bucket);
+    async fn read_into_pack_buffer(
+        &self,
+        candidate: &RepackCandidate,
+    ) -> Result<SmallObject, RepackError> {
+        let authorizer = InternalAccess(candidate.bucket);
         let mut opened_object = self
             .get_version(
                 &authorizer,
-                &object.key,
-                Some(version_ref_of(object)),
+                &candidate.key,
+                Some(version_ref_of(candidate)),
                 ReadRange::All,
             )
             .await?;
         let data_key = match opened_object.attributes.encryption.as_deref() {
             Some(encryption) => Some(
                 self.shared
-                    .keys
+                    .key_manager
                     .unwrap_data_key(&self.metadata().config(), encryption, None)
                     .await?,
             ),
             None => None,
         };
         if let Some(data_key) = &data_key {
-            opened_object.body.unlock(data_key.clone());
+            opened_object.body.set_data_key(data_key.clone());
         }
         let size = opened_object.manifest.size;
         let mut small_object = self
             .packer
-            .reserve(size, data_key.as_ref())
+            .reserve_object_buffer(size, data_key.as_ref())
             .await?
             .ok_or(WriteError::Overloaded)?;
         let mut unfilled_bytes = small_object.bytes.as_mut_slice();
@@ -302,31 +312,31 @@ impl Gateway {
     /// Waits until the object's new stripe is durable, and then points the object's metadata at it.
     async fn commit_new_location(
         &self,
-        object: &Repackable,
-        handle: PackHandle,
+        candidate: &RepackCandidate,
+        pack_handle: PackHandle,
     ) -> Result<(), RepackError> {
         let PackedObject {
-            ticket,
-            row,
+            stripe_ticket: ticket,
+            stripe_row: row,
             extent,
             batch: _batch,
             ..
-        } = handle.wait().await?;
-        let authorizer = InternalAccess(object.bucket);
+        } = pack_handle.wait().await?;
+        let authorizer = InternalAccess(candidate.bucket);
         let authorization = self.authorize(&authorizer).await?;
         let make_command = |bucket: &AuthorizedBucket, _| IndexCommand::Repack {
             bucket: bucket.id,
-            key: object.key.clone(),
-            version: version_ref_of(object),
-            from: vec![object.extent],
-            to: vec![extent],
+            key: candidate.key.clone(),
+            version: version_ref_of(candidate),
+            from: vec![candidate.extent],
+            new_extents: vec![extent],
             stripes: vec![row.clone()],
         };
-        let expected_bucket_id = Some(object.bucket);
+        let expected_bucket_id = Some(candidate.bucket);
         self.commit_with_stripes(
             &authorizer,
             authorization,
-            &object.key,
+            &candidate.key,
             expected_bucket_id,
             vec![ticket],
             make_command,
@@ -339,31 +349,32 @@ impl Gateway {
 
 fn is_nearly_full(status: &ClusterStatus, free_divisor: u64) -> bool {
     let statuses = status.disks.values().flatten();
-    let writable_disks = statuses
-        .filter(|disk_status| disk_status.healthy && status.map.accepts_shards(disk_status.disk));
-    let (used_bytes, capacity) =
+    let writable_disks = statuses.filter(|disk_status| {
+        disk_status.healthy && status.map.accepts_substitute_shards(disk_status.disk)
+    });
+    let (used_bytes, capacity_bytes) =
         writable_disks.fold((0_u64, 0_u64), |(used, capacity), disk_status| {
             (
                 used.saturating_add(disk_status.used_bytes),
                 capacity.saturating_add(disk_status.capacity_bytes),
             )
         });
-    capacity > 0 && capacity.saturating_sub(used_bytes) <= capacity / free_divisor
+    capacity_bytes > 0 && capacity_bytes.saturating_sub(used_bytes) <= capacity_bytes / free_divisor
 }
 
-fn log_skipped(object: &Repackable, error: &RepackError) {
+fn log_skipped(candidate: &RepackCandidate, error: &RepackError) {
     tracing::debug!(
-        key = object.key.as_str(),
+        key = candidate.key.as_str(),
         %error,
         "failed to repack a small object; leaving it in place"
     );
 }
 
-fn version_ref_of(object: &Repackable) -> VersionRef {
-    if object.id.is_null() {
+fn version_ref_of(candidate: &RepackCandidate) -> VersionRef {
+    if candidate.version_id.is_null() {
         VersionRef::Null
     } else {
-        VersionRef::Id(object.id)
+        VersionRef::Id(candidate.version_id)
     }
 }
 
@@ -377,12 +388,12 @@ mod tests {
 
     #[test]
     fn repacking_stops_when_at_most_a_sixteenth_is_free() {
-        let (node, disk_id) = (NodeId(1), DiskId(1));
+        let (node_id, disk_id) = (NodeId(1), DiskId(1));
         let is_nearly_full_at = |used_bytes, healthy| {
             let mut map = ClusterMap::default();
             let state = NodeState::Up;
             map.nodes.insert(
-                node,
+                node_id,
                 Node {
                     endpoints: Vec::new(),
                     rack: String::new(),
@@ -392,7 +403,7 @@ mod tests {
             map.disks.insert(
                 disk_id,
                 Disk {
-                    node,
+                    node: node_id,
                     weight: 1,
                     state: DiskState::Up,
                 },
@@ -406,7 +417,7 @@ mod tests {
                 capacity_bytes,
                 flushes: 0,
             };
-            let (map, disks) = (Arc::new(map), [(node, vec![status])].into());
+            let (map, disks) = (Arc::new(map), [(node_id, vec![status])].into());
             is_nearly_full(
                 &ClusterStatus {
                     map,

@@ -3,12 +3,12 @@
 use crate::gateway::Gateway;
 use std::sync::Arc;
 use tenfour_metadata_client::{Metadata, MetadataError};
-use tenfour_remote::replication::{self, Host, TaskGuard};
+use tenfour_remote::replication::{self, AbortOnDrop, Host};
 use tenfour_types::{LeaseId, MetaGroupId};
 
 impl Gateway {
     /// Starts bucket replication, which runs until the returned guard is dropped.
-    pub fn start_replication(&self) -> TaskGuard {
+    pub fn start_replication(&self) -> AbortOnDrop {
         replication::start(Arc::new(self.clone()))
     }
 }

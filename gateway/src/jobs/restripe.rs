@@ -46,7 +46,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(5);
 const RETRY_DAY_DIVISOR: u32 = 24;
 /// A metadata group keeps a count of its stripes for each shape. One `CountShapes` command adds
 /// this many existing stripes to those counts.
-const ROWS_PER_COUNT_COMMAND: u32 = 512;
+const STRIPES_PER_COUNT_COMMAND: u32 = 512;
 /// Versions listed per query.
 const VERSIONS_PER_PAGE: u32 = 128;
 /// Small objects are copied concurrently, so that they share stripes.
@@ -57,9 +57,9 @@ const CONCURRENT_SMALL_COPIES_MAX: usize = 16;
 const MIN_FREE_DIVISOR: u64 = 5;
 
 /// Handle to the background restriping task, which stops when this is dropped.
-pub struct Restriper(JoinHandle<()>);
+pub struct RestripeTask(JoinHandle<()>);
 
-impl Drop for Restriper {
+impl Drop for RestripeTask {
     fn drop(&mut self) {
         self.0.abort();
     }
@@ -86,14 +86,14 @@ enum VersionOutcome {
 }
 
 /// A version that may need restriping.
-struct Candidate<'a> {
+struct CandidateVersion<'a> {
     bucket_id: BucketId,
     key: ObjectKey,
     entry: &'a VersionEntry,
 }
 
-impl Candidate<'_> {
-    fn version(&self) -> VersionRef {
+impl CandidateVersion<'_> {
+    fn version_ref(&self) -> VersionRef {
         match self.entry.attributes.id {
             id if id.is_null() => VersionRef::Null,
             id => VersionRef::Id(id),
@@ -114,9 +114,9 @@ impl Gateway {
     /// Starts restriping the metadata groups assigned to this gateway whenever they need it.
     /// `backup_interval` is the interval of automatic metadata backups, or zero if they are
     /// disabled.
-    pub fn start_restriping(&self, backup_interval: Duration) -> Restriper {
+    pub fn start_restriping(&self, backup_interval: Duration) -> RestripeTask {
         let gateway = self.clone();
-        Restriper(tokio::spawn(async move {
+        RestripeTask(tokio::spawn(async move {
             let mut next_pass_times = BTreeMap::new();
             loop {
                 sleep(POLL_INTERVAL.scaled()).await;
@@ -149,26 +149,26 @@ impl Gateway {
         next_pass_at: &mut Option<Instant>,
         has_automatic_backups: bool,
     ) -> Result<(), MetadataError> {
-        let counts = match self.query_shape_counts(group).await? {
+        let shape_counts = match self.query_shape_counts(group).await? {
             Some(counts) if next_pass_at.is_some() => counts,
             _ => self.finish_counting_shapes(group).await?,
         };
         let is_due = *next_pass_at.get_or_insert_with(Instant::now) <= Instant::now();
         if !is_due
-            || counts.wider_than(shape) == 0
+            || shape_counts.count_wider_than(shape) == 0
             || !self.may_move_objects(group, has_automatic_backups).await?
         {
             return Ok(());
         }
-        let progress = self.restripe(group).await?;
-        if progress.is_complete {
+        let pass_result = self.restripe(group).await?;
+        if pass_result.is_complete {
             let RestripePassResult {
                 restriped_versions: restriped,
                 failed_versions: failed,
-                skipped_sse_c_versions: customer_keyed,
+                skipped_sse_c_versions: skipped_sse_c,
                 ..
-            } = progress;
-            tracing::info!(%group, %shape, restriped, failed, sse_c = customer_keyed, "finished a pass that rewrites a metadata group's objects in the current stripe \
+            } = pass_result;
+            tracing::info!(%group, %shape, restriped, failed, sse_c = skipped_sse_c, "finished a pass that rewrites a metadata group's objects in the current stripe \
                  shape (restriping)");
             let day_divisor = if restriped + failed > 0 {
                 RETRY_DAY_DIVISOR
@@ -211,7 +211,7 @@ impl Gateway {
                 },
                 config: ConfigVersion(u64::MAX),
                 command: IndexCommand::CountShapes {
-                    limit: ROWS_PER_COUNT_COMMAND,
+                    limit: STRIPES_PER_COUNT_COMMAND,
                 },
             };
             let reply = self.metadata().commit(group, envelope).await?;
@@ -226,17 +226,18 @@ impl Gateway {
     /// Copies a metadata group's objects into new stripes if their stripes are wider than the
     /// cluster's shape.
     pub async fn restripe(&self, group: MetaGroupId) -> Result<RestripePassResult, MetadataError> {
-        let (shape, mut progress) = (self.metadata().map().shape(), RestripePassResult::default());
+        let (shape, mut pass_result) =
+            (self.metadata().map().shape(), RestripePassResult::default());
         let config = self.metadata().refresh_config().await?;
-        let buckets: Vec<BucketId> = config.buckets.values().map(|bucket| bucket.id).collect();
-        for bucket in buckets {
+        let bucket_ids: Vec<BucketId> = config.buckets.values().map(|bucket| bucket.id).collect();
+        for bucket_id in bucket_ids {
             let (mut list_marker, mut has_more) = (None, true);
             while has_more {
                 if !self.may_restripe_to(shape).await? {
-                    return Ok(progress);
+                    return Ok(pass_result);
                 }
                 let request = VersionsRequest {
-                    bucket,
+                    bucket: bucket_id,
                     prefix: String::new(),
                     delimiter: None,
                     after: list_marker.take(),
@@ -262,20 +263,20 @@ impl Gateway {
                     .into_iter()
                     .filter(|entry| entry.size > 0)
                     .partition(|entry| entry.size <= SMALL_BYTES_MAX as u64);
-                self.restripe_batch(bucket, small_entries, shape, &mut progress)
+                self.restripe_batch(bucket_id, small_entries, shape, &mut pass_result)
                     .await;
                 for entry in large_entries {
                     if !self.may_restripe_to(shape).await? {
-                        return Ok(progress);
+                        return Ok(pass_result);
                     }
-                    self.restripe_batch(bucket, vec![entry], shape, &mut progress)
+                    self.restripe_batch(bucket_id, vec![entry], shape, &mut pass_result)
                         .await;
                 }
             }
         }
         Ok(RestripePassResult {
             is_complete: true,
-            ..progress
+            ..pass_result
         })
     }
 
@@ -290,26 +291,26 @@ impl Gateway {
     /// restriping runs only half of the time.
     async fn restripe_batch(
         &self,
-        bucket: BucketId,
+        bucket_id: BucketId,
         entries: Vec<VersionEntry>,
         shape: Shape,
-        progress: &mut RestripePassResult,
+        pass_result: &mut RestripePassResult,
     ) {
         let started_at = Instant::now();
-        let copies = entries.into_iter().map(|entry| async move {
-            let result = self.restripe_version(bucket, &entry, shape).await;
+        let restripe_futures = entries.into_iter().map(|entry| async move {
+            let result = self.restripe_version(bucket_id, &entry, shape).await;
             result.inspect_err(
                 |error| tracing::debug!(key = entry.key, %error, "failed to restripe an object"),
             )
         });
         let mut results =
-            futures::stream::iter(copies).buffer_unordered(CONCURRENT_SMALL_COPIES_MAX);
+            futures::stream::iter(restripe_futures).buffer_unordered(CONCURRENT_SMALL_COPIES_MAX);
         while let Some(result) = results.next().await {
             match result {
                 Ok(VersionOutcome::Unchanged) => {}
-                Ok(VersionOutcome::Restriped) => progress.restriped_versions += 1,
-                Ok(VersionOutcome::SkippedSseC) => progress.skipped_sse_c_versions += 1,
-                Err(_) => progress.failed_versions += 1,
+                Ok(VersionOutcome::Restriped) => pass_result.restriped_versions += 1,
+                Ok(VersionOutcome::SkippedSseC) => pass_result.skipped_sse_c_versions += 1,
+                Err(_) => pass_result.failed_versions += 1,
             }
         }
         sleep(started_at.elapsed()).await;
@@ -317,15 +318,15 @@ impl Gateway {
 
     async fn restripe_version(
         &self,
-        bucket: BucketId,
+        bucket_id: BucketId,
         entry: &VersionEntry,
         shape: Shape,
     ) -> Result<VersionOutcome, OpError> {
         let key =
             ObjectKey::new(&entry.key).map_err(|error| OpError::Invalid(error.to_string()))?;
         let (candidate, mut outcome) = (
-            Candidate {
-                bucket_id: bucket,
+            CandidateVersion {
+                bucket_id,
                 key,
                 entry,
             },
@@ -333,14 +334,14 @@ impl Gateway {
         );
         for unit in self.list_units(&candidate).await? {
             let query = IndexQuery::VersionSegments {
-                bucket,
+                bucket: bucket_id,
                 key: candidate.key.clone(),
                 version: entry.version,
-                id: entry.attributes.id,
+                version_id: entry.attributes.id,
                 range: (unit.offset, unit.offset + 1),
             };
             let IndexResponse::Segments(segments) =
-                self.query_candidate_group(&candidate, query).await?
+                self.query_owning_group(&candidate, query).await?
             else {
                 return Err(unexpected_response().into());
             };
@@ -348,7 +349,7 @@ impl Gateway {
                 || segments
                     .iter()
                     .flatten()
-                    .all(|segment| segment.row.shape() <= shape)
+                    .all(|segment| segment.stripe_row.shape() <= shape)
             {
                 continue;
             }
@@ -362,9 +363,9 @@ impl Gateway {
         Ok(outcome)
     }
 
-    async fn query_candidate_group(
+    async fn query_owning_group(
         &self,
-        candidate: &Candidate<'_>,
+        candidate: &CandidateVersion<'_>,
         query: IndexQuery,
     ) -> Result<IndexResponse, MetadataError> {
         let group = self
@@ -377,10 +378,10 @@ impl Gateway {
     /// version has been replaced.
     async fn list_units(
         &self,
-        candidate: &Candidate<'_>,
+        candidate: &CandidateVersion<'_>,
     ) -> Result<Vec<RestripeUnit>, MetadataError> {
         let (
-            Candidate {
+            CandidateVersion {
                 bucket_id: bucket,
                 key,
                 entry,
@@ -392,11 +393,11 @@ impl Gateway {
                 bucket: *bucket,
                 key: key.clone(),
                 version: entry.version,
-                id: entry.attributes.id,
+                version_id: entry.attributes.id,
                 after: units.last().and_then(|unit| unit.part_number).unwrap_or(0),
                 limit: LIST_KEYS_MAX as u32,
             };
-            let page = match self.query_candidate_group(candidate, query).await? {
+            let page = match self.query_owning_group(candidate, query).await? {
                 IndexResponse::ObjectParts(Some(page)) => page,
                 IndexResponse::ObjectParts(None) => return Ok(Vec::new()),
                 _ => return Err(unexpected_response()),
@@ -425,20 +426,22 @@ impl Gateway {
 
     async fn restripe_unit(
         &self,
-        candidate: &Candidate<'_>,
+        candidate: &CandidateVersion<'_>,
         unit: RestripeUnit,
     ) -> Result<(), OpError> {
         let (
-            Candidate {
+            CandidateVersion {
                 bucket_id: bucket,
                 key,
                 entry,
             },
-            version,
-        ) = (candidate, candidate.version());
-        let access = InternalAccess(*bucket);
+            version_ref,
+        ) = (candidate, candidate.version_ref());
+        let authorizer = InternalAccess(*bucket);
         let range = ReadRange::From(unit.offset, Some(unit.offset + unit.size));
-        let mut object = self.get_version(&access, key, Some(version), range).await?;
+        let mut object = self
+            .get_version(&authorizer, key, Some(version_ref), range)
+            .await?;
         if object.manifest.version != entry.version {
             return Err(OpError::PreconditionFailed);
         }
@@ -447,10 +450,10 @@ impl Gateway {
             let config = self.metadata().config();
             let unwrapped_key = self
                 .shared
-                .keys
+                .key_manager
                 .unwrap_data_key(&config, encryption, None)
                 .await?;
-            object.body.unlock(unwrapped_key.clone());
+            object.body.set_data_key(unwrapped_key.clone());
             data_key = Some(unwrapped_key);
         }
         let checksums = match unit.part_number {
@@ -479,7 +482,7 @@ impl Gateway {
             batch: _batch,
             ..
         } = data;
-        let copy = RestripedCopy {
+        let restriped_copy = RestripedCopy {
             source: entry.version,
             part: unit.part_number,
             extents,
@@ -488,12 +491,12 @@ impl Gateway {
         let make_command = |_: &AuthorizedBucket, _| IndexCommand::Restripe {
             bucket: *bucket,
             key: key.clone(),
-            version,
-            copy: copy.clone(),
+            version: version_ref,
+            copy: restriped_copy.clone(),
         };
-        let authorization = self.authorize(&access).await.map_err(ReadError::from)?;
+        let authorization = self.authorize(&authorizer).await.map_err(ReadError::from)?;
         self.commit_with_stripes(
-            &access,
+            &authorizer,
             authorization,
             key,
             Some(*bucket),
@@ -538,7 +541,7 @@ impl Source for CopySource {
     }
 
     /// Returns true only to skip the MD5 computation: the object keeps its existing ETag.
-    fn hides_md5(&self) -> bool {
+    fn needs_random_etag(&self) -> bool {
         true
     }
 

@@ -23,7 +23,7 @@ pub(crate) struct BufferPool {
 
 /// A buffer that returns to its pool when dropped.
 pub(crate) struct PooledBuffer {
-    memory: Box<[u8]>,
+    storage: Box<[u8]>,
     filled_bytes: usize,
     pool: Option<BufferPool>,
     is_read_by_other_thread: bool,
@@ -45,7 +45,7 @@ impl BufferPool {
         let idle_buffer = is_poolable
             .then(|| self.idle_buffers.lock().pop_back())
             .flatten();
-        let memory = idle_buffer.unwrap_or_else(|| {
+        let storage = idle_buffer.unwrap_or_else(|| {
             vec![
                 0;
                 if is_poolable {
@@ -57,7 +57,7 @@ impl BufferPool {
             .into()
         });
         PooledBuffer {
-            memory,
+            storage,
             filled_bytes: 0,
             pool: is_poolable.then(|| self.clone()),
             is_read_by_other_thread: false,
@@ -68,15 +68,15 @@ impl BufferPool {
 impl PooledBuffer {
     /// Returns up to `max_bytes` of unfilled space, whose contents are arbitrary.
     pub(crate) fn unfilled_space(&mut self, max_bytes: usize) -> &mut [u8] {
-        let end = self.memory.len().min(self.filled_bytes + max_bytes);
-        self.memory
+        let end = self.storage.len().min(self.filled_bytes + max_bytes);
+        self.storage
             .get_mut(self.filled_bytes..end)
             .unwrap_or_default()
     }
 
     /// Marks `bytes` more bytes as filled.
-    pub(crate) fn advance(&mut self, bytes: usize) {
-        self.filled_bytes = self.memory.len().min(self.filled_bytes + bytes);
+    pub(crate) fn mark_filled(&mut self, bytes: usize) {
+        self.filled_bytes = self.storage.len().min(self.filled_bytes + bytes);
     }
 
     /// Marks that another thread will read the buffer. The buffer is then reused as late as
@@ -87,7 +87,7 @@ impl PooledBuffer {
     }
 
     pub(crate) fn filled(&self) -> &[u8] {
-        self.memory.get(..self.filled_bytes).unwrap_or_default()
+        self.storage.get(..self.filled_bytes).unwrap_or_default()
     }
 }
 
@@ -102,11 +102,11 @@ impl Drop for PooledBuffer {
         let Some(pool) = &self.pool else { return };
         let mut idle_buffers = pool.idle_buffers.lock();
         if (idle_buffers.len() + 1) * pool.buffer_bytes <= IDLE_BYTES_MAX {
-            let memory = std::mem::take(&mut self.memory);
+            let storage = std::mem::take(&mut self.storage);
             if self.is_read_by_other_thread {
-                idle_buffers.push_front(memory);
+                idle_buffers.push_front(storage);
             } else {
-                idle_buffers.push_back(memory);
+                idle_buffers.push_back(storage);
             }
         }
     }
@@ -121,7 +121,7 @@ mod tests {
         let pool = BufferPool::new(100);
         let mut first_buffer = pool.take(100);
         first_buffer.unfilled_space(60).fill(7);
-        first_buffer.advance(60);
+        first_buffer.mark_filled(60);
         assert_eq!(
             (first_buffer.unfilled_space(60).len(), first_buffer.filled()),
             (40, &[7; 60][..])
@@ -131,7 +131,7 @@ mod tests {
         let mut second_buffer = pool.take(90);
         assert!(second_buffer.filled().is_empty());
         second_buffer.unfilled_space(2).fill(1);
-        second_buffer.advance(2);
+        second_buffer.mark_filled(2);
         assert_eq!(
             (second_buffer.filled(), second_buffer.filled().as_ptr()),
             (&[1, 1][..], address)

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 const MIN_AGE_BEFORE_EVICTION: Duration = Duration::from_secs(1);
 
 /// Buffered data that a reader can fetch again.
-pub(crate) trait Readahead: Send + 'static {
+pub(crate) trait ReadaheadData: Send + 'static {
     /// Returns the approximate number of bytes that the data occupies in the registered memory
     /// pool.
     fn bytes(&self) -> usize;
@@ -26,7 +26,7 @@ type EntryKey = (Instant, u64);
 
 pub(crate) struct ReadaheadPool {
     entries: Mutex<Entries>,
-    min_retention: Duration,
+    min_age_before_eviction: Duration,
 }
 
 #[derive(Default)]
@@ -40,7 +40,7 @@ trait Evictable: Send + Sync {
     fn reclaim(&self) -> usize;
 }
 
-impl<T: Readahead> Evictable for Mutex<Option<T>> {
+impl<T: ReadaheadData> Evictable for Mutex<Option<T>> {
     fn reclaim(&self) -> usize {
         let data = self.lock().take();
         data.map_or(0, |data| data.bytes())
@@ -58,23 +58,23 @@ impl Default for ReadaheadPool {
     fn default() -> Self {
         Self {
             entries: Mutex::default(),
-            min_retention: MIN_AGE_BEFORE_EVICTION.scaled(),
+            min_age_before_eviction: MIN_AGE_BEFORE_EVICTION.scaled(),
         }
     }
 }
 
 impl ReadaheadPool {
     /// Adds an entry. A reader that puts back unsent data passes the data's original fetch time as
-    /// `gathered_at`, so that the entry's age is not reset.
-    pub(crate) fn put<T: Readahead>(
+    /// `fetched_at`, so that the entry's age is not reset.
+    pub(crate) fn put<T: ReadaheadData>(
         self: &Arc<Self>,
         buffered_data: T,
-        gathered_at: Instant,
+        fetched_at: Instant,
     ) -> ReadaheadHandle<T> {
         let buffered_data = Arc::new(Mutex::new(Some(buffered_data)));
         let mut entries = self.entries.lock();
         entries.next_sequence += 1;
-        let key = (gathered_at, entries.next_sequence);
+        let key = (fetched_at, entries.next_sequence);
         entries.entries_by_age.insert(key, buffered_data.clone());
         ReadaheadHandle {
             pool: self.clone(),
@@ -88,7 +88,8 @@ impl ReadaheadPool {
         let oldest_entry = {
             let mut entries = self.entries.lock();
             let oldest_entry = entries.entries_by_age.first_entry()?;
-            (oldest_entry.key().0.elapsed() >= self.min_retention).then(|| oldest_entry.remove())?
+            (oldest_entry.key().0.elapsed() >= self.min_age_before_eviction)
+                .then(|| oldest_entry.remove())?
         };
         Some(oldest_entry.reclaim())
     }
@@ -111,17 +112,17 @@ impl<T> Drop for ReadaheadHandle<T> {
 mod tests {
     use super::*;
 
-    impl Readahead for u32 {
+    impl ReadaheadData for u32 {
         fn bytes(&self) -> usize {
             *self as usize
         }
     }
 
     #[test]
-    fn oldest_entry_is_reclaimed_first_after_min_retention() {
+    fn oldest_entry_is_evicted_first_after_min_age() {
         let mut pool = Arc::new(ReadaheadPool::default());
         let one_hour = Duration::from_secs(3600);
-        Arc::get_mut(&mut pool).unwrap().min_retention = one_hour;
+        Arc::get_mut(&mut pool).unwrap().min_age_before_eviction = one_hour;
         let now = Instant::now();
         drop(pool.put(0_u32, now));
         let handle = pool.put(1_u32, now);

@@ -19,8 +19,8 @@ const SMALL_BYTES_MAX: usize = 2 << 20;
 pub(crate) struct Flow(usize);
 
 impl Flow {
-    pub(crate) fn for_account(account: &str) -> Self {
-        let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(account);
+    pub(crate) fn for_account(account_name: &str) -> Self {
+        let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(account_name);
         Self(hash as usize % FLOW_COUNT)
     }
 }
@@ -56,7 +56,7 @@ mod tests {
 
     #[tokio::test]
     async fn backlog_of_one_user_delays_others_by_one_turn() {
-        let (turns, service_order) = (FairLock::new(), parking_lot::Mutex::new(Vec::new()));
+        let (fair_lock, service_order) = (FairLock::new(), parking_lot::Mutex::new(Vec::new()));
         let large_bytes = 10 << 20;
         let requests = [
             ("a1", "a", large_bytes),
@@ -66,9 +66,9 @@ mod tests {
             ("b1", "b", large_bytes),
             ("b2", "b", large_bytes),
         ];
-        let first_turn = turns.take(Flow::default(), 0).await;
+        let first_turn = fair_lock.take(Flow::default(), 0).await;
         let waiters = join_all(requests.map(async |(name, user, bytes)| {
-            let _turn = turns.take(Flow::for_account(user), bytes).await;
+            let _turn = fair_lock.take(Flow::for_account(user), bytes).await;
             service_order.lock().push(name);
             tokio::task::yield_now().await;
         }));

@@ -20,7 +20,7 @@ use tenfour_types::{DiskId, NodeId};
 use tokio::sync::oneshot;
 
 #[derive(Default)]
-pub(crate) struct Credits {
+pub(crate) struct CreditPool {
     table: Mutex<CreditTable>,
 }
 
@@ -32,7 +32,7 @@ struct CreditTable {
 }
 
 struct NodeCredits {
-    link_state: ConnectionState,
+    connection_state: ConnectionState,
     /// Number of slots that the node granted on its last connection.
     slot_count: usize,
     /// The free slots, as slot number and remote memory address.
@@ -58,21 +58,21 @@ impl ConnectionState {
 }
 
 /// A waiter's channel, and the credits to send on it.
-type Allocation = (oneshot::Sender<Vec<Credit>>, Vec<Credit>);
+type CreditGrant = (oneshot::Sender<Vec<Credit>>, Vec<Credit>);
 
 /// The right to write once to one of a node's staging slots.
 pub(crate) struct Credit {
     link: Arc<Link>,
     slot_number: u16,
     slot_memory: Remote,
-    return_to_on_drop: Option<Arc<Credits>>,
+    return_to_on_drop: Option<Arc<CreditPool>>,
 }
 
 /// A requested node is not connected, or now has fewer slots than were requested.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct NodeUnavailable;
 
-impl Credits {
+impl CreditPool {
     /// Waits until a credit is free for every entry of `nodes` at the same time, and returns the
     /// credits in that order. `nodes` must not be empty, and may repeat a node. Dropping the future
     /// removes the request from the queue.
@@ -81,14 +81,14 @@ impl Credits {
         nodes: &[NodeId],
     ) -> Result<Vec<Credit>, NodeUnavailable> {
         let (sender, receiver) = oneshot::channel();
-        let (ticket, allocations) = {
+        let (queue_ticket, grants) = {
             let mut table = self.table.lock();
             if nodes.iter().any(|node| !table.nodes.contains_key(node)) {
                 return Err(NodeUnavailable);
             }
             for node in nodes {
                 if let Some(NodeCredits {
-                    link_state: ConnectionState::Dormant(dormancy),
+                    connection_state: ConnectionState::Dormant(dormancy),
                     ..
                 }) = table.nodes.get(node)
                 {
@@ -100,10 +100,10 @@ impl Credits {
                 table.serve_waiters(self, nodes.to_vec()),
             )
         };
-        deliver_credits(allocations);
+        deliver_credits(grants);
         let _guard = QueueGuard {
             credits: self,
-            queue_ticket: ticket,
+            queue_ticket,
         };
         receiver.await.map_err(|_| NodeUnavailable)
     }
@@ -121,22 +121,22 @@ impl Credits {
         let free_slots = slots
             .iter()
             .enumerate()
-            .map(|(slot, remote)| (slot as u16, *remote))
+            .map(|(slot_number, slot_memory)| (slot_number as u16, *slot_memory))
             .collect();
-        let allocations = {
+        let grants = {
             let mut table = self.table.lock();
             let node = link.node();
             table.nodes.insert(
                 node,
                 NodeCredits {
-                    link_state: ConnectionState::Connected(link),
+                    connection_state: ConnectionState::Connected(link),
                     slot_count: slots.len(),
                     free_slots,
                 },
             );
             table.serve_waiters(self, vec![node])
         };
-        deliver_credits(allocations);
+        deliver_credits(grants);
     }
 
     /// Marks a node as dormant until its slots are requested. Returns false, and changes nothing,
@@ -150,11 +150,11 @@ impl Credits {
             .nodes
             .get(&node)
             .map_or(0, |node_credits| node_credits.slot_count);
-        let link_state = ConnectionState::Dormant(Arc::clone(dormancy));
+        let connection_state = ConnectionState::Dormant(Arc::clone(dormancy));
         table.nodes.insert(
             node,
             NodeCredits {
-                link_state,
+                connection_state,
                 slot_count,
                 free_slots: VecDeque::new(),
             },
@@ -165,25 +165,25 @@ impl Credits {
     /// Fails the requests that wait for the slots of a closed connection, which may unblock
     /// requests queued behind them. Does nothing if the node already has a newer connection.
     pub(super) fn handle_connection_closed(self: &Arc<Self>, link: &Link) {
-        self.remove_node(link.node(), |state| state.is_connected_via(link));
+        self.remove_node_if(link.node(), |state| state.is_connected_via(link));
     }
 
     /// Handles a failure to connect to a dormant node, in the same way as a closed connection.
     pub(super) fn handle_wake_failure(self: &Arc<Self>, node: NodeId) {
-        self.remove_node(node, |state| matches!(state, ConnectionState::Dormant(_)));
+        self.remove_node_if(node, |state| matches!(state, ConnectionState::Dormant(_)));
     }
 
-    fn remove_node(
+    fn remove_node_if(
         self: &Arc<Self>,
         node: NodeId,
         should_remove: impl Fn(&ConnectionState) -> bool,
     ) {
-        let allocations = {
+        let grants = {
             let mut table = self.table.lock();
             if !table
                 .nodes
                 .get(&node)
-                .is_some_and(|node_credits| should_remove(&node_credits.link_state))
+                .is_some_and(|node_credits| should_remove(&node_credits.connection_state))
             {
                 return;
             }
@@ -198,24 +198,31 @@ impl Credits {
             }
             table.serve_waiters(self, changed_nodes)
         };
-        deliver_credits(allocations);
+        deliver_credits(grants);
     }
 
     /// Returns a slot to the free list.
-    pub(super) fn release_slot(self: &Arc<Self>, link: &Link, slot: u16, remote: Remote) {
-        let allocations = {
+    pub(super) fn release_slot(
+        self: &Arc<Self>,
+        link: &Link,
+        slot_number: u16,
+        slot_memory: Remote,
+    ) {
+        let grants = {
             let mut table = self.table.lock();
             match table
                 .nodes
                 .get_mut(&link.node())
-                .filter(|node_credits| node_credits.link_state.is_connected_via(link))
+                .filter(|node_credits| node_credits.connection_state.is_connected_via(link))
             {
-                Some(node_credits) => node_credits.free_slots.push_back((slot, remote)),
+                Some(node_credits) => node_credits
+                    .free_slots
+                    .push_back((slot_number, slot_memory)),
                 None => return,
             }
             table.serve_waiters(self, vec![link.node()])
         };
-        deliver_credits(allocations);
+        deliver_credits(grants);
     }
 
     /// Returns the number of free credits on all nodes.
@@ -231,27 +238,27 @@ impl Credits {
 
 /// A position in the wait queue. Dropping it may unblock later waiters.
 struct QueueGuard<'a> {
-    credits: &'a Arc<Credits>,
+    credits: &'a Arc<CreditPool>,
     queue_ticket: u64,
 }
 
 impl Drop for QueueGuard<'_> {
     fn drop(&mut self) {
-        let allocations = {
+        let grants = {
             let mut table = self.credits.table.lock();
             let Some(cancelled_entry) = table.queue.remove_waiter(self.queue_ticket) else {
                 return;
             };
             table.serve_waiters(self.credits, cancelled_entry.nodes)
         };
-        deliver_credits(allocations);
+        deliver_credits(grants);
     }
 }
 
 /// Sends credits to their waiters. Must be called without the table's lock: if a waiter is gone,
 /// its credits are dropped, and dropping a credit takes that lock.
-fn deliver_credits(allocations: Vec<Allocation>) {
-    for (sender, credits) in allocations {
+fn deliver_credits(grants: Vec<CreditGrant>) {
+    for (sender, credits) in grants {
         drop(sender.send(credits));
     }
 }
@@ -262,24 +269,24 @@ impl CreditTable {
     /// slots than a node has in total gets an error, so that it does not block others.
     fn serve_waiters(
         &mut self,
-        owner: &Arc<Credits>,
+        credit_pool: &Arc<CreditPool>,
         mut changed_nodes: Vec<NodeId>,
-    ) -> Vec<Allocation> {
-        let mut allocations = Vec::new();
+    ) -> Vec<CreditGrant> {
+        let mut grants = Vec::new();
         while let Some(node) = changed_nodes.pop() {
-            let Some((ticket, nodes)) = self.queue.ready_waiter_at(node) else {
+            let Some((ticket, nodes)) = self.queue.ready_waiter_for(node) else {
                 continue;
             };
-            let credits = take_credits(&mut self.nodes, nodes, owner);
+            let credits = take_credits(&mut self.nodes, nodes, credit_pool);
             if credits.is_none() && self.has_enough_total_slots(nodes) {
                 continue;
             }
             if let Some(entry) = self.queue.remove_waiter(ticket) {
-                allocations.extend(credits.map(|credits| (entry.waiter, credits)));
+                grants.extend(credits.map(|credits| (entry.waiter, credits)));
                 changed_nodes.extend(entry.nodes);
             }
         }
-        allocations
+        grants
     }
 
     /// Returns whether each node has at least as many slots as requested, free or not. After a
@@ -288,7 +295,7 @@ impl CreditTable {
         nodes.iter().all(|node| {
             let requested_slots = nodes.iter().filter(|other| *other == node).count();
             let node_credits = self.nodes.get(node).filter(|node_credits| {
-                matches!(node_credits.link_state, ConnectionState::Connected(_))
+                matches!(node_credits.connection_state, ConnectionState::Connected(_))
             });
             node_credits.is_none_or(|node_credits| requested_slots <= node_credits.slot_count)
         })
@@ -299,7 +306,7 @@ impl CreditTable {
 fn take_credits(
     credits_by_node: &mut HashMap<NodeId, NodeCredits>,
     nodes: &[NodeId],
-    owner: &Arc<Credits>,
+    credit_pool: &Arc<CreditPool>,
 ) -> Option<Vec<Credit>> {
     let has_enough = nodes.iter().enumerate().all(|(position, node)| {
         let earlier_request_count = nodes
@@ -319,15 +326,15 @@ fn take_credits(
         .iter()
         .map(|node| {
             let node_credits = credits_by_node.get_mut(node)?;
-            let ConnectionState::Connected(link) = &node_credits.link_state else {
+            let ConnectionState::Connected(link) = &node_credits.connection_state else {
                 return None;
             };
-            let (slot, remote) = node_credits.free_slots.pop_front()?;
+            let (slot_number, slot_memory) = node_credits.free_slots.pop_front()?;
             Some(Credit {
                 link: link.clone(),
-                slot_number: slot,
-                slot_memory: remote,
-                return_to_on_drop: Some(owner.clone()),
+                slot_number,
+                slot_memory,
+                return_to_on_drop: Some(credit_pool.clone()),
             })
         })
         .collect()
@@ -342,7 +349,7 @@ impl Credit {
     /// Writes a record (a shard with its header) for `disk` into the slot. The node's response, or
     /// a later failure, is delivered to `inbox` under `tag`. Returns an error only if the write
     /// could not be posted.
-    pub(crate) fn post(
+    pub(crate) fn write_record(
         mut self,
         disk: DiskId,
         record: Frozen,
@@ -351,7 +358,7 @@ impl Credit {
     ) -> Result<(), NodeError> {
         match self
             .link
-            .store(disk, self.slot_number, self.slot_memory, record, inbox, tag)
+            .send_store(disk, self.slot_number, self.slot_memory, record, inbox, tag)
         {
             // Nothing was posted, so the slot is unused, and dropping `self` returns it.
             Err(failure @ NodeError::Busy) => Err(failure),
@@ -365,8 +372,8 @@ impl Credit {
 
 impl Drop for Credit {
     fn drop(&mut self) {
-        if let Some(owner) = self.return_to_on_drop.take() {
-            owner.release_slot(&self.link, self.slot_number, self.slot_memory);
+        if let Some(credit_pool) = self.return_to_on_drop.take() {
+            credit_pool.release_slot(&self.link, self.slot_number, self.slot_memory);
         }
     }
 }
@@ -380,7 +387,7 @@ mod tests {
     use tenfour_rdma::{ClusterKey, ConnectOptions, Domain, DomainConfig, Endpoint};
 
     /// Connects a node that grants `slot_count` slots.
-    async fn connect_node(credits: &Arc<Credits>, node: u32, slot_count: usize) -> Arc<Link> {
+    async fn connect_node(credits: &Arc<CreditPool>, node_id: u32, slot_count: usize) -> Arc<Link> {
         let config = DomainConfig::new(Provider::Tcp, "credits", ClusterKey::generate(), 1 << 20);
         let domain = Domain::open(config).unwrap();
         let endpoint: Endpoint = "tcp:127.0.0.1:0".parse().unwrap();
@@ -399,7 +406,7 @@ mod tests {
             domain.connect(&endpoint, ConnectOptions::default()),
             accept_future
         );
-        let link = Arc::new(Link::new(NodeId(node), connection.unwrap(), slot_count));
+        let link = Arc::new(Link::new(NodeId(node_id), connection.unwrap(), slot_count));
         credits.open(
             link.clone(),
             &vec![
@@ -416,7 +423,7 @@ mod tests {
 
     #[tokio::test]
     async fn slots_are_used_round_robin() {
-        let credits = Arc::new(Credits::default());
+        let credits = Arc::new(CreditPool::default());
         connect_node(&credits, 1, 3).await;
         let mut used_slots = Vec::new();
         for _ in 0..6 {
@@ -428,7 +435,7 @@ mod tests {
 
     #[tokio::test]
     async fn waiter_is_served_when_slots_are_freed_or_earlier_waiters_cancel() {
-        let credits = Arc::new(Credits::default());
+        let credits = Arc::new(CreditPool::default());
         let first_link = connect_node(&credits, 1, 1).await;
         connect_node(&credits, 2, 1).await;
         let held_credits = credits.acquire_all(&[NodeId(1)]).await.unwrap();
@@ -466,7 +473,7 @@ mod tests {
 
     #[tokio::test]
     async fn unsatisfiable_waiter_fails_without_blocking_others() {
-        let credits = Arc::new(Credits::default());
+        let credits = Arc::new(CreditPool::default());
         connect_node(&credits, 1, 2).await;
         let _held_credits = credits.acquire_all(&[NodeId(1)]).await.unwrap();
         let mut two_slot_request = pin!(credits.acquire_all(&[NodeId(1), NodeId(1)]));
@@ -489,7 +496,7 @@ mod tests {
 
     #[tokio::test]
     async fn acquire_wakes_dormant_node() {
-        let credits = Arc::new(Credits::default());
+        let credits = Arc::new(CreditPool::default());
         let dormancy = Arc::new(Dormancy::new(&Arc::default()));
         connect_node(&credits, 2, 1).await;
         dormancy.mark_dormant();

@@ -6,7 +6,7 @@
 //! clearly fuller than average are avoided; otherwise a few placement groups would get all the
 //! load.
 
-use super::Nodes;
+use super::NodeRegistry;
 use std::collections::HashMap;
 use std::time::Duration;
 use tenfour_metadata_client::Metadata;
@@ -24,32 +24,33 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(15);
 /// refresh.
 const MIN_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 /// Fill levels are measured in *fill units*. One unit is a disk's capacity divided by this number.
-const FILL_UNITS: u64 = 64;
+const FILL_UNITS_PER_DISK: u64 = 64;
 /// Number of fill units by which a disk may exceed the cluster average before it is avoided.
 const TOLERATED_EXCESS_UNITS: u64 = 2;
 
 /// The fill level of each disk.
 #[derive(Default)]
-pub(crate) struct DiskFill {
+pub(crate) struct DiskFillLevels {
     free_units: HashMap<DiskId, u64>,
     /// Disks that are clearly fuller than average, with their excess in units.
     excess_units: HashMap<DiskId, u64>,
 }
 
-impl DiskFill {
+impl DiskFillLevels {
     pub(crate) fn from_statuses<'a>(
         statuses: impl Iterator<Item = &'a DiskStatus> + Clone,
     ) -> Self {
         let healthy_disks = statuses.filter(|status| status.healthy && status.capacity_bytes > 0);
-        let sum_bytes = |field: fn(&DiskStatus) -> u64| {
+        let sum_bytes = |get_bytes: fn(&DiskStatus) -> u64| {
             healthy_disks
                 .clone()
-                .map(field)
+                .map(get_bytes)
                 .fold(0, u64::saturating_add)
         };
         let to_units = |used_bytes: u64, capacity_bytes: u64| {
-            (u128::from(used_bytes) * u128::from(FILL_UNITS) / u128::from(capacity_bytes.max(1)))
-                .min(FILL_UNITS.into()) as u64
+            (u128::from(used_bytes) * u128::from(FILL_UNITS_PER_DISK)
+                / u128::from(capacity_bytes.max(1)))
+            .min(FILL_UNITS_PER_DISK.into()) as u64
         };
         let average_units = to_units(
             sum_bytes(|status| status.used_bytes),
@@ -69,7 +70,7 @@ impl DiskFill {
         });
         Self {
             free_units: used_units
-                .map(|(id, units)| (id, (FILL_UNITS - units).max(1)))
+                .map(|(id, units)| (id, (FILL_UNITS_PER_DISK - units).max(1)))
                 .collect(),
             excess_units: excess_units.filter(|(_, excess)| *excess > 0).collect(),
         }
@@ -78,7 +79,10 @@ impl DiskFill {
     /// Returns a disk's free space in fill units. Never returns 0, which would exclude the disk
     /// from placement: a disk that was reported as full may have space by now.
     pub(crate) fn free_units(&self, disk: DiskId) -> u64 {
-        self.free_units.get(&disk).copied().unwrap_or(FILL_UNITS)
+        self.free_units
+            .get(&disk)
+            .copied()
+            .unwrap_or(FILL_UNITS_PER_DISK)
     }
 
     /// Returns the number of units by which a disk exceeds the tolerated fill level, or 0.
@@ -88,7 +92,7 @@ impl DiskFill {
 }
 
 /// Refreshes the fill levels periodically.
-pub(super) async fn refresh_fill_periodically(nodes: Nodes, metadata: Metadata) {
+pub(super) async fn refresh_fill_periodically(nodes: NodeRegistry, metadata: Metadata) {
     loop {
         if let Some(fill) = fetch_disk_fill(&metadata).await {
             nodes.shared.disk_fill.store(fill.into());
@@ -103,7 +107,7 @@ pub(super) async fn refresh_fill_periodically(nodes: Nodes, metadata: Metadata) 
 
 /// Fetches the fill levels. If the cluster's feature level does not support the `DiskStatuses`
 /// query yet, falls back to the `Status` query, whose response is much larger.
-async fn fetch_disk_fill(metadata: &Metadata) -> Option<DiskFill> {
+async fn fetch_disk_fill(metadata: &Metadata) -> Option<DiskFillLevels> {
     let is_supported: bool =
         CLUSTER_QUERY_COUNTS.level_of(&ClusterQuery::DiskStatuses) <= metadata.level();
     let query = if is_supported {
@@ -112,10 +116,12 @@ async fn fetch_disk_fill(metadata: &Metadata) -> Option<DiskFill> {
         ClusterQuery::Status
     };
     match metadata.cluster_query(query).await.ok()? {
-        ClusterResponse::DiskStatuses(statuses) => Some(DiskFill::from_statuses(statuses.iter())),
-        ClusterResponse::Status(status) => {
-            Some(DiskFill::from_statuses(status.disks.values().flatten()))
+        ClusterResponse::DiskStatuses(statuses) => {
+            Some(DiskFillLevels::from_statuses(statuses.iter()))
         }
+        ClusterResponse::Status(status) => Some(DiskFillLevels::from_statuses(
+            status.disks.values().flatten(),
+        )),
         _ => None,
     }
 }
@@ -135,7 +141,7 @@ mod tests {
             flushes: 0,
         };
         let statuses = [(1, 3000), (2, 3200), (3, 3300), (4, 6400)].map(disk_status);
-        let fill = DiskFill::from_statuses(statuses.iter());
+        let fill = DiskFillLevels::from_statuses(statuses.iter());
         assert_eq!(
             [1, 2, 3, 4, 9].map(|id| fill.excess_units(DiskId(id))),
             [0, 0, 0, 23, 0]

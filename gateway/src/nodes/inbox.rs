@@ -11,10 +11,10 @@ use std::sync::Arc;
 use std::task::{Poll, Waker};
 
 pub(crate) struct Inbox<T> {
-    state: Mutex<State<T>>,
+    state: Mutex<InboxState<T>>,
 }
 
-struct State<T> {
+struct InboxState<T> {
     responses: Vec<T>,
     has_urgent_response: bool,
     min_responses: usize,
@@ -23,7 +23,7 @@ struct State<T> {
 
 impl<T> Inbox<T> {
     pub(crate) fn new() -> Arc<Self> {
-        let state = State {
+        let state = InboxState {
             responses: Vec::new(),
             has_urgent_response: false,
             min_responses: 1,
@@ -81,7 +81,7 @@ impl<T> Inbox<T> {
     }
 }
 
-impl<T> State<T> {
+impl<T> InboxState<T> {
     fn should_wake(&self) -> bool {
         self.responses.len() >= self.min_responses
             || (self.has_urgent_response && !self.responses.is_empty())

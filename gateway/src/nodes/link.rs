@@ -67,7 +67,7 @@ pub(crate) struct FetchResponse {
     pub(crate) result: Result<(Grant, ShardChecksums), NodeError>,
 }
 
-/// The response to [`Link::fetch_many`]: the memory that the node wrote to, and a result for each
+/// The response to [`Link::send_fetch_many`]: the memory that the node wrote to, and a result for each
 /// range. `None` if the connection failed.
 pub(crate) struct FetchManyResponse {
     pub(crate) tag: usize,
@@ -75,17 +75,17 @@ pub(crate) struct FetchManyResponse {
 }
 
 pub(crate) struct Link {
-    node: NodeId,
+    node_id: NodeId,
     connection: Connection,
-    state: Mutex<RequestTable>,
-    client_access: watch::Sender<Option<Arc<DirectReadSupport>>>,
-    has_requested_client_access: AtomicBool,
+    request_table: Mutex<RequestTable>,
+    direct_read_support: watch::Sender<Option<Arc<DirectReadSupport>>>,
+    has_queried_direct_reads: AtomicBool,
 }
 
 struct RequestTable {
     stores_by_slot: HashMap<u16, PendingStore>,
     requests_by_id: HashMap<u32, PendingRequest>,
-    deliveries: HashMap<u32, PendingDelivery>,
+    deliveries_by_id: HashMap<u32, PendingDelivery>,
     last_request_id: u32,
     lateness_tracker: OutstandingRequests,
     /// Time of the last request other than a probe.
@@ -107,11 +107,11 @@ struct PendingStore {
 struct PendingRequest {
     kind: RequestKind,
     sent_at: Instant,
-    waiter: Waiter,
+    recipient: ResponseRecipient,
     _completion: Option<Completion<()>>,
 }
 
-pub(crate) enum Waiter {
+pub(crate) enum ResponseRecipient {
     /// A fetch, with its destination memory.
     Fetch {
         grant: Grant,
@@ -129,8 +129,8 @@ pub(crate) enum Waiter {
     /// A liveness probe.
     Probe,
     /// A query for the transports and endpoints over which the node can reach clients. The response
-    /// is stored in the link's `client_access`.
-    ClientAccess,
+    /// is stored in the link's `direct_read_support`.
+    DirectReadSupport,
 }
 
 /// The latency of a response, by kind of request.
@@ -144,11 +144,11 @@ pub(super) enum ResponseLatency {
 impl Link {
     /// `slot_count` is the number of staging slots (buffers for incoming shards) that the node
     /// granted.
-    pub(super) fn new(node: NodeId, connection: Connection, slot_count: usize) -> Self {
-        let state = RequestTable {
+    pub(super) fn new(node_id: NodeId, connection: Connection, slot_count: usize) -> Self {
+        let request_table = RequestTable {
             stores_by_slot: HashMap::new(),
             requests_by_id: HashMap::new(),
-            deliveries: HashMap::new(),
+            deliveries_by_id: HashMap::new(),
             last_request_id: 0,
             lateness_tracker: OutstandingRequests::new(slot_count),
             last_used_at: Instant::now(),
@@ -156,16 +156,16 @@ impl Link {
             is_closed: false,
         };
         Self {
-            node,
+            node_id,
             connection,
-            state: Mutex::new(state),
-            client_access: watch::Sender::default(),
-            has_requested_client_access: AtomicBool::new(false),
+            request_table: Mutex::new(request_table),
+            direct_read_support: watch::Sender::default(),
+            has_queried_direct_reads: AtomicBool::new(false),
         }
     }
 
     pub(crate) fn node(&self) -> NodeId {
-        self.node
+        self.node_id
     }
 
     pub(crate) fn provider(&self) -> Provider {
@@ -174,15 +174,15 @@ impl Link {
 
     /// Whether no requests are outstanding.
     pub(super) fn is_idle(&self) -> bool {
-        let state = self.state.lock();
-        state.stores_by_slot.is_empty()
-            && state.requests_by_id.is_empty()
-            && state.deliveries.is_empty()
+        let request_table = self.request_table.lock();
+        request_table.stores_by_slot.is_empty()
+            && request_table.requests_by_id.is_empty()
+            && request_table.deliveries_by_id.is_empty()
     }
 
-    /// Whether the link is idle and has not been used for `threshold`.
-    pub(super) fn is_unused_for(&self, threshold: Duration) -> bool {
-        self.is_idle() && self.state.lock().last_used_at.elapsed() >= threshold
+    /// Whether the link is idle and has not been used for `min_idle_time`.
+    pub(super) fn is_unused_for(&self, min_idle_time: Duration) -> bool {
+        self.is_idle() && self.request_table.lock().last_used_at.elapsed() >= min_idle_time
     }
 
     pub(super) fn id(&self) -> u64 {
@@ -196,15 +196,16 @@ impl Link {
     /// Reports whether the node or any of its disks is late, that is, has a request with no
     /// response within `threshold`. Stores count only if `include_stores` is set.
     pub(super) fn lateness(&self, threshold: Duration, include_stores: bool) -> Lateness {
-        self.state
-            .lock()
-            .lateness_tracker
-            .lateness(threshold, include_stores, Instant::now())
+        self.request_table.lock().lateness_tracker.lateness(
+            threshold,
+            include_stores,
+            Instant::now(),
+        )
     }
 
     /// Whether nothing has been received for `threshold` despite outstanding requests.
     pub(super) fn is_silent(&self, threshold: Duration) -> bool {
-        self.state
+        self.request_table
             .lock()
             .lateness_tracker
             .is_silent(threshold, Instant::now())
@@ -212,10 +213,10 @@ impl Link {
 
     /// Writes a record (a shard with its header) for `disk` into a staging slot. The node's
     /// response is delivered to `inbox` under `tag`.
-    pub(super) fn store(
+    pub(super) fn send_store(
         &self,
         disk: DiskId,
-        slot: u16,
+        slot_number: u16,
         slot_memory: Remote,
         record: Frozen,
         inbox: &Arc<Inbox<StoreResponse>>,
@@ -223,12 +224,12 @@ impl Link {
     ) -> Result<(), NodeError> {
         let now = Instant::now();
         {
-            let mut state = self.state.lock();
-            state.check_not_closed()?;
-            state
+            let mut request_table = self.request_table.lock();
+            request_table.check_not_closed()?;
+            request_table
                 .lateness_tracker
                 .record_request(RequestKind::Store(disk), now);
-            state.last_used_at = now;
+            request_table.last_used_at = now;
             let store = PendingStore {
                 disk,
                 inbox: inbox.clone(),
@@ -236,17 +237,22 @@ impl Link {
                 sent_at: now,
                 _completion: None,
             };
-            state.stores_by_slot.insert(slot, store);
+            request_table.stores_by_slot.insert(slot_number, store);
         }
         // `None` means that the connection's send queue is full, which happens only if the node has
         // stopped receiving.
         let post_result = self
             .connection
-            .post_write(record, slot_memory, Some(u32::from(slot)))
+            .post_write(record, slot_memory, Some(u32::from(slot_number)))
             .now_or_never();
-        let failure = match post_result {
+        let error = match post_result {
             Some(Ok(completion)) => {
-                if let Some(store) = self.state.lock().stores_by_slot.get_mut(&slot) {
+                if let Some(store) = self
+                    .request_table
+                    .lock()
+                    .stores_by_slot
+                    .get_mut(&slot_number)
+                {
                     store._completion = Some(completion);
                 }
                 return Ok(());
@@ -256,12 +262,12 @@ impl Link {
         };
         // If the pending store is no longer in the table, the connection has just failed and the
         // error is already in the inbox. Return `Ok` then, so that the error is not reported twice.
-        let mut state = self.state.lock();
-        state
+        let mut request_table = self.request_table.lock();
+        request_table
             .lateness_tracker
             .remove_request(RequestKind::Store(disk));
-        if state.stores_by_slot.remove(&slot).is_some() {
-            Err(failure)
+        if request_table.stores_by_slot.remove(&slot_number).is_some() {
+            Err(error)
         } else {
             Ok(())
         }
@@ -271,7 +277,7 @@ impl Link {
     /// version of the cluster map that was used to locate the shard, and `feature_level` selects
     /// the message format. The caller must verify the data, because the node may send it
     /// unverified.
-    pub(crate) fn fetch(
+    pub(crate) fn send_fetch(
         &self,
         shard: ShardRef,
         (epoch, feature_level): (Epoch, Level),
@@ -283,16 +289,16 @@ impl Link {
         let (offset, bytes) = (range.start as u32, range.len() as u32);
         let grant = self.grant_write(buffer, range.len())?;
         let destination = grant.remote();
-        let waiter = Waiter::Fetch {
+        let recipient = ResponseRecipient::Fetch {
             grant,
             inbox: inbox.clone(),
             tag,
         };
-        self.send_request(RequestKind::Fetch(shard.disk), waiter, |request_id| {
+        self.send_request(RequestKind::Fetch(shard.disk), recipient, |request_id| {
             if feature_level >= VERIFY_AT_READER_LEVEL {
                 ToNode::FetchUnverified {
                     epoch,
-                    request: request_id,
+                    request_id,
                     shard,
                     offset,
                     bytes,
@@ -301,7 +307,7 @@ impl Link {
             } else if feature_level > Level::FIRST {
                 ToNode::FetchAtEpoch {
                     epoch,
-                    request: request_id,
+                    request_id,
                     shard,
                     offset,
                     bytes,
@@ -309,7 +315,7 @@ impl Link {
                 }
             } else {
                 ToNode::Fetch {
-                    request: request_id,
+                    request_id,
                     shard,
                     offset,
                     bytes,
@@ -321,7 +327,7 @@ impl Link {
 
     /// Asks the node to write the ranges consecutively into `buffer`. Their total size must equal
     /// the buffer's. The caller must verify the data.
-    pub(crate) fn fetch_many(
+    pub(crate) fn send_fetch_many(
         &self,
         ranges: Vec<BlockRange>,
         buffer: Buffer,
@@ -331,11 +337,13 @@ impl Link {
         let bytes = buffer.len();
         let grant = self.grant_write(buffer, bytes)?;
         let (destination, inbox) = (grant.remote(), inbox.clone());
-        let waiter = Waiter::FetchMany { grant, inbox, tag };
-        self.send_request(RequestKind::Node, waiter, |request| ToNode::FetchMany {
-            request,
-            ranges,
-            destination,
+        let recipient = ResponseRecipient::FetchMany { grant, inbox, tag };
+        self.send_request(RequestKind::Node, recipient, |request_id| {
+            ToNode::FetchMany {
+                request_id,
+                ranges,
+                destination,
+            }
         })
     }
 
@@ -361,60 +369,66 @@ impl Link {
         make_message: impl FnOnce(u32) -> ToNode,
     ) -> Result<FromNode, NodeError> {
         let (sender, receiver) = oneshot::channel();
-        self.send_request(RequestKind::Node, Waiter::Call(sender), make_message)?;
+        self.send_request(
+            RequestKind::Node,
+            ResponseRecipient::Call(sender),
+            make_message,
+        )?;
         receiver.await.map_err(|_| NodeError::Disconnected)
     }
 
     /// Sends a liveness probe, unless one is outstanding.
     pub(super) fn probe(&self) {
-        if std::mem::replace(&mut self.state.lock().is_probe_outstanding, true) {
+        if std::mem::replace(&mut self.request_table.lock().is_probe_outstanding, true) {
             return;
         }
-        let result = self.send_request(RequestKind::Node, Waiter::Probe, |request_id| {
-            ToNode::Status {
-                request: request_id,
-            }
+        let result = self.send_request(RequestKind::Node, ResponseRecipient::Probe, |request_id| {
+            ToNode::Status { request_id }
         });
         if result.is_err() {
             // The probe was not sent, so no response will clear the flag.
-            self.state.lock().is_probe_outstanding = false;
+            self.request_table.lock().is_probe_outstanding = false;
         }
     }
 
     fn send_request(
         &self,
         kind: RequestKind,
-        waiter: Waiter,
+        recipient: ResponseRecipient,
         make_message: impl FnOnce(u32) -> ToNode,
     ) -> Result<(), NodeError> {
         let request_id = {
             let now = Instant::now();
-            let mut state = self.state.lock();
-            if state.requests_by_id.len() >= REQUESTS_MAX {
+            let mut request_table = self.request_table.lock();
+            if request_table.requests_by_id.len() >= REQUESTS_MAX {
                 return Err(NodeError::Busy);
             }
-            state.check_not_closed()?;
-            state.lateness_tracker.record_request(kind, now);
-            if !matches!(waiter, Waiter::Probe) {
-                state.last_used_at = now;
+            request_table.check_not_closed()?;
+            request_table.lateness_tracker.record_request(kind, now);
+            if !matches!(recipient, ResponseRecipient::Probe) {
+                request_table.last_used_at = now;
             }
-            state.last_request_id = state.last_request_id.wrapping_add(1);
-            let request_id = state.last_request_id;
-            state.requests_by_id.insert(
+            request_table.last_request_id = request_table.last_request_id.wrapping_add(1);
+            let request_id = request_table.last_request_id;
+            request_table.requests_by_id.insert(
                 request_id,
                 PendingRequest {
                     kind,
                     sent_at: now,
-                    waiter,
+                    recipient,
                     _completion: None,
                 },
             );
             request_id
         };
         let message = Bytes::from(make_message(request_id).to_bytes());
-        let failure = match self.connection.post_send(message).now_or_never() {
+        let error = match self.connection.post_send(message).now_or_never() {
             Some(Ok(completion)) => {
-                if let Some(pending_request) = self.state.lock().requests_by_id.get_mut(&request_id)
+                if let Some(pending_request) = self
+                    .request_table
+                    .lock()
+                    .requests_by_id
+                    .get_mut(&request_id)
                 {
                     pending_request._completion = Some(completion);
                 }
@@ -423,26 +437,26 @@ impl Link {
             Some(Err(OperationError::MessageTooLong)) | None => NodeError::Busy,
             Some(Err(_)) => NodeError::Disconnected,
         };
-        let mut state = self.state.lock();
-        state.lateness_tracker.remove_request(kind);
-        if state.requests_by_id.remove(&request_id).is_some() {
-            Err(failure)
+        let mut request_table = self.request_table.lock();
+        request_table.lateness_tracker.remove_request(kind);
+        if request_table.requests_by_id.remove(&request_id).is_some() {
+            Err(error)
         } else {
             Ok(())
         }
     }
 
-    /// Passes the result of a store to its inbox. `slot` identifies the store by its staging slot.
+    /// Passes the result of a store to its inbox. `slot_number` identifies the store by its staging slot.
     pub(super) fn complete_store(
         &self,
-        slot: u16,
+        slot_number: u16,
         result: Result<(), ShardError>,
     ) -> ResponseLatency {
         let store = {
-            let mut state = self.state.lock();
-            let store = state.stores_by_slot.remove(&slot);
+            let mut request_table = self.request_table.lock();
+            let store = request_table.stores_by_slot.remove(&slot_number);
             if let Some(store) = &store {
-                state
+                request_table
                     .lateness_tracker
                     .record_response(RequestKind::Store(store.disk), Instant::now());
             }
@@ -466,32 +480,34 @@ impl Link {
     /// Passes a response to the recipient of its request.
     pub(super) fn complete_request(&self, request_id: u32, message: FromNode) -> ResponseLatency {
         let pending_request = {
-            let mut state = self.state.lock();
-            state.is_probe_outstanding = false;
-            let pending_request = state.requests_by_id.remove(&request_id);
+            let mut request_table = self.request_table.lock();
+            request_table.is_probe_outstanding = false;
+            let pending_request = request_table.requests_by_id.remove(&request_id);
             if let Some(pending_request) = &pending_request {
-                state
+                request_table
                     .lateness_tracker
                     .record_response(pending_request.kind, Instant::now());
             }
             pending_request
         };
         let Some(PendingRequest {
-            sent_at, waiter, ..
+            sent_at,
+            recipient: waiter,
+            ..
         }) = pending_request
         else {
             return ResponseLatency::Other;
         };
         match (waiter, message) {
-            (Waiter::Fetch { grant, inbox, tag }, FromNode::Fetched { result, .. }) => {
+            (ResponseRecipient::Fetch { grant, inbox, tag }, FromNode::Fetched { result, .. }) => {
                 let result = result
-                    .map(|table| (grant, table))
+                    .map(|checksums| (grant, checksums))
                     .map_err(NodeError::Rejected);
                 let is_urgent = result.is_err();
                 inbox.deliver(FetchResponse { tag, result }, is_urgent);
                 return ResponseLatency::Fetch(sent_at.elapsed());
             }
-            (Waiter::Fetch { inbox, tag, .. }, _) => {
+            (ResponseRecipient::Fetch { inbox, tag, .. }, _) => {
                 inbox.deliver(
                     FetchResponse {
                         tag,
@@ -500,7 +516,7 @@ impl Link {
                     true,
                 );
             }
-            (Waiter::FetchMany { grant, inbox, tag }, message) => {
+            (ResponseRecipient::FetchMany { grant, inbox, tag }, message) => {
                 let result = match message {
                     FromNode::FetchedMany { results, .. } => Some((grant, results)),
                     _ => None,
@@ -511,11 +527,11 @@ impl Link {
                 return ResponseLatency::Fetch(sent_at.elapsed());
             }
             // The caller may have stopped waiting.
-            (Waiter::Call(sender), message) => drop(sender.send(message)),
-            (Waiter::ClientAccess, FromNode::ClientAccess { access, .. }) => {
-                self.record_client_access(access);
+            (ResponseRecipient::Call(sender), message) => drop(sender.send(message)),
+            (ResponseRecipient::DirectReadSupport, FromNode::ClientAccess { access, .. }) => {
+                self.record_direct_read_support(access);
             }
-            (Waiter::Probe | Waiter::ClientAccess, _) => {}
+            (ResponseRecipient::Probe | ResponseRecipient::DirectReadSupport, _) => {}
         }
         ResponseLatency::Other
     }
@@ -523,35 +539,35 @@ impl Link {
     /// Fault injection: releases a fetch and its memory before the node has responded. Tests enable
     /// this deliberate bug to check that they detect it.
     pub(crate) fn release_fetch_early(&self, inbox: &Arc<Inbox<FetchResponse>>, tag: usize) {
-        let is_matching_fetch = |pending: &mut PendingRequest| match &pending.waiter {
-            Waiter::Fetch {
+        let is_matching_fetch = |pending: &mut PendingRequest| match &pending.recipient {
+            ResponseRecipient::Fetch {
                 inbox: pending_inbox,
                 tag: pending_tag,
                 ..
             } => Arc::ptr_eq(pending_inbox, inbox) && *pending_tag == tag,
             _ => false,
         };
-        let mut state = self.state.lock();
-        let removed_requests: Vec<_> = state
+        let mut request_table = self.request_table.lock();
+        let removed_requests: Vec<_> = request_table
             .requests_by_id
             .extract_if(|_, pending| is_matching_fetch(pending))
             .collect();
         removed_requests
             .iter()
-            .for_each(|(_, pending)| state.lateness_tracker.remove_request(pending.kind));
-        drop(state);
+            .for_each(|(_, pending)| request_table.lateness_tracker.remove_request(pending.kind));
+        drop(request_table);
         drop(removed_requests);
     }
 
     /// Marks the connection as closed, and fails all outstanding requests.
     pub(super) fn fail_all_requests(&self) {
         let (stores, requests, deliveries) = {
-            let mut state = self.state.lock();
-            state.is_closed = true;
+            let mut request_table = self.request_table.lock();
+            request_table.is_closed = true;
             (
-                std::mem::take(&mut state.stores_by_slot),
-                std::mem::take(&mut state.requests_by_id),
-                std::mem::take(&mut state.deliveries),
+                std::mem::take(&mut request_table.stores_by_slot),
+                std::mem::take(&mut request_table.requests_by_id),
+                std::mem::take(&mut request_table.deliveries_by_id),
             )
         };
         for delivery in deliveries.into_values() {
@@ -567,15 +583,17 @@ impl Link {
             );
         }
         for pending_request in requests.into_values() {
-            match pending_request.waiter {
-                Waiter::Fetch { inbox, tag, .. } => {
+            match pending_request.recipient {
+                ResponseRecipient::Fetch { inbox, tag, .. } => {
                     let result = Err(NodeError::Disconnected);
                     inbox.deliver(FetchResponse { tag, result }, true);
                 }
-                Waiter::FetchMany { inbox, tag, .. } => {
+                ResponseRecipient::FetchMany { inbox, tag, .. } => {
                     inbox.deliver(FetchManyResponse { tag, result: None }, false);
                 }
-                Waiter::Call(_) | Waiter::Probe | Waiter::ClientAccess => {}
+                ResponseRecipient::Call(_)
+                | ResponseRecipient::Probe
+                | ResponseRecipient::DirectReadSupport => {}
             }
         }
     }

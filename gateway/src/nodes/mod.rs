@@ -20,7 +20,7 @@ mod rejections;
 mod wait_queue;
 
 pub(crate) use credits::Credit;
-pub(crate) use fill::DiskFill;
+pub(crate) use fill::DiskFillLevels;
 pub(crate) use inbox::Inbox;
 pub(crate) use link::{
     DeliveryResponse, FetchManyResponse, FetchResponse, Link, NodeError, StoreAck, StoreResponse,
@@ -29,7 +29,7 @@ pub(crate) use rejections::RejectReason;
 
 use crate::latency::LatencyTracker;
 use arc_swap::ArcSwap;
-use credits::Credits;
+use credits::CreditPool;
 use dormancy::ALWAYS_CONNECTED_NODES_MAX;
 use parking_lot::{Mutex, RwLock};
 use peer::Peer;
@@ -60,7 +60,7 @@ const WAKE_POLL_INTERVAL: Duration = Duration::from_millis(1);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(crate) struct NodesConfig {
-    pub(crate) cluster: ClusterId,
+    pub(crate) cluster_id: ClusterId,
     pub(crate) node_down_timeout: Duration,
     /// Interval at which preferred endpoints are retried for a node that is connected over a
     /// fallback endpoint.
@@ -115,7 +115,7 @@ impl HealthView {
 
 /// The registry of node connections. Clones share state.
 #[derive(Clone)]
-pub(crate) struct Nodes {
+pub(crate) struct NodeRegistry {
     shared: Arc<NodesState>,
 }
 
@@ -125,7 +125,7 @@ pub(crate) struct NodesState {
     /// gateways prefer different NICs.
     endpoint_offset: usize,
     domain: Domain,
-    credits: Arc<Credits>,
+    credits: Arc<CreditPool>,
     peers: RwLock<HashMap<NodeId, Arc<Peer>>>,
     /// Number of dormant peers.
     dormant_count: Arc<AtomicUsize>,
@@ -133,7 +133,7 @@ pub(crate) struct NodesState {
     /// for reads.
     cached_views: [Mutex<Option<(Instant, HealthView)>>; 2],
     rejections: RecentRejections,
-    disk_fill: ArcSwap<DiskFill>,
+    disk_fill: ArcSwap<DiskFillLevels>,
     disk_full_notify: Notify,
     recheck_sender: mpsc::Sender<recheck::SuspectShard>,
     tasks: Mutex<Vec<JoinHandle<()>>>,
@@ -149,7 +149,7 @@ impl NodesState {
             config,
             endpoint_offset: usize::from(rand::random::<u16>()),
             domain,
-            credits: Arc::new(Credits::default()),
+            credits: Arc::new(CreditPool::default()),
             peers: RwLock::default(),
             dormant_count: Arc::default(),
             cached_views: Default::default(),
@@ -162,7 +162,7 @@ impl NodesState {
     }
 }
 
-impl Nodes {
+impl NodeRegistry {
     pub(crate) fn start(config: NodesConfig, domain: Domain, metadata: Metadata) -> Self {
         let (recheck_sender, recheck_receiver) = mpsc::channel(recheck::SUSPECT_SHARDS_MAX);
         let shared_state = Arc::new(NodesState::new(config, domain, recheck_sender));
@@ -173,7 +173,10 @@ impl Nodes {
         let tasks = [
             tokio::spawn(monitor_nodes(nodes.clone(), metadata.clone())),
             tokio::spawn(fill::refresh_fill_periodically(nodes.clone(), metadata)),
-            tokio::spawn(recheck::run(nodes.clone(), recheck_receiver)),
+            tokio::spawn(recheck::recheck_suspect_shards(
+                nodes.clone(),
+                recheck_receiver,
+            )),
         ];
         nodes.shared.tasks.lock().extend(tasks);
         nodes
@@ -215,7 +218,7 @@ impl Nodes {
 
     /// Starts connecting to the dormant nodes (see `dormancy.rs`) that hold a stripe's shards, and
     /// waits up to `WAKE_TIMEOUT` for the connections.
-    pub(crate) async fn wake_holders(&self, map: &ClusterMap, stripe_row: &StripeRow) {
+    pub(crate) async fn wake_stripe_nodes(&self, map: &ClusterMap, stripe_row: &StripeRow) {
         let dormant_peers = self.start_waking(map, stripe_row);
         let deadline = Instant::now() + WAKE_TIMEOUT.scaled();
         while dormant_peers
@@ -227,9 +230,9 @@ impl Nodes {
         }
     }
 
-    /// Like `wake_holders`, but does not wait. Returns `true` if none of those nodes is dormant, so
+    /// Like `wake_stripe_nodes`, but does not wait. Returns `true` if none of those nodes is dormant, so
     /// that there is nothing to wait for.
-    pub(crate) fn try_wake_holders(&self, map: &ClusterMap, stripe_row: &StripeRow) -> bool {
+    pub(crate) fn try_wake_stripe_nodes(&self, map: &ClusterMap, stripe_row: &StripeRow) -> bool {
         self.start_waking(map, stripe_row).is_empty()
     }
 
@@ -237,12 +240,12 @@ impl Nodes {
         if self.shared.dormant_count.load(Ordering::Relaxed) == 0 {
             return Vec::new();
         }
-        let holders =
+        let shard_disks =
             ShardIndex::all().filter_map(|index| map.shard_locations(stripe_row, index).next());
         let dormant_peers: Vec<Arc<Peer>> = {
             let peers = self.shared.peers.read();
-            let holder_peers = holders.filter_map(|disk| peers.get(&map.node_of(disk)?));
-            holder_peers
+            let shard_peers = shard_disks.filter_map(|disk| peers.get(&map.node_of(disk)?));
+            shard_peers
                 .filter(|peer| peer.dormancy().is_dormant_or_waking())
                 .cloned()
                 .collect()
@@ -253,7 +256,7 @@ impl Nodes {
 
     /// Returns the connection to a node, if any. A dormant node is woken, so that a later call may
     /// succeed.
-    pub(crate) fn link(&self, node: NodeId) -> Option<Arc<Link>> {
+    pub(crate) fn link_or_wake(&self, node: NodeId) -> Option<Arc<Link>> {
         let peers = self.shared.peers.read();
         let peer: &Arc<Peer> = peers.get(&node)?;
         let link: Option<Arc<Link>> = peer.link();
@@ -263,7 +266,7 @@ impl Nodes {
         link
     }
 
-    /// Like `link`, but waits until a dormant node is connected, or connecting has failed.
+    /// Like `link_or_wake`, but waits until a dormant node is connected, or connecting has failed.
     pub(crate) async fn wait_for_link(&self, node: NodeId) -> Option<Arc<Link>> {
         let peer: Arc<Peer> = Arc::clone(self.shared.peers.read().get(&node)?);
         // Allow three timeouts: one for an unresponsive endpoint, one to connect to the next, and
@@ -346,7 +349,7 @@ impl Nodes {
         HealthView(Arc::new(snapshot))
     }
 
-    pub(crate) fn credits(&self) -> &Arc<Credits> {
+    pub(crate) fn credits(&self) -> &Arc<CreditPool> {
         &self.shared.credits
     }
 
@@ -367,7 +370,7 @@ impl Nodes {
 
     /// Records that a disk rejected a shard.
     pub(crate) fn record_rejection(&self, disk: DiskId, error: ShardError) {
-        self.shared.rejections.record(disk, error);
+        self.shared.rejections.record_if_persistent(disk, error);
         if error == ShardError::DiskFull {
             self.shared.disk_full_notify.notify_one();
         }
@@ -382,11 +385,11 @@ impl Nodes {
 
     /// Returns the disks that recently rejected a shard, with the reasons.
     pub(crate) fn rejecting_disks(&self) -> BTreeMap<DiskId, RejectReason> {
-        self.shared.rejections.unexpired()
+        self.shared.rejections.unexpired_reasons()
     }
 
     /// Returns the fill levels of the disks.
-    pub(crate) fn disk_fill(&self) -> Arc<DiskFill> {
+    pub(crate) fn disk_fill(&self) -> Arc<DiskFillLevels> {
         self.shared.disk_fill.load_full()
     }
 
@@ -414,16 +417,19 @@ impl Nodes {
     fn apply_map(&self, map: &ClusterMap) {
         let mut peers = self.shared.peers.write();
         let allows_dormancy: bool = map.nodes.len() > ALWAYS_CONNECTED_NODES_MAX;
-        for (id, node) in &map.nodes {
-            match peers.get(id) {
+        for (node_id, node) in &map.nodes {
+            match peers.get(node_id) {
                 Some(peer) => peer.update(node),
                 None => {
-                    peers.insert(*id, Peer::start(*id, node, &self.shared, allows_dormancy));
+                    peers.insert(
+                        *node_id,
+                        Peer::start(*node_id, node, &self.shared, allows_dormancy),
+                    );
                 }
             }
         }
-        peers.retain(|id, peer| {
-            let is_in_map = map.nodes.contains_key(id);
+        peers.retain(|node_id, peer| {
+            let is_in_map = map.nodes.contains_key(node_id);
             if !is_in_map {
                 peer.shut_down(&self.shared.credits);
             }
@@ -434,12 +440,12 @@ impl Nodes {
 
 /// Applies changes of the cluster map, and probes late nodes. A node that responds to a probe is
 /// ready again, but its unresponsive disks stay late.
-async fn monitor_nodes(nodes: Nodes, metadata: Metadata) {
+async fn monitor_nodes(nodes: NodeRegistry, metadata: Metadata) {
     let mut applied_epoch: Option<Epoch> = None;
-    let mut ticks = tokio::time::interval(POLL_INTERVAL);
-    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut poll_timer = tokio::time::interval(POLL_INTERVAL);
+    poll_timer.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
-        ticks.tick().await;
+        poll_timer.tick().await;
         let map = metadata.map();
         if applied_epoch != Some(map.epoch) {
             applied_epoch = Some(map.epoch);
@@ -450,7 +456,7 @@ async fn monitor_nodes(nodes: Nodes, metadata: Metadata) {
             .0
             .late_nodes
             .iter()
-            .filter_map(|node| nodes.link(*node))
+            .filter_map(|node| nodes.link_or_wake(*node))
         {
             link.probe();
         }

@@ -40,9 +40,9 @@ pub(super) struct Lateness {
 impl OutstandingRequests {
     /// `staging_slot_count` is the number of staging slots (buffers for incoming shards) that the
     /// node granted.
-    pub(super) fn new(slot_count: usize) -> Self {
+    pub(super) fn new(staging_slot_count: usize) -> Self {
         Self {
-            staging_slot_count: slot_count,
+            staging_slot_count,
             pending_by_kind: HashMap::new(),
             last_response_at: None,
         }
@@ -125,14 +125,14 @@ impl OutstandingRequests {
 mod tests {
     use super::*;
 
-    const THRESHOLD: Duration = Duration::from_millis(100);
+    const LATE_THRESHOLD: Duration = Duration::from_millis(100);
     const HUNG_DISK: DiskId = DiskId(1);
     const HEALTHY_DISK: DiskId = DiskId(2);
 
-    fn lateness(is_node_late: bool, disks: &[DiskId]) -> Lateness {
+    fn expected_lateness(is_node_late: bool, late_disks: &[DiskId]) -> Lateness {
         Lateness {
             is_node_late,
-            late_disks: disks.to_vec(),
+            late_disks: late_disks.to_vec(),
         }
     }
 
@@ -141,43 +141,52 @@ mod tests {
         let (started_at, mut outstanding) = (Instant::now(), OutstandingRequests::new(16));
         outstanding.record_request(RequestKind::Store(HUNG_DISK), started_at);
         assert_eq!(
-            outstanding.lateness(THRESHOLD, true, started_at + THRESHOLD / 2),
-            lateness(false, &[])
+            outstanding.lateness(LATE_THRESHOLD, true, started_at + LATE_THRESHOLD / 2),
+            expected_lateness(false, &[])
         );
         assert_eq!(
-            outstanding.lateness(THRESHOLD, true, started_at + THRESHOLD),
-            lateness(true, &[HUNG_DISK])
+            outstanding.lateness(LATE_THRESHOLD, true, started_at + LATE_THRESHOLD),
+            expected_lateness(true, &[HUNG_DISK])
         );
         assert_eq!(
-            outstanding.lateness(THRESHOLD, false, started_at + THRESHOLD),
-            lateness(false, &[]),
+            outstanding.lateness(LATE_THRESHOLD, false, started_at + LATE_THRESHOLD),
+            expected_lateness(false, &[]),
             "a hung store must not affect reads"
         );
         assert_eq!(
-            [THRESHOLD / 2, THRESHOLD]
-                .map(|elapsed| outstanding.is_silent(THRESHOLD, started_at + elapsed)),
+            [LATE_THRESHOLD / 2, LATE_THRESHOLD]
+                .map(|elapsed| outstanding.is_silent(LATE_THRESHOLD, started_at + elapsed)),
             [false, true]
         );
         // The node responds to a probe, so only the disk is late.
-        outstanding.record_request(RequestKind::Node, started_at + THRESHOLD);
-        outstanding.record_response(RequestKind::Node, started_at + THRESHOLD);
+        outstanding.record_request(RequestKind::Node, started_at + LATE_THRESHOLD);
+        outstanding.record_response(RequestKind::Node, started_at + LATE_THRESHOLD);
         assert_eq!(
-            outstanding.lateness(THRESHOLD, true, started_at + 9 * THRESHOLD),
-            lateness(false, &[HUNG_DISK])
+            outstanding.lateness(LATE_THRESHOLD, true, started_at + 9 * LATE_THRESHOLD),
+            expected_lateness(false, &[HUNG_DISK])
         );
-        assert!(!outstanding.is_silent(THRESHOLD, started_at + 9 * THRESHOLD));
+        assert!(!outstanding.is_silent(LATE_THRESHOLD, started_at + 9 * LATE_THRESHOLD));
         // The node is late again once another request gets no response.
-        outstanding.record_request(RequestKind::Fetch(HEALTHY_DISK), started_at + 2 * THRESHOLD);
+        outstanding.record_request(
+            RequestKind::Fetch(HEALTHY_DISK),
+            started_at + 2 * LATE_THRESHOLD,
+        );
         assert!(
             outstanding
-                .lateness(THRESHOLD, false, started_at + 3 * THRESHOLD)
+                .lateness(LATE_THRESHOLD, false, started_at + 3 * LATE_THRESHOLD)
                 .is_node_late
         );
-        outstanding.record_response(RequestKind::Fetch(HEALTHY_DISK), started_at + 3 * THRESHOLD);
-        outstanding.record_response(RequestKind::Store(HUNG_DISK), started_at + 3 * THRESHOLD);
+        outstanding.record_response(
+            RequestKind::Fetch(HEALTHY_DISK),
+            started_at + 3 * LATE_THRESHOLD,
+        );
+        outstanding.record_response(
+            RequestKind::Store(HUNG_DISK),
+            started_at + 3 * LATE_THRESHOLD,
+        );
         assert_eq!(
-            outstanding.lateness(THRESHOLD, true, started_at + 9 * THRESHOLD),
-            lateness(false, &[])
+            outstanding.lateness(LATE_THRESHOLD, true, started_at + 9 * LATE_THRESHOLD),
+            expected_lateness(false, &[])
         );
     }
 
@@ -186,14 +195,17 @@ mod tests {
         let (started_at, mut outstanding) = (Instant::now(), OutstandingRequests::new(16));
         (0..3)
             .for_each(|_| outstanding.record_request(RequestKind::Store(HEALTHY_DISK), started_at));
-        outstanding.record_response(RequestKind::Store(HEALTHY_DISK), started_at + THRESHOLD);
-        assert_eq!(
-            outstanding.lateness(THRESHOLD, true, started_at + THRESHOLD * 3 / 2),
-            lateness(false, &[])
+        outstanding.record_response(
+            RequestKind::Store(HEALTHY_DISK),
+            started_at + LATE_THRESHOLD,
         );
         assert_eq!(
-            outstanding.lateness(THRESHOLD, true, started_at + 2 * THRESHOLD),
-            lateness(true, &[HEALTHY_DISK])
+            outstanding.lateness(LATE_THRESHOLD, true, started_at + LATE_THRESHOLD * 3 / 2),
+            expected_lateness(false, &[])
+        );
+        assert_eq!(
+            outstanding.lateness(LATE_THRESHOLD, true, started_at + 2 * LATE_THRESHOLD),
+            expected_lateness(true, &[HEALTHY_DISK])
         );
     }
 
@@ -202,19 +214,22 @@ mod tests {
         let (started_at, mut outstanding) = (Instant::now(), OutstandingRequests::new(2));
         outstanding.record_request(RequestKind::Store(HUNG_DISK), started_at);
         outstanding.record_request(RequestKind::Store(HEALTHY_DISK), started_at);
-        outstanding.record_response(RequestKind::Store(HEALTHY_DISK), started_at + THRESHOLD);
-        assert_eq!(
-            outstanding.lateness(THRESHOLD, true, started_at + THRESHOLD),
-            lateness(false, &[HUNG_DISK])
-        );
-        outstanding.record_request(RequestKind::Store(HUNG_DISK), started_at + THRESHOLD);
-        assert_eq!(
-            outstanding.lateness(THRESHOLD, true, started_at + THRESHOLD),
-            lateness(true, &[HUNG_DISK])
+        outstanding.record_response(
+            RequestKind::Store(HEALTHY_DISK),
+            started_at + LATE_THRESHOLD,
         );
         assert_eq!(
-            outstanding.lateness(THRESHOLD, false, started_at + THRESHOLD),
-            lateness(false, &[])
+            outstanding.lateness(LATE_THRESHOLD, true, started_at + LATE_THRESHOLD),
+            expected_lateness(false, &[HUNG_DISK])
+        );
+        outstanding.record_request(RequestKind::Store(HUNG_DISK), started_at + LATE_THRESHOLD);
+        assert_eq!(
+            outstanding.lateness(LATE_THRESHOLD, true, started_at + LATE_THRESHOLD),
+            expected_lateness(true, &[HUNG_DISK])
+        );
+        assert_eq!(
+            outstanding.lateness(LATE_THRESHOLD, false, started_at + LATE_THRESHOLD),
+            expected_lateness(false, &[])
         );
     }
 }

@@ -26,7 +26,7 @@ const FIRST_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for an endpoint that failed recently, if the last connection used another endpoint of
 /// the same provider. The timeout is short because the node is more likely to come back on that
 /// other endpoint.
-const RETRY_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(250);
+const FAILED_ENDPOINT_TIMEOUT: Duration = Duration::from_millis(250);
 /// Maximum number of failed endpoints remembered per node.
 const FAILED_ENDPOINTS_MAX: usize = 16;
 
@@ -76,7 +76,7 @@ pub(super) struct NodeConnection {
 
 /// Chooses among one node's endpoints, based on their connection history.
 pub(super) struct EndpointSelector {
-    node: NodeId,
+    node_id: NodeId,
     /// Selects which of several endpoints of the same provider is preferred.
     endpoint_rotation: usize,
     failure_ttl: Duration,
@@ -99,10 +99,10 @@ struct BrokenEndpoint {
 }
 
 impl EndpointSelector {
-    pub(super) fn new(node: NodeId, link_offset: usize, failure_ttl: Duration) -> Self {
+    pub(super) fn new(node_id: NodeId, endpoint_rotation: usize, failure_ttl: Duration) -> Self {
         Self {
-            node,
-            endpoint_rotation: link_offset,
+            node_id,
+            endpoint_rotation,
             failure_ttl,
             failed_endpoints: Vec::new(),
             last_broken_endpoint: None,
@@ -131,7 +131,7 @@ impl EndpointSelector {
             let result = timeout(attempt_timeout, self.try_connect(endpoint, domain, hello)).await;
             match result.unwrap_or(Err(AttemptError::Timeout)) {
                 Ok(connection) => {
-                    self.log_endpoint(&connection.endpoint, &usable_endpoints);
+                    self.log_endpoint_if_changed(&connection.endpoint, &usable_endpoints);
                     return Ok(connection);
                 }
                 Err(reason) => {
@@ -151,10 +151,10 @@ impl EndpointSelector {
     fn order_by_preference<'a>(&self, usable_endpoints: &'a [Endpoint]) -> Vec<&'a Endpoint> {
         let broken_endpoint = self.recently_broken_endpoint();
         let is_broken = |endpoint: &Endpoint| {
-            broken_endpoint.is_some_and(|broken_entry| broken_entry.endpoint == *endpoint)
+            broken_endpoint.is_some_and(|broken_endpoint| broken_endpoint.endpoint == *endpoint)
         };
         let has_reconnect_failed =
-            broken_endpoint.is_some_and(|broken_entry| broken_entry.has_reconnect_failed);
+            broken_endpoint.is_some_and(|broken_endpoint| broken_endpoint.has_reconnect_failed);
         let has_failed = |endpoint: &&Endpoint| {
             self.has_failed_recently(endpoint) && (has_reconnect_failed || !is_broken(endpoint))
         };
@@ -180,7 +180,7 @@ impl EndpointSelector {
             .recently_broken_endpoint()
             .is_some_and(|broken_endpoint| is_alternative(&broken_endpoint.endpoint));
         match self.has_failed_recently(endpoint) {
-            true if alternative_worked_recently => RETRY_ATTEMPT_TIMEOUT,
+            true if alternative_worked_recently => FAILED_ENDPOINT_TIMEOUT,
             false if next_endpoint.is_some_and(is_alternative) => FIRST_ATTEMPT_TIMEOUT,
             // Allow one timeout for connecting, and one for receiving the list of staging slots.
             _ => CONNECT_TIMEOUT * 2,
@@ -210,7 +210,7 @@ impl EndpointSelector {
         let connection = self
             .connect_to_first_reachable(usable_endpoints.get(..current_index)?, domain, hello)
             .await?;
-        self.log_endpoint(&connection.endpoint, &usable_endpoints);
+        self.log_endpoint_if_changed(&connection.endpoint, &usable_endpoints);
         Some(connection)
     }
 
@@ -223,7 +223,8 @@ impl EndpointSelector {
         domain: &Domain,
         hello: &Hello,
     ) -> Option<NodeConnection> {
-        let alternatives = self.alternatives(current_endpoint, advertised_endpoints, domain);
+        let alternatives =
+            self.same_provider_alternatives(current_endpoint, advertised_endpoints, domain);
         let connection = self
             .connect_to_first_reachable(&alternatives, domain, hello)
             .await?;
@@ -231,7 +232,7 @@ impl EndpointSelector {
             current_endpoint,
             "the connection stopped responding".to_owned(),
         );
-        self.log_endpoint(
+        self.log_endpoint_if_changed(
             &connection.endpoint,
             &domain.candidate_endpoints(advertised_endpoints, self.endpoint_rotation),
         );
@@ -258,7 +259,7 @@ impl EndpointSelector {
     }
 
     /// Returns the other endpoints of the same provider.
-    pub(super) fn alternatives(
+    pub(super) fn same_provider_alternatives(
         &self,
         current_endpoint: &Endpoint,
         advertised_endpoints: &[String],
@@ -308,7 +309,7 @@ impl EndpointSelector {
                 if !std::mem::replace(&mut self.has_logged_rejection, true) =>
             {
                 tracing::warn!(
-                    node = %self.node,
+                    node = %self.node_id,
                     %endpoint,
                     "the node rejected this gateway's connection; see the node's log for the reason"
                 );
@@ -349,16 +350,16 @@ impl EndpointSelector {
                 ),
             );
         } else if !self
-            .alternatives(endpoint, advertised_endpoints, domain)
+            .same_provider_alternatives(endpoint, advertised_endpoints, domain)
             .is_empty()
         {
-            self.deprioritize(endpoint, format!("disconnected: {reason}"));
+            self.mark_broken(endpoint, format!("disconnected: {reason}"));
         }
     }
 
     /// Records that the connection over `endpoint` broke, which moves it behind the other endpoints
     /// of its provider.
-    fn deprioritize(&mut self, endpoint: &Endpoint, reason: String) {
+    fn mark_broken(&mut self, endpoint: &Endpoint, reason: String) {
         self.record_failure(endpoint, reason);
         self.last_broken_endpoint = Some(BrokenEndpoint {
             endpoint: endpoint.clone(),
@@ -391,7 +392,7 @@ impl EndpointSelector {
         }
     }
 
-    fn log_endpoint(&mut self, endpoint: &Endpoint, usable_endpoints: &[Endpoint]) {
+    fn log_endpoint_if_changed(&mut self, endpoint: &Endpoint, usable_endpoints: &[Endpoint]) {
         if self.logged_endpoint.replace(endpoint.clone()).as_ref() == Some(endpoint) {
             return;
         }
@@ -407,10 +408,10 @@ impl EndpointSelector {
             .map(|(endpoint, _, reason)| format!("{endpoint}: {reason}"))
             .collect();
         if reasons.is_empty() {
-            tracing::info!(node = %self.node, %endpoint, "connected to the node");
+            tracing::info!(node = %self.node_id, %endpoint, "connected to the node");
         } else {
             tracing::warn!(
-                node = %self.node,
+                node = %self.node_id,
                 %endpoint,
                 failed_endpoints = reasons.join("; "),
                 "connected over a fallback endpoint"
@@ -494,7 +495,7 @@ mod tests {
                 vec![unreachable_endpoint, reachable_endpoint, shm_endpoint]
             )
         );
-        selector.deprioritize(reachable_endpoint, "disconnected".to_owned());
+        selector.mark_broken(reachable_endpoint, "disconnected".to_owned());
         assert_eq!(
             connection_plan(&selector),
             (
@@ -506,7 +507,7 @@ mod tests {
         assert_eq!(
             connection_plan(&selector),
             (
-                vec![full_timeout, full_timeout, RETRY_ATTEMPT_TIMEOUT],
+                vec![full_timeout, full_timeout, FAILED_ENDPOINT_TIMEOUT],
                 vec![reachable_endpoint, shm_endpoint, unreachable_endpoint]
             )
         );
@@ -515,7 +516,7 @@ mod tests {
         assert_eq!(
             connection_plan(&selector),
             (
-                vec![full_timeout, RETRY_ATTEMPT_TIMEOUT, full_timeout],
+                vec![full_timeout, FAILED_ENDPOINT_TIMEOUT, full_timeout],
                 vec![reachable_endpoint, unreachable_endpoint, shm_endpoint]
             )
         );

@@ -5,7 +5,7 @@
 use super::dormancy::{ALWAYS_CONNECTED_NODES_MAX, Dormancy, IDLE_TIMEOUT};
 use super::link::{Link, ResponseLatency};
 use super::path::{EndpointSelector, NodeConnection};
-use super::{NodesState, credits::Credits};
+use super::{NodesState, credits::CreditPool};
 use parking_lot::Mutex;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -50,13 +50,13 @@ impl Peer {
     /// on first use or after a random delay, whichever comes first.
     pub(super) fn start(
         node_id: NodeId,
-        node: &Node,
+        map_entry: &Node,
         nodes_state: &Arc<NodesState>,
         starts_dormant: bool,
     ) -> Arc<Self> {
         let peer = Arc::new(Self {
             id: node_id,
-            map_entry: Mutex::new(node.clone()),
+            map_entry: Mutex::new(map_entry.clone()),
             link: Mutex::new(None),
             dormancy: Arc::new(Dormancy::new(&nodes_state.dormant_count)),
             task: Mutex::new(None),
@@ -79,7 +79,7 @@ impl Peer {
 
     /// Makes the peer dormant. Returns `false`, and leaves it awake, if a request is waiting for
     /// the node's staging slots.
-    fn try_make_dormant(&self, credits: &Credits) -> bool {
+    fn try_make_dormant(&self, credits: &CreditPool) -> bool {
         self.dormancy.mark_dormant();
         let is_dormant: bool = credits.set_dormant(self.id, &self.dormancy);
         if !is_dormant {
@@ -96,16 +96,16 @@ impl Peer {
         self.map_entry.lock().state == NodeState::Up
     }
 
-    pub(super) fn update(&self, node: &Node) {
-        let mut current_node = self.map_entry.lock();
-        if *current_node != *node {
-            current_node.clone_from(node);
+    pub(super) fn update(&self, new_entry: &Node) {
+        let mut current_entry = self.map_entry.lock();
+        if *current_entry != *new_entry {
+            current_entry.clone_from(new_entry);
         }
     }
 
     /// Stops the peer and fails its requests. Returns its connection, if any, for the caller to
     /// close.
-    pub(super) fn shut_down(&self, credits: &Arc<Credits>) -> Option<Arc<Link>> {
+    pub(super) fn shut_down(&self, credits: &Arc<CreditPool>) -> Option<Arc<Link>> {
         if let Some(task) = self.task.lock().take() {
             task.abort();
         }
@@ -123,7 +123,7 @@ impl Peer {
 /// each connection attempt, so that it ends once the gateway has been dropped.
 struct PeerContext {
     domain: Domain,
-    credits: Arc<Credits>,
+    credits: Arc<CreditPool>,
     hello: Hello,
     endpoint_rotation: usize,
     upgrade_interval: Duration,
@@ -137,7 +137,7 @@ impl PeerContext {
             domain: nodes_state.domain.clone(),
             credits: nodes_state.credits.clone(),
             hello: Hello {
-                cluster: nodes_state.config.cluster,
+                cluster: nodes_state.config.cluster_id,
                 node: peer.id,
                 will_store: true,
             },
@@ -232,7 +232,7 @@ async fn serve_connection(
         context.credits.clone(),
         nodes_state.clone(),
     ));
-    let reason = tokio::select! {
+    let close_reason = tokio::select! {
         reason = &mut receive_loop => reason,
         replacement = wait_for_replacement(peer, context, selector, &link, (&endpoint, slot_count)) => {
             // Requests in flight complete on the old connection, and new ones use the new
@@ -249,11 +249,11 @@ async fn serve_connection(
     peer.link.lock().take();
     context.credits.handle_connection_closed(&link);
     link.fail_all_requests();
-    tracing::info!(node = %peer.id, reason, "connection to the node closed");
+    tracing::info!(node = %peer.id, reason = close_reason, "connection to the node closed");
     selector.record_disconnect(
         &endpoint,
         connected_at,
-        &reason,
+        &close_reason,
         &peer.endpoints(),
         &context.domain,
     );
@@ -282,7 +282,7 @@ async fn wait_for_replacement(
     loop {
         let advertised_endpoints = peer.endpoints();
         let has_alternatives = !selector
-            .alternatives(current_endpoint, &advertised_endpoints, &context.domain)
+            .same_provider_alternatives(current_endpoint, &advertised_endpoints, &context.domain)
             .is_empty();
         tokio::select! {
             () = sleep_until(next_poll_at) => {}
@@ -396,7 +396,7 @@ async fn drain_and_close(
 /// Returns the reason.
 async fn receive_messages(
     link: Arc<Link>,
-    credits: Arc<Credits>,
+    credits: Arc<CreditPool>,
     nodes_state: Weak<NodesState>,
 ) -> String {
     loop {
@@ -409,24 +409,48 @@ async fn receive_messages(
         };
         let latency = match FromNode::from_bytes(&message) {
             Ok(FromNode::Stored {
-                slot,
+                slot_index: slot,
                 result,
-                next_grant: next_slot_buffer,
+                next_grant: next_slot_memory,
             }) => {
                 let latency = link.complete_store(slot, result);
-                credits.release_slot(&link, slot, next_slot_buffer);
+                credits.release_slot(&link, slot, next_slot_memory);
                 latency
             }
             Ok(
-                message @ (FromNode::Fetched { request, .. }
-                | FromNode::FetchedMany { request, .. }
-                | FromNode::Verified { request, .. }
-                | FromNode::Status { request, .. }
-                | FromNode::Copies { request, .. }
-                | FromNode::ClientAccess { request, .. }
-                | FromNode::Topology { request, .. }),
+                message @ (FromNode::Fetched {
+                    request_id: request,
+                    ..
+                }
+                | FromNode::FetchedMany {
+                    request_id: request,
+                    ..
+                }
+                | FromNode::Verified {
+                    request_id: request,
+                    ..
+                }
+                | FromNode::Status {
+                    request_id: request,
+                    ..
+                }
+                | FromNode::Copies {
+                    request_id: request,
+                    ..
+                }
+                | FromNode::ClientAccess {
+                    request_id: request,
+                    ..
+                }
+                | FromNode::Topology {
+                    request_id: request,
+                    ..
+                }),
             ) => link.complete_request(request, message),
-            Ok(FromNode::Delivered { request, result }) => link.complete_delivery(request, result),
+            Ok(FromNode::Delivered {
+                request_id: request,
+                result,
+            }) => link.complete_delivery(request, result),
             Ok(FromNode::Slots { .. }) => {
                 return "protocol error: the node sent its list of staging slots twice".to_owned();
             }
@@ -436,10 +460,14 @@ async fn receive_messages(
             return "the gateway is shutting down".to_owned();
         };
         match latency {
-            ResponseLatency::Store(elapsed) => nodes_state.config.store_latency.record(elapsed),
-            ResponseLatency::Fetch(elapsed) => nodes_state.config.fetch_latency.record(elapsed),
+            ResponseLatency::Store(elapsed) => {
+                nodes_state.config.store_latency.record_latency(elapsed);
+            }
+            ResponseLatency::Fetch(elapsed) => {
+                nodes_state.config.fetch_latency.record_latency(elapsed);
+            }
             ResponseLatency::Delivery(elapsed) => {
-                nodes_state.config.delivery_latency.record(elapsed);
+                nodes_state.config.delivery_latency.record_latency(elapsed);
             }
             ResponseLatency::Other => {}
         }
@@ -513,14 +541,14 @@ mod tests {
     #[tokio::test]
     async fn dormant_node_connects_on_demand() {
         let key = ClusterKey::generate();
-        let latency = || LatencyTracker::new(Duration::from_millis(75), Duration::from_secs(1));
+        let new_tracker = || LatencyTracker::new(Duration::from_millis(75), Duration::from_secs(1));
         let config = NodesConfig {
-            cluster: ClusterId([1; 16]),
+            cluster_id: ClusterId([1; 16]),
             endpoint_upgrade_interval: Duration::from_secs(3600),
             node_down_timeout: Duration::from_secs(3),
-            store_latency: latency(),
-            fetch_latency: latency(),
-            delivery_latency: latency(),
+            store_latency: new_tracker(),
+            fetch_latency: new_tracker(),
+            delivery_latency: new_tracker(),
         };
         let nodes_state = Arc::new(NodesState::new(
             config,

@@ -6,7 +6,7 @@
 //! batch makes one request per node, and lists each shard once. Shards that do not fit in the queue
 //! are skipped; a later read or scrub finds them again.
 
-use super::Nodes;
+use super::NodeRegistry;
 use futures::future::join_all;
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
@@ -26,15 +26,18 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) type SuspectShard = (NodeId, ShardRef);
 
 /// Sends verification requests for the queued shards, in batches.
-pub(super) async fn run(nodes: Nodes, mut suspect_receiver: mpsc::Receiver<SuspectShard>) {
-    let mut batch = Vec::with_capacity(SUSPECT_SHARDS_MAX);
+pub(super) async fn recheck_suspect_shards(
+    nodes: NodeRegistry,
+    mut suspect_receiver: mpsc::Receiver<SuspectShard>,
+) {
+    let mut suspect_shards = Vec::with_capacity(SUSPECT_SHARDS_MAX);
     while suspect_receiver
-        .recv_many(&mut batch, SUSPECT_SHARDS_MAX)
+        .recv_many(&mut suspect_shards, SUSPECT_SHARDS_MAX)
         .await
         > 0
     {
         let mut shards_by_node: HashMap<NodeId, HashSet<ShardRef>> = HashMap::new();
-        for (node, shard) in batch.drain(..) {
+        for (node, shard) in suspect_shards.drain(..) {
             shards_by_node.entry(node).or_default().insert(shard);
         }
         join_all(
@@ -47,10 +50,12 @@ pub(super) async fn run(nodes: Nodes, mut suspect_receiver: mpsc::Receiver<Suspe
     }
 }
 
-async fn request_verification(nodes: &Nodes, node: NodeId, shards: HashSet<ShardRef>) {
-    let Some(link) = nodes.link(node) else { return };
+async fn request_verification(nodes: &NodeRegistry, node_id: NodeId, shards: HashSet<ShardRef>) {
+    let Some(link) = nodes.link_or_wake(node_id) else {
+        return;
+    };
     let response_future = link.call(|request_id| ToNode::Verify {
-        request: request_id,
+        request_id,
         shards: shards.into_iter().collect(),
     });
     let Ok(Ok(FromNode::Verified { results, .. })) =
@@ -61,7 +66,7 @@ async fn request_verification(nodes: &Nodes, node: NodeId, shards: HashSet<Shard
     let intact_count = results.iter().filter(|result| result.is_ok()).count();
     if intact_count > 0 {
         tracing::warn!(
-            %node,
+            node = %node_id,
             shards = intact_count,
             "shards arrived damaged but are intact on the node's disk; check the network, and the \
              memory of both the node's host and this gateway's host"

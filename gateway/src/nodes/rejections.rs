@@ -35,7 +35,7 @@ impl RejectReason {
 pub(super) struct RecentRejections(Mutex<HashMap<DiskId, (RejectReason, Instant)>>);
 
 impl RecentRejections {
-    pub(super) fn record(&self, disk: DiskId, error: ShardError) {
+    pub(super) fn record_if_persistent(&self, disk: DiskId, error: ShardError) {
         let Some(reason) = RejectReason::from_error(error) else {
             return;
         };
@@ -47,7 +47,7 @@ impl RecentRejections {
     }
 
     /// Returns the disks that rejected a shard within `REJECTION_TTL`, with the reasons.
-    pub(super) fn unexpired(&self) -> BTreeMap<DiskId, RejectReason> {
+    pub(super) fn unexpired_reasons(&self) -> BTreeMap<DiskId, RejectReason> {
         let rejections = self.0.lock();
         let unexpired_rejections = rejections
             .iter()
@@ -65,11 +65,11 @@ mod tests {
     #[test]
     fn only_persistent_rejections_are_recorded() {
         let rejections = RecentRejections::default();
-        rejections.record(DiskId(1), ShardError::DiskFull);
-        rejections.record(DiskId(2), ShardError::DiskOutOfService);
-        rejections.record(DiskId(3), ShardError::Overloaded);
+        rejections.record_if_persistent(DiskId(1), ShardError::DiskFull);
+        rejections.record_if_persistent(DiskId(2), ShardError::DiskOutOfService);
+        rejections.record_if_persistent(DiskId(3), ShardError::Overloaded);
         assert_eq!(
-            rejections.unexpired(),
+            rejections.unexpired_reasons(),
             [
                 (DiskId(1), RejectReason::Full),
                 (DiskId(2), RejectReason::OutOfService)

@@ -57,7 +57,7 @@ impl<T> WaitQueue<T> {
 
     /// Returns the ticket and nodes of the earliest waiter that needs `node`, provided that no
     /// earlier waiter needs any of its other nodes.
-    pub(super) fn ready_waiter_at(&self, node: NodeId) -> Option<(u64, &[NodeId])> {
+    pub(super) fn ready_waiter_for(&self, node: NodeId) -> Option<(u64, &[NodeId])> {
         let ticket = self.first_ticket(node)?;
         let nodes = &self.entries.get(&ticket)?.nodes;
         nodes
@@ -79,9 +79,9 @@ impl<T> WaitQueue<T> {
 mod tests {
     use super::*;
 
-    fn ready_ticket(queue: &WaitQueue<()>, node: u32) -> Option<u64> {
+    fn ready_ticket(queue: &WaitQueue<()>, node_id: u32) -> Option<u64> {
         queue
-            .ready_waiter_at(NodeId(node))
+            .ready_waiter_for(NodeId(node_id))
             .map(|(ticket, _)| ticket)
     }
 

@@ -131,16 +131,16 @@ mod tests {
     #[test]
     fn late_batch_does_not_block_others() {
         let (mut timer, started_at) = (BatchTimer::default(), Instant::now());
-        let late_batch = timer.start_batch(started_at);
+        let late_batch_number = timer.start_batch(started_at);
         let deadline = timer.batch_deadline(1, started_at + MS).unwrap();
         assert_eq!(deadline, started_at + LATE_FACTOR * INITIAL_LATENCY);
         assert_eq!(timer.batch_deadline(1, deadline), None);
         // The late batch also does not delay objects that arrive after the next batch has finished.
-        let next_batch = timer.start_batch(deadline);
-        timer.finish_batch(next_batch, deadline, 1, 0, deadline + MS);
+        let next_batch_number = timer.start_batch(deadline);
+        timer.finish_batch(next_batch_number, deadline, 1, 0, deadline + MS);
         assert_eq!(timer.batch_deadline(1, deadline + MS), None);
         // The wait stays capped, however long the late batch took.
-        timer.finish_batch(late_batch, started_at, 1, 0, started_at + 1000 * MS);
+        timer.finish_batch(late_batch_number, started_at, 1, 0, started_at + 1000 * MS);
         timer.start_batch(started_at);
         assert_eq!(
             timer.batch_deadline(1, started_at),

@@ -15,14 +15,14 @@ const TINY_ALIGNED_SPACE_FACTOR_MAX: usize = 2;
 /// If any object is not tiny, a shard-aligned layout may add padding of at most 1/N of the encoded
 /// size (objects plus parity). A 10+4 stripe then takes at most 1.5 times the objects' size. More
 /// padding would cost more than reading such an object from two nodes.
-const LONG_OBJECT_PADDING_DIVISOR: usize = 14;
+const NON_TINY_PADDING_DIVISOR: usize = 14;
 
 /// The layout of a shared stripe.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Layout {
+pub(super) struct PackLayout {
     pub(super) geometry: StripeGeometry,
     /// Each object's byte range in the stripe's data, in the order in which the objects were passed
-    /// to `plan_layout`.
+    /// to `plan_full_width_layout`.
     pub(super) ranges: Vec<Range<usize>>,
 }
 
@@ -33,32 +33,35 @@ pub(super) struct Layout {
 /// one node. That layout is used only if it has little padding, and takes no more space than
 /// separate stripes would. Otherwise the objects are placed contiguously, and a GET reads from one
 /// more node per shard boundary crossed.
-pub(super) fn plan_layout(lengths: &[usize], shapes: &RangeInclusive<Shape>) -> Option<Layout> {
-    let contiguous_layout = plan_contiguous(lengths, shapes)?;
-    if lengths.len() == 1 {
+pub(super) fn plan_layout(
+    object_lengths: &[usize],
+    shapes: &RangeInclusive<Shape>,
+) -> Option<PackLayout> {
+    let contiguous_layout = plan_contiguous(object_lengths, shapes)?;
+    if object_lengths.len() == 1 {
         return Some(contiguous_layout);
     }
-    let separate_stripes_bytes: usize = lengths
+    let separate_stripes_bytes: usize = object_lengths
         .iter()
         .map(|bytes| Shape::cheapest(shapes, *bytes).disk_bytes(*bytes))
         .sum();
-    let are_all_tiny = lengths
+    let are_all_tiny = object_lengths
         .iter()
         .all(|bytes| *bytes <= stored_bytes(TINY_BYTES_MAX));
     let widest_shape = *shapes.end();
     let max_disk_bytes = if are_all_tiny {
         TINY_ALIGNED_SPACE_FACTOR_MAX * disk_bytes(contiguous_layout.geometry)
     } else {
-        let encoded_bytes = lengths.iter().sum::<usize>() * widest_shape.total_shards()
+        let encoded_bytes = object_lengths.iter().sum::<usize>() * widest_shape.total_shards()
             / widest_shape.data_shards();
-        encoded_bytes + encoded_bytes / LONG_OBJECT_PADDING_DIVISOR
+        encoded_bytes + encoded_bytes / NON_TINY_PADDING_DIVISOR
     };
     let max_disk_bytes = max_disk_bytes.min(separate_stripes_bytes);
     // Use at most one data shard per object, because further shards would hold only padding.
-    let aligned_shape = Shape::new(lengths.len()).map_or(widest_shape, |shape| {
+    let aligned_shape = Shape::new(object_lengths.len()).map_or(widest_shape, |shape| {
         shape.clamp(*shapes.start(), widest_shape)
     });
-    let aligned_layout = plan_shard_aligned(lengths, aligned_shape)
+    let aligned_layout = plan_shard_aligned(object_lengths, aligned_shape)
         .filter(|layout| disk_bytes(layout.geometry) <= max_disk_bytes);
     Some(aligned_layout.unwrap_or(contiguous_layout))
 }
@@ -68,36 +71,37 @@ fn disk_bytes(geometry: StripeGeometry) -> usize {
     geometry.shape.disk_bytes(geometry.data_bytes)
 }
 
-fn plan_contiguous(lengths: &[usize], shapes: &RangeInclusive<Shape>) -> Option<Layout> {
+fn plan_contiguous(object_lengths: &[usize], shapes: &RangeInclusive<Shape>) -> Option<PackLayout> {
     let mut end = 0;
-    let ranges = lengths.iter().map(|bytes| {
+    let ranges = object_lengths.iter().map(|bytes| {
         end += bytes;
         end - bytes..end
     });
     let ranges = ranges.collect();
-    Some(Layout {
+    Some(PackLayout {
         geometry: StripeGeometry::with_shape(end, Shape::cheapest(shapes, end))?,
         ranges,
     })
 }
 
 /// Places the objects longest first, each in the least full shard.
-fn plan_shard_aligned(lengths: &[usize], shape: Shape) -> Option<Layout> {
-    let mut indexes_by_length: Vec<usize> = (0..lengths.len()).collect();
-    indexes_by_length.sort_by_key(|object_index| std::cmp::Reverse(lengths.get(*object_index)));
-    let mut shard_fill = vec![0; shape.data_shards()];
-    let mut shard_and_range_by_object = vec![(0, 0..0); lengths.len()];
+fn plan_shard_aligned(object_lengths: &[usize], shape: Shape) -> Option<PackLayout> {
+    let mut indexes_by_length: Vec<usize> = (0..object_lengths.len()).collect();
+    indexes_by_length
+        .sort_by_key(|object_index| std::cmp::Reverse(object_lengths.get(*object_index)));
+    let mut used_bytes_by_shard = vec![0; shape.data_shards()];
+    let mut shard_and_range_by_object = vec![(0, 0..0); object_lengths.len()];
     for object_index in indexes_by_length {
-        let (shard_index, end) = shard_fill
+        let (shard_index, end) = used_bytes_by_shard
             .iter_mut()
             .enumerate()
             .min_by_key(|(_, fill)| **fill)?;
         let start = *end;
-        *end += lengths.get(object_index)?;
+        *end += object_lengths.get(object_index)?;
         *shard_and_range_by_object.get_mut(object_index)? = (shard_index, start..*end);
     }
-    let max_fill = shard_fill.into_iter().max()?;
-    let shard_bytes = max_fill
+    let max_used_bytes = used_bytes_by_shard.into_iter().max()?;
+    let shard_bytes = max_used_bytes
         .next_multiple_of(SHARD_ALIGN_BYTES)
         .max(SHARD_BYTES_MIN);
     let to_stripe_range = |(shard_index, range): (usize, Range<usize>)| {
@@ -107,7 +111,7 @@ fn plan_shard_aligned(lengths: &[usize], shape: Shape) -> Option<Layout> {
         .into_iter()
         .map(to_stripe_range)
         .collect();
-    Some(Layout {
+    Some(PackLayout {
         geometry: StripeGeometry::with_shape(shape.data_shards() * shard_bytes, shape)?,
         ranges,
     })
@@ -119,27 +123,29 @@ mod tests {
     use proptest::prelude::*;
 
     /// Plans a layout with only the 10+4 shape, as clusters below feature level 4 do.
-    fn plan_layout(lengths: &[usize]) -> Option<Layout> {
-        super::plan_layout(lengths, &(Shape::FULL..=Shape::FULL))
+    fn plan_full_width_layout(object_lengths: &[usize]) -> Option<PackLayout> {
+        super::plan_layout(object_lengths, &(Shape::FULL..=Shape::FULL))
     }
 
     #[test]
     fn few_objects_get_a_shard_each_in_a_shortened_stripe() {
         for widest_shape in [Shape::new(4).unwrap(), Shape::FULL] {
-            for count in 2..=12 {
-                let layout =
-                    super::plan_layout(&vec![4096; count], &(Shape::NARROWEST..=widest_shape))
-                        .unwrap();
+            for object_count in 2..=12 {
+                let layout = super::plan_layout(
+                    &vec![4096; object_count],
+                    &(Shape::NARROWEST..=widest_shape),
+                )
+                .unwrap();
                 assert_eq!(
                     layout.geometry.shape.data_shards(),
-                    count.min(widest_shape.data_shards())
+                    object_count.min(widest_shape.data_shards())
                 );
-                assert_eq!(shards_touched(&layout), vec![1; count]);
+                assert_eq!(shard_counts_per_object(&layout), vec![1; object_count]);
             }
         }
     }
 
-    fn shards_touched(layout: &Layout) -> Vec<usize> {
+    fn shard_counts_per_object(layout: &PackLayout) -> Vec<usize> {
         layout
             .ranges
             .iter()
@@ -150,34 +156,37 @@ mod tests {
     #[test]
     fn single_object_gets_normal_geometry() {
         for bytes in [1, 3904, 4096, 65_536] {
-            let layout = plan_layout(&[bytes]).unwrap();
+            let layout = plan_full_width_layout(&[bytes]).unwrap();
             assert_eq!(
                 layout,
-                Layout {
+                PackLayout {
                     geometry: StripeGeometry::new(bytes).unwrap(),
                     ranges: std::iter::once(0..bytes).collect()
                 }
             );
         }
-        assert_eq!(plan_layout(&[]), None);
-        assert_eq!(plan_layout(&[usize::MAX >> 8, 1]), None);
+        assert_eq!(plan_full_width_layout(&[]), None);
+        assert_eq!(plan_full_width_layout(&[usize::MAX >> 8, 1]), None);
     }
 
     #[test]
     fn small_objects_are_shard_aligned_and_save_space() {
-        let layout = plan_layout(&[4096; 10]).unwrap();
-        assert_eq!(shards_touched(&layout), [1; 10]);
+        let layout = plan_full_width_layout(&[4096; 10]).unwrap();
+        assert_eq!(shard_counts_per_object(&layout), [1; 10]);
         assert_eq!(
             disk_bytes(layout.geometry),
             14 * 8192,
             "ten separate stripes would take five times as much"
         );
-        assert_eq!(shards_touched(&plan_layout(&[4096; 16]).unwrap()), [1; 16]);
+        assert_eq!(
+            shard_counts_per_object(&plan_full_width_layout(&[4096; 16]).unwrap()),
+            [1; 16]
+        );
     }
 
     #[test]
     fn objects_of_very_different_sizes_are_laid_out_contiguously() {
-        let layout = plan_layout(&[65_536, 1000]).unwrap();
+        let layout = plan_full_width_layout(&[65_536, 1000]).unwrap();
         assert_eq!(layout.ranges, [0..65_536, 65_536..66_536]);
         assert_eq!(disk_bytes(layout.geometry), 14 * 8192);
     }
@@ -185,10 +194,10 @@ mod tests {
     #[test]
     fn larger_objects_are_aligned_only_with_little_padding() {
         let (object_bytes, total_disk_bytes) =
-            (100 << 10, |layout: &Layout| disk_bytes(layout.geometry));
-        let ten_object_layout = plan_layout(&[object_bytes; 10]).unwrap();
-        assert_eq!(shards_touched(&ten_object_layout), [1; 10]);
-        for (count, max_shards) in [
+            (100 << 10, |layout: &PackLayout| disk_bytes(layout.geometry));
+        let ten_object_layout = plan_full_width_layout(&[object_bytes; 10]).unwrap();
+        assert_eq!(shard_counts_per_object(&ten_object_layout), [1; 10]);
+        for (object_count, max_shards_per_object) in [
             (3, 4),
             (5, 2),
             (8, 2),
@@ -198,15 +207,15 @@ mod tests {
             (20, 1),
             (27, 2),
         ] {
-            let layout = plan_layout(&vec![object_bytes; count]).unwrap();
+            let layout = plan_full_width_layout(&vec![object_bytes; object_count]).unwrap();
             assert!(
-                shards_touched(&layout).into_iter().max() <= Some(max_shards),
+                shard_counts_per_object(&layout).into_iter().max() <= Some(max_shards_per_object),
                 "{layout:?}"
             );
             // The overhead includes headers, and padding of records to disk blocks.
             assert!(
-                total_disk_bytes(&layout) <= count * object_bytes * 3 / 2,
-                "{count}: {}",
+                total_disk_bytes(&layout) <= object_count * object_bytes * 3 / 2,
+                "{object_count}: {}",
                 total_disk_bytes(&layout)
             );
         }
@@ -220,7 +229,7 @@ mod tests {
                 prop::collection::vec(1..=262_144_usize, 1..30),
             ],
         ) {
-            let layout = plan_layout(&lengths).unwrap();
+            let layout = plan_full_width_layout(&lengths).unwrap();
             let mut ranges = layout.ranges.clone();
             prop_assert!(ranges.iter().zip(&lengths).all(|(range, bytes)| range.len() == *bytes));
             ranges.sort_by_key(|range| range.start);

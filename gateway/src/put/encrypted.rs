@@ -9,7 +9,7 @@
 use super::log_internal_error;
 use super::planner::StripePlanner;
 use crate::etag::EtagHasher;
-use crate::shared::Shared;
+use crate::shared::GatewayState;
 use crate::stripe::{StripeBuilder, StripeError};
 use std::sync::atomic::Ordering;
 use tenfour_encryption::{ExtentEncryptor, PACKAGE_PLAINTEXT_BYTES, TRAILER_BYTES};
@@ -23,17 +23,17 @@ impl StripePlanner {
     /// `etag_hasher`.
     pub(super) async fn fill_encrypted(
         &mut self,
-        gateway_state: &Shared,
+        gateway_state: &GatewayState,
         (buffers, geometry): (Vec<Buffer>, StripeGeometry),
         source: &mut dyn Source,
-        mut sealer: ExtentEncryptor,
+        mut encryptor: ExtentEncryptor,
         etag_hasher: &mut EtagHasher,
     ) -> Result<StripeBuilder, WriteError> {
         let memory = &gateway_state.memory;
         let mut builder = StripeBuilder::new(buffers, geometry)
             .ok_or_else(|| log_internal_error(StripeError::BufferTooSmall))?;
-        let planned_bytes = self.object_bytes(geometry.data_bytes);
-        let mut scratch = Vec::new(); // For packages that span two shards.
+        let planned_bytes = self.object_bytes_fitting_in(geometry.data_bytes);
+        let mut ciphertext_scratch = Vec::new(); // For packages that span two shards.
         let (started_at, mut filled_bytes, mut ends_early) = (Instant::now(), 0, false);
         while filled_bytes < planned_bytes && !ends_early {
             let (package_bytes, mut received_bytes) =
@@ -46,26 +46,30 @@ impl StripePlanner {
                 if read_bytes == 0 {
                     return Err(SourceError::Truncated.into());
                 }
-                package.advance(read_bytes);
+                package.mark_filled(read_bytes);
                 received_bytes += read_bytes;
                 ends_early = filled_bytes + received_bytes < planned_bytes
-                    && (self.is_exhausted(source, filled_bytes + received_bytes)
+                    && (self.is_source_exhausted(source, filled_bytes + received_bytes)
                         || self
                             .wait_for_data_or_end_early(memory, geometry, started_at, source)
                             .await?);
             }
             filled_bytes += received_bytes;
-            let (is_last_package, sealed_bytes) = (
+            let (is_last_package, ciphertext_bytes) = (
                 ends_early || filled_bytes == planned_bytes,
                 received_bytes + TRAILER_BYTES,
             );
-            if let Some(destination) = builder.unfilled().get_mut(..sealed_bytes) {
-                sealer.seal_into(package.filled(), is_last_package, destination);
-                builder.advance(sealed_bytes);
+            if let Some(destination) = builder.unfilled_space().get_mut(..ciphertext_bytes) {
+                encryptor.encrypt_package_into(package.filled(), is_last_package, destination);
+                builder.mark_filled(ciphertext_bytes);
             } else {
-                scratch.clear();
-                sealer.seal(package.filled(), is_last_package, &mut scratch);
-                builder.append(&scratch);
+                ciphertext_scratch.clear();
+                encryptor.encrypt_package(
+                    package.filled(),
+                    is_last_package,
+                    &mut ciphertext_scratch,
+                );
+                builder.append(&ciphertext_scratch);
             }
             etag_hasher
                 .add_plaintext(package)

@@ -60,12 +60,12 @@ impl StripePlanner {
     }
 
     /// Whether the source ends after `filled_bytes` bytes of the current stripe.
-    pub(super) fn is_exhausted(&self, source: &dyn Source, filled_bytes: usize) -> bool {
+    pub(super) fn is_source_exhausted(&self, source: &dyn Source, filled_bytes: usize) -> bool {
         self.consumed_bytes + filled_bytes as u64 == source.size()
     }
 
     /// Returns the next stripe's geometry, or `None` at the end.
-    pub(super) fn next_stripe(&self, memory: &Memory) -> Option<StripeGeometry> {
+    pub(super) fn plan_next_stripe(&self, memory: &Memory) -> Option<StripeGeometry> {
         let max_bytes = if self.must_cut_short_after_evicting(memory) {
             self.bytes_per_grace_period
         } else {
@@ -73,7 +73,7 @@ impl StripePlanner {
         };
         let bytes = self
             .remaining_bytes
-            .min(self.object_bytes(max_bytes) as u64) as usize;
+            .min(self.object_bytes_fitting_in(max_bytes) as u64) as usize;
         let data_bytes = if self.is_encrypted {
             stored_bytes(bytes)
         } else {
@@ -83,7 +83,7 @@ impl StripePlanner {
     }
 
     /// Returns how many bytes of the object fit in `stripe_bytes` bytes of a stripe.
-    pub(super) fn object_bytes(&self, stripe_bytes: usize) -> usize {
+    pub(super) fn object_bytes_fitting_in(&self, stripe_bytes: usize) -> usize {
         if self.is_encrypted {
             plaintext_bytes(stripe_bytes)
         } else {
@@ -132,14 +132,14 @@ impl StripePlanner {
             .ok_or_else(|| log_internal_error(StripeError::BufferTooSmall))?;
         let (started_at, mut filled_bytes) = (Instant::now(), 0);
         while !builder.is_full() {
-            let read_bytes = source.read(builder.unfilled()).await?;
+            let read_bytes = source.read(builder.unfilled_space()).await?;
             if read_bytes == 0 {
                 return Err(SourceError::Truncated.into());
             }
-            builder.advance(read_bytes);
+            builder.mark_filled(read_bytes);
             filled_bytes += read_bytes;
             if !builder.is_full()
-                && (self.is_exhausted(source, filled_bytes)
+                && (self.is_source_exhausted(source, filled_bytes)
                     || self
                         .wait_for_data_or_end_early(memory, geometry, started_at, source)
                         .await?)
@@ -168,7 +168,7 @@ impl StripePlanner {
         self.remaining_bytes -= bytes as u64;
         self.consumed_bytes += bytes as u64;
         self.short_stripe_count +=
-            usize::from(bytes < self.object_bytes(self.shape.data_bytes_max()));
+            usize::from(bytes < self.object_bytes_fitting_in(self.shape.data_bytes_max()));
         let bytes_per_grace_period =
             bytes as u128 * grace_period.as_micros() / elapsed.as_micros().max(1);
         let bytes_per_grace_period = usize::try_from(bytes_per_grace_period).unwrap_or(usize::MAX);

@@ -13,7 +13,7 @@ use tenfour_types::MetaGroupId;
 
 impl Gateway {
     /// Does the work of [`Gateway::write_stripes`] for a small object. The object's memory must
-    /// have been reserved with [`crate::pack::Packer::reserve`].
+    /// have been reserved with [`crate::pack::Packer::reserve_object_buffer`].
     pub(super) async fn write_small(
         &self,
         group: MetaGroupId,
@@ -59,17 +59,17 @@ impl Gateway {
         // live bytes. The bytes of a rejected object remain as garbage. After a crash, each
         // committed object is complete, and the row exists if any object was committed.
         let PackedObject {
-            ticket,
-            row,
+            stripe_ticket: ticket,
+            stripe_row: row,
             extent,
             transports,
             batch,
         } = packed_object;
-        let (tickets, rows, extents) = (vec![ticket], vec![row], vec![extent]);
+        let (stripe_tickets, rows, extents) = (vec![ticket], vec![row], vec![extent]);
         Ok((
             summary,
             DurableData {
-                stripe_tickets: tickets,
+                stripe_tickets,
                 rows,
                 extents,
                 transports,

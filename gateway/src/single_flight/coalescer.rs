@@ -26,7 +26,7 @@ const IN_FLIGHT_MAX: usize = 4;
 const SHARED_RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(super) struct Coalescer<K: Hash + Eq, A> {
-    entries: Mutex<HashMap<Arc<K>, KeyState<K, A>>>,
+    state_by_key: Mutex<HashMap<Arc<K>, KeyState<K, A>>>,
 }
 
 /// A future for the response to a shared query. Resolves to `None` if the query failed.
@@ -42,26 +42,26 @@ struct KeyState<K: Hash + Eq, A> {
 
 /// The next query to send. It is shared by all callers that arrive until it is sent.
 struct SharedQuery<K: Hash + Eq, A> {
-    permit_sender: oneshot::Sender<Permit<K, A>>,
-    response: SharedResponse<A>,
+    permit_sender: oneshot::Sender<QueryPermit<K, A>>,
+    response_future: SharedResponse<A>,
 }
 
 /// Permission to have one query in flight. Dropping it starts the waiting shared query, if there is
 /// one.
-struct Permit<K: Hash + Eq, A> {
+struct QueryPermit<K: Hash + Eq, A> {
     coalescer: Arc<Coalescer<K, A>>,
     key: Arc<K>,
 }
 
 enum Admission<K: Hash + Eq, A> {
-    Immediate(Permit<K, A>),
-    Joined(SharedResponse<A>),
+    SendOwnQuery(QueryPermit<K, A>),
+    JoinSharedQuery(SharedResponse<A>),
 }
 
 impl<K: Hash + Eq, A> Default for Coalescer<K, A> {
     fn default() -> Self {
         Self {
-            entries: Mutex::default(),
+            state_by_key: Mutex::default(),
         }
     }
 }
@@ -73,7 +73,7 @@ where
 {
     /// Returns the response to a query that was sent after this call started, and whether that
     /// query was a shared one.
-    pub(super) async fn run<F, E>(
+    pub(super) async fn send_or_join<F, E>(
         self: &Arc<Self>,
         key: K,
         send_query: impl Fn() -> F + Send + Sync,
@@ -83,15 +83,17 @@ where
     {
         let admission: Admission<K, A> = self.admit(key, &send_query);
         match admission {
-            Admission::Immediate(permit) => {
-                let response: Result<A, E> = send_query().await;
+            Admission::SendOwnQuery(permit) => {
+                let result: Result<A, E> = send_query().await;
                 drop(permit);
-                response.map(|response| (response, false))
+                result.map(|result| (result, false))
             }
-            Admission::Joined(response) => {
-                match timeout(SHARED_RESPONSE_TIMEOUT.scaled(), response).await {
-                    Ok(Some(response)) => Ok((response, true)),
-                    _ => send_query().await.map(|response| (response, false)),
+            Admission::JoinSharedQuery(response_future) => {
+                match timeout(SHARED_RESPONSE_TIMEOUT.scaled(), response_future).await {
+                    Ok(Some(response_future)) => Ok((response_future, true)),
+                    _ => send_query()
+                        .await
+                        .map(|response_future| (response_future, false)),
                 }
             }
         }
@@ -101,13 +103,13 @@ where
     where
         F: Future<Output = Result<A, E>> + Send + 'static,
     {
-        let mut entries = self.entries.lock();
-        let key: Arc<K> = match entries.get_mut(&key) {
+        let mut state_by_key = self.state_by_key.lock();
+        let key: Arc<K> = match state_by_key.get_mut(&key) {
             Some(state) if state.in_flight_count >= IN_FLIGHT_MAX => {
                 let next_query: &SharedQuery<K, A> = state
                     .next_query
                     .get_or_insert_with(|| SharedQuery::new(send_query()));
-                return Admission::Joined(next_query.response.clone());
+                return Admission::JoinSharedQuery(next_query.response_future.clone());
             }
             Some(state) => {
                 state.in_flight_count += 1;
@@ -120,11 +122,11 @@ where
                     in_flight_count: 1,
                     next_query: None,
                 };
-                entries.insert(Arc::clone(&key), state);
+                state_by_key.insert(Arc::clone(&key), state);
                 key
             }
         };
-        Admission::Immediate(Permit {
+        Admission::SendOwnQuery(QueryPermit {
             coalescer: Arc::clone(self),
             key,
         })
@@ -139,29 +141,29 @@ where
     /// Wraps `query` so that it starts once it receives a permit. Any waiting caller can poll it,
     /// so cancelling one caller does not affect the others.
     fn new<E>(query: impl Future<Output = Result<A, E>> + Send + 'static) -> Self {
-        let (permit_sender, permit_receiver) = oneshot::channel::<Permit<K, A>>();
-        let response = async move {
-            let _permit: Permit<K, A> = permit_receiver.await.ok()?;
+        let (permit_sender, permit_receiver) = oneshot::channel::<QueryPermit<K, A>>();
+        let response_future = async move {
+            let _permit: QueryPermit<K, A> = permit_receiver.await.ok()?;
             query.await.ok()
         };
         Self {
             permit_sender,
-            response: response.boxed().shared(),
+            response_future: response_future.boxed().shared(),
         }
     }
 }
 
-impl<K: Hash + Eq, A> Drop for Permit<K, A> {
+impl<K: Hash + Eq, A> Drop for QueryPermit<K, A> {
     fn drop(&mut self) {
         let next_query: Option<SharedQuery<K, A>> = {
-            let mut entries = self.coalescer.entries.lock();
-            let Some(state) = entries.get_mut(&self.key) else {
+            let mut state_by_key = self.coalescer.state_by_key.lock();
+            let Some(state) = state_by_key.get_mut(&self.key) else {
                 return;
             };
             let next_query = state.next_query.take();
             state.in_flight_count -= usize::from(next_query.is_none());
             if state.in_flight_count == 0 {
-                entries.remove(&self.key);
+                state_by_key.remove(&self.key);
             }
             next_query
         };
@@ -169,7 +171,7 @@ impl<K: Hash + Eq, A> Drop for Permit<K, A> {
         // immediately, which takes the lock again.
         if let Some(SharedQuery {
             permit_sender,
-            response,
+            response_future: response,
         }) = next_query
         {
             drop(permit_sender.send(Self {
@@ -210,9 +212,9 @@ mod tests {
         fn respond(&self) -> impl Future<Output = Result<u64, ()>> + Send + use<> {
             let service = self.clone();
             async move {
-                let number = service.sent_count.fetch_add(1, Ordering::SeqCst);
+                let sequence_number = service.sent_count.fetch_add(1, Ordering::SeqCst);
                 service.gate.acquire().await.unwrap().forget();
-                Ok(number)
+                Ok(sequence_number)
             }
         }
 
@@ -232,7 +234,7 @@ mod tests {
         let (coalescer, service) = (TestCoalescer::default(), MockService::with_closed_gate());
         let callers = (0..1000).map(|_| {
             let (coalescer, service) = (coalescer.clone(), service.clone());
-            tokio::spawn(async move { coalescer.run("hot", || service.respond()).await })
+            tokio::spawn(async move { coalescer.send_or_join("hot", || service.respond()).await })
         });
         let callers: Vec<_> = callers.collect();
         yield_to_tasks().await;
@@ -248,7 +250,7 @@ mod tests {
         );
         assert_eq!(service.sent_count(), IN_FLIGHT_MAX as u64 + 1);
         assert!(
-            coalescer.entries.lock().is_empty(),
+            coalescer.state_by_key.lock().is_empty(),
             "no entries should remain"
         );
     }
@@ -258,7 +260,7 @@ mod tests {
         let (coalescer, service) = (TestCoalescer::default(), MockService::with_closed_gate());
         let spawn_caller = |key| {
             let (coalescer, service) = (coalescer.clone(), service.clone());
-            tokio::spawn(async move { coalescer.run(key, || service.respond()).await })
+            tokio::spawn(async move { coalescer.send_or_join(key, || service.respond()).await })
         };
         let mut callers: Vec<_> = (0..20).map(|_| spawn_caller("hot")).collect();
         yield_to_tasks().await;
@@ -293,7 +295,7 @@ mod tests {
                 for _ in 0..500 {
                     let value_written = register.fetch_add(1, Ordering::SeqCst) + 1;
                     let (value_read, is_shared) = coalescer
-                        .run("hot", || read_register(register.clone()))
+                        .send_or_join("hot", || read_register(register.clone()))
                         .await
                         .unwrap();
                     assert!(
@@ -318,7 +320,7 @@ mod tests {
         let (coalescer, service) = (TestCoalescer::default(), MockService::with_closed_gate());
         let spawn_caller = || {
             let (coalescer, service) = (coalescer.clone(), service.clone());
-            tokio::spawn(async move { coalescer.run("hot", || service.respond()).await })
+            tokio::spawn(async move { coalescer.send_or_join("hot", || service.respond()).await })
         };
         let initial_callers: Vec<_> = (0..IN_FLIGHT_MAX).map(|_| spawn_caller()).collect();
         yield_to_tasks().await;
@@ -339,7 +341,7 @@ mod tests {
                 .into_iter()
                 .all(|response| response.unwrap().unwrap().1)
         );
-        assert!(coalescer.entries.lock().is_empty());
+        assert!(coalescer.state_by_key.lock().is_empty());
 
         // The shared query fails, and each of its callers sends its own query.
         let query_count = Arc::new(AtomicU64::new(0));
@@ -352,15 +354,15 @@ mod tests {
                     let (query_count, gate) = (query_count.clone(), gate.clone());
                     async move {
                         gate.acquire().await.unwrap().forget();
-                        let number = query_count.fetch_add(1, Ordering::SeqCst);
-                        if number == IN_FLIGHT_MAX as u64 {
+                        let sequence_number = query_count.fetch_add(1, Ordering::SeqCst);
+                        if sequence_number == IN_FLIGHT_MAX as u64 {
                             Err(())
                         } else {
-                            Ok(number)
+                            Ok(sequence_number)
                         }
                     }
                 };
-                coalescer.run("hot", send_query).await
+                coalescer.send_or_join("hot", send_query).await
             })
         });
         let callers: Vec<_> = callers.collect();
@@ -372,7 +374,7 @@ mod tests {
                 .into_iter()
                 .all(|response| response.unwrap().is_ok())
         );
-        assert!(coalescer.entries.lock().is_empty());
+        assert!(coalescer.state_by_key.lock().is_empty());
     }
 
     #[tokio::test]
@@ -380,7 +382,7 @@ mod tests {
         let (coalescer, service) = (TestCoalescer::default(), MockService::with_closed_gate());
         let spawn_caller = || {
             let (coalescer, service) = (coalescer.clone(), service.clone());
-            tokio::spawn(async move { coalescer.run("hot", || service.respond()).await })
+            tokio::spawn(async move { coalescer.send_or_join("hot", || service.respond()).await })
         };
         let initial_callers: Vec<_> = (0..IN_FLIGHT_MAX).map(|_| spawn_caller()).collect();
         yield_to_tasks().await;
@@ -395,7 +397,7 @@ mod tests {
                 .into_iter()
                 .all(|response| response.unwrap().is_ok())
         );
-        assert!(coalescer.entries.lock().is_empty());
+        assert!(coalescer.state_by_key.lock().is_empty());
         assert_eq!(service.sent_count(), IN_FLIGHT_MAX as u64);
     }
 }

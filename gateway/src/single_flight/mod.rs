@@ -12,7 +12,7 @@ pub(crate) use reads::SharedRead;
 
 use crate::gather::GatherError;
 use crate::memory::Flow;
-use crate::shared::Shared;
+use crate::shared::GatewayState;
 use coalescer::Coalescer;
 use reads::InFlightReads;
 use std::hash::{Hash, Hasher};
@@ -21,15 +21,15 @@ use std::sync::Arc;
 use tenfour_metadata_client::api::IndexQuery;
 use tenfour_metadata_client::api::index::VersionedIndexResponse;
 use tenfour_metadata_client::{Lease, MetadataError, ReadTicket};
-use tenfour_ops::counters::{Counters, increment};
+use tenfour_ops::counters::{GatewayCounters, increment};
 use tenfour_types::{MetaGroupId, StripeRow};
 
 /// The coalescing state of a gateway, shared between clones.
 #[derive(Clone)]
 pub(crate) struct SingleFlight {
-    lookups: Arc<Coalescer<LookupKey, (VersionedIndexResponse, ReadTicket)>>,
-    reads: Arc<InFlightReads>,
-    counters: Arc<Counters>,
+    lookup_coalescer: Arc<Coalescer<LookupKey, (VersionedIndexResponse, ReadTicket)>>,
+    in_flight_reads: Arc<InFlightReads>,
+    counters: Arc<GatewayCounters>,
 }
 
 /// The key of a coalesced query about one object.
@@ -71,10 +71,10 @@ fn is_single_object_query(query: &IndexQuery) -> bool {
 }
 
 impl SingleFlight {
-    pub(crate) fn new(counters: Arc<Counters>) -> Self {
+    pub(crate) fn new(counters: Arc<GatewayCounters>) -> Self {
         Self {
-            lookups: Arc::default(),
-            reads: Arc::default(),
+            lookup_coalescer: Arc::default(),
+            in_flight_reads: Arc::default(),
             counters,
         }
     }
@@ -95,8 +95,8 @@ impl SingleFlight {
             async move { lease.query(group, query).await }
         };
         let (response, is_shared) = self
-            .lookups
-            .run(
+            .lookup_coalescer
+            .send_or_join(
                 LookupKey {
                     group,
                     query: query.clone(),
@@ -105,7 +105,7 @@ impl SingleFlight {
             )
             .await?;
         if is_shared {
-            increment(&self.counters.shared_lookups);
+            increment(&self.counters.coalesced_lookups);
         }
         Ok(response)
     }
@@ -114,27 +114,27 @@ impl SingleFlight {
     /// but shares the read with concurrent readers of the same range.
     pub(crate) async fn read(
         &self,
-        shared: &Arc<Shared>,
-        flow: Flow,
-        row: &Arc<StripeRow>,
+        gateway_state: &Arc<GatewayState>,
+        user_flow: Flow,
+        stripe_row: &Arc<StripeRow>,
         range: Range<usize>,
         may_wait_for_resources: bool,
     ) -> Result<Option<SharedRead>, GatherError> {
-        let read = SharedRead::start(
-            &self.reads,
-            shared,
-            flow,
-            row,
+        let shared_read = SharedRead::start(
+            &self.in_flight_reads,
+            gateway_state,
+            user_flow,
+            stripe_row,
             range,
             may_wait_for_resources,
         )
         .await?;
-        if read
+        if shared_read
             .as_ref()
             .is_some_and(SharedRead::was_started_by_other_reader)
         {
-            increment(&self.counters.shared_reads);
+            increment(&self.counters.coalesced_reads);
         }
-        Ok(read)
+        Ok(shared_read)
     }
 }

@@ -6,7 +6,7 @@
 use crate::cache::StripeRange;
 use crate::gather::{Gather, GatherError};
 use crate::memory::Flow;
-use crate::shared::Shared;
+use crate::shared::GatewayState;
 use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::future::{self, BoxFuture, WeakShared};
@@ -42,10 +42,10 @@ pub(crate) struct SharedRead {
 /// Everything needed to start a read.
 #[derive(Clone)]
 struct ReadSpec {
-    in_flight: Arc<InFlightReads>,
-    shared: Arc<Shared>,
-    flow: Flow,
-    row: Arc<StripeRow>,
+    in_flight_reads: Arc<InFlightReads>,
+    gateway_state: Arc<GatewayState>,
+    user_flow: Flow,
+    stripe_row: Arc<StripeRow>,
     range: Range<usize>,
 }
 
@@ -57,17 +57,17 @@ impl SharedRead {
     /// for memory or connections.
     pub(super) async fn start(
         in_flight_reads: &Arc<InFlightReads>,
-        shared: &Arc<Shared>,
-        flow: Flow,
+        gateway_state: &Arc<GatewayState>,
+        user_flow: Flow,
         row: &Arc<StripeRow>,
         range: Range<usize>,
         may_wait_for_resources: bool,
     ) -> Result<Option<Self>, GatherError> {
         let spec = ReadSpec {
-            in_flight: in_flight_reads.clone(),
-            shared: shared.clone(),
-            flow,
-            row: row.clone(),
+            in_flight_reads: in_flight_reads.clone(),
+            gateway_state: gateway_state.clone(),
+            user_flow,
+            stripe_row: row.clone(),
             range,
         };
         if let Some(read_future) = spec.find_in_flight() {
@@ -83,10 +83,16 @@ impl SharedRead {
             true => None,
             // A read that may not wait is a read-ahead. Skip it while connections to the nodes are
             // being established. The reader has other data to send in the meantime.
-            false if !shared.nodes.try_wake_holders(&shared.metadata.map(), row) => {
+            false
+                if !gateway_state
+                    .nodes
+                    .try_wake_stripe_nodes(&gateway_state.metadata.map(), row) =>
+            {
                 return Ok(None);
             }
-            false => match Gather::start(shared, flow, row, spec.range.clone(), false).await? {
+            false => match Gather::start(gateway_state, user_flow, row, spec.range.clone(), false)
+                .await?
+            {
                 None => return Ok(None),
                 started_gather => started_gather,
             },
@@ -97,7 +103,7 @@ impl SharedRead {
         let retry_spec = started_gather.is_some().then(|| spec.clone());
         Ok(Some(Self {
             retry_spec,
-            ..spec.start(started_gather)
+            ..spec.start_and_register(started_gather)
         }))
     }
 
@@ -115,7 +121,7 @@ impl SharedRead {
             };
             // If this reader has already waited for a full read timeout, do not make the client
             // wait for another attempt.
-            if first_awaited_at.elapsed() >= spec.shared.read_timeout {
+            if first_awaited_at.elapsed() >= spec.gateway_state.read_timeout {
                 return result;
             }
             // On the first failure, join another reader's retry if there is one. Otherwise start a
@@ -125,7 +131,7 @@ impl SharedRead {
                 Some(read_future) => {
                     (self.read_future, self.retry_spec) = (read_future, Some(spec));
                 }
-                None => *self = spec.start(None),
+                None => *self = spec.start_and_register(None),
             }
         }
     }
@@ -135,15 +141,15 @@ impl ReadSpec {
     fn range_key(&self) -> StripeRange {
         let (start, end) = (self.range.start as u32, self.range.end as u32);
         StripeRange {
-            stripe: self.row.id,
-            digest: self.row.digests[TOTAL_SHARDS - 1],
+            stripe_id: self.stripe_row.id,
+            parity_digest: self.stripe_row.digests[TOTAL_SHARDS - 1],
             start,
             end,
         }
     }
 
     fn find_in_flight(&self) -> Option<future::Shared<ReadFuture>> {
-        self.in_flight
+        self.in_flight_reads
             .futures_by_range
             .lock()
             .get(&self.range_key())
@@ -153,25 +159,25 @@ impl ReadSpec {
     /// Creates a read and registers it, so that other readers can join it. A `Gather` fetches the
     /// shards from the nodes. If `started_gather` is set, the read continues that one instead of
     /// starting a new one.
-    fn start(self, started_gather: Option<Gather>) -> SharedRead {
+    fn start_and_register(self, started_gather: Option<Gather>) -> SharedRead {
         let range_key: StripeRange = self.range_key();
-        let (shared, registration) = (
-            self.shared,
-            Registration {
-                reads: self.in_flight.clone(),
+        let (gateway_state, registration) = (
+            self.gateway_state,
+            RegistrationGuard {
+                reads: self.in_flight_reads.clone(),
                 range_key,
             },
         );
-        let (flow, row, range) = (self.flow, self.row, self.range);
+        let (user_flow, row, range) = (self.user_flow, self.stripe_row, self.range);
         let read_future = async move {
-            let _registration: Registration = registration;
+            let _registration: RegistrationGuard = registration;
             let gather: Option<Gather> = match started_gather {
                 None => {
-                    shared
+                    gateway_state
                         .nodes
-                        .wake_holders(&shared.metadata.map(), &row)
+                        .wake_stripe_nodes(&gateway_state.metadata.map(), &row)
                         .await;
-                    Gather::start(&shared, flow, &row, range, true).await?
+                    Gather::start(&gateway_state, user_flow, &row, range, true).await?
                 }
                 started_gather => started_gather,
             };
@@ -179,7 +185,7 @@ impl ReadSpec {
         };
         let read_future: future::Shared<ReadFuture> = read_future.boxed().shared();
         if let Some(weak_future) = read_future.downgrade() {
-            self.in_flight
+            self.in_flight_reads
                 .futures_by_range
                 .lock()
                 .insert(range_key, weak_future);
@@ -197,12 +203,12 @@ impl ReadSpec {
 /// Unregisters a read when it finishes or is abandoned. If two reads of the same range start
 /// simultaneously, the first to finish also unregisters the other read. That is harmless: later
 /// readers just start their own read.
-struct Registration {
+struct RegistrationGuard {
     reads: Arc<InFlightReads>,
     range_key: StripeRange,
 }
 
-impl Drop for Registration {
+impl Drop for RegistrationGuard {
     fn drop(&mut self) {
         self.reads.futures_by_range.lock().remove(&self.range_key);
     }

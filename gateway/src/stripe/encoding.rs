@@ -20,26 +20,26 @@ impl StripeBuilder {
     /// Pads the data, and computes parity and all checksums in one pass, yielding between chunks.
     pub(crate) async fn encode_yielding(
         self,
-        id: StripeId,
+        stripe_id: StripeId,
         codec: &dyn Codec,
     ) -> Result<EncodedStripe, StripeError> {
         let mut encoder = IncrementalEncoder::new(self);
-        while encoder.encode_next(codec)? {
+        while encoder.encode_next_chunk(codec)? {
             yield_now().await;
         }
-        Ok(encoder.finish(id))
+        Ok(encoder.finish(stripe_id))
     }
 
     /// Like `encode_yielding`, but synchronous.
     #[cfg(test)]
     pub(crate) fn encode(
         self,
-        id: StripeId,
+        stripe_id: StripeId,
         codec: &dyn Codec,
     ) -> Result<EncodedStripe, StripeError> {
         let mut encoder = IncrementalEncoder::new(self);
-        while encoder.encode_next(codec)? {}
-        Ok(encoder.finish(id))
+        while encoder.encode_next_chunk(codec)? {}
+        Ok(encoder.finish(stripe_id))
     }
 }
 
@@ -55,14 +55,14 @@ struct IncrementalEncoder {
 impl IncrementalEncoder {
     fn new(mut builder: StripeBuilder) -> Self {
         let geometry = builder.geometry;
-        for (shard, buffer) in builder
-            .shards
+        for (shard_index, buffer) in builder
+            .shard_buffers
             .iter_mut()
             .enumerate()
             .take(geometry.shape.data_shards())
         {
-            let padding =
-                payload_mut(geometry, shard, buffer).get_mut(geometry.shard_data(shard).len()..);
+            let padding = payload_mut(geometry, shard_index, buffer)
+                .get_mut(geometry.shard_data(shard_index).len()..);
             padding.unwrap_or_default().fill(0);
         }
         let empty_checksums = || Box::new([const { BlockSums::new() }; TOTAL_SHARDS]);
@@ -75,7 +75,7 @@ impl IncrementalEncoder {
     }
 
     /// Encodes the next chunk, and returns whether more remain.
-    fn encode_next(&mut self, codec: &dyn Codec) -> Result<bool, StripeError> {
+    fn encode_next_chunk(&mut self, codec: &dyn Codec) -> Result<bool, StripeError> {
         let geometry = self.builder.geometry;
         let max_bytes = if codec.takes_whole_stripes() {
             geometry.shard_bytes
@@ -86,9 +86,9 @@ impl IncrementalEncoder {
             ..geometry
                 .shard_bytes
                 .min(self.encoded_bytes_per_shard + max_bytes);
-        let shards = self.builder.shards.iter_mut().enumerate();
-        let mut chunks = shards.map(|(shard_index, buffer)| {
-            payload_mut(geometry, shard_index, buffer)
+        let shards = self.builder.shard_buffers.iter_mut().enumerate();
+        let mut chunks = shards.map(|(buffer_position, buffer)| {
+            payload_mut(geometry, buffer_position, buffer)
                 .get_mut(chunk_range.clone())
                 .unwrap_or_default()
         });
@@ -125,24 +125,28 @@ impl IncrementalEncoder {
         Ok(self.encoded_bytes_per_shard < geometry.shard_bytes)
     }
 
-    fn finish(self, id: StripeId) -> EncodedStripe {
+    fn finish(self, stripe_id: StripeId) -> EncodedStripe {
         let Self {
-            builder: StripeBuilder {
-                shards, geometry, ..
-            },
+            builder:
+                StripeBuilder {
+                    shard_buffers: shards,
+                    geometry,
+                    ..
+                },
             block_checksums,
             ..
         } = self;
         let mut digests = [StripeRow::OMITTED_DIGEST; TOTAL_SHARDS];
         for index in geometry.shape.shards() {
             let checksums = &block_checksums[index.get()];
-            digests[index.get()] = shard_digest(id, index, geometry.shard_bytes as u32, checksums);
+            digests[index.get()] =
+                shard_digest(stripe_id, index, geometry.shard_bytes as u32, checksums);
         }
         EncodedStripe {
-            shards,
+            shard_buffers: shards,
             geometry,
             block_checksums,
-            id,
+            stripe_id,
             digests,
         }
     }

@@ -2,7 +2,7 @@
 //! `put_many`, and the S3 extension `?bundle`, which returns many objects as a tar archive.
 
 use crate::support::client::TestRequest;
-use crate::support::harness::{Cluster, pattern};
+use crate::support::harness::{Cluster, pseudo_random_bytes};
 use crate::support::model::READ_FAILS_SUFFIX;
 use crate::support::rdma_front::{RawClient, RdmaTestServer, scale_timeouts};
 use crate::support::{front, scripts};
@@ -22,13 +22,13 @@ use tenfour_rdma::Provider;
 use tenfour_types::native::batch::ReadItem;
 use tenfour_types::native::{Operation, Request, ToClient, ToGateway};
 
-const ROOT: (&str, &str) = ("root", "secret");
-const READER: (&str, &str) = ("reader", "the-secret-of-the-reader");
+const ROOT_CREDENTIALS: (&str, &str) = ("root", "secret");
+const READER_CREDENTIALS: (&str, &str) = ("reader", "the-secret-of-the-reader");
 
 struct Fixture {
     cluster: Cluster,
     gateway: Gateway,
-    server: RdmaTestServer,
+    rdma_server: RdmaTestServer,
     http_address: SocketAddr,
     audit: AuditLog,
 }
@@ -41,34 +41,34 @@ impl Fixture {
     async fn start_with_nodes(node_count: u32) -> Self {
         scale_timeouts();
         let cluster = Cluster::start(node_count, 1).await;
-        let gateway = cluster.gateway().await;
+        let gateway = cluster.start_gateway().await;
         let audit = AuditLog::default().with_recent_requests();
         let server = RdmaTestServer::start(gateway.clone(), |config| {
             config.audit = audit.clone();
             config.request_counters = gateway.counters().requests.clone();
         })
         .await;
-        let (http_address, _) = front::serve(&gateway).await;
+        let (http_address, _) = front::spawn_http_server(&gateway).await;
         Self {
             cluster,
             gateway,
-            server,
+            rdma_server: server,
             http_address,
             audit,
         }
     }
 
     async fn http_client(&self) -> Client {
-        let mut config = ClientConfig::new(ROOT.0, ROOT.1);
+        let mut config = ClientConfig::new(ROOT_CREDENTIALS.0, ROOT_CREDENTIALS.1);
         config.fallback_http = Some(format!("http://{}", self.http_address));
         Client::connect(config).await.unwrap()
     }
 
-    async fn add_reader(&self) {
+    async fn add_reader_user(&self) {
         let user = User {
-            access_key: READER.0.to_owned(),
-            secret_key: READER.1.to_owned(),
-            display_name: READER.0.to_owned(),
+            access_key: READER_CREDENTIALS.0.to_owned(),
+            secret_key: READER_CREDENTIALS.1.to_owned(),
+            display_name: READER_CREDENTIALS.0.to_owned(),
             enabled: true,
             root: false,
         };
@@ -90,7 +90,7 @@ impl Fixture {
             statement["Condition"] = condition;
         }
         let policy = json!({ "Version": "2012-10-17", "Statement": [statement] }).to_string();
-        let request = TestRequest::new("PUT", "/bucket?policy", ROOT).body(policy);
+        let request = TestRequest::new("PUT", "/bucket?policy", ROOT_CREDENTIALS).body(policy);
         let response = request.send(self.http_address).await;
         assert!(response.status.is_success(), "{}", response.text());
     }
@@ -100,18 +100,23 @@ fn generate_objects(
     prefix: &str,
     sizes: impl IntoIterator<Item = usize>,
 ) -> Vec<(String, Vec<u8>)> {
-    let object = |(number, size)| (format!("{prefix}/{number}"), pattern(number as u64, size));
-    sizes.into_iter().enumerate().map(object).collect()
+    let make_object = |(number, size)| {
+        (
+            format!("{prefix}/{number}"),
+            pseudo_random_bytes(number as u64, size),
+        )
+    };
+    sizes.into_iter().enumerate().map(make_object).collect()
 }
 
-fn put_item(client: &Client, key: &str, bytes: &[u8]) -> PutItem {
+fn new_put_item(client: &Client, key: &str, bytes: &[u8]) -> PutItem {
     PutItem::new(key, client.adopt_bytes(bytes.into()).freeze())
 }
 
 async fn put_objects(client: &Client, objects: &[(String, Vec<u8>)], options: &PutOptions) {
     let items = objects
         .iter()
-        .map(|(key, bytes)| put_item(client, key, bytes).with_options(options.clone()));
+        .map(|(key, bytes)| new_put_item(client, key, bytes).with_options(options.clone()));
     for result in client
         .put_many("bucket", &items.collect::<Vec<_>>())
         .await
@@ -121,14 +126,14 @@ async fn put_objects(client: &Client, objects: &[(String, Vec<u8>)], options: &P
     }
 }
 
-/// Reads `items` into a buffer of `capacity` bytes. Returns the data or error code of each item,
+/// Reads `items` into a buffer of `buffer_bytes` bytes. Returns the data or error code of each item,
 /// and the number of bytes that did not fit.
 async fn get_items(
     client: &Client,
     items: &[GetItem],
-    capacity: usize,
+    buffer_bytes: usize,
 ) -> (Vec<Result<Vec<u8>, String>>, u64) {
-    let buffer = client.buffer(capacity).await.unwrap();
+    let buffer = client.buffer(buffer_bytes).await.unwrap();
     let (buffer, result) = client.get_many("bucket", items, buffer).await;
     let (buffer, batch) = (buffer.unwrap(), result.unwrap());
     let results = batch.items.into_iter().map(|result| match result {
@@ -159,30 +164,36 @@ fn item_error(code: &str) -> Result<Vec<u8>, String> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_transport_gives_each_item_its_own_result() {
     let fixture = Fixture::start().await;
-    let mut encrypted_config = fixture.server.config(Provider::Shm, ROOT);
+    let mut encrypted_config = fixture.rdma_server.config(Provider::Shm, ROOT_CREDENTIALS);
     encrypted_config.encryption = WireEncryption::Always;
     let clients = [
-        fixture.server.client(Provider::Shm, ROOT).await,
-        fixture.server.client(Provider::Tcp, ROOT).await,
+        fixture
+            .rdma_server
+            .client(Provider::Shm, ROOT_CREDENTIALS)
+            .await,
+        fixture
+            .rdma_server
+            .client(Provider::Tcp, ROOT_CREDENTIALS)
+            .await,
         Client::connect(encrypted_config).await.unwrap(),
         fixture.http_client().await,
     ];
-    for (number, client) in clients.iter().enumerate() {
+    for (client_index, client) in clients.iter().enumerate() {
         let sizes = [4096, 0, 100_000, 1, 700_000, 256 << 10, 17 << 20, 5000];
-        let objects = generate_objects(&format!("mixed-{number}"), sizes);
+        let objects = generate_objects(&format!("mixed-{client_index}"), sizes);
         put_objects(client, &objects, &PutOptions::default()).await;
         assert_reads_back(client, &objects).await;
 
-        let item = |index: usize| GetItem::new(&objects[index].0);
+        let get_item = |index: usize| GetItem::new(&objects[index].0);
         let items = [
-            item(2).with_range(Range::From(10, Some(20))),
+            get_item(2).with_range(Range::From(10, Some(20))),
             GetItem::new("missing"),
-            item(4),
-            item(6).with_range(Range::Last(7)),
-            item(0).with_range(Range::From(4096, None)),
+            get_item(4),
+            get_item(6).with_range(Range::Last(7)),
+            get_item(0).with_range(Range::From(4096, None)),
             GetItem::new("k".repeat(2000)),
-            item(0),
-            item(0),
+            get_item(0),
+            get_item(0),
         ];
         let expected = vec![
             Ok(objects[2].1[10..20].to_vec()),
@@ -197,16 +208,16 @@ async fn every_transport_gives_each_item_its_own_result() {
         assert_eq!(
             get_items(client, &items, 5000).await,
             (expected, 700_000 + 4096),
-            "client {number}"
+            "client {client_index}"
         );
 
         let if_absent = PutOptions {
             precondition: Precondition::Absent,
             ..PutOptions::default()
         };
-        let new_key = format!("new-{number}");
+        let new_key = format!("new-{client_index}");
         let items = [&objects[0].0, &new_key]
-            .map(|key| put_item(client, key, b"new").with_options(if_absent.clone()));
+            .map(|key| new_put_item(client, key, b"new").with_options(if_absent.clone()));
         let results = client.put_many("bucket", &items).await.unwrap();
         assert_eq!(
             results[0].as_ref().unwrap_err().code(),
@@ -219,7 +230,10 @@ async fn every_transport_gives_each_item_its_own_result() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn full_batch_is_packed_into_few_stripes_and_read_with_few_fetches() {
     let fixture = Fixture::start().await;
-    let client = fixture.server.client(Provider::Shm, ROOT).await;
+    let client = fixture
+        .rdma_server
+        .client(Provider::Shm, ROOT_CREDENTIALS)
+        .await;
     let objects = generate_objects(&"long-prefix".repeat(80), [1000; BATCH_ITEMS_MAX]);
     put_objects(&client, &objects, &PutOptions::default()).await;
     let stripe_count = fixture.cluster.stripes().await.len();
@@ -251,7 +265,10 @@ async fn full_batch_is_packed_into_few_stripes_and_read_with_few_fetches() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn ranges_of_lost_damaged_and_slow_disks_are_reconstructed() {
     let mut fixture = Fixture::start().await;
-    let client = fixture.server.client(Provider::Shm, ROOT).await;
+    let client = fixture
+        .rdma_server
+        .client(Provider::Shm, ROOT_CREDENTIALS)
+        .await;
     let objects = generate_objects("faults", (0..120).map(|number| 1000 + number * 900));
     put_objects(&client, &objects, &PutOptions::default()).await;
     fixture.cluster.stop_node(0).await;
@@ -269,7 +286,7 @@ async fn ranges_of_lost_damaged_and_slow_disks_are_reconstructed() {
         .iter()
         .filter(|name| name.contains("seg"))
     {
-        disks[&3].corrupt(name, |bytes| {
+        disks[&3].corrupt_file(name, |bytes| {
             bytes
                 .iter_mut()
                 .skip(10_000)
@@ -287,42 +304,48 @@ async fn ranges_of_lost_damaged_and_slow_disks_are_reconstructed() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_key_is_authorized_and_audited() {
     let fixture = Fixture::start().await;
-    fixture.add_reader().await;
-    let root = fixture.server.client(Provider::Shm, ROOT).await;
+    fixture.add_reader_user().await;
+    let root_client = fixture
+        .rdma_server
+        .client(Provider::Shm, ROOT_CREDENTIALS)
+        .await;
     let tagging_options = PutOptions {
         headers: Headers(vec![("x-amz-tagging".to_owned(), "shared=yes".to_owned())]),
         ..PutOptions::default()
     };
     put_objects(
-        &root,
+        &root_client,
         &[("open/a".to_owned(), b"a".to_vec())],
         &PutOptions::default(),
     )
     .await;
     put_objects(
-        &root,
+        &root_client,
         &[("closed/b".to_owned(), b"b".to_vec())],
         &tagging_options,
     )
     .await;
     fixture.allow_reads("open/*", None).await;
 
-    let reader = fixture.server.client(Provider::Shm, READER).await;
+    let reader_client = fixture
+        .rdma_server
+        .client(Provider::Shm, READER_CREDENTIALS)
+        .await;
     let mut items = ["open/a", "closed/b", "open/missing", "closed/b"].map(GetItem::new);
     // This range is invalid. An `InvalidRange` error would reveal the object's size, so the reader
     // must get `AccessDenied`.
     items[3].range = Range::From(100, None);
     let denied = || item_error("AccessDenied");
     assert_eq!(
-        get_items(&reader, &items, 100).await.0,
+        get_items(&reader_client, &items, 100).await.0,
         [Ok(b"a".to_vec()), denied(), denied(), denied()]
     );
     let audited_reads = || {
-        let lines = fixture.audit.recent_requests(100).unwrap();
+        let lines = fixture.audit.recent_request_lines(100).unwrap();
         lines
             .iter()
             .rev()
-            .filter(|line| line.contains(READER.0))
+            .filter(|line| line.contains(READER_CREDENTIALS.0))
             .cloned()
             .collect::<Vec<_>>()
     };
@@ -332,8 +355,8 @@ async fn each_key_is_authorized_and_audited() {
         assert!(line.contains(&item.key), "{line}");
         assert_eq!(line.contains("AccessDenied"), position > 0, "{line}");
     }
-    let results = reader
-        .put_many("bucket", &[put_item(&reader, "open/a", b"x")])
+    let results = reader_client
+        .put_many("bucket", &[new_put_item(&reader_client, "open/a", b"x")])
         .await
         .unwrap();
     assert_eq!(
@@ -349,39 +372,42 @@ async fn each_key_is_authorized_and_audited() {
         denied(),
         item_error("InvalidRange"),
     ];
-    assert_eq!(get_items(&reader, &items, 100).await.0, expected);
+    assert_eq!(get_items(&reader_client, &items, 100).await.0, expected);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn customer_key_applies_to_every_item() {
     let fixture = Fixture::start().await;
-    let mut config = fixture.server.config(Provider::Tcp, ROOT);
+    let mut config = fixture.rdma_server.config(Provider::Tcp, ROOT_CREDENTIALS);
     config.customer_key = Some(CustomerKey([7; 32]));
     let client = Client::connect(config).await.unwrap();
     let objects = generate_objects("secret", [10, 70_000, 300_000]);
     put_objects(&client, &objects, &PutOptions::default()).await;
     assert_reads_back(&client, &objects).await;
-    let keyless_client = fixture.server.client(Provider::Shm, ROOT).await;
+    let keyless_client = fixture
+        .rdma_server
+        .client(Provider::Shm, ROOT_CREDENTIALS)
+        .await;
     let (results, _) = get_items(&keyless_client, &[GetItem::new("secret/0")], 100).await;
     assert!(results[0].is_err());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn item_that_fails_midway_takes_no_buffer_space() {
-    let model = crate::native_front::model_with_bucket().await;
-    let server = RdmaTestServer::start(model, |_| {}).await;
+    let model_backend = crate::native_front::model_with_bucket().await;
+    let server = RdmaTestServer::start(model_backend, |_| {}).await;
     let mut config = server.config(Provider::Shm, crate::native_front::ALICE);
     (config.retry.attempts_max, config.retry.patience) = (2, Duration::ZERO);
     let client = Client::connect(config).await.unwrap();
     let failing_key = format!("first{READ_FAILS_SUFFIX}");
     let objects = [
-        (failing_key.as_str(), pattern(1, 150_000)),
-        ("second", pattern(2, 200_000)),
-        ("third", pattern(3, 10)),
+        (failing_key.as_str(), pseudo_random_bytes(1, 150_000)),
+        ("second", pseudo_random_bytes(2, 200_000)),
+        ("third", pseudo_random_bytes(3, 10)),
     ];
     let items = objects
         .each_ref()
-        .map(|(key, bytes)| put_item(&client, key, bytes));
+        .map(|(key, bytes)| new_put_item(&client, key, bytes));
     for result in client.put_many("photos", &items).await.unwrap() {
         result.unwrap();
     }
@@ -401,15 +427,15 @@ async fn item_that_fails_midway_takes_no_buffer_space() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn gateway_rejects_batches_that_break_the_limits() {
-    let model = crate::native_front::model_with_bucket().await;
-    let server = RdmaTestServer::start(model, |config| {
+    let model_backend = crate::native_front::model_with_bucket().await;
+    let server = RdmaTestServer::start(model_backend, |config| {
         config.idle_timeout = Duration::from_millis(300);
     })
     .await;
     let mut client = RawClient::log_in(&server.tcp, crate::native_front::ALICE)
         .await
         .unwrap();
-    for (id, announced_count, sent_count, code) in [
+    for (request_id, announced_count, sent_count, expected_code) in [
         (1, u32::MAX, 1, "InvalidArgument"),
         (2, 1, 2, "InvalidArgument"),
         (3, 2, 1, "RequestTimeout"),
@@ -423,7 +449,7 @@ async fn gateway_rejects_batches_that_break_the_limits() {
                 destination: None,
             },
         };
-        client.send_request(id, request).await;
+        client.send_request(request_id, request).await;
         let items = vec![
             ReadItem {
                 key: "key".to_owned(),
@@ -431,10 +457,15 @@ async fn gateway_rejects_batches_that_break_the_limits() {
             };
             sent_count
         ];
-        client.send(&ToGateway::ReadItems { id, items }).await;
+        client
+            .send(&ToGateway::ReadItems {
+                id: request_id,
+                items,
+            })
+            .await;
         let reply = client.receive().await;
         assert!(
-            matches!(&reply, Some(ToClient::Reply { result: Err(error), .. }) if error.code == code),
+            matches!(&reply, Some(ToClient::Reply { result: Err(error), .. }) if error.code == expected_code),
             "{reply:?}"
         );
     }
@@ -446,12 +477,18 @@ async fn bundles_are_read_by_tar_libraries() {
         return;
     }
     let fixture = Fixture::start().await;
-    fixture.add_reader().await;
+    fixture.add_reader_user().await;
     fixture.allow_reads("open/*", None).await;
     let endpoint = format!("http://{}", fixture.http_address);
-    scripts::run(
+    scripts::run_python_script(
         "s3_bundle.py",
-        &[&endpoint, ROOT.0, ROOT.1, READER.0, READER.1],
+        &[
+            &endpoint,
+            ROOT_CREDENTIALS.0,
+            ROOT_CREDENTIALS.1,
+            READER_CREDENTIALS.0,
+            READER_CREDENTIALS.1,
+        ],
     )
     .await;
     assert!(
@@ -471,7 +508,10 @@ mod verbs {
     #[ignore = "needs an RDMA device: tools/with-rxe"]
     async fn batches_round_trip_through_pool_and_caller_memory() {
         let fixture = Fixture::start_with_nodes(3).await;
-        let client = fixture.server.client(Provider::Verbs, ROOT).await;
+        let client = fixture
+            .rdma_server
+            .client(Provider::Verbs, ROOT_CREDENTIALS)
+            .await;
         let objects = generate_objects("verbs", [4096, 0, 1, 100_000, 1_200_000, 5000]);
         put_objects(&client, &objects, &PutOptions::default()).await;
         assert_reads_back(&client, &objects).await;

@@ -2,8 +2,8 @@
 //! change.
 
 use crate::support::client::{TestRequest, TestResponse};
-use crate::support::front::serve;
-use crate::support::harness::{Cluster, Root, assert_reads_back, pattern, put};
+use crate::support::front::spawn_http_server;
+use crate::support::harness::{AllowAll, Cluster, assert_reads_back, pseudo_random_bytes, put};
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
@@ -21,38 +21,38 @@ use tenfour_ops::transfer::{AuthorizedBucket, ReadRange};
 use tenfour_types::{BucketName, Encryption, EncryptionKind, ObjectKey, StripeId, VersionRef};
 use tokio::time::{sleep, timeout};
 
-const ROOT: (&str, &str) = ("root", "secret");
+const ROOT_CREDENTIALS: (&str, &str) = ("root", "secret");
 const SSE_HEADER: &str = "x-amz-server-side-encryption";
 
 struct EncryptionFixture {
     cluster: Cluster,
     gateway: Gateway,
-    address: SocketAddr,
+    http_address: SocketAddr,
 }
 
 impl EncryptionFixture {
     async fn start() -> Self {
         let cluster = Cluster::start(14, 1).await;
-        let keys = KeysConfig {
-            master_keys: MasterKeys::single(&DataKey::random()),
+        let keys_config = KeysConfig {
+            master_keys: MasterKeys::from_single_key(&DataKey::random()),
             ..KeysConfig::default()
         };
         let gateway = cluster
-            .gateway_with(GatewayConfig {
-                keys,
+            .start_gateway_with(GatewayConfig {
+                keys: keys_config,
                 ..cluster.gateway_config()
             })
             .await;
-        let (address, _) = serve(&gateway).await;
+        let (http_address, _) = spawn_http_server(&gateway).await;
         Self {
             cluster,
             gateway,
-            address,
+            http_address,
         }
     }
 
-    async fn send(&self, request: TestRequest) -> TestResponse {
-        let response = request.send(self.address).await;
+    async fn send_ok(&self, request: TestRequest) -> TestResponse {
+        let response = request.send(self.http_address).await;
         assert!(
             response.status.is_success(),
             "{} {}: {}",
@@ -64,13 +64,14 @@ impl EncryptionFixture {
     }
 
     async fn get(&self, path: &str) -> TestResponse {
-        self.send(TestRequest::new("GET", path, ROOT)).await
+        self.send_ok(TestRequest::new("GET", path, ROOT_CREDENTIALS))
+            .await
     }
 
     async fn put(&self, path: &str, body: impl Into<Vec<u8>>) -> TestResponse {
         let body: Vec<u8> = body.into();
-        self.send(
-            TestRequest::new("PUT", path, ROOT)
+        self.send_ok(
+            TestRequest::new("PUT", path, ROOT_CREDENTIALS)
                 .header("content-length", &body.len().to_string())
                 .body(body),
         )
@@ -100,7 +101,10 @@ impl EncryptionFixture {
     /// Also returns whether that header was present.
     async fn snapshot_get_response(&self, path: &str) -> (Vec<String>, bool) {
         let mut response = self
-            .send(TestRequest::new("GET", path, ROOT).header("x-amz-checksum-mode", "ENABLED"))
+            .send_ok(
+                TestRequest::new("GET", path, ROOT_CREDENTIALS)
+                    .header("x-amz-checksum-mode", "ENABLED"),
+            )
             .await;
         let is_encrypted = response.headers.remove(SSE_HEADER).is_some();
         let volatile_headers = [
@@ -124,7 +128,7 @@ impl EncryptionFixture {
     /// Encrypts the bucket. Checks that the objects are then encrypted but otherwise unchanged.
     /// Also checks that GET requests for `subresource_paths` (such as `?acl`) return the same
     /// responses as before.
-    async fn encrypt_and_compare(
+    async fn encrypt_and_assert_unchanged(
         &self,
         bucket: &str,
         object_paths: &[String],
@@ -158,7 +162,8 @@ impl EncryptionFixture {
 }
 
 fn root_access_request(bucket: &str) -> AccessRequest {
-    Requester::new(ROOT.0, ROOT.1).access_request(BucketName::new(bucket).unwrap(), None)
+    Requester::new(ROOT_CREDENTIALS.0, ROOT_CREDENTIALS.1)
+        .access_request(BucketName::new(bucket).unwrap(), None)
 }
 
 fn version_path(path: &str, put_response: &TestResponse) -> String {
@@ -174,7 +179,7 @@ async fn all_versions_are_encrypted_and_none_is_added_or_lost() {
     fixture.put("/bucket/k", "first").await;
     fixture.put("/bucket/empty", "").await;
     fixture.set_versioning("Enabled").await;
-    let mut objects = vec![
+    let mut object_paths = vec![
         "/bucket/k?versionId=null".to_owned(),
         "/bucket/empty".to_owned(),
     ];
@@ -183,18 +188,22 @@ async fn all_versions_are_encrypted_and_none_is_added_or_lost() {
         ("/bucket/k", 6),
         ("/bucket/deleted", 7),
     ] {
-        objects.push(version_path(
+        object_paths.push(version_path(
             path,
-            &fixture.put(path, pattern(1, size)).await,
+            &fixture.put(path, pseudo_random_bytes(1, size)).await,
         ));
     }
     fixture
-        .send(TestRequest::new("DELETE", "/bucket/deleted", ROOT))
+        .send_ok(TestRequest::new(
+            "DELETE",
+            "/bucket/deleted",
+            ROOT_CREDENTIALS,
+        ))
         .await;
     fixture.set_versioning("Suspended").await;
 
     let progress = fixture
-        .encrypt_and_compare("bucket", &objects, &["/bucket?versions"])
+        .encrypt_and_assert_unchanged("bucket", &object_paths, &["/bucket?versions"])
         .await;
     assert_eq!(
         (
@@ -217,25 +226,25 @@ async fn all_versions_are_encrypted_and_none_is_added_or_lost() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn acls_and_locks_are_preserved_and_default_retention_is_not_added() {
     let fixture = EncryptionFixture::start().await;
-    let create_request =
-        TestRequest::new("PUT", "/locked", ROOT).header("x-amz-bucket-object-lock-enabled", "true");
+    let create_request = TestRequest::new("PUT", "/locked", ROOT_CREDENTIALS)
+        .header("x-amz-bucket-object-lock-enabled", "true");
     fixture
-        .send(create_request.header("x-amz-object-ownership", "ObjectWriter"))
+        .send_ok(create_request.header("x-amz-object-ownership", "ObjectWriter"))
         .await;
     fixture
-        .send(TestRequest::new(
+        .send_ok(TestRequest::new(
             "DELETE",
             "/locked?publicAccessBlock",
-            ROOT,
+            ROOT_CREDENTIALS,
         ))
         .await;
-    let public_put =
-        TestRequest::new("PUT", "/locked/public", ROOT).header("x-amz-acl", "public-read");
+    let public_put = TestRequest::new("PUT", "/locked/public", ROOT_CREDENTIALS)
+        .header("x-amz-acl", "public-read");
     let public_put = public_put
         .header("x-amz-tagging", "a=b")
         .header("x-amz-meta-c", "d");
     fixture
-        .send(
+        .send_ok(
             public_put
                 .header("x-amz-storage-class", "STANDARD_IA")
                 .body("hello"),
@@ -247,24 +256,24 @@ async fn acls_and_locks_are_preserved_and_default_retention_is_not_added() {
         "<ObjectLockConfiguration><ObjectLockEnabled>Enabled</ObjectLockEnabled>{rule}</ObjectLockConfiguration>"
     );
     fixture.put("/locked?object-lock", lock_configuration).await;
-    let retained_put = TestRequest::new("PUT", "/locked/retained", ROOT)
+    let retained_put = TestRequest::new("PUT", "/locked/retained", ROOT_CREDENTIALS)
         .header("content-md5", "XUFAKrxLKna5cZ2REBfFkg==");
     fixture
-        .send(
+        .send_ok(
             retained_put
                 .header("x-amz-object-lock-legal-hold", "ON")
                 .body("hello"),
         )
         .await;
 
-    let objects = ["/locked/public", "/locked/retained"].map(str::to_owned);
-    let subresources = [
+    let object_paths = ["/locked/public", "/locked/retained"].map(str::to_owned);
+    let subresource_paths = [
         "/locked?versions",
         "/locked/public?acl",
         "/locked/public?tagging",
     ];
     fixture
-        .encrypt_and_compare("locked", &objects, &subresources)
+        .encrypt_and_assert_unchanged("locked", &object_paths, &subresource_paths)
         .await;
     assert!(
         fixture
@@ -279,7 +288,11 @@ async fn acls_and_locks_are_preserved_and_default_retention_is_not_added() {
 async fn multipart_object_keeps_its_parts_and_its_plaintext_is_released() {
     let fixture = EncryptionFixture::start().await;
     let create_response = fixture
-        .send(TestRequest::new("POST", "/bucket/k?uploads", ROOT))
+        .send_ok(TestRequest::new(
+            "POST",
+            "/bucket/k?uploads",
+            ROOT_CREDENTIALS,
+        ))
         .await
         .text();
     let upload_id = create_response
@@ -291,26 +304,39 @@ async fn multipart_object_keeps_its_parts_and_its_plaintext_is_released() {
     // The first part fills exactly one stripe as plaintext, and needs two stripes as ciphertext.
     for (part_number, size) in [(1, 10 << 20), (7, 1000)] {
         let path = format!("/bucket/k?partNumber={part_number}&uploadId={upload_id}");
-        let put_response = fixture.put(&path, pattern(part_number, size)).await;
+        let put_response = fixture
+            .put(&path, pseudo_random_bytes(part_number, size))
+            .await;
         let etag = put_response.headers["etag"].to_str().unwrap();
         parts_xml +=
             &format!("<Part><PartNumber>{part_number}</PartNumber><ETag>{etag}</ETag></Part>");
     }
-    let complete_request =
-        TestRequest::new("POST", &format!("/bucket/k?uploadId={upload_id}"), ROOT);
+    let complete_request = TestRequest::new(
+        "POST",
+        &format!("/bucket/k?uploadId={upload_id}"),
+        ROOT_CREDENTIALS,
+    );
     fixture
-        .send(complete_request.body(format!(
+        .send_ok(complete_request.body(format!(
             "<CompleteMultipartUpload>{parts_xml}</CompleteMultipartUpload>"
         )))
         .await;
-    let plaintext_stripes = fixture.stripe_ids().await;
+    let plaintext_stripe_ids = fixture.stripe_ids().await;
 
-    let objects = ["/bucket/k", "/bucket/k?partNumber=2"].map(str::to_owned);
+    let object_paths = ["/bucket/k", "/bucket/k?partNumber=2"].map(str::to_owned);
     fixture
-        .encrypt_and_compare("bucket", &objects, &["/bucket?versions", "/bucket?uploads"])
+        .encrypt_and_assert_unchanged(
+            "bucket",
+            &object_paths,
+            &["/bucket?versions", "/bucket?uploads"],
+        )
         .await;
     let wait_for_plaintext_release = async {
-        while !fixture.stripe_ids().await.is_disjoint(&plaintext_stripes) {
+        while !fixture
+            .stripe_ids()
+            .await
+            .is_disjoint(&plaintext_stripe_ids)
+        {
             sleep(Duration::from_millis(50)).await;
         }
     };
@@ -319,11 +345,11 @@ async fn multipart_object_keeps_its_parts_and_its_plaintext_is_released() {
         .expect("the plaintext stripes must be released");
     assert_eq!(
         fixture.get("/bucket/k?partNumber=2").await.body.unwrap(),
-        pattern(7, 1000)
+        pseudo_random_bytes(7, 1000)
     );
 
     fixture
-        .send(TestRequest::new("DELETE", "/bucket/k", ROOT))
+        .send_ok(TestRequest::new("DELETE", "/bucket/k", ROOT_CREDENTIALS))
         .await;
     let wait_for_all_stripes_released = async {
         while !fixture.stripe_ids().await.is_empty() {
@@ -338,13 +364,15 @@ async fn multipart_object_keeps_its_parts_and_its_plaintext_is_released() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tags_set_during_encryption_are_preserved() {
     let fixture = EncryptionFixture::start().await;
-    fixture.put("/bucket/k", pattern(1, 1 << 20)).await;
+    fixture
+        .put("/bucket/k", pseudo_random_bytes(1, 1 << 20))
+        .await;
     // Slow down shard writes, so that the tagging request, which writes no shards, completes during
     // the encryption.
-    (0..14).for_each(|node| {
+    (0..14).for_each(|node_id| {
         fixture
             .cluster
-            .set_flush_delay(node, Duration::from_millis(300));
+            .set_flush_delay(node_id, Duration::from_millis(300));
     });
     let tagging_future = async {
         while fixture
@@ -376,8 +404,10 @@ async fn tags_set_during_encryption_are_preserved() {
 async fn reader_opened_before_encryption_still_sees_plaintext_segments() {
     let fixture = EncryptionFixture::start().await;
     let (gateway, key) = (&fixture.gateway, ObjectKey::new("k").unwrap());
-    put(gateway, "k", pattern(1, 300_000)).await.unwrap();
-    let opened_object = gateway.get(&Root, &key, ReadRange::All).await.unwrap();
+    put(gateway, "k", pseudo_random_bytes(1, 300_000))
+        .await
+        .unwrap();
+    let opened_object = gateway.get(&AllowAll, &key, ReadRange::All).await.unwrap();
     // A reader sends this query when it needs more of the object's segments (the locations of its
     // data in stripes), or when it resumes after a pause.
     let query_segments = async || {
@@ -391,7 +421,7 @@ async fn reader_opened_before_encryption_still_sees_plaintext_segments() {
             };
             (gateway.metadata().group_of(bucket.id, &key), query)
         };
-        gateway.query_group(&Root, make_query).await.unwrap()
+        gateway.query_group(&AllowAll, make_query).await.unwrap()
     };
     let segments_before = query_segments().await;
     assert!(
@@ -435,7 +465,7 @@ async fn encrypt_command_for_an_overwritten_version_is_rejected() {
     };
     let expected_error = CommitError::Rejected(IndexRejection::PreconditionFailed);
     assert_eq!(
-        gateway.commit(&Root, &key, make_command).await,
+        gateway.commit(&AllowAll, &key, make_command).await,
         Err(expected_error)
     );
     assert_reads_back(gateway, "k", b"newer").await;

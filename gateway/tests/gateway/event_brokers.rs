@@ -37,9 +37,9 @@ where
     address
 }
 
-struct Producer(EventTargets);
+struct EventProducer(EventTargets);
 
-impl Producer {
+impl EventProducer {
     fn new(target: EventTarget) -> Self {
         let config = EventsConfig {
             region: "r".into(),
@@ -48,9 +48,9 @@ impl Producer {
         Self(EventTargets::new(&config).unwrap())
     }
 
-    /// Sends an event whose key and body are both `event`.
-    async fn send(&self, event: &str) -> Result<(), SendError> {
-        self.0.send("t", event, event.to_owned().into()).await
+    /// Sends an event whose key and body are both `text`.
+    async fn send(&self, text: &str) -> Result<(), SendError> {
+        self.0.send("t", text, text.to_owned().into()).await
     }
 }
 
@@ -70,7 +70,8 @@ struct MockNats {
 }
 
 async fn serve_nats(stream: TcpStream, state: SharedState<MockNats>) -> io::Result<()> {
-    let (mut stream, generation) = (BufReader::new(stream), state.lock().connection_generation);
+    let (mut stream, generation_at_connect) =
+        (BufReader::new(stream), state.lock().connection_generation);
     stream.write_all(b"INFO {\"headers\":true}\r\n").await?;
     loop {
         let (mut line, mut payload) = (String::new(), String::new());
@@ -80,7 +81,7 @@ async fn serve_nats(stream: TcpStream, state: SharedState<MockNats>) -> io::Resu
         if line.starts_with("PUB ") {
             stream.read_line(&mut payload).await?;
         }
-        if state.lock().connection_generation != generation {
+        if state.lock().connection_generation != generation_at_connect {
             return stream.write_all(b"-ERR 'Stale Connection'\r\n").await;
         }
         let response = {
@@ -103,10 +104,10 @@ async fn serve_nats(stream: TcpStream, state: SharedState<MockNats>) -> io::Resu
                     state.published_payloads.push(payload.trim_end().to_owned());
                     String::new()
                 }
-                ["PUB", _, inbox, _] => {
+                ["PUB", _, reply_subject, _] => {
                     state.published_payloads.push(payload.trim_end().to_owned());
                     format!(
-                        "MSG {inbox} 1 {}\r\n{}\r\n",
+                        "MSG {reply_subject} 1 {}\r\n{}\r\n",
                         state.jetstream_ack.len(),
                         state.jetstream_ack
                     )
@@ -118,16 +119,16 @@ async fn serve_nats(stream: TcpStream, state: SharedState<MockNats>) -> io::Resu
     }
 }
 
-async fn start_nats(uses_jetstream: bool) -> (SharedState<MockNats>, Producer) {
+async fn start_nats(uses_jetstream: bool) -> (SharedState<MockNats>, EventProducer) {
     let state = SharedState::<MockNats>::default();
-    let address = format!(
+    let url = format!(
         "nats://user:p%40ss@{}",
         spawn_mock_listener(&state, serve_nats).await
     );
     (
         state,
-        Producer::new(EventTarget::Nats {
-            address,
+        EventProducer::new(EventTarget::Nats {
+            address: url,
             subject: "events".into(),
             jetstream: uses_jetstream,
         }),
@@ -144,11 +145,11 @@ async fn nats_user_needs_only_the_permission_to_publish() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sends_fail_while_nats_publish_permission_is_revoked() {
     let (server, producer) = start_nats(false).await;
-    let events: Vec<_> = (0..40).map(|number| number.to_string()).collect();
+    let event_texts: Vec<_> = (0..40).map(|number| number.to_string()).collect();
     for is_denied in [false, true, false] {
         server.lock().denies_publish = is_denied;
         for outcome in
-            futures::future::join_all(events.iter().map(|event| producer.send(event))).await
+            futures::future::join_all(event_texts.iter().map(|event| producer.send(event))).await
         {
             assert_eq!(outcome.is_err(), is_denied, "{outcome:?}");
             assert!(
@@ -178,13 +179,13 @@ async fn jetstream_event_is_delivered_only_when_the_stream_acknowledges_it() {
         "nothing should be published while the producer may not subscribe to acknowledgements"
     );
     server.lock().allows_subscribe = true;
-    for (reply, is_stored) in [
+    for (ack, is_stored) in [
         (r#"{"stream":"s","seq":1}"#, true),
         (r#"{"error":{"description":"full"},"seq":0}"#, false),
         ("hello", false),
     ] {
-        server.lock().jetstream_ack = reply;
-        assert_eq!(producer.send("a").await.is_ok(), is_stored, "{reply}");
+        server.lock().jetstream_ack = ack;
+        assert_eq!(producer.send("a").await.is_ok(), is_stored, "{ack}");
     }
 }
 
@@ -213,14 +214,14 @@ fn skip_kafka_string(request: &mut Bytes) {
 impl MockKafka {
     /// Writes a Metadata response (version 4).
     fn write_metadata_response(&self, out: &mut Vec<u8>) {
-        let brokers: BTreeSet<i32> = self
+        let broker_ports: BTreeSet<i32> = self
             .leader_ports
             .iter()
             .map(|port| i32::from(*port))
             .collect();
         out.put_i32(0);
-        out.put_i32(brokers.len() as i32);
-        for port in brokers {
+        out.put_i32(broker_ports.len() as i32);
+        for port in broker_ports {
             out.put_i32(port);
             put_kafka_string(out, "127.0.0.1");
             out.put_i32(port);
@@ -233,10 +234,10 @@ impl MockKafka {
         put_kafka_string(out, "events");
         out.put_u8(0);
         out.put_i32(self.leader_ports.len() as i32);
-        for (partition, leader) in (0..).zip(&self.leader_ports) {
+        for (partition, leader_port) in (0..).zip(&self.leader_ports) {
             out.put_i16(0);
-            let leader = i32::from(*leader);
-            [partition, leader, 1, leader, 1, leader]
+            let leader_port = i32::from(*leader_port);
+            [partition, leader_port, 1, leader_port, 1, leader_port]
                 .into_iter()
                 .for_each(|field| out.put_i32(field));
         }
@@ -248,8 +249,8 @@ impl MockKafka {
         assert_eq!(request.get_i16(), -1, "acks=all");
         request.advance(8);
         skip_kafka_string(&mut request);
-        let (_, partition, length) = (request.get_i32(), request.get_i32(), request.get_i32());
-        assert_eq!(request.len(), length as usize);
+        let (_, partition, batch_bytes) = (request.get_i32(), request.get_i32(), request.get_i32());
+        assert_eq!(request.len(), batch_bytes as usize);
         let is_leader = self.leader_ports[partition as usize] == broker_port;
         if is_leader {
             self.produced_batches.push((partition, request));
@@ -273,16 +274,16 @@ async fn serve_kafka(mut stream: TcpStream, state: SharedState<MockKafka>) -> io
             std::future::pending::<()>().await;
         }
         let mut request = Bytes::from(request);
-        let (api_key, version) = (request.get_i16(), request.get_i16());
+        let (api_key, api_version) = (request.get_i16(), request.get_i16());
         let mut response_bytes = request.get_i32().to_be_bytes().to_vec();
         skip_kafka_string(&mut request);
-        match (api_key, version) {
+        match (api_key, api_version) {
             (0, 7) => state
                 .lock()
                 .handle_produce(port, request, &mut response_bytes),
             (3, 4) => state.lock().write_metadata_response(&mut response_bytes),
             (18, _) => {
-                response_bytes.put_i16(if version == 0 { 0 } else { 35 });
+                response_bytes.put_i16(if api_version == 0 { 0 } else { 35 });
                 response_bytes.put_i32(3);
                 [0, 3, 11, 3, 0, 12, 18, 0, 0]
                     .into_iter()
@@ -303,16 +304,16 @@ async fn serve_kafka(mut stream: TcpStream, state: SharedState<MockKafka>) -> io
 }
 
 /// Starts two brokers. The first one leads the topic's only partition.
-async fn start_kafka() -> (SharedState<MockKafka>, [u16; 2], Producer) {
+async fn start_kafka() -> (SharedState<MockKafka>, [u16; 2], EventProducer) {
     let state = SharedState::<MockKafka>::default();
     let addresses = [
         spawn_mock_listener(&state, serve_kafka).await,
         spawn_mock_listener(&state, serve_kafka).await,
     ];
     state.lock().leader_ports = vec![addresses[0].port()];
-    let brokers = addresses.iter().map(SocketAddr::to_string).collect();
-    let producer = Producer::new(EventTarget::Kafka {
-        brokers,
+    let broker_addresses = addresses.iter().map(SocketAddr::to_string).collect();
+    let producer = EventProducer::new(EventTarget::Kafka {
+        brokers: broker_addresses,
         topic: "events".into(),
     });
     (state, addresses.map(|address| address.port()), producer)
@@ -320,13 +321,13 @@ async fn start_kafka() -> (SharedState<MockKafka>, [u16; 2], Producer) {
 
 #[tokio::test]
 async fn throttled_produce_request_is_not_resent_and_delays_the_next_one() {
-    let (cluster, _, producer) = start_kafka().await;
-    cluster.lock().throttle_ms = 300;
+    let (kafka, _, producer) = start_kafka().await;
+    kafka.lock().throttle_ms = 300;
     let started_at = Instant::now();
     producer.send("first").await.unwrap();
     producer.send("second").await.unwrap();
     assert!(started_at.elapsed() >= Duration::from_millis(300));
-    let batches = cluster.lock().produced_batches.clone();
+    let batches = kafka.lock().produced_batches.clone();
     assert_eq!(batches.len(), 2);
     // A record ends with the key and the value, each preceded by its zigzag-encoded length, and
     // then a header count of zero.
@@ -337,38 +338,38 @@ async fn throttled_produce_request_is_not_resent_and_delays_the_next_one() {
 
 #[tokio::test]
 async fn delivery_moves_from_a_hung_kafka_broker_to_the_new_leader() {
-    let (cluster, [first_port, second_port], producer) = start_kafka().await;
+    let (kafka, [first_port, second_port], producer) = start_kafka().await;
     producer.send("a").await.unwrap();
-    cluster.lock().hung_broker_port = first_port;
-    cluster.lock().leader_ports = vec![second_port];
+    kafka.lock().hung_broker_port = first_port;
+    kafka.lock().leader_ports = vec![second_port];
     // The first attempt goes to the hung broker and times out, unless the producer happens to
     // refresh its partition leaders first.
     if producer.send("b").await.is_err() {
         producer.send("b").await.unwrap();
     }
-    assert_eq!(cluster.lock().produced_batches.len(), 2);
+    assert_eq!(kafka.lock().produced_batches.len(), 2);
 }
 
 #[tokio::test]
 async fn event_rejected_by_a_former_leader_is_sent_to_the_new_leader() {
-    let (cluster, [_, second_port], producer) = start_kafka().await;
+    let (kafka, [_, second_port], producer) = start_kafka().await;
     producer.send("a").await.unwrap();
-    cluster.lock().leader_ports = vec![second_port];
+    kafka.lock().leader_ports = vec![second_port];
     if producer.send("b").await.is_err() {
         producer.send("b").await.unwrap();
     }
-    assert_eq!(cluster.lock().produced_batches.len(), 2);
+    assert_eq!(kafka.lock().produced_batches.len(), 2);
 }
 
 #[tokio::test]
 async fn added_kafka_partitions_are_used() {
-    let (cluster, [_, second_port], producer) = start_kafka().await;
+    let (kafka, [_, second_port], producer) = start_kafka().await;
     producer.send("a").await.unwrap();
-    cluster.lock().leader_ports.push(second_port);
+    kafka.lock().leader_ports.push(second_port);
     let send_until_new_partition_is_used = async {
         for number in 0_u32.. {
             producer.send(&number.to_string()).await.unwrap();
-            if cluster
+            if kafka
                 .lock()
                 .produced_batches
                 .iter()

@@ -7,8 +7,9 @@ use crate::support::scripts;
 use tenfour_metadata_client::api::{ClusterCommand, User};
 use tenfour_s3::HttpConfig;
 
-const ROOT: (&str, &str) = ("root", "secret");
-const USERS: [(&str, &str); 2] = [("ALICE", "alice-secret-key"), ("BOB", "bob-secret-key")];
+const ROOT_CREDENTIALS: (&str, &str) = ("root", "secret");
+const USER_CREDENTIALS: [(&str, &str); 2] =
+    [("ALICE", "alice-secret-key"), ("BOB", "bob-secret-key")];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn access_control_matches_s3_for_boto3_and_aws_cli() {
@@ -16,7 +17,7 @@ async fn access_control_matches_s3_for_boto3_and_aws_cli() {
         return;
     }
     let cluster = Cluster::start(14, 1).await;
-    for (access_key, secret_key) in USERS {
+    for (access_key, secret_key) in USER_CREDENTIALS {
         let user = User {
             access_key: access_key.into(),
             secret_key: secret_key.into(),
@@ -28,7 +29,7 @@ async fn access_control_matches_s3_for_boto3_and_aws_cli() {
     }
     let mut servers = Vec::new();
     for _ in 0..2 {
-        let gateway = cluster.gateway().await;
+        let gateway = cluster.start_gateway().await;
         let config = HttpConfig {
             listen: "127.0.0.1:0".parse().unwrap(),
             ..HttpConfig::default()
@@ -41,7 +42,11 @@ async fn access_control_matches_s3_for_boto3_and_aws_cli() {
         ));
     }
     let urls: Vec<&str> = servers.iter().map(|(url, ..)| &**url).collect();
-    scripts::run("s3_access.py", &[&urls[..], &[ROOT.0, ROOT.1]].concat()).await;
+    scripts::run_python_script(
+        "s3_access.py",
+        &[&urls[..], &[ROOT_CREDENTIALS.0, ROOT_CREDENTIALS.1]].concat(),
+    )
+    .await;
     for (_, gateway, server_task) in servers {
         server_task.abort();
         gateway.shutdown().await;

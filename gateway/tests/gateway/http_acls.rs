@@ -1,7 +1,7 @@
 //! Tests ACLs and the defaults of new buckets against a real cluster.
 
 use crate::support::client::TestRequest;
-use crate::support::front::serve;
+use crate::support::front::spawn_http_server;
 use crate::support::harness::Cluster;
 use crate::support::scripts;
 use tenfour_access::acl_request::Ownership;
@@ -9,13 +9,14 @@ use tenfour_access::bucket_defaults::{BucketDefaults, DOCUMENT_NAME};
 use tenfour_metadata_client::api::cluster::IdentityChange;
 use tenfour_metadata_client::api::{ClusterCommand, User};
 
-const ROOT: (&str, &str) = ("root", "secret");
-const USERS: [(&str, &str); 2] = [("ALICE", "alice-secret-key"), ("BOB", "bob-secret-key")];
+const ROOT_CREDENTIALS: (&str, &str) = ("root", "secret");
+const USER_CREDENTIALS: [(&str, &str); 2] =
+    [("ALICE", "alice-secret-key"), ("BOB", "bob-secret-key")];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn acls_match_s3_and_new_buckets_use_cluster_defaults() {
     let cluster = Cluster::start(14, 1).await;
-    for (access_key, secret_key) in USERS {
+    for (access_key, secret_key) in USER_CREDENTIALS {
         let user = User {
             access_key: access_key.into(),
             secret_key: secret_key.into(),
@@ -25,12 +26,12 @@ async fn acls_match_s3_and_new_buckets_use_cluster_defaults() {
         };
         cluster.run_command(ClusterCommand::PutUser { user }).await;
     }
-    let gateway = cluster.gateway().await;
-    let (address, server_task) = serve(&gateway).await;
+    let gateway = cluster.start_gateway().await;
+    let (address, server_task) = spawn_http_server(&gateway).await;
 
-    let create_bucket = async |bucket_path: &str| {
-        let request =
-            TestRequest::new("PUT", bucket_path, USERS[0]).header("x-amz-acl", "public-read");
+    let create_public_read_bucket = async |bucket_path: &str| {
+        let request = TestRequest::new("PUT", bucket_path, USER_CREDENTIALS[0])
+            .header("x-amz-acl", "public-read");
         let response = request.send(address).await;
         (
             response.status.as_u16(),
@@ -42,17 +43,17 @@ async fn acls_match_s3_and_new_buckets_use_cluster_defaults() {
         )
     };
     assert_eq!(
-        create_bucket("/old-clients").await,
+        create_public_read_bucket("/old-clients").await,
         (400, "InvalidBucketAclWithObjectOwnership".to_owned())
     );
-    let set_defaults = async |object_ownership, public_access_block, revision| {
+    let set_defaults = async |object_ownership, public_access_block, expected_revision| {
         let defaults = BucketDefaults {
             object_ownership,
             public_access_block,
         };
         let documents = vec![(DOCUMENT_NAME.to_owned(), Some(defaults.to_text()))];
         let change = IdentityChange {
-            expected_revision: revision,
+            expected_revision,
             documents,
             ..IdentityChange::default()
         };
@@ -62,11 +63,14 @@ async fn acls_match_s3_and_new_buckets_use_cluster_defaults() {
     };
     set_defaults(Ownership::ObjectWriter, true, 0).await;
     assert_eq!(
-        create_bucket("/old-clients").await,
+        create_public_read_bucket("/old-clients").await,
         (403, "AccessDenied".to_owned())
     );
     set_defaults(Ownership::ObjectWriter, false, 1).await;
-    assert_eq!(create_bucket("/old-clients").await, (200, String::new()));
+    assert_eq!(
+        create_public_read_bucket("/old-clients").await,
+        (200, String::new())
+    );
     set_defaults(Ownership::BucketOwnerEnforced, true, 2).await;
 
     run_boto3_script(&format!("http://{address}")).await;
@@ -74,9 +78,13 @@ async fn acls_match_s3_and_new_buckets_use_cluster_defaults() {
     gateway.shutdown().await;
 }
 
-async fn run_boto3_script(endpoint: &str) {
+async fn run_boto3_script(endpoint_url: &str) {
     if !scripts::python_has_modules("awscli, boto3") {
         return;
     }
-    scripts::run("s3_acls.py", &[endpoint, ROOT.0, ROOT.1]).await;
+    scripts::run_python_script(
+        "s3_acls.py",
+        &[endpoint_url, ROOT_CREDENTIALS.0, ROOT_CREDENTIALS.1],
+    )
+    .await;
 }

@@ -1,7 +1,7 @@
 //! Tests the admin API's permissions and effects against a real cluster.
 
 use crate::support::client::{TestRequest, TestResponse, send};
-use crate::support::front::serve;
+use crate::support::front::spawn_http_server;
 use crate::support::harness::Cluster;
 use http_body_util::Full;
 use hyper::{Request, StatusCode};
@@ -12,24 +12,24 @@ use tenfour_metadata_client::api::{ClusterCommand, User};
 use tenfour_placement::{ClusterMap, DiskState};
 use tenfour_types::NodeId;
 
-const ROOT: (&str, &str) = ("root", "secret");
-const ALICE: (&str, &str) = ("ALICE", "alice-secret-key");
-const TIMEOUT: Duration = Duration::from_secs(60);
+const ROOT_CREDENTIALS: (&str, &str) = ("root", "secret");
+const ALICE_CREDENTIALS: (&str, &str) = ("ALICE", "alice-secret-key");
+const POLL_TIMEOUT: Duration = Duration::from_secs(60);
 
-async fn admin_request(
+async fn send_admin_request(
     address: SocketAddr,
-    user: (&str, &str),
+    credentials: (&str, &str),
     method: &'static str,
     path: &str,
     body: &str,
 ) -> TestResponse {
     let request =
-        TestRequest::new(method, &format!("/-/admin/v1/{path}"), user).body(body.to_owned());
+        TestRequest::new(method, &format!("/-/admin/v1/{path}"), credentials).body(body.to_owned());
     request.service("tenfour").send(address).await
 }
 
-async fn get(address: SocketAddr, user: (&str, &str), path: &str) -> Value {
-    let response = admin_request(address, user, "GET", path, "").await;
+async fn get_admin_json(address: SocketAddr, credentials: (&str, &str), path: &str) -> Value {
+    let response = send_admin_request(address, credentials, "GET", path, "").await;
     assert_eq!(
         response.status,
         StatusCode::OK,
@@ -42,12 +42,12 @@ async fn get(address: SocketAddr, user: (&str, &str), path: &str) -> Value {
 
 async fn admin_request_expecting_error(
     address: SocketAddr,
-    user: (&str, &str),
+    credentials: (&str, &str),
     method: &'static str,
     path: &str,
     body: &str,
 ) -> (u16, Value) {
-    let response = admin_request(address, user, method, path, body).await;
+    let response = send_admin_request(address, credentials, method, path, body).await;
     assert!(!response.status.is_success(), "{path}: {}", response.text());
     (
         response.status.as_u16(),
@@ -55,9 +55,10 @@ async fn admin_request_expecting_error(
     )
 }
 
-/// Sends an IAM API request as root. `form` holds its URL-encoded parameters.
-async fn call_iam(address: SocketAddr, form: &str) {
-    let request = TestRequest::new("POST", "/", ROOT).body(format!("Version=2010-05-08&{form}"));
+/// Sends an IAM API request as root. `form_parameters` holds its URL-encoded parameters.
+async fn call_iam(address: SocketAddr, form_parameters: &str) {
+    let request = TestRequest::new("POST", "/", ROOT_CREDENTIALS)
+        .body(format!("Version=2010-05-08&{form_parameters}"));
     let request = request
         .header("content-type", "application/x-www-form-urlencoded")
         .service("iam");
@@ -70,19 +71,21 @@ async fn set_alices_only_allowed_action(address: SocketAddr, action: &str) {
     let policy = json!({
         "Version": "2012-10-17", "Statement": [{ "Effect": "Allow", "Action": action, "Resource": "*" }],
     });
-    let policy = policy.to_string().replace('"', "%22").replace(' ', "%20");
+    let encoded_policy = policy.to_string().replace('"', "%22").replace(' ', "%20");
     call_iam(
         address,
-        &format!("Action=PutUserPolicy&UserName=alice&PolicyName=p&PolicyDocument={policy}"),
+        &format!(
+            "Action=PutUserPolicy&UserName=alice&PolicyName=p&PolicyDocument={encoded_policy}"
+        ),
     )
     .await;
 }
 
-fn is_draining(map: &ClusterMap, node: u32) -> bool {
+fn is_node_draining(map: &ClusterMap, node_id: u32) -> bool {
     let mut node_disks = map
         .disks
         .values()
-        .filter(|disk| disk.node == NodeId(node))
+        .filter(|disk| disk.node == NodeId(node_id))
         .peekable();
     node_disks.peek().is_some() && node_disks.all(|disk| disk.state == DiskState::Draining)
 }
@@ -90,9 +93,12 @@ fn is_draining(map: &ClusterMap, node: u32) -> bool {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn viewing_cluster_and_draining_node_require_separate_permissions() {
     let cluster = Cluster::start(14, 1).await;
-    let gateway = cluster.gateway().await;
-    let (address, server_task) = serve(&gateway).await;
-    let (access_key, secret_key) = (ALICE.0.to_owned(), ALICE.1.to_owned());
+    let gateway = cluster.start_gateway().await;
+    let (address, server_task) = spawn_http_server(&gateway).await;
+    let (access_key, secret_key) = (
+        ALICE_CREDENTIALS.0.to_owned(),
+        ALICE_CREDENTIALS.1.to_owned(),
+    );
     let user = User {
         access_key,
         secret_key,
@@ -102,8 +108,8 @@ async fn viewing_cluster_and_draining_node_require_separate_permissions() {
     };
     cluster.run_command(ClusterCommand::PutUser { user }).await;
 
-    cluster.send_heartbeats();
-    let cluster_info = get(address, ROOT, "cluster").await;
+    cluster.spawn_heartbeat_task();
+    let cluster_info = get_admin_json(address, ROOT_CREDENTIALS, "cluster").await;
     assert_eq!(
         (
             &cluster_info["nodes_that_may_be_lost"],
@@ -120,7 +126,7 @@ async fn viewing_cluster_and_draining_node_require_separate_permissions() {
         cluster_info["nodes"][0]["targets"][0]["id"].is_u64()
             && cluster_info["nodes"][0]["endpoints"][0].is_string()
     );
-    let root_identity = get(address, ROOT, "whoami").await;
+    let root_identity = get_admin_json(address, ROOT_CREDENTIALS, "whoami").await;
     assert_eq!(
         (
             &root_identity["root"],
@@ -130,7 +136,7 @@ async fn viewing_cluster_and_draining_node_require_separate_permissions() {
     );
 
     // An ordinary user may create buckets, but has no admin API permissions by default.
-    let alice_identity = get(address, ALICE, "whoami").await;
+    let alice_identity = get_admin_json(address, ALICE_CREDENTIALS, "whoami").await;
     assert_eq!(
         (
             &alice_identity["user"],
@@ -149,7 +155,7 @@ async fn viewing_cluster_and_draining_node_require_separate_permissions() {
         "deployment",
     ] {
         let (status, error_body) =
-            admin_request_expecting_error(address, ALICE, "GET", path, "").await;
+            admin_request_expecting_error(address, ALICE_CREDENTIALS, "GET", path, "").await;
         assert_eq!(
             (status, &error_body["code"]),
             (403, &json!("AccessDenied")),
@@ -158,34 +164,44 @@ async fn viewing_cluster_and_draining_node_require_separate_permissions() {
     }
     set_alices_only_allowed_action(address, "tenfour:GetCluster").await;
     assert_eq!(
-        get(address, ALICE, "cluster").await["cluster"],
+        get_admin_json(address, ALICE_CREDENTIALS, "cluster").await["cluster"],
         cluster_info["cluster"]
     );
     assert_eq!(
-        get(address, ALICE, "whoami").await["may"],
+        get_admin_json(address, ALICE_CREDENTIALS, "whoami").await["may"],
         json!(["tenfour:GetCluster"])
     );
     let force_body = r#"{"force": true}"#;
     assert_eq!(
-        admin_request_expecting_error(address, ALICE, "POST", "nodes/3/drain", force_body)
-            .await
-            .0,
+        admin_request_expecting_error(
+            address,
+            ALICE_CREDENTIALS,
+            "POST",
+            "nodes/3/drain",
+            force_body
+        )
+        .await
+        .0,
         403
     );
-    assert!(!is_draining(&*cluster.push_latest_map_to_nodes().await, 3));
+    assert!(!is_node_draining(
+        &*cluster.push_latest_map_to_nodes().await,
+        3
+    ));
 
     // Even with the permission, a drain without `force` is rejected with a warning about its cost.
     // With `force`, the drain succeeds.
     set_alices_only_allowed_action(address, "tenfour:UpdateCluster").await;
     assert_eq!(
-        admin_request_expecting_error(address, ALICE, "GET", "cluster", "")
+        admin_request_expecting_error(address, ALICE_CREDENTIALS, "GET", "cluster", "")
             .await
             .0,
         403,
         "the new policy must replace the one that allowed GetCluster"
     );
     let (status, error_body) =
-        admin_request_expecting_error(address, ALICE, "POST", "nodes/3/drain", "").await;
+        admin_request_expecting_error(address, ALICE_CREDENTIALS, "POST", "nodes/3/drain", "")
+            .await;
     assert_eq!(
         (status, &error_body["code"], &error_body["overridden_by"]),
         (409, &json!("Costly"), &json!("force"))
@@ -197,27 +213,41 @@ async fn viewing_cluster_and_draining_node_require_separate_permissions() {
             .ends_with("add a node first"),
         "{error_body}"
     );
-    let drain_response = admin_request(address, ALICE, "POST", "nodes/3/drain", force_body).await;
+    let drain_response = send_admin_request(
+        address,
+        ALICE_CREDENTIALS,
+        "POST",
+        "nodes/3/drain",
+        force_body,
+    )
+    .await;
     assert!(
         drain_response.text().contains("draining node 3:"),
         "{} {}",
         drain_response.status,
         drain_response.text()
     );
-    assert!(is_draining(&*cluster.push_latest_map_to_nodes().await, 3));
+    assert!(is_node_draining(
+        &*cluster.push_latest_map_to_nodes().await,
+        3
+    ));
     // The state may be draining or already drained, since the node holds no data.
     assert_ne!(
-        get(address, ROOT, "cluster").await["nodes"][3]["state"],
+        get_admin_json(address, ROOT_CREDENTIALS, "cluster").await["nodes"][3]["state"],
         "up"
     );
-    let add_response = admin_request(address, ALICE, "POST", "nodes/3/add", "").await;
+    let add_response =
+        send_admin_request(address, ALICE_CREDENTIALS, "POST", "nodes/3/add", "").await;
     assert_eq!(
         add_response.status,
         StatusCode::OK,
         "{}",
         add_response.text()
     );
-    assert!(!is_draining(&*cluster.push_latest_map_to_nodes().await, 3));
+    assert!(!is_node_draining(
+        &*cluster.push_latest_map_to_nodes().await,
+        3
+    ));
     server_task.abort();
     gateway.shutdown().await;
 }
@@ -225,35 +255,38 @@ async fn viewing_cluster_and_draining_node_require_separate_permissions() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn usage_traffic_and_explain_endpoints_report_data_and_reject_bad_input() {
     let cluster = Cluster::start(14, 1).await;
-    let gateway = cluster.gateway().await;
-    let (address, server_task) = serve(&gateway).await;
-    let create_response = TestRequest::new("PUT", "/photos", ROOT).send(address).await;
+    let gateway = cluster.start_gateway().await;
+    let (address, server_task) = spawn_http_server(&gateway).await;
+    let create_response = TestRequest::new("PUT", "/photos", ROOT_CREDENTIALS)
+        .send(address)
+        .await;
     assert_eq!(
         create_response.status,
         StatusCode::OK,
         "{}",
         create_response.text()
     );
-    let put_request = TestRequest::new("PUT", "/photos/a", ROOT)
+    let put_request = TestRequest::new("PUT", "/photos/a", ROOT_CREDENTIALS)
         .header("content-length", "5")
         .body("hello");
     assert_eq!(put_request.send(address).await.status, StatusCode::OK);
 
     let started_at = Instant::now();
-    let usage = loop {
-        let response = admin_request(address, ROOT, "GET", "usage?limit=1", "").await;
+    let first_page = loop {
+        let response =
+            send_admin_request(address, ROOT_CREDENTIALS, "GET", "usage?limit=1", "").await;
         if response.status == StatusCode::OK {
             break serde_json::from_str::<Value>(&response.text()).unwrap();
         }
         // Retry: a new cluster has not finished its first usage count yet.
-        assert!(started_at.elapsed() < TIMEOUT, "{}", response.text());
+        assert!(started_at.elapsed() < POLL_TIMEOUT, "{}", response.text());
         tokio::time::sleep(Duration::from_millis(50)).await;
     };
     assert_eq!(
-        (&usage["buckets"][0]["name"], &usage["next"]),
+        (&first_page["buckets"][0]["name"], &first_page["next"]),
         (&json!("bucket"), &json!("bucket"))
     );
-    let second_page = get(address, ROOT, "usage?after=bucket").await;
+    let second_page = get_admin_json(address, ROOT_CREDENTIALS, "usage?after=bucket").await;
     assert_eq!(second_page["next"], Value::Null);
     let photos_usage = &second_page["buckets"][0];
     assert_eq!(
@@ -266,20 +299,20 @@ async fn usage_traffic_and_explain_endpoints_report_data_and_reject_bad_input() 
     );
     assert_eq!(photos_usage["quota_bytes"], Value::Null);
 
-    let traffic = get(address, ROOT, "traffic").await;
+    let traffic = get_admin_json(address, ROOT_CREDENTIALS, "traffic").await;
     assert_eq!(traffic["counters"]["puts"], 1, "{traffic}");
     assert!(traffic["uptime_seconds"].as_f64().unwrap() > 0.0 && traffic["gateway"].is_string());
     // Poll: the gateway counts a request only after it has sent the response, so the counter may
     // lag behind the client.
     let put_stats = loop {
-        let traffic = get(address, ROOT, "traffic").await;
+        let traffic = get_admin_json(address, ROOT_CREDENTIALS, "traffic").await;
         let request_stats = traffic["requests"].as_array().unwrap();
         match request_stats
             .iter()
             .find(|stats| stats["operation"] == "PutObject")
         {
             Some(stats) => break stats.clone(),
-            None => assert!(started_at.elapsed() < TIMEOUT, "{traffic}"),
+            None => assert!(started_at.elapsed() < POLL_TIMEOUT, "{traffic}"),
         }
     };
     assert_eq!(
@@ -291,17 +324,18 @@ async fn usage_traffic_and_explain_endpoints_report_data_and_reject_bad_input() 
         "{put_stats}"
     );
 
-    let query =
+    let explain_body =
         json!({ "user": "root", "action": "s3:GetObject", "resource": "arn:aws:s3:::photos/a" })
             .to_string();
-    let response = admin_request(address, ROOT, "POST", "explain", &query).await;
+    let response =
+        send_admin_request(address, ROOT_CREDENTIALS, "POST", "explain", &explain_body).await;
     let explanation: Value = serde_json::from_str(&response.text()).unwrap();
     assert_eq!(
         (&explanation["allowed"], &explanation["reason"]),
         (&json!(true), &json!("root has full access"))
     );
 
-    for (method, path, body, status, code) in [
+    for (method, path, body, expected_status, expected_code) in [
         ("GET", "nothing", "", 404, "NotFound"),
         ("GET", "nodes/3/drain", "", 405, "MethodNotAllowed"),
         ("POST", "nodes/99/drain", "", 409, "Impossible"),
@@ -324,10 +358,10 @@ async fn usage_traffic_and_explain_endpoints_report_data_and_reject_bad_input() 
         ("GET", "audit", "", 404, "NotRemembered"),
     ] {
         let (actual_status, error_body) =
-            admin_request_expecting_error(address, ROOT, method, path, body).await;
+            admin_request_expecting_error(address, ROOT_CREDENTIALS, method, path, body).await;
         assert_eq!(
             (actual_status, &error_body["code"]),
-            (status, &json!(code)),
+            (expected_status, &json!(expected_code)),
             "{method} {path}: {error_body}"
         );
     }
@@ -341,7 +375,7 @@ async fn usage_traffic_and_explain_endpoints_report_data_and_reject_bad_input() 
         send(address, unsigned_request).await.status,
         StatusCode::FORBIDDEN
     );
-    let s3_signed_response = TestRequest::new("GET", "/-/admin/v1/cluster", ROOT)
+    let s3_signed_response = TestRequest::new("GET", "/-/admin/v1/cluster", ROOT_CREDENTIALS)
         .send(address)
         .await;
     assert!(

@@ -13,17 +13,17 @@ use std::path::Path;
 use std::time::Duration;
 use tenfour_metadata_client::api::ClusterCommand;
 use tenfour_ops::Backend as _;
-use tenfour_ops::audit::{AuditConfig, AuditLog, AuditTarget, FileTarget, OnFailure};
+use tenfour_ops::audit::{AuditConfig, AuditLog, AuditTarget, LogFileConfig, OnFailure};
 use tenfour_rdma::Provider;
 use tenfour_s3::HttpConfig;
 use tenfour_types::BucketName;
 use tenfour_types::native::{self, Operation, Precondition, Retry, ToClient};
 use tokio::time::{Instant, sleep};
 
-const TIMEOUT: Duration = Duration::from_secs(20);
+const POLL_TIMEOUT: Duration = Duration::from_secs(20);
 
 fn open_audit_log(path: &Path, on_failure: OnFailure) -> AuditLog {
-    let target = AuditTarget::File(FileTarget {
+    let target = AuditTarget::File(LogFileConfig {
         path: path.to_owned(),
         rotate_bytes: 0,
         max_rotated_files: 1,
@@ -56,7 +56,7 @@ fn put_request(path: &str, body: &str) -> TestRequest {
         .body(body)
 }
 
-fn unsigned_request(path: &str) -> Request<Full<Bytes>> {
+fn unsigned_get_request(path: &str) -> Request<Full<Bytes>> {
     Request::get(path)
         .header("host", "localhost")
         .body(Full::default())
@@ -99,14 +99,14 @@ async fn each_request_logs_one_line_without_secrets() {
         TestRequest::new("GET", "/photos/a%20b", BOB).send(server.address).await,
         // A common mistake: the secret key is passed as the access key.
         TestRequest::new("GET", "/photos/a%20b", (ALICE.1, ALICE.1)).send(server.address).await,
-        send(server.address, unsigned_request("/photos/k?X-Amz-Credential=ALICE%2F20261122%2Fus-east-1%2Fs3%2Faws4_request&X-Amz-Signature=c0ffee&X-Amz-Security-Token=t0ken")).await,
+        send(server.address, unsigned_get_request("/photos/k?X-Amz-Credential=ALICE%2F20261122%2Fus-east-1%2Fs3%2Faws4_request&X-Amz-Signature=c0ffee&X-Amz-Security-Token=t0ken")).await,
     ] {
         assert!(error_response.status.is_client_error(), "{}", error_response.status);
     }
     server.stop().await;
     audit_log.close().await;
-    let log = std::fs::read_to_string(&path).unwrap();
-    let lines: Vec<&str> = log.lines().collect();
+    let log_text = std::fs::read_to_string(&path).unwrap();
+    let lines: Vec<&str> = log_text.lines().collect();
     let field_values = |name: &str| {
         lines
             .iter()
@@ -116,27 +116,27 @@ async fn each_request_logs_one_line_without_secrets() {
     assert_eq!(
         field_values("method"),
         ["PUT", "PUT", "GET", "GET", "GET", "GET"],
-        "{log}"
+        "{log_text}"
     );
     assert_eq!(
         field_values("access_key"),
         ["ALICE", "ALICE", "ALICE", "BOB", "", "ALICE"],
-        "{log}"
+        "{log_text}"
     );
     assert_eq!(
         field_values("status")[..4],
         ["200", "200", "200", "403"],
-        "{log}"
+        "{log_text}"
     );
     assert_eq!(
         field_values("error")[2..5],
         ["", "AccessDenied", "InvalidAccessKeyId"],
-        "{log}"
+        "{log_text}"
     );
     assert_eq!(
         (field_values("bytes_in")[1], field_values("bytes_out")[2]),
         ("5", "5"),
-        "{log}"
+        "{log_text}"
     );
     assert_eq!(field_values("path")[1], "/photos/a%20b");
     assert_eq!(
@@ -149,9 +149,12 @@ async fn each_request_logs_one_line_without_secrets() {
             .all(|line| json_field(line, "source") == "127.0.0.1"
                 && json_field(line, "transport") == "http")
     );
-    assert!(lines[1].contains(r#""user_agent":"test \"1\"""#), "{log}");
+    assert!(
+        lines[1].contains(r#""user_agent":"test \"1\"""#),
+        "{log_text}"
+    );
     for secret in [ALICE.1, BOB.1, "c0ffee", "t0ken", "Signature"] {
-        assert!(!log.contains(secret), "{log}");
+        assert!(!log_text.contains(secret), "{log_text}");
     }
     let counters = audit_log.counters();
     let expected = [
@@ -191,7 +194,7 @@ async fn http_requests_are_rejected_while_required_audit_log_is_unwritable() {
             if response.status == expected {
                 return response;
             }
-            assert!(started_at.elapsed() < TIMEOUT, "{}", response.status);
+            assert!(started_at.elapsed() < POLL_TIMEOUT, "{}", response.status);
             sleep(Duration::from_millis(20)).await;
         }
     };
@@ -202,7 +205,7 @@ async fn http_requests_are_rejected_while_required_audit_log_is_unwritable() {
         error_response.text()
     );
     let readiness_status = async || {
-        send(server.address, unsigned_request("/-/ready"))
+        send(server.address, unsigned_get_request("/-/ready"))
             .await
             .status
     };
@@ -212,10 +215,10 @@ async fn http_requests_are_rejected_while_required_audit_log_is_unwritable() {
     assert_eq!(readiness_status().await, StatusCode::OK);
     server.stop().await;
     audit_log.close().await;
-    let log = std::fs::read_to_string(&path).unwrap();
+    let log_text = std::fs::read_to_string(&path).unwrap();
     assert!(
-        log.contains("\"status\":503") && log.contains("\"status\":200"),
-        "the audit log should contain both a 503 and a 200 response: {log}"
+        log_text.contains("\"status\":503") && log_text.contains("\"status\":200"),
+        "the audit log should contain both a 503 and a 200 response: {log_text}"
     );
 }
 
@@ -237,7 +240,9 @@ async fn requests_over_rdma_are_logged_too() {
         .unwrap();
     let rdma_server = RdmaTestServer::start(model, |config| config.audit = audit_log.clone()).await;
     let client = rdma_server.client(Provider::Shm, native_front::ALICE).await;
-    native_front::store(&client, "a b", b"hello").await.unwrap();
+    native_front::put_bytes(&client, "a b", b"hello")
+        .await
+        .unwrap();
     client
         .delete_object("theirs", "k", &Precondition::None)
         .await
@@ -245,20 +250,20 @@ async fn requests_over_rdma_are_logged_too() {
     drop(client);
     rdma_server.stop().await;
     audit_log.close().await;
-    let log = std::fs::read_to_string(&path).unwrap();
+    let log_text = std::fs::read_to_string(&path).unwrap();
     let extract_request_fields = |line| {
         ["transport", "access_key", "method", "path", "status"].map(|name| json_field(line, name))
     };
-    let lines: Vec<_> = log.lines().map(extract_request_fields).collect();
+    let request_fields: Vec<_> = log_text.lines().map(extract_request_fields).collect();
     let expected = [
         ["rdma", "ALICE", "PUT", "/photos/a%20b", "200"],
         ["rdma", "ALICE", "DELETE", "/theirs/k", "null"],
     ];
-    assert_eq!(lines, expected, "{log}");
+    assert_eq!(request_fields, expected, "{log_text}");
     let extract_decision_fields = |line| {
         ["principal", "action", "resource", "decision", "reason"].map(|name| json_field(line, name))
     };
-    let lines: Vec<_> = log.lines().map(extract_decision_fields).collect();
+    let request_fields: Vec<_> = log_text.lines().map(extract_decision_fields).collect();
     let alice_arn = "arn:aws:iam::000000000000:user/ALICE";
     let owner_reason = "the bucket owner has full access";
     let expected = [
@@ -277,7 +282,7 @@ async fn requests_over_rdma_are_logged_too() {
             "no policy allows the request",
         ],
     ];
-    assert_eq!(lines, expected, "{log}");
+    assert_eq!(request_fields, expected, "{log_text}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -317,7 +322,7 @@ async fn rdma_requests_are_rejected_while_required_audit_log_is_unwritable() {
     let error = loop {
         match send_delete().await {
             Err(error) => break error,
-            Ok(_) => assert!(started_at.elapsed() < TIMEOUT),
+            Ok(_) => assert!(started_at.elapsed() < POLL_TIMEOUT),
         }
         sleep(Duration::from_millis(20)).await;
     };
@@ -329,7 +334,7 @@ async fn rdma_requests_are_rejected_while_required_audit_log_is_unwritable() {
     assert!(error.message.contains("audit log"), "{error}");
     std::fs::create_dir(&log_dir).unwrap();
     while send_delete().await.is_err() {
-        assert!(started_at.elapsed() < TIMEOUT);
+        assert!(started_at.elapsed() < POLL_TIMEOUT);
         sleep(Duration::from_millis(20)).await;
     }
     rdma_server.stop().await;
@@ -347,15 +352,15 @@ fn put_logging_request(target_bucket: &str, extra_xml: &str) -> TestRequest {
 async fn access_log_is_delivered_to_target_bucket() {
     let model = model_backend_with_users();
     let server = ModelServer::with_model(model.clone(), HttpConfig::default()).await;
-    for bucket in ["/photos", "/logs"] {
-        send_ok(put_request(bucket, ""), server.address).await;
+    for bucket_path in ["/photos", "/logs"] {
+        send_ok(put_request(bucket_path, ""), server.address).await;
     }
     send_ok(
         TestRequest::new("PUT", "/theirs", BOB).header("content-length", "0"),
         server.address,
     )
     .await;
-    for (target_bucket, reason) in [
+    for (target_bucket, expected_message) in [
         ("theirs", "must be the same"),
         ("nowhere", "does not exist"),
     ] {
@@ -364,7 +369,7 @@ async fn access_log_is_delivered_to_target_bucket() {
             .await;
         assert_eq!(error_response.code(), "InvalidTargetBucketForLogging");
         assert!(
-            error_response.text().contains(reason),
+            error_response.text().contains(expected_message),
             "{}",
             error_response.text()
         );
@@ -392,7 +397,7 @@ async fn access_log_is_delivered_to_target_bucket() {
     .await;
     send(
         server.address,
-        unsigned_request("/photos/none?X-Amz-Signature=c0ffee"),
+        unsigned_get_request("/photos/none?X-Amz-Signature=c0ffee"),
     )
     .await;
     send_ok(TestRequest::new("GET", "/logs", ALICE), server.address).await;
@@ -402,49 +407,49 @@ async fn access_log_is_delivered_to_target_bucket() {
     let listing = send_ok(TestRequest::new("GET", "/logs", ALICE), server.address)
         .await
         .text();
-    let key = listing
+    let log_key = listing
         .split_once("<Key>")
         .and_then(|(_, rest)| rest.split_once("</Key>"))
         .unwrap()
         .0
         .to_owned();
     assert!(
-        key.starts_with("p/000000000000/us-east-1/photos/") && key.contains("-00-00-00-"),
-        "{key}"
+        log_key.starts_with("p/000000000000/us-east-1/photos/") && log_key.contains("-00-00-00-"),
+        "{log_key}"
     );
-    let log = send_ok(
-        TestRequest::new("GET", &format!("/logs/{key}"), ALICE),
+    let log_text = send_ok(
+        TestRequest::new("GET", &format!("/logs/{log_key}"), ALICE),
         server.address,
     )
     .await
     .text();
     server.stop().await;
-    let lines: Vec<&str> = log.lines().collect();
-    assert_eq!(lines.len(), 4, "{log}");
+    let lines: Vec<&str> = log_text.lines().collect();
+    assert_eq!(lines.len(), 4, "{log_text}");
     assert!(
         lines.iter().all(|line| line.starts_with("ALICE photos [")),
-        "{log}"
+        "{log_text}"
     );
     assert!(
         lines[0].contains(" REST.GET.LOGGING_STATUS - \"GET /photos?logging HTTP/1.1\" 200 - "),
-        "{log}"
+        "{log_text}"
     );
     assert!(
         lines[1].contains(" REST.PUT.OBJECT a%20b \"PUT /photos/a%20b HTTP/1.1\" 200 - - 5 "),
-        "{log}"
+        "{log_text}"
     );
     assert!(
         lines[2].contains(" REST.GET.OBJECT a%20b \"GET /photos/a%20b HTTP/1.1\" 206 - 2 5 "),
-        "{log}"
+        "{log_text}"
     );
     assert!(
         lines[2].contains(" \"http://page/?Signature=HIDDEN\" ")
             && lines[2].contains(" SigV4 - AuthHeader "),
-        "{log}"
+        "{log_text}"
     );
     assert!(
         lines[3].contains("\"GET /photos/none?X-Amz-Signature=HIDDEN HTTP/1.1\" 4"),
-        "{log}"
+        "{log_text}"
     );
-    assert!(!log.contains("c0ffee"), "{log}");
+    assert!(!log_text.contains("c0ffee"), "{log_text}");
 }

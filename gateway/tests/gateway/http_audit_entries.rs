@@ -14,7 +14,7 @@ use tenfour_s3::HttpConfig;
 
 struct AuditedServer {
     server: ModelServer,
-    audit: AuditLog,
+    audit_log: AuditLog,
 }
 
 impl AuditedServer {
@@ -31,10 +31,7 @@ impl AuditedServer {
             },
         )
         .await;
-        let audited_server = Self {
-            server,
-            audit: audit_log,
-        };
+        let audited_server = Self { server, audit_log };
         audited_server
             .send_and_read_audit_lines(request_with_body("PUT", "/photos", ""), 1)
             .await;
@@ -51,7 +48,7 @@ impl AuditedServer {
         let request_id = response.headers["x-amz-request-id"].to_str().unwrap();
         let started_at = Instant::now();
         loop {
-            let lines = self.audit.recent_requests(1000).unwrap();
+            let lines = self.audit_log.recent_request_lines(1000).unwrap();
             let lines = lines
                 .iter()
                 .rev()
@@ -77,8 +74,8 @@ fn request_with_body(method: &'static str, path: &str, body: &str) -> TestReques
 
 fn summarize_audit_lines(lines: &[Value]) -> Vec<String> {
     let summarize_line = |line: &Value| {
-        let fields = ["action", "resource", "decision", "version_id", "error"];
-        let values: Vec<&str> = fields
+        let field_names = ["action", "resource", "decision", "version_id", "error"];
+        let values: Vec<&str> = field_names
             .iter()
             .filter_map(|field| line[*field].as_str())
             .collect();

@@ -3,8 +3,8 @@
 
 use crate::support::client::{TestRequest, TestResponse};
 use crate::support::front::bind_http;
-use crate::support::front::serve;
-use crate::support::harness::{Cluster, assert_reads_back, pattern, put, round_trip};
+use crate::support::front::spawn_http_server;
+use crate::support::harness::{Cluster, assert_reads_back, pseudo_random_bytes, put, round_trip};
 use hyper::StatusCode;
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::sync::oneshot;
 
-const ROOT: (&str, &str) = ("root", "secret");
+const ROOT_CREDENTIALS: (&str, &str) = ("root", "secret");
 
 async fn send_ok(request: TestRequest, address: SocketAddr) -> TestResponse {
     let response = request.send(address).await;
@@ -29,13 +29,20 @@ async fn send_ok(request: TestRequest, address: SocketAddr) -> TestResponse {
 /// Runs the tests in `s3_clients.py`. They are slow, so they run only if the environment variable
 /// `S3_CLIENTS` is set. Its value selects the tests.
 async fn run_python_clients(address: SocketAddr) {
-    let Ok(filter) = std::env::var("S3_CLIENTS") else {
+    let Ok(test_filter) = std::env::var("S3_CLIENTS") else {
         return;
     };
-    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/s3_clients.py");
-    let endpoint = format!("http://{address}");
+    let script_path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/s3_clients.py");
+    let endpoint_url = format!("http://{address}");
     let status = tokio::process::Command::new("python3")
-        .args([script, &endpoint, ROOT.0, ROOT.1, "--only", &filter])
+        .args([
+            script_path,
+            &endpoint_url,
+            ROOT_CREDENTIALS.0,
+            ROOT_CREDENTIALS.1,
+            "--only",
+            &test_filter,
+        ])
         .status()
         .await
         .unwrap();
@@ -45,7 +52,7 @@ async fn run_python_clients(address: SocketAddr) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn objects_survive_the_loss_of_four_nodes_over_http() {
     let mut cluster = Cluster::start(14, 1).await;
-    let gateway = cluster.gateway().await;
+    let gateway = cluster.start_gateway().await;
     let config = HttpConfig {
         listen: "127.0.0.1:0".parse().unwrap(),
         ..HttpConfig::default()
@@ -56,22 +63,26 @@ async fn objects_survive_the_loss_of_four_nodes_over_http() {
     let server_task = tokio::spawn(server.run(async move {
         let _ = stop_rx.await;
     }));
-    send_ok(TestRequest::new("PUT", "/photos", ROOT), address).await;
-    let body = pattern(1, 11_000_000);
+    send_ok(
+        TestRequest::new("PUT", "/photos", ROOT_CREDENTIALS),
+        address,
+    )
+    .await;
+    let large_body = pseudo_random_bytes(1, 11_000_000);
     for path in ["/photos/large", "/photos/empty", "/photos/small"] {
-        let bytes = if path.ends_with("large") {
-            body.clone()
+        let object_body = if path.ends_with("large") {
+            large_body.clone()
         } else {
-            body[..usize::from(path.ends_with("small"))].to_vec()
+            large_body[..usize::from(path.ends_with("small"))].to_vec()
         };
-        let request = TestRequest::new("PUT", path, ROOT)
-            .header("content-length", &bytes.len().to_string())
-            .body(bytes);
+        let request = TestRequest::new("PUT", path, ROOT_CREDENTIALS)
+            .header("content-length", &object_body.len().to_string())
+            .body(object_body);
         send_ok(request, address).await;
     }
     run_python_clients(address).await;
     let listing = send_ok(
-        TestRequest::new("GET", "/photos?list-type=2", ROOT),
+        TestRequest::new("GET", "/photos?list-type=2", ROOT_CREDENTIALS),
         address,
     )
     .await
@@ -83,25 +94,35 @@ async fn objects_survive_the_loss_of_four_nodes_over_http() {
     for node_id in [0, 3, 7, 13] {
         cluster.stop_node(node_id).await;
     }
-    let get_response = send_ok(TestRequest::new("GET", "/photos/large", ROOT), address).await;
+    let get_response = send_ok(
+        TestRequest::new("GET", "/photos/large", ROOT_CREDENTIALS),
+        address,
+    )
+    .await;
     assert!(
-        get_response.body.unwrap() == body,
+        get_response.body.unwrap() == large_body,
         "the object should read back unchanged with four nodes stopped"
     );
-    let range_request =
-        TestRequest::new("GET", "/photos/large", ROOT).header("range", "bytes=10485750-10485770");
+    let range_request = TestRequest::new("GET", "/photos/large", ROOT_CREDENTIALS)
+        .header("range", "bytes=10485750-10485770");
     let range_response = send_ok(range_request, address).await;
     assert_eq!(range_response.status, StatusCode::PARTIAL_CONTENT);
-    assert_eq!(range_response.body.unwrap(), body[10_485_750..10_485_771]);
-    let copy_request =
-        TestRequest::new("PUT", "/photos/copy", ROOT).header("x-amz-copy-source", "/photos/large");
+    assert_eq!(
+        range_response.body.unwrap(),
+        large_body[10_485_750..10_485_771]
+    );
+    let copy_request = TestRequest::new("PUT", "/photos/copy", ROOT_CREDENTIALS)
+        .header("x-amz-copy-source", "/photos/large");
     send_ok(copy_request, address).await;
     assert!(
-        send_ok(TestRequest::new("GET", "/photos/copy", ROOT), address)
-            .await
-            .body
-            .unwrap()
-            == body
+        send_ok(
+            TestRequest::new("GET", "/photos/copy", ROOT_CREDENTIALS),
+            address
+        )
+        .await
+        .body
+        .unwrap()
+            == large_body
     );
     for path in [
         "/photos/large",
@@ -110,9 +131,9 @@ async fn objects_survive_the_loss_of_four_nodes_over_http() {
         "/photos/copy",
         "/photos",
     ] {
-        send_ok(TestRequest::new("DELETE", path, ROOT), address).await;
+        send_ok(TestRequest::new("DELETE", path, ROOT_CREDENTIALS), address).await;
     }
-    let error_response = TestRequest::new("GET", "/photos/large", ROOT)
+    let error_response = TestRequest::new("GET", "/photos/large", ROOT_CREDENTIALS)
         .send(address)
         .await;
     assert_eq!(
@@ -132,29 +153,29 @@ async fn paused_downloads_release_memory_and_complete() {
     // at startup.
     config.pool_bytes = 36 << 20;
     config.memory_timeout = Duration::from_secs(60);
-    let gateway = cluster.gateway_with(config).await;
-    let (address, server_task) = serve(&gateway).await;
+    let gateway = cluster.start_gateway_with(config).await;
+    let (address, server_task) = spawn_http_server(&gateway).await;
     // The body is larger than the kernel's socket buffers, so a paused client blocks the gateway's
     // writes.
-    let body = pattern(1, 40 << 20);
+    let body = pseudo_random_bytes(1, 40 << 20);
     put(&gateway, "object", body.clone()).await.unwrap();
     let mut paused_downloads = Vec::new();
     for _ in 0..5 {
-        let request =
-            TestRequest::new("GET", "/bucket/object", ROOT).unsigned_header("connection", "close");
-        let mut client = TcpStream::connect(address).await.unwrap();
-        client
+        let request = TestRequest::new("GET", "/bucket/object", ROOT_CREDENTIALS)
+            .unsigned_header("connection", "close");
+        let mut connection = TcpStream::connect(address).await.unwrap();
+        connection
             .write_all(request.request_head_text(address).as_bytes())
             .await
             .unwrap();
         let mut response = vec![0; 12];
-        client.read_exact(&mut response).await.unwrap();
+        connection.read_exact(&mut response).await.unwrap();
         assert_eq!(response, b"HTTP/1.1 200");
-        paused_downloads.push((client, response));
+        paused_downloads.push((connection, response));
     }
     round_trip(&gateway, "other", 2, 12 << 20).await;
-    for (mut client, mut response) in paused_downloads {
-        client.read_to_end(&mut response).await.unwrap();
+    for (mut connection, mut response) in paused_downloads {
+        connection.read_to_end(&mut response).await.unwrap();
         assert!(response.ends_with(&body));
     }
     server_task.abort();
@@ -169,37 +190,37 @@ async fn stalled_uploads_release_memory_and_complete() {
     // Other requests therefore fail unless the stalled uploads release their memory.
     config.pool_bytes = 36 << 20;
     config.memory_timeout = Duration::from_secs(6);
-    let gateway = cluster.gateway_with(config).await;
-    let (address, server_task) = serve(&gateway).await;
-    let body = pattern(1, 11 << 20);
+    let gateway = cluster.start_gateway_with(config).await;
+    let (address, server_task) = spawn_http_server(&gateway).await;
+    let body = pseudo_random_bytes(1, 11 << 20);
     for bytes_sent_before_stall in [0, 1 << 20] {
         let mut stalled_uploads = Vec::new();
         for key in ["first", "second"] {
-            let request = TestRequest::new("PUT", &format!("/bucket/{key}"), ROOT);
+            let request = TestRequest::new("PUT", &format!("/bucket/{key}"), ROOT_CREDENTIALS);
             let request = request
                 .header("content-length", &body.len().to_string())
                 .unsigned_header("connection", "close");
-            let mut client = TcpStream::connect(address).await.unwrap();
-            client
+            let mut connection = TcpStream::connect(address).await.unwrap();
+            connection
                 .write_all(request.request_head_text(address).as_bytes())
                 .await
                 .unwrap();
-            client
+            connection
                 .write_all(&body[..bytes_sent_before_stall])
                 .await
                 .unwrap();
-            stalled_uploads.push((key, client));
+            stalled_uploads.push((key, connection));
         }
         // Let the stalled uploads take all the memory that they can.
         tokio::time::sleep(Duration::from_secs(1)).await;
         round_trip(&gateway, "other", 2, 12 << 20).await;
-        for (key, mut client) in stalled_uploads {
-            client
+        for (key, mut connection) in stalled_uploads {
+            connection
                 .write_all(&body[bytes_sent_before_stall..])
                 .await
                 .unwrap();
             let mut response = Vec::new();
-            client.read_to_end(&mut response).await.unwrap();
+            connection.read_to_end(&mut response).await.unwrap();
             assert!(
                 response.starts_with(b"HTTP/1.1 200"),
                 "{}",

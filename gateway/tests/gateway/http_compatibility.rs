@@ -18,7 +18,7 @@ const REGION: &str = "eu-test-1";
 
 /// Runs a Python test script once for each filter, which is passed as `--only`. Splitting the
 /// checks this way keeps each run short.
-async fn run_script(script: &str, filters: &[&str]) {
+async fn run_script_against_cluster(script_name: &str, test_filters: &[&str]) {
     if !scripts::python_has_modules("boto3") {
         return;
     }
@@ -28,7 +28,7 @@ async fn run_script(script: &str, filters: &[&str]) {
         .await;
     let config = GatewayConfig {
         keys: KeysConfig {
-            master_keys: MasterKeys::single(&DataKey::random()),
+            master_keys: MasterKeys::from_single_key(&DataKey::random()),
             ..KeysConfig::default()
         },
         encryption: EncryptionSettings {
@@ -37,7 +37,7 @@ async fn run_script(script: &str, filters: &[&str]) {
         },
         ..cluster.gateway_config()
     };
-    let gateway = cluster.gateway_with(config).await;
+    let gateway = cluster.start_gateway_with(config).await;
     let listen_address = "127.0.0.1:0".parse().unwrap();
     let config = HttpConfig {
         listen: listen_address,
@@ -46,13 +46,19 @@ async fn run_script(script: &str, filters: &[&str]) {
         ..HttpConfig::default()
     };
     let server = bind_http(gateway.clone(), config).await.unwrap();
-    let endpoint = format!("http://{}", server.local_addr());
+    let endpoint_url = format!("http://{}", server.local_addr());
     let server_task = tokio::spawn(server.run(std::future::pending()));
-    for filter in filters {
-        scripts::run(
-            script,
+    for filter in test_filters {
+        scripts::run_python_script(
+            script_name,
             &[
-                &endpoint, "root", "secret", "--region", REGION, "--only", filter,
+                &endpoint_url,
+                "root",
+                "secret",
+                "--region",
+                REGION,
+                "--only",
+                filter,
             ],
         )
         .await;
@@ -63,10 +69,10 @@ async fn run_script(script: &str, filters: &[&str]) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_header_or_element_of_the_s3_model_is_silently_ignored() {
-    run_script("s3_model.py", &["every_header", "every_xml", "unsupported"]).await;
+    run_script_against_cluster("s3_model.py", &["every_header", "every_xml", "unsupported"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn requests_are_accepted_as_real_clients_send_them() {
-    run_script("s3_requests.py", &[""]).await;
+    run_script_against_cluster("s3_requests.py", &[""]).await;
 }

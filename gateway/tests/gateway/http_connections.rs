@@ -50,15 +50,15 @@ async fn finish_upload(upload_connection: &mut TcpStream) {
 }
 
 async fn assert_receives_200(connection: &mut TcpStream) {
-    let mut response = [0; 15];
+    let mut status_line = [0; 15];
     timeout(
         Duration::from_secs(20),
-        connection.read_exact(&mut response),
+        connection.read_exact(&mut status_line),
     )
     .await
     .expect("the request should be served")
     .unwrap();
-    assert_eq!(&response, b"HTTP/1.1 200 OK");
+    assert_eq!(&status_line, b"HTTP/1.1 200 OK");
 }
 
 #[tokio::test]
@@ -144,9 +144,9 @@ async fn burst_of_clients_is_served_through_the_last_free_connection() {
             .body(Full::new(Bytes::new()))
             .unwrap()
     };
-    let requests =
+    let responses_future =
         futures::future::join_all((0..50).map(|_| send(server.address, health_request())));
-    for response in timeout(Duration::from_secs(60), requests)
+    for response in timeout(Duration::from_secs(60), responses_future)
         .await
         .expect("the requests should be served")
     {
@@ -186,10 +186,13 @@ async fn stalled_form_uploads_do_not_block_other_clients() {
         let mut connection = TcpStream::connect(server.address).await.unwrap();
         connection.write_all(request_head.as_bytes()).await.unwrap();
         if let Some(previous_connection) = stalled_connections.last_mut() {
-            let mut response = [0; 12];
-            previous_connection.read_exact(&mut response).await.unwrap();
+            let mut status_line = [0; 12];
+            previous_connection
+                .read_exact(&mut status_line)
+                .await
+                .unwrap();
             assert_eq!(
-                &response, b"HTTP/1.1 503",
+                &status_line, b"HTTP/1.1 503",
                 "the stalled form upload must be evicted"
             );
         }

@@ -25,7 +25,7 @@ use tenfour_outbound::events::Token;
 use tenfour_s3::HttpConfig;
 use tokio::net::TcpListener;
 
-const ROOT: (&str, &str) = ("ROOT", "root-secret-key");
+const ROOT_CREDENTIALS: (&str, &str) = ("ROOT", "root-secret-key");
 const PAGE_CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' blob: data:; \
      media-src 'self' blob:; connect-src 'self'; frame-ancestors 'none'; base-uri 'none'; \
      form-action 'none'";
@@ -33,14 +33,14 @@ const PAGE_CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self
 async fn start_console(sign_in_providers: Vec<SignInConfig>) -> ModelServer {
     let model = Model::default();
     model.add_user(ALICE.0, ALICE.1, false);
-    model.add_user(ROOT.0, ROOT.1, true);
-    let console = Some(ConsoleConfig {
+    model.add_user(ROOT_CREDENTIALS.0, ROOT_CREDENTIALS.1, true);
+    let console_config = Some(ConsoleConfig {
         s3_port: 9000,
         sign_in_providers,
     });
     let audit_log = AuditLog::default().with_recent_requests();
     let admin_config = AdminConfig {
-        console,
+        console: console_config,
         ..AdminConfig::default()
     };
     ModelServer::with_admin_config(
@@ -219,8 +219,8 @@ async fn audit_endpoint_lists_recent_requests_only_with_permission() {
             .status,
         StatusCode::OK
     );
-    let get_recent_requests = async |user, path| {
-        let response = TestRequest::new("GET", path, user)
+    let get_recent_requests = async |credentials, path| {
+        let response = TestRequest::new("GET", path, credentials)
             .service("tenfour")
             .send(server.address)
             .await;
@@ -233,7 +233,7 @@ async fn audit_endpoint_lists_recent_requests_only_with_permission() {
         get_recent_requests(ALICE, "/-/admin/v1/audit").await.0,
         StatusCode::FORBIDDEN
     );
-    let (status, body) = get_recent_requests(ROOT, "/-/admin/v1/audit?limit=2").await;
+    let (status, body) = get_recent_requests(ROOT_CREDENTIALS, "/-/admin/v1/audit?limit=2").await;
     assert_eq!(status, StatusCode::OK, "{body}");
     let [denied_entry, create_entry] = &body["requests"].as_array().unwrap()[..] else {
         panic!("expected two requests: {body}")
@@ -300,10 +300,10 @@ async fn handle_provider_request(
             .to_str()
             .unwrap()
             .to_owned();
-        let form = request.into_body().collect().await.unwrap().to_bytes();
+        let form_bytes = request.into_body().collect().await.unwrap().to_bytes();
         provider.token_requests.lock().unwrap().push((
             authorization,
-            parse_form(std::str::from_utf8(&form).unwrap()),
+            parse_form(std::str::from_utf8(&form_bytes).unwrap()),
         ));
         let claims = json!({ "iss": url, "nonce": *provider.id_token_nonce.lock().unwrap() });
         let token_parts = [json!({ "alg": "RS256" }), claims]
@@ -338,13 +338,13 @@ async fn sign_in_works_with_identity_provider() {
         &[],
     )
     .await;
-    let location = header_or_empty(&begin_sign_in_response, "location");
+    let authorization_url = header_or_empty(&begin_sign_in_response, "location");
     assert!(
         begin_sign_in_response.status == StatusCode::SEE_OTHER
-            && location.starts_with(&format!("{}/authorize?tenant=a&", provider.url)),
-        "{location}"
+            && authorization_url.starts_with(&format!("{}/authorize?tenant=a&", provider.url)),
+        "{authorization_url}"
     );
-    let authorization_params = parse_form(location.split_once('?').unwrap().1);
+    let authorization_params = parse_form(authorization_url.split_once('?').unwrap().1);
     assert_eq!(
         (
             authorization_params["response_type"].as_str(),
@@ -356,12 +356,12 @@ async fn sign_in_works_with_identity_provider() {
         authorization_params["redirect_uri"],
         format!("http://{address}/-/console/sign-in/done")
     );
-    let cookie = header_or_empty(&begin_sign_in_response, "set-cookie");
+    let set_cookie = header_or_empty(&begin_sign_in_response, "set-cookie");
     assert!(
-        cookie.contains("HttpOnly") && cookie.contains("SameSite=Lax"),
-        "{cookie}"
+        set_cookie.contains("HttpOnly") && set_cookie.contains("SameSite=Lax"),
+        "{set_cookie}"
     );
-    let cookie = cookie.split(';').next().unwrap();
+    let set_cookie = set_cookie.split(';').next().unwrap();
     provider
         .id_token_nonce
         .lock()
@@ -376,7 +376,7 @@ async fn sign_in_works_with_identity_provider() {
     );
     let (wrong_issuer_callback, cookie_header) = (
         format!("{callback_path}&iss=https%3A%2F%2Fid.example"),
-        [("cookie", cookie)],
+        [("cookie", set_cookie)],
     );
     for (path, headers) in [
         (callback_path.as_str(), &[][..]),
@@ -391,15 +391,16 @@ async fn sign_in_works_with_identity_provider() {
         (wrong_issuer_callback.as_str(), &cookie_header[..]),
     ] {
         let error_response = browser_get(address, path, headers).await;
-        let redirect = header_or_empty(&error_response, "location");
+        let redirect_location = header_or_empty(&error_response, "location");
         assert!(
-            redirect.starts_with("/-/console/#error=") && !redirect.ends_with('y'),
-            "{path}: {redirect}"
+            redirect_location.starts_with("/-/console/#error=")
+                && !redirect_location.ends_with('y'),
+            "{path}: {redirect_location}"
         );
     }
     assert!(provider.token_requests.lock().unwrap().is_empty());
 
-    let callback_response = browser_get(address, &callback_path, &[("cookie", cookie)]).await;
+    let callback_response = browser_get(address, &callback_path, &[("cookie", set_cookie)]).await;
     let fragment = header_or_empty(&callback_response, "location")
         .strip_prefix("/-/console/#")
         .unwrap_or_default();
@@ -414,18 +415,18 @@ async fn sign_in_works_with_identity_provider() {
             && header_or_empty(&callback_response, "set-cookie").contains("Max-Age=0")
     );
     let token_requests = provider.token_requests.lock().unwrap().clone();
-    let [(authorization, form)] = &token_requests[..] else {
+    let [(authorization, token_form)] = &token_requests[..] else {
         panic!("expected one token exchange: {token_requests:?}")
     };
     // RFC 6749 requires the client id and secret to be form-encoded before they are joined.
     assert_eq!(authorization, "Basic dGVuZm91cjpzM2NyZXQlMkYx");
     assert_eq!(
-        URL_SAFE_NO_PAD.encode(digest(&SHA256, form["code_verifier"].as_bytes())),
+        URL_SAFE_NO_PAD.encode(digest(&SHA256, token_form["code_verifier"].as_bytes())),
         authorization_params["code_challenge"]
     );
-    assert_eq!(form["code"], "c0de");
+    assert_eq!(token_form["code"], "c0de");
     assert!(
-        !form.contains_key("client_id"),
+        !token_form.contains_key("client_id"),
         "the form must omit client_id, since Basic authentication already identifies the client"
     );
 
@@ -435,7 +436,8 @@ async fn sign_in_works_with_identity_provider() {
         .lock()
         .unwrap()
         .clone_from(&other_nonce);
-    let wrong_nonce_response = browser_get(address, &callback_path, &[("cookie", cookie)]).await;
+    let wrong_nonce_response =
+        browser_get(address, &callback_path, &[("cookie", set_cookie)]).await;
     assert!(
         header_or_empty(&wrong_nonce_response, "location").contains("different%20sign-in"),
         "{}",

@@ -22,7 +22,7 @@ async fn cors_responses_match_s3() {
         ..HttpConfig::default()
     };
     let server = ModelServer::with_model(model, config).await;
-    scripts::run(
+    scripts::run_python_script(
         "s3_cors.py",
         &[&format!("http://{}", server.address), ALICE.0, ALICE.1],
     )
@@ -35,9 +35,9 @@ async fn cors_uses_cached_rules_when_refresh_fails() {
     let model = Model::default();
     model.add_user(ALICE.0, ALICE.1, false);
     let server = ModelServer::with_model(model.clone(), HttpConfig::default()).await;
-    let rules = "<CORSConfiguration><CORSRule><AllowedOrigin>http://page</AllowedOrigin><AllowedMethod>GET</AllowedMethod>\
+    let cors_xml = "<CORSConfiguration><CORSRule><AllowedOrigin>http://page</AllowedOrigin><AllowedMethod>GET</AllowedMethod>\
                  </CORSRule></CORSConfiguration>";
-    for (path, body) in [("/photos", ""), ("/photos?cors", rules)] {
+    for (path, body) in [("/photos", ""), ("/photos?cors", cors_xml)] {
         let put_request =
             TestRequest::new("PUT", path, ALICE).header("content-length", &body.len().to_string());
         let response = put_request.body(body.to_owned()).send(server.address).await;
@@ -54,7 +54,7 @@ async fn cors_uses_cached_rules_when_refresh_fails() {
         send(server.address, request).await.status
     };
     assert_eq!(preflight_status("http://page").await, StatusCode::OK);
-    model.metadata_down.store(true, Ordering::Relaxed);
+    model.is_metadata_down.store(true, Ordering::Relaxed);
     // Wait until the server's cached CORS rules are due for a refresh.
     tokio::time::sleep(Duration::from_millis(1100)).await;
     assert_eq!(preflight_status("http://page").await, StatusCode::OK);

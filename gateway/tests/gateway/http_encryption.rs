@@ -3,7 +3,7 @@
 
 use crate::native_cluster::buffer_with;
 use crate::support::client::{TestRequest, TestResponse};
-use crate::support::front::serve;
+use crate::support::front::spawn_http_server;
 use crate::support::harness::Cluster;
 use crate::support::model::Model;
 use crate::support::rdma_front::RdmaTestServer;
@@ -38,15 +38,15 @@ const KEY_PENDING_DELETION: &str = r#"{"id":"default","state":"pending-deletion"
 const KEY_RESTRICTED: &str = r#"{"id":"default","restricted":true}"#;
 
 async fn start_server_with_bucket(
-    encryption: EncryptionSettings,
+    encryption_settings: EncryptionSettings,
     proxies: TrustedProxies,
 ) -> ModelServer {
-    let model = Model::with_master_key(encryption);
+    let model = Model::with_master_key(encryption_settings);
     model.add_user(ALICE.0, ALICE.1, false);
     let model_server = ModelServer::with_model(
         model,
         HttpConfig {
-            proxies,
+            trusted_proxies: proxies,
             ..HttpConfig::default()
         },
     )
@@ -77,7 +77,7 @@ async fn encryption_matches_s3_for_boto3_and_aws_cli() {
         root: false,
     };
     cluster.run_command(ClusterCommand::PutUser { user }).await;
-    let master_keys = MasterKeys::single(&DataKey::random());
+    let master_keys = MasterKeys::from_single_key(&DataKey::random());
     let config = GatewayConfig {
         keys: KeysConfig {
             master_keys,
@@ -89,9 +89,9 @@ async fn encryption_matches_s3_for_boto3_and_aws_cli() {
         },
         ..cluster.gateway_config()
     };
-    let gateway = cluster.gateway_with(config).await;
-    let (address, server_task) = serve(&gateway).await;
-    scripts::run(
+    let gateway = cluster.start_gateway_with(config).await;
+    let (address, server_task) = spawn_http_server(&gateway).await;
+    scripts::run_python_script(
         "s3_encryption.py",
         &[&format!("http://{address}"), ALICE.0, ALICE.1],
     )
@@ -105,9 +105,9 @@ async fn set_alices_kms_actions(address: SocketAddr, actions: &[&str]) {
     let resource = "arn:aws:kms:us-east-1:000000000000:key/orders";
     let statement = json!({ "Effect": "Allow", "Action": actions, "Resource": resource });
     let policy = json!({ "Version": "2012-10-17", "Statement": [statement] }).to_string();
-    let policy = policy.replace('"', "%22").replace(' ', "%20");
+    let encoded_policy = policy.replace('"', "%22").replace(' ', "%20");
     let form = format!(
-        "Version=2010-05-08&Action=PutUserPolicy&UserName=alice&PolicyName=keys&PolicyDocument={policy}"
+        "Version=2010-05-08&Action=PutUserPolicy&UserName=alice&PolicyName=keys&PolicyDocument={encoded_policy}"
     );
     let request = TestRequest::new("POST", "/", ("root", "secret"))
         .body(form)
@@ -130,21 +130,21 @@ async fn restricted_key_requires_policy_permission() {
         root: false,
     };
     cluster.run_command(ClusterCommand::PutUser { user }).await;
-    let master_keys = MasterKeys::single(&DataKey::random());
-    let keys = KeysConfig {
+    let master_keys = MasterKeys::from_single_key(&DataKey::random());
+    let keys_config = KeysConfig {
         master_keys: master_keys.clone(),
         ..KeysConfig::default()
     };
     let gateway = cluster
-        .gateway_with(GatewayConfig {
-            keys,
+        .start_gateway_with(GatewayConfig {
+            keys: keys_config,
             ..cluster.gateway_config()
         })
         .await;
-    let (address, server_task) = serve(&gateway).await;
+    let (address, server_task) = spawn_http_server(&gateway).await;
     for key_id in ["orders", "open"] {
         update_keyring(gateway.metadata(), |keyring| {
-            keyring.create(&master_keys, key_id, "", 1)
+            keyring.changes_to_create_key(&master_keys, key_id, "", 1)
         })
         .await
         .unwrap();
@@ -179,14 +179,14 @@ async fn restricted_key_requires_policy_permission() {
     })
     .await
     .unwrap();
-    let put_and_get = async || {
+    let put_and_get_statuses = async || {
         (
             request_status("PUT", "/shop/b", "orders").await,
             request_status("GET", "/shop/a", "").await,
         )
     };
     assert_eq!(
-        put_and_get().await,
+        put_and_get_statuses().await,
         (403, 403),
         "owning the bucket must not grant access to a restricted key"
     );
@@ -203,9 +203,9 @@ async fn restricted_key_requires_policy_permission() {
         (200, 200)
     );
     set_alices_kms_actions(address, &["kms:GenerateDataKey"]).await;
-    assert_eq!(put_and_get().await, (200, 403));
+    assert_eq!(put_and_get_statuses().await, (200, 403));
     set_alices_kms_actions(address, &["kms:Decrypt"]).await;
-    assert_eq!(put_and_get().await, (403, 200));
+    assert_eq!(put_and_get_statuses().await, (403, 200));
     // Multipart uploads need both `kms:GenerateDataKey` and `kms:Decrypt`.
     let create_upload_request = || {
         TestRequest::new("POST", "/shop/d?uploads", ALICE)
@@ -220,8 +220,8 @@ async fn restricted_key_requires_policy_permission() {
         StatusCode::FORBIDDEN
     );
     set_alices_kms_actions(address, &["kms:Decrypt", "kms:GenerateDataKey"]).await;
-    let create_response = create_upload_request().send(address).await.text();
-    let upload_id = create_response
+    let create_response_body = create_upload_request().send(address).await.text();
+    let upload_id = create_response_body
         .split_once("<UploadId>")
         .and_then(|(_, rest)| rest.split_once('<'))
         .unwrap()
@@ -265,8 +265,8 @@ async fn restricted_key_requires_policy_permission() {
 fn build_complete_request(path: &str, part_response: &TestResponse) -> TestRequest {
     let etag = part_response.headers["etag"].to_str().unwrap();
     let part_xml = format!("<Part><ETag>{etag}</ETag><PartNumber>1</PartNumber></Part>");
-    let part_list = format!("<CompleteMultipartUpload>{part_xml}</CompleteMultipartUpload>");
-    TestRequest::new("POST", path, ALICE).body(part_list)
+    let part_list_xml = format!("<CompleteMultipartUpload>{part_xml}</CompleteMultipartUpload>");
+    TestRequest::new("POST", path, ALICE).body(part_list_xml)
 }
 
 /// Starts an SSE-KMS upload with one part, and returns the request that completes it.
@@ -291,10 +291,10 @@ async fn prepare_one_part_upload(address: SocketAddr) -> TestRequest {
 
 /// Replaces the default KMS key's keyring entry. The server sees the change at its next
 /// configuration refresh.
-fn set_default_key_document(model: &Model, document: &str) {
+fn set_default_key_document(model: &Model, key_document: &str) {
     model.update_config(|config| {
         let documents = &mut Arc::make_mut(&mut config.identities).documents;
-        documents.insert("key/default".to_owned(), document.to_owned());
+        documents.insert("key/default".to_owned(), key_document.to_owned());
     });
 }
 
@@ -345,7 +345,7 @@ async fn reading_checksums_requires_usable_kms_key() {
         (key_dependent_statuses, key_independent_statuses)
     };
     assert_eq!(fetch_statuses().await, ([200; 5], [200; 2]));
-    for (key_document, status) in [
+    for (key_document, expected_status) in [
         (KEY_RESTRICTED, 403),
         (KEY_DISABLED, 400),
         (KEY_PENDING_DELETION, 400),
@@ -355,7 +355,7 @@ async fn reading_checksums_requires_usable_kms_key() {
         model_server.model.refresh_config().await.unwrap();
         assert_eq!(
             fetch_statuses().await,
-            ([status; 5], [200; 2]),
+            ([expected_status; 5], [200; 2]),
             "{key_document}"
         );
     }
@@ -371,26 +371,29 @@ async fn upload_cannot_complete_while_its_kms_key_is_unusable() {
         let response = complete_request.send(model_server.address).await;
         (response.status.as_u16(), response.code())
     };
-    let assert_completion_rejected = async |status: u16, code: &str| {
-        assert_eq!(try_complete().await, (status, code.to_owned()));
+    let assert_completion_rejected = async |expected_status: u16, expected_code: &str| {
+        assert_eq!(
+            try_complete().await,
+            (expected_status, expected_code.to_owned())
+        );
         assert_eq!(
             model_server.model.object_and_upload_counts(),
             (0, 1),
-            "{code}"
+            "{expected_code}"
         );
     };
     // The gateway's cached configuration still has the key enabled, but the commit is rejected
     // because the configuration has changed.
     set_default_key_document(&model_server.model, KEY_DISABLED);
     assert_completion_rejected(503, "ServiceUnavailable").await;
-    for (key_document, status, code) in [
+    for (key_document, expected_status, expected_code) in [
         (KEY_DISABLED, 400, "KMS.DisabledException"),
         (KEY_PENDING_DELETION, 400, "KMS.DisabledException"),
         (KEY_RESTRICTED, 403, "AccessDenied"),
     ] {
         set_default_key_document(&model_server.model, key_document);
         model_server.model.refresh_config().await.unwrap();
-        assert_completion_rejected(status, code).await;
+        assert_completion_rejected(expected_status, expected_code).await;
     }
     set_default_key_document(&model_server.model, KEY_ENABLED);
     model_server.model.refresh_config().await.unwrap();
@@ -424,32 +427,32 @@ async fn unusable_kms_key_hides_checksums_and_blocks_upload_completion_over_rdma
     let client = rdma_server.client(Provider::Tcp, ALICE).await;
     client.create_bucket("photos").await.unwrap();
     let headers = Headers(vec![(SSE_HEADER.to_owned(), "aws:kms".to_owned())]);
-    let content = buffer_with(&client, b"hello").await;
+    let body_buffer = buffer_with(&client, b"hello").await;
     let options = PutOptions {
         headers: headers.clone(),
         ..PutOptions::default()
     };
     client
-        .put_object("photos", "k", &content, &options)
+        .put_object("photos", "k", &body_buffer, &options)
         .await
         .unwrap();
     let upload_id = client
         .create_upload("photos", "parts", &headers, None)
         .await
         .unwrap();
-    let part = client
+    let part_result = client
         .upload_part(
             "photos",
             "parts",
             &upload_id,
             1,
-            &content,
+            &body_buffer,
             &PutOptions::default(),
         )
         .await;
     let parts = [NamedPart {
         number: 1,
-        etag: part.unwrap().etag,
+        etag: part_result.unwrap().etag,
         checksum: None,
     }];
     for (key_document, expected_checksum_count, expected_error_code) in [
@@ -468,7 +471,7 @@ async fn unusable_kms_key_hides_checksums_and_blocks_upload_completion_over_rdma
             (5, expected_checksum_count),
             "{key_document}"
         );
-        let complete_response = client
+        let complete_result = client
             .complete_upload(
                 "photos",
                 "parts",
@@ -478,12 +481,12 @@ async fn unusable_kms_key_hides_checksums_and_blocks_upload_completion_over_rdma
             )
             .await;
         assert_eq!(
-            complete_response.as_ref().err().and_then(Error::code),
+            complete_result.as_ref().err().and_then(Error::code),
             expected_error_code,
-            "{key_document}: {complete_response:?}"
+            "{key_document}: {complete_result:?}"
         );
     }
-    drop((client, content));
+    drop((client, body_buffer));
     rdma_server.wait_until_idle().await;
     rdma_server.stop().await;
 }
@@ -515,7 +518,8 @@ async fn customer_key_is_rejected_without_tls() {
 async fn customer_key_is_accepted_behind_trusted_tls_proxy() {
     let proxies = TrustedProxies::new(&["127.0.0.0/8"], true).unwrap();
     let model_server = start_server_with_bucket(EncryptionSettings::default(), proxies).await;
-    for (scheme, status) in [("https", StatusCode::OK), ("http", StatusCode::BAD_REQUEST)] {
+    for (scheme, expected_status) in [("https", StatusCode::OK), ("http", StatusCode::BAD_REQUEST)]
+    {
         let put_request = TestRequest::new("PUT", "/photos/k", ALICE)
             .header("x-forwarded-proto", scheme)
             .header(&format!("{SSE_HEADER}-customer-algorithm"), "AES256")
@@ -529,7 +533,12 @@ async fn customer_key_is_accepted_behind_trusted_tls_proxy() {
             )
             .body("hello");
         let response = put_request.send(model_server.address).await;
-        assert_eq!(response.status, status, "{scheme}: {}", response.text());
+        assert_eq!(
+            response.status,
+            expected_status,
+            "{scheme}: {}",
+            response.text()
+        );
     }
     model_server.stop().await;
 }

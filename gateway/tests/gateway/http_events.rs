@@ -1,7 +1,7 @@
 //! Tests that S3 requests trigger bucket notifications, and that a webhook receives them.
 
 use crate::support::client::{TestRequest, TestResponse};
-use crate::support::front::serve;
+use crate::support::front::spawn_http_server;
 use crate::support::harness::Cluster;
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::{Bytes, Incoming};
@@ -22,37 +22,39 @@ use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-const ROOT: (&str, &str) = ("root", "secret");
-const TIMEOUT: Duration = Duration::from_secs(60);
+const ROOT_CREDENTIALS: (&str, &str) = ("root", "secret");
+const EVENT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A webhook that forwards accepted events to a channel.
 struct MockWebhook {
     address: SocketAddr,
-    events: mpsc::UnboundedReceiver<String>,
-    is_rejecting: Arc<AtomicBool>,
+    event_receiver: mpsc::UnboundedReceiver<String>,
+    is_unavailable: Arc<AtomicBool>,
 }
 
 impl MockWebhook {
     async fn start_listening() -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let (sender, events) = mpsc::unbounded_channel();
-        let is_rejecting = Arc::new(AtomicBool::new(false));
-        let is_rejecting_for_task = is_rejecting.clone();
+        let (event_sender, event_receiver) = mpsc::unbounded_channel();
+        let is_unavailable = Arc::new(AtomicBool::new(false));
+        let is_unavailable_for_task = is_unavailable.clone();
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
-                let (sender, is_rejecting) = (sender.clone(), is_rejecting_for_task.clone());
+                let (event_sender, is_unavailable) =
+                    (event_sender.clone(), is_unavailable_for_task.clone());
                 let service = service_fn(move |request: Request<Incoming>| {
-                    let (sender, is_rejecting) = (sender.clone(), is_rejecting.clone());
+                    let (event_sender, is_unavailable) =
+                        (event_sender.clone(), is_unavailable.clone());
                     async move {
                         let is_authorized =
                             request.headers()["authorization"] == "Bearer open sesame";
                         let body = request.into_body().collect().await.unwrap().to_bytes();
                         let mut response = Response::new(Full::<Bytes>::default());
-                        if is_rejecting.load(Ordering::Relaxed) || !is_authorized {
+                        if is_unavailable.load(Ordering::Relaxed) || !is_authorized {
                             *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
                         } else {
-                            let _ = sender.send(String::from_utf8(body.to_vec()).unwrap());
+                            let _ = event_sender.send(String::from_utf8(body.to_vec()).unwrap());
                         }
                         Ok::<_, Infallible>(response)
                     }
@@ -62,13 +64,13 @@ impl MockWebhook {
         });
         Self {
             address,
-            events,
-            is_rejecting,
+            event_receiver,
+            is_unavailable,
         }
     }
 
     async fn next_event(&mut self) -> String {
-        timeout(TIMEOUT, self.events.recv())
+        timeout(EVENT_TIMEOUT, self.event_receiver.recv())
             .await
             .expect("timed out waiting for an event")
             .unwrap()
@@ -95,18 +97,18 @@ fn json_field<'a>(json: &'a str, name: &str) -> &'a str {
 }
 
 fn notification_config_xml(rules: &[(&str, &str, &str)]) -> Vec<u8> {
-    let rule_xml = |(target, event, prefix): &(&str, &str, &str)| {
+    let rule_xml = |(target_name, event_type, prefix): &(&str, &str, &str)| {
         format!(
-            "<QueueConfiguration><Id>{target}{event}</Id><Queue>arn:tenfour:sqs::{target}:webhook</Queue><Event>{event}</Event><Filter><S3Key>\
+            "<QueueConfiguration><Id>{target_name}{event_type}</Id><Queue>arn:tenfour:sqs::{target_name}:webhook</Queue><Event>{event_type}</Event><Filter><S3Key>\
              <FilterRule><Name>prefix</Name><Value>{prefix}</Value></FilterRule></S3Key></Filter></QueueConfiguration>"
         )
     };
-    let rules: String = rules.iter().map(rule_xml).collect();
-    format!("<NotificationConfiguration>{rules}</NotificationConfiguration>").into_bytes()
+    let rules_xml: String = rules.iter().map(rule_xml).collect();
+    format!("<NotificationConfiguration>{rules_xml}</NotificationConfiguration>").into_bytes()
 }
 
 fn request_with_body(method: &'static str, path: &str, body: Vec<u8>) -> TestRequest {
-    TestRequest::new(method, path, ROOT)
+    TestRequest::new(method, path, ROOT_CREDENTIALS)
         .header("content-length", &body.len().to_string())
         .body(body)
 }
@@ -138,17 +140,21 @@ async fn events_reach_their_target_in_order_despite_outage() {
         region: "us-east-1".into(),
         targets,
     };
-    let gateway = cluster.gateway_with(config).await;
-    let delivery_guard = gateway.deliver_events();
-    let (address, server_task) = serve(&gateway).await;
-    send_ok(TestRequest::new("PUT", "/photos", ROOT), address).await;
+    let gateway = cluster.start_gateway_with(config).await;
+    let delivery_guard = gateway.start_event_delivery();
+    let (address, server_task) = spawn_http_server(&gateway).await;
+    send_ok(
+        TestRequest::new("PUT", "/photos", ROOT_CREDENTIALS),
+        address,
+    )
+    .await;
 
-    let notification_rules = notification_config_xml(&[
+    let config_xml = notification_config_xml(&[
         ("one", "s3:ObjectCreated:*", "in/"),
         ("other", "s3:ObjectRemoved:*", ""),
     ]);
     send_ok(
-        request_with_body("PUT", "/photos?notification", notification_rules),
+        request_with_body("PUT", "/photos?notification", config_xml),
         address,
     )
     .await;
@@ -163,7 +169,7 @@ async fn events_reach_their_target_in_order_despite_outage() {
         );
     }
     let stored_config = send_ok(
-        TestRequest::new("GET", "/photos?notification", ROOT),
+        TestRequest::new("GET", "/photos?notification", ROOT_CREDENTIALS),
         address,
     )
     .await
@@ -202,20 +208,28 @@ async fn events_reach_their_target_in_order_despite_outage() {
         "{event}"
     );
 
-    first_webhook.is_rejecting.store(true, Ordering::Relaxed);
-    let copy_request = TestRequest::new("PUT", "/photos/in/a%20b", ROOT)
+    first_webhook.is_unavailable.store(true, Ordering::Relaxed);
+    let copy_request = TestRequest::new("PUT", "/photos/in/a%20b", ROOT_CREDENTIALS)
         .header("x-amz-copy-source", "/photos/out")
         .header("x-amz-metadata-directive", "REPLACE");
     send_ok(copy_request, address).await;
-    for index in 0..40 {
+    for size in 0..40 {
         send_ok(
-            request_with_body("PUT", &format!("/photos/in/{}", index % 4), vec![1; index]),
+            request_with_body("PUT", &format!("/photos/in/{}", size % 4), vec![1; size]),
             address,
         )
         .await;
     }
-    send_ok(TestRequest::new("DELETE", "/photos/out", ROOT), address).await;
-    send_ok(TestRequest::new("DELETE", "/photos/never", ROOT), address).await;
+    send_ok(
+        TestRequest::new("DELETE", "/photos/out", ROOT_CREDENTIALS),
+        address,
+    )
+    .await;
+    send_ok(
+        TestRequest::new("DELETE", "/photos/never", ROOT_CREDENTIALS),
+        address,
+    )
+    .await;
     let removal_event = second_webhook.next_event().await;
     assert_eq!(
         [
@@ -229,7 +243,7 @@ async fn events_reach_their_target_in_order_despite_outage() {
         let mut combined_backlog = EventBacklog::default();
         for group in gateway.metadata().index_groups() {
             let query = IndexQuery::Events {
-                target: String::new(),
+                notification_target: String::new(),
                 limit: 0,
             };
             match gateway
@@ -241,7 +255,7 @@ async fn events_reach_their_target_in_order_despite_outage() {
             {
                 IndexResponse::Events(page) => {
                     let group_backlog = page.backlogs.get("one").cloned().unwrap_or_default();
-                    combined_backlog.pending += group_backlog.pending;
+                    combined_backlog.pending_count += group_backlog.pending_count;
                     combined_backlog.error += &group_backlog.error;
                 }
                 other => panic!("{other:?}"),
@@ -252,23 +266,25 @@ async fn events_reach_their_target_in_order_despite_outage() {
     while !first_webhook_backlog().await.error.contains("503") {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    assert_eq!(first_webhook_backlog().await.pending, 41);
-    first_webhook.is_rejecting.store(false, Ordering::Relaxed);
+    assert_eq!(first_webhook_backlog().await.pending_count, 41);
+    first_webhook.is_unavailable.store(false, Ordering::Relaxed);
     let mut sizes_by_key: Vec<Vec<usize>> = vec![Vec::new(); 4];
-    let mut seen_events = BTreeSet::new();
-    while seen_events.len() < 41 {
+    let mut seen_event_ids = BTreeSet::new();
+    while seen_event_ids.len() < 41 {
         let event = first_webhook.next_event().await;
         let event_id = ["key", "sequencer"].map(|name| json_field(&event, name).to_owned());
-        assert!(seen_events.insert(event_id), "duplicate event: {event}");
+        assert!(seen_event_ids.insert(event_id), "duplicate event: {event}");
         match json_field(&event, "key") {
             "in/a+b" => assert_eq!(json_field(&event, "eventName"), "ObjectCreated:Copy"),
             key => sizes_by_key[key[3..].parse::<usize>().unwrap()]
                 .push(json_field(&event, "size").parse().unwrap()),
         }
     }
-    let expected: Vec<Vec<usize>> = (0..4).map(|key| (key..40).step_by(4).collect()).collect();
+    let expected: Vec<Vec<usize>> = (0..4)
+        .map(|key_number| (key_number..40).step_by(4).collect())
+        .collect();
     assert_eq!(sizes_by_key, expected);
-    while first_webhook_backlog().await.pending > 0 {
+    while first_webhook_backlog().await.pending_count > 0 {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     assert_eq!(first_webhook_backlog().await.error, "");
@@ -278,16 +294,20 @@ async fn events_reach_their_target_in_order_despite_outage() {
         address,
     )
     .await;
-    send_ok(TestRequest::new("DELETE", "/photos/in/0", ROOT), address).await;
+    send_ok(
+        TestRequest::new("DELETE", "/photos/in/0", ROOT_CREDENTIALS),
+        address,
+    )
+    .await;
     let stored_config = send_ok(
-        TestRequest::new("GET", "/photos?notification", ROOT),
+        TestRequest::new("GET", "/photos?notification", ROOT_CREDENTIALS),
         address,
     )
     .await
     .text();
     assert!(!stored_config.contains("Queue"), "{stored_config}");
     assert!(
-        timeout(Duration::from_secs(1), second_webhook.events.recv())
+        timeout(Duration::from_secs(1), second_webhook.event_receiver.recv())
             .await
             .is_err(),
         "no event should be sent after the notification rules are removed"
@@ -306,10 +326,14 @@ async fn invalid_notification_configuration_is_rejected() {
         region: "r".into(),
         targets: vec![("one".into(), webhook.to_event_target())],
     };
-    let gateway = cluster.gateway_with(config).await;
-    let (address, server_task) = serve(&gateway).await;
-    send_ok(TestRequest::new("PUT", "/photos", ROOT), address).await;
-    webhook.is_rejecting.store(true, Ordering::Relaxed);
+    let gateway = cluster.start_gateway_with(config).await;
+    let (address, server_task) = spawn_http_server(&gateway).await;
+    send_ok(
+        TestRequest::new("PUT", "/photos", ROOT_CREDENTIALS),
+        address,
+    )
+    .await;
+    webhook.is_unavailable.store(true, Ordering::Relaxed);
     for (notification_rules, expected_message) in [
         (
             &[("one", "s3:ObjectMade:*", "")][..],
@@ -378,15 +402,15 @@ async fn prefix_filters_match_url_encoded_keys_and_events_include_x_amz_id_2() {
         region: "r".into(),
         targets,
     };
-    let gateway = cluster.gateway_with(config).await;
-    let delivery_guard = gateway.deliver_events();
-    let (address, server_task) = serve(&gateway).await;
+    let gateway = cluster.start_gateway_with(config).await;
+    let delivery_guard = gateway.start_event_delivery();
+    let (address, server_task) = spawn_http_server(&gateway).await;
     let notification_request = |first_prefix, second_prefix| {
-        let two_rules = notification_config_xml(&[
+        let config_xml = notification_config_xml(&[
             ("one", "s3:ObjectCreated:*", first_prefix),
             ("other", "s3:ObjectCreated:*", second_prefix),
         ]);
-        request_with_body("PUT", "/bucket?notification", two_rules)
+        request_with_body("PUT", "/bucket?notification", config_xml)
             .header("x-amz-skip-destination-validation", "true")
     };
     assert_eq!(
@@ -411,7 +435,7 @@ async fn prefix_filters_match_url_encoded_keys_and_events_include_x_amz_id_2() {
         )
         .await;
         let stored_config = send_ok(
-            TestRequest::new("GET", "/bucket?notification", ROOT),
+            TestRequest::new("GET", "/bucket?notification", ROOT_CREDENTIALS),
             address,
         )
         .await

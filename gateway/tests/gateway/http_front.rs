@@ -17,7 +17,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-async fn server_with_bucket() -> ModelServer {
+async fn start_server_with_bucket() -> ModelServer {
     let server = ModelServer::start().await;
     let create_response = TestRequest::new("PUT", "/photos", ALICE)
         .send(server.address)
@@ -33,7 +33,7 @@ async fn server_with_bucket() -> ModelServer {
 
 #[tokio::test]
 async fn only_health_endpoint_is_served_anonymously() {
-    let server = server_with_bucket().await;
+    let server = start_server_with_bucket().await;
     let unsigned_request = |uri: &str| {
         Request::get(uri)
             .header("host", "x")
@@ -59,7 +59,7 @@ async fn only_health_endpoint_is_served_anonymously() {
 
 #[tokio::test]
 async fn objects_round_trip_with_their_headers() {
-    let server = server_with_bucket().await;
+    let server = start_server_with_bucket().await;
     let put_request = TestRequest::new("PUT", "/photos/a/b", ALICE)
         .header("x-amz-meta-of", "me")
         .body("hello world");
@@ -117,7 +117,7 @@ async fn objects_round_trip_with_their_headers() {
 
 #[tokio::test]
 async fn invalid_range_is_ignored() {
-    let server = server_with_bucket().await;
+    let server = start_server_with_bucket().await;
     TestRequest::new("PUT", "/photos/k", ALICE)
         .body("hello world")
         .send(server.address)
@@ -140,17 +140,17 @@ async fn invalid_range_is_ignored() {
                 .unsigned_header("range", range)
                 .send(server.address)
                 .await;
-            for get_response in [signed_range_response, unsigned_range_response] {
+            for response in [signed_range_response, unsigned_range_response] {
                 assert_eq!(
-                    get_response.status,
+                    response.status,
                     StatusCode::OK,
                     "{method} {range} {}",
-                    get_response.text()
+                    response.text()
                 );
-                assert_eq!(get_response.headers["content-length"], "11");
-                assert_eq!(get_response.headers["content-type"], "a/b", "{method}");
+                assert_eq!(response.headers["content-length"], "11");
+                assert_eq!(response.headers["content-type"], "a/b", "{method}");
                 assert_eq!(
-                    get_response.text(),
+                    response.text(),
                     if method == "GET" { "hello world" } else { "" }
                 );
             }
@@ -195,7 +195,7 @@ async fn invalid_range_is_ignored() {
 
 #[tokio::test]
 async fn conditions_are_evaluated_before_range() {
-    let server = server_with_bucket().await;
+    let server = start_server_with_bucket().await;
     let etag = "\"5eb63bbbe01eeed093cb22bb8f5acdc3\"";
     let put_response = TestRequest::new("PUT", "/photos/k", ALICE)
         .body("hello world")
@@ -283,7 +283,7 @@ async fn fetch_last_modified(server: &ModelServer) -> String {
 
 #[tokio::test]
 async fn copy_honours_destination_conditions() {
-    let server = server_with_bucket().await;
+    let server = start_server_with_bucket().await;
     TestRequest::new("PUT", "/photos/a", ALICE)
         .body("a")
         .send(server.address)
@@ -293,8 +293,8 @@ async fn copy_honours_destination_conditions() {
         .send(server.address)
         .await;
     let etag = put_response.headers["etag"].to_str().unwrap().to_owned();
-    let copy_status = |destination: &str, header_name: &str, value: &str| {
-        let request = TestRequest::new("PUT", destination, ALICE)
+    let copy_status = |destination_path: &str, header_name: &str, value: &str| {
+        let request = TestRequest::new("PUT", destination_path, ALICE)
             .header("x-amz-copy-source", "/photos/a")
             .header(header_name, value);
         let address = server.address;
@@ -326,7 +326,7 @@ async fn copy_honours_destination_conditions() {
 #[tokio::test]
 async fn bucket_delete_stops_aborting_uploads_once_one_completes() {
     const UPLOAD_COUNT: usize = 200;
-    let server = server_with_bucket().await;
+    let server = start_server_with_bucket().await;
     let other_keys = (1..UPLOAD_COUNT).map(|number| format!("k{number}"));
     for key in other_keys.chain([format!("a{COMPLETES_BEFORE_ABORT_SUFFIX}")]) {
         TestRequest::new("POST", &format!("/photos/{key}?uploads"), ALICE)
@@ -365,7 +365,7 @@ async fn bucket_delete_stops_aborting_uploads_once_one_completes() {
 
 #[tokio::test]
 async fn upload_listing_terminates_for_any_key() {
-    let server = server_with_bucket().await;
+    let server = start_server_with_bucket().await;
     // To skip a common prefix, the listing resumes from an internal key marker that is meant to
     // sort after all keys with that prefix. The third key, which ends in two U+10FFFF characters,
     // sorts after that marker. The listing must still terminate.
@@ -426,7 +426,7 @@ async fn upload_listing_terminates_for_any_key() {
 
 #[tokio::test]
 async fn delete_supports_size_and_time_conditions() {
-    let server = server_with_bucket().await;
+    let server = start_server_with_bucket().await;
     TestRequest::new("PUT", "/photos/k", ALICE)
         .body("x")
         .send(server.address)
@@ -464,7 +464,7 @@ async fn delete_supports_size_and_time_conditions() {
 
 #[tokio::test]
 async fn unknown_subresource_is_rejected() {
-    let server = server_with_bucket().await;
+    let server = start_server_with_bucket().await;
     TestRequest::new("PUT", "/photos/k", ALICE)
         .body("x")
         .send(server.address)
@@ -521,13 +521,13 @@ async fn unknown_subresource_is_rejected() {
 
 #[tokio::test]
 async fn oversized_part_list_is_rejected() {
-    let server = server_with_bucket().await;
-    let part_list = format!(
+    let server = start_server_with_bucket().await;
+    let part_list_xml = format!(
         "<CompleteMultipartUpload>{}</CompleteMultipartUpload>",
         "<Part/>".repeat(500_000)
     );
     let error_response = TestRequest::new("POST", "/photos/k?uploadId=u", ALICE)
-        .body(part_list)
+        .body(part_list_xml)
         .send(server.address)
         .await;
     assert!(
@@ -540,11 +540,11 @@ async fn oversized_part_list_is_rejected() {
 
 #[tokio::test]
 async fn complete_upload_accepts_checksum_with_part_count_suffix() {
-    let server = server_with_bucket().await;
+    let server = start_server_with_bucket().await;
     let create_upload_request = TestRequest::new("POST", "/photos/k?uploads", ALICE)
         .header("x-amz-checksum-algorithm", "SHA256");
-    let create_response = create_upload_request.send(server.address).await.text();
-    let upload_id = create_response
+    let create_response_body = create_upload_request.send(server.address).await.text();
+    let upload_id = create_response_body
         .split_once("<UploadId>")
         .unwrap()
         .1
@@ -561,14 +561,14 @@ async fn complete_upload_accepts_checksum_with_part_count_suffix() {
         .to_str()
         .unwrap()
         .to_owned();
-    let part_list = format!(
+    let part_list_xml = format!(
         "<CompleteMultipartUpload><Part><ETag>{etag}</ETag><PartNumber>1</PartNumber></Part></CompleteMultipartUpload>"
     );
     let complete_upload = |checksummed_data: &[u8]| {
         let checksum = base64::engine::general_purpose::STANDARD
             .encode(digest(&SHA256, digest(&SHA256, checksummed_data).as_ref()));
         let request = TestRequest::new("POST", &format!("/photos/k?uploadId={upload_id}"), ALICE)
-            .body(part_list.clone());
+            .body(part_list_xml.clone());
         let request = request.header("x-amz-checksum-sha256", &format!("{checksum}-1"));
         let address = server.address;
         async move { request.send(address).await }
@@ -581,9 +581,9 @@ async fn complete_upload_accepts_checksum_with_part_count_suffix() {
         "{}",
         complete_response.text()
     );
-    let location = format!("<Location>http://{}/photos/k</Location>", server.address);
+    let location_xml = format!("<Location>http://{}/photos/k</Location>", server.address);
     assert!(
-        complete_response.text().contains(&location),
+        complete_response.text().contains(&location_xml),
         "{}",
         complete_response.text()
     );
@@ -660,7 +660,7 @@ async fn only_subdomains_of_configured_domain_are_treated_as_buckets() {
 
 #[tokio::test]
 async fn form_upload_is_accepted_until_its_policy_expires() {
-    let server = server_with_bucket().await;
+    let server = start_server_with_bucket().await;
     let now = time::OffsetDateTime::now_utc();
     let hour = time::Duration::HOUR;
     let post_form = async |signed_at, expires_at| {
@@ -686,7 +686,7 @@ async fn form_upload_is_accepted_until_its_policy_expires() {
 
 #[tokio::test]
 async fn unversioned_objects_are_listed_as_null_versions() {
-    let server = server_with_bucket().await;
+    let server = start_server_with_bucket().await;
     for key in ["a/1", "a/2", "b", "c%20d"] {
         TestRequest::new("PUT", &format!("/photos/{key}"), ALICE)
             .body("x")
@@ -701,7 +701,7 @@ async fn unversioned_objects_are_listed_as_null_versions() {
         response.text()
     };
     let full_listing = list_versions("").await;
-    for (xml_fragment, count) in [
+    for (xml_fragment, expected_count) in [
         ("<Version>", 4),
         ("<VersionId>null</VersionId>", 4),
         ("<IsLatest>true</IsLatest>", 4),
@@ -710,7 +710,7 @@ async fn unversioned_objects_are_listed_as_null_versions() {
     ] {
         assert_eq!(
             full_listing.matches(xml_fragment).count(),
-            count,
+            expected_count,
             "{xml_fragment} {full_listing}"
         );
     }
@@ -739,7 +739,7 @@ async fn unversioned_objects_are_listed_as_null_versions() {
 
 #[tokio::test]
 async fn header_added_after_signing_is_rejected() {
-    let server = server_with_bucket().await;
+    let server = start_server_with_bucket().await;
     TestRequest::new("PUT", "/photos/secret", ALICE)
         .body("secret")
         .send(server.address)
@@ -765,10 +765,10 @@ async fn header_added_after_signing_is_rejected() {
 
 #[tokio::test]
 async fn non_numeric_signature_date_gets_client_error() {
-    let server = server_with_bucket().await;
-    for header in ["authorization", "x-amz-date"] {
+    let server = start_server_with_bucket().await;
+    for header_name in ["authorization", "x-amz-date"] {
         let mut request = TestRequest::new("GET", "/photos", ALICE).build(server.address);
-        let value = request.headers_mut().get_mut(header).unwrap();
+        let value = request.headers_mut().get_mut(header_name).unwrap();
         *value = value
             .to_str()
             .unwrap()
@@ -778,7 +778,7 @@ async fn non_numeric_signature_date_gets_client_error() {
         let error_response = send(server.address, request).await;
         assert!(
             error_response.status.is_client_error(),
-            "{header}: {}",
+            "{header_name}: {}",
             error_response.text()
         );
     }
@@ -794,19 +794,20 @@ async fn non_numeric_signature_date_gets_client_error() {
 
 #[tokio::test]
 async fn new_users_get_immediate_access_to_own_buckets_only() {
-    let server = server_with_bucket().await;
+    let server = start_server_with_bucket().await;
     TestRequest::new("PUT", "/photos/k", ALICE)
         .body("x")
         .send(server.address)
         .await;
-    let error_code = |method, path: &str, user: (&str, &str)| {
-        // Give object requests a body, because an empty PUT would be sent without `Content-Length`
-        // and fail for that reason.
-        let request =
-            TestRequest::new(method, path, user).body(if path.ends_with("/k") { "x" } else { "" });
-        let address = server.address;
-        async move { request.send(address).await.code() }
-    };
+    let error_code =
+        |method, path: &str, credentials: (&str, &str)| {
+            // Give object requests a body, because an empty PUT would be sent without `Content-Length`
+            // and fail for that reason.
+            let request = TestRequest::new(method, path, credentials)
+                .body(if path.ends_with("/k") { "x" } else { "" });
+            let address = server.address;
+            async move { request.send(address).await.code() }
+        };
     assert_eq!(error_code("GET", "/photos/k", BOB).await, "AccessDenied");
     assert_eq!(error_code("PUT", "/photos/k", BOB).await, "AccessDenied");
     assert_eq!(error_code("DELETE", "/photos", BOB).await, "AccessDenied");
@@ -840,7 +841,7 @@ async fn new_users_get_immediate_access_to_own_buckets_only() {
 
 #[tokio::test]
 async fn read_failure_mid_body_aborts_the_response() {
-    let server = server_with_bucket().await;
+    let server = start_server_with_bucket().await;
     let path = format!("/photos/k{READ_FAILS_SUFFIX}");
     let put_response = TestRequest::new("PUT", &path, ALICE)
         .body(vec![7; 1_000_000])
@@ -860,7 +861,7 @@ async fn read_failure_mid_body_aborts_the_response() {
 
 #[tokio::test]
 async fn unreadable_object_gets_error_status() {
-    let server = server_with_bucket().await;
+    let server = start_server_with_bucket().await;
     let path = format!("/photos/k{READ_FAILS_SUFFIX}");
     TestRequest::new("PUT", &path, ALICE)
         .body(vec![7; 1000])
@@ -877,7 +878,7 @@ async fn unreadable_object_gets_error_status() {
 
 #[tokio::test]
 async fn invalid_bucket_name_error_explains_the_rules() {
-    let server = server_with_bucket().await;
+    let server = start_server_with_bucket().await;
     for path in ["/b", "/Bad_Name", "/b/key"] {
         let put_response = TestRequest::new("PUT", path, ALICE)
             .header("content-length", "0")
@@ -899,7 +900,7 @@ async fn invalid_bucket_name_error_explains_the_rules() {
 
 #[tokio::test]
 async fn truncated_body_stores_nothing() {
-    let server = server_with_bucket().await;
+    let server = start_server_with_bucket().await;
     let request = TestRequest::new("PUT", "/photos/cut", ALICE).header("content-length", "100000");
     let mut stream = TcpStream::connect(server.address).await.unwrap();
     stream
@@ -917,7 +918,7 @@ async fn truncated_body_stores_nothing() {
 
 #[tokio::test]
 async fn large_aws_chunked_upload_succeeds_only_with_its_trailer() {
-    let server = server_with_bucket().await;
+    let server = start_server_with_bucket().await;
     let data = vec![3; 40 << 20];
     let mut body = format!("{:x}\r\n", data.len()).into_bytes();
     body.extend_from_slice(&data);
@@ -996,8 +997,8 @@ async fn all_operations_match_s3_for_boto3() {
         "20000000",
     ]);
     command.args(["--other-access-key", BOB.0, "--other-secret-key", BOB.1]);
-    if let Ok(filter) = std::env::var("ONLY") {
-        command.args(["--only", &filter]);
+    if let Ok(test_filter) = std::env::var("ONLY") {
+        command.args(["--only", &test_filter]);
     }
     let output = timeout(
         Duration::from_secs(110),

@@ -50,10 +50,10 @@ fn is_unconfigured_domain_error(response: &TestResponse) -> bool {
     response.status == StatusCode::BAD_REQUEST && response.text().contains("Set `domain = ")
 }
 
-async fn server_with_buckets() -> ModelServer {
+async fn start_server_with_buckets() -> ModelServer {
     let server = ModelServer::start().await;
-    for name in ["photos", "report"] {
-        let create_response = TestRequest::new("PUT", &format!("/{name}"), ALICE)
+    for bucket_name in ["photos", "report"] {
+        let create_response = TestRequest::new("PUT", &format!("/{bucket_name}"), ALICE)
             .send(server.address)
             .await;
         assert_eq!(
@@ -72,7 +72,7 @@ async fn server_with_buckets() -> ModelServer {
 
 #[tokio::test]
 async fn bucket_in_host_is_rejected_without_configured_domain() {
-    let server = server_with_buckets().await;
+    let server = start_server_with_buckets().await;
     let large_body = vec![7; 5 << 20];
     for host in [
         "photos.store.lan",
@@ -130,7 +130,7 @@ async fn bucket_in_host_is_rejected_without_configured_domain() {
 
 #[tokio::test]
 async fn bucket_in_host_is_recognized_even_if_not_yet_cached() {
-    let server = server_with_buckets().await;
+    let server = start_server_with_buckets().await;
     // Simulate a bucket created by another gateway.
     server.model.update_config(|config| {
         let mut new_bucket = config.buckets.values().next().unwrap().clone();
@@ -148,7 +148,7 @@ async fn bucket_in_host_is_recognized_even_if_not_yet_cached() {
 
 #[tokio::test]
 async fn other_hosts_use_path_style() {
-    let server = server_with_buckets().await;
+    let server = start_server_with_buckets().await;
     for host in [
         "gw1.store.lan:9000",
         "localhost:9000",
@@ -208,21 +208,21 @@ async fn other_hosts_use_path_style() {
 
 #[tokio::test]
 async fn sigv2_request_with_bucket_in_host_gets_virtual_host_error() {
-    let server = server_with_buckets().await;
+    let server = start_server_with_buckets().await;
     let expires_at = OffsetDateTime::now_utc().unix_timestamp() + 60;
     let signing_key = hmac::Key::new(hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY, ALICE.1.as_bytes());
     let mac = hmac::sign(
         &signing_key,
         format!("GET\n\n\n{expires_at}\n/photos/k").as_bytes(),
     );
-    let signature = STANDARD.encode(mac);
-    let signature = signature
+    let base64_signature = STANDARD.encode(mac);
+    let base64_signature = base64_signature
         .replace('+', "%2B")
         .replace('/', "%2F")
         .replace('=', "%3D");
-    let presigned_request = |signature: &str| {
+    let presigned_request = |base64_signature: &str| {
         let uri = format!(
-            "/k?AWSAccessKeyId={}&Expires={expires_at}&Signature={signature}",
+            "/k?AWSAccessKeyId={}&Expires={expires_at}&Signature={base64_signature}",
             ALICE.0
         );
         Request::get(uri)
@@ -230,7 +230,7 @@ async fn sigv2_request_with_bucket_in_host_gets_virtual_host_error() {
             .body(Full::new(Bytes::new()))
             .unwrap()
     };
-    let error_response = send(server.address, presigned_request(&signature)).await;
+    let error_response = send(server.address, presigned_request(&base64_signature)).await;
     assert!(
         is_unconfigured_domain_error(&error_response),
         "{}",
@@ -324,7 +324,7 @@ async fn bucket_is_taken_from_subdomain() {
     assert_eq!(missing_bucket_response.code(), "NoSuchBucket");
     // Virtual-hosted-style object requests must not trigger a configuration refresh. Make the mock
     // backend fail every refresh, and check that the requests still succeed.
-    server.model.metadata_down.store(true, Ordering::Relaxed);
+    server.model.is_metadata_down.store(true, Ordering::Relaxed);
     assert_eq!(
         send_to_host(&server, bucket_host, "PUT", "/photo.jpg", b"x")
             .await
@@ -337,7 +337,10 @@ async fn bucket_is_taken_from_subdomain() {
             .status,
         StatusCode::NO_CONTENT
     );
-    server.model.metadata_down.store(false, Ordering::Relaxed);
+    server
+        .model
+        .is_metadata_down
+        .store(false, Ordering::Relaxed);
     // With a configured domain, a bucket named `s3` does not make `s3.example.com` look like a
     // virtual-hosted-style host name.
     TestRequest::new("PUT", "/s3", BOB)
@@ -357,7 +360,7 @@ async fn bucket_is_taken_from_subdomain() {
 
 #[tokio::test]
 async fn bucket_named_like_gateway_host_can_be_deleted_but_not_created_through_that_host() {
-    let server = server_with_buckets().await;
+    let server = start_server_with_buckets().await;
     let gateway_host = "gw1.store.lan";
     for (host, path) in [
         (gateway_host, "/gw1"),
@@ -419,11 +422,11 @@ async fn bucket_named_like_gateway_host_can_be_deleted_but_not_created_through_t
 #[tokio::test]
 async fn concurrent_callers_share_one_failed_config_refresh() {
     let model = Model::default();
-    model.metadata_down.store(true, Ordering::Relaxed);
+    model.is_metadata_down.store(true, Ordering::Relaxed);
     let refresher = ConfigRefresher::new(Arc::new(model.clone()));
     let results = futures::future::join_all((0..20).map(|_| refresher.refresh())).await;
     assert!(results.iter().all(Result::is_err));
     assert_eq!(model.refresh_count.load(Ordering::Relaxed), 1);
-    model.metadata_down.store(false, Ordering::Relaxed);
+    model.is_metadata_down.store(false, Ordering::Relaxed);
     assert!(refresher.refresh().await.is_ok());
 }

@@ -1,7 +1,7 @@
 //! Tests access key rotation, user quotas, retention changes, user names and STS queries with boto3
 //! against a real cluster.
 
-use crate::support::front::serve;
+use crate::support::front::spawn_http_server;
 use crate::support::harness::Cluster;
 use crate::support::scripts;
 use tenfour_metadata_client::api::cluster::{IdentityChange, Quota};
@@ -13,12 +13,12 @@ async fn user_quotas_are_enforced_and_retention_changes_require_bypass() {
         return;
     }
     let cluster = Cluster::start(14, 1).await;
-    let gateway = cluster.gateway().await;
-    let (address, server_task) = serve(&gateway).await;
-    let to_user = |(access_key, name): (&str, &str)| User {
+    let gateway = cluster.start_gateway().await;
+    let (address, server_task) = spawn_http_server(&gateway).await;
+    let to_user = |(access_key, display_name): (&str, &str)| User {
         access_key: access_key.to_owned(),
         secret_key: "owner-secret".to_owned(),
-        display_name: name.to_owned(),
+        display_name: display_name.to_owned(),
         enabled: true,
         root: false,
     };
@@ -59,7 +59,7 @@ async fn user_quotas_are_enforced_and_retention_changes_require_bypass() {
     let wait_for_usage_count = async {
         while gateway
             .metadata()
-            .usage(&[bucket_id])
+            .bucket_usages(&[bucket_id])
             .await
             .unwrap()
             .is_none()
@@ -70,7 +70,7 @@ async fn user_quotas_are_enforced_and_retention_changes_require_bypass() {
     tokio::time::timeout(std::time::Duration::from_secs(60), wait_for_usage_count)
         .await
         .unwrap();
-    scripts::run(
+    scripts::run_python_script(
         "s3_identity.py",
         &[&format!("http://{address}"), "root", "secret"],
     )

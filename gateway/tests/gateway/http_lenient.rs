@@ -15,7 +15,7 @@ const NONSTANDARD_DATES: [&str; 2] = [
     "Tue, 09 Aug 2022 01:01:01.123 GMT",
 ];
 
-async fn server_with_bucket() -> ModelServer {
+async fn start_server_with_bucket() -> ModelServer {
     let server = ModelServer::start().await;
     send_ok(&server, TestRequest::new("PUT", "/photos", ALICE)).await;
     server
@@ -23,11 +23,11 @@ async fn server_with_bucket() -> ModelServer {
 
 /// Sends a request that must succeed.
 async fn send_ok(server: &ModelServer, request: TestRequest) -> TestResponse {
-    let description = format!("{} {} {:?}", request.method, request.path, request.headers);
+    let request_description = format!("{} {} {:?}", request.method, request.path, request.headers);
     let response = request.send(server.address).await;
     assert!(
         response.status.is_success(),
-        "{description}: {}",
+        "{request_description}: {}",
         response.text()
     );
     response
@@ -35,7 +35,7 @@ async fn send_ok(server: &ModelServer, request: TestRequest) -> TestResponse {
 
 #[tokio::test]
 async fn any_expires_header_value_is_stored() {
-    let server = server_with_bucket().await;
+    let server = start_server_with_bucket().await;
     for expires in NONSTANDARD_DATES
         .into_iter()
         .chain(["0", "Tue, 09 Aug 2022 01:01:01 GMT"])
@@ -78,7 +78,7 @@ async fn any_expires_header_value_is_stored() {
 
 #[tokio::test]
 async fn conditional_headers_accept_all_date_formats() {
-    let server = server_with_bucket().await;
+    let server = start_server_with_bucket().await;
     send_ok(
         &server,
         TestRequest::new("PUT", "/photos/k", ALICE).body("hello"),
@@ -162,20 +162,23 @@ async fn conditional_headers_accept_all_date_formats() {
 
 #[tokio::test]
 async fn response_expires_accepts_all_date_formats() {
-    let server = server_with_bucket().await;
+    let server = start_server_with_bucket().await;
     send_ok(
         &server,
         TestRequest::new("PUT", "/photos/k", ALICE).body("hello"),
     )
     .await;
     for date in NONSTANDARD_DATES {
-        let date = date
+        let encoded_date = date
             .replace(' ', "%20")
             .replace(',', "%2C")
             .replace(':', "%3A");
         for method in ["GET", "HEAD"] {
-            let request =
-                TestRequest::new(method, &format!("/photos/k?response-expires={date}"), ALICE);
+            let request = TestRequest::new(
+                method,
+                &format!("/photos/k?response-expires={encoded_date}"),
+                ALICE,
+            );
             assert_eq!(
                 send_ok(&server, request).await.headers["expires"],
                 "Tue, 09 Aug 2022 01:01:01 GMT"
@@ -187,21 +190,21 @@ async fn response_expires_accepts_all_date_formats() {
 
 #[tokio::test]
 async fn copy_with_normalized_date_header_respects_concurrency_limit() {
-    let server = server_with_bucket().await;
+    let server = start_server_with_bucket().await;
     send_ok(
         &server,
         TestRequest::new("PUT", "/photos/k", ALICE).body("hello"),
     )
     .await;
     let (model, address) = (server.model.clone(), server.address);
-    let copy_request = |destination: &str| {
-        TestRequest::new("PUT", destination, ALICE).header("x-amz-copy-source", "/photos/k")
+    let copy_request = |destination_path: &str| {
+        TestRequest::new("PUT", destination_path, ALICE).header("x-amz-copy-source", "/photos/k")
     };
     let mut copy_tasks = JoinSet::new();
     // Start four copies that hang, to reach the limit on concurrent copies.
-    for destination in ["/photos/1", "/photos/2", "/photos/3", "/photos/4"] {
+    for destination_path in ["/photos/1", "/photos/2", "/photos/3", "/photos/4"] {
         model.hang_next_write.store(true, Relaxed);
-        let hanging_copy_request = copy_request(destination);
+        let hanging_copy_request = copy_request(destination_path);
         copy_tasks.spawn(async move { hanging_copy_request.send(address).await });
         eventually("a copy hangs", || !model.hang_next_write.load(Relaxed)).await;
     }
@@ -224,9 +227,9 @@ async fn copy_with_normalized_date_header_respects_concurrency_limit() {
 
 #[tokio::test]
 async fn date_normalization_does_not_bypass_signature() {
-    let server = server_with_bucket().await;
-    let put_request = |user| {
-        TestRequest::new("PUT", "/photos/k", user)
+    let server = start_server_with_bucket().await;
+    let put_request = |credentials| {
+        TestRequest::new("PUT", "/photos/k", credentials)
             .header("expires", NONSTANDARD_DATES[0])
             .body("hello")
     };
@@ -265,7 +268,7 @@ async fn date_normalization_does_not_bypass_signature() {
 
 #[tokio::test]
 async fn delete_objects_accepts_xml_character_references_in_keys() {
-    let server = server_with_bucket().await;
+    let server = start_server_with_bucket().await;
     let delete_xml = "<Delete><Object><Key>a&#128512;&amp;.png</Key></Object><Object><Key>b</Key></Object></Delete>";
     let delete_request = |signed_body: &str| {
         let request = TestRequest::new("POST", "/photos?delete", ALICE).body(delete_xml.to_owned());
@@ -298,7 +301,7 @@ async fn delete_objects_accepts_xml_character_references_in_keys() {
 
 #[tokio::test]
 async fn copy_onto_itself_is_allowed_if_storage_class_is_given() {
-    let server = server_with_bucket().await;
+    let server = start_server_with_bucket().await;
     send_ok(
         &server,
         TestRequest::new("PUT", "/photos/k", ALICE)
@@ -330,16 +333,20 @@ async fn copy_onto_itself_is_allowed_if_storage_class_is_given() {
 
 #[tokio::test]
 async fn create_multipart_upload_accepts_mime_multipart_types_except_form_data() {
-    let server = server_with_bucket().await;
-    let create_upload = |content_type: &str| {
+    let server = start_server_with_bucket().await;
+    let create_upload_request = |content_type: &str| {
         TestRequest::new("POST", "/photos/k?uploads", ALICE).header("content-type", content_type)
     };
-    send_ok(&server, create_upload("multipart/related; boundary=x")).await;
+    send_ok(
+        &server,
+        create_upload_request("multipart/related; boundary=x"),
+    )
+    .await;
     for content_type in [
         "multipart/form-data; boundary=x",
         "multipart/form-data+xml; boundary=x",
     ] {
-        let error_response = create_upload(content_type)
+        let error_response = create_upload_request(content_type)
             .header("content-length", "0")
             .send(server.address)
             .await;

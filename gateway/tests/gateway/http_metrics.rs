@@ -14,7 +14,7 @@ use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-const TIMEOUT: Duration = Duration::from_secs(20);
+const TRACE_EXPORT_TIMEOUT: Duration = Duration::from_secs(20);
 
 async fn start_server(config: HttpConfig) -> ModelServer {
     let model = Model::default();
@@ -36,12 +36,11 @@ fn put_request(path: &str, body: &str) -> TestRequest {
 
 /// Returns the number of requests with this operation and status class.
 fn request_count(metrics: &RequestMetrics, operation: &str, status_class: &str) -> u64 {
-    let matching_histograms = metrics
-        .requests
-        .iter()
-        .filter(|latency| (&*latency.operation, &*latency.status) == (operation, status_class));
+    let matching_histograms = metrics.requests.iter().filter(|histogram| {
+        (&*histogram.operation, &*histogram.status) == (operation, status_class)
+    });
     matching_histograms
-        .map(|latency| latency.times.count())
+        .map(|histogram| histogram.times.count())
         .sum()
 }
 
@@ -101,7 +100,7 @@ async fn each_request_is_counted_once_by_operation_and_status() {
     );
     model_server.stop().await;
     let metrics = request_counters.metrics();
-    for (operation, status, count) in [
+    for (operation, status_class, expected_count) in [
         ("CreateBucket", "2xx", 1),
         ("PutObject", "2xx", 1),
         ("GetObject", "2xx", 1),
@@ -111,9 +110,9 @@ async fn each_request_is_counted_once_by_operation_and_status() {
         ("ListBuckets", "2xx", 1),
     ] {
         assert_eq!(
-            request_count(&metrics, operation, status),
-            count,
-            "{operation} {status}: {:?}",
+            request_count(&metrics, operation, status_class),
+            expected_count,
+            "{operation} {status_class}: {:?}",
             metrics.requests
         );
     }
@@ -178,14 +177,14 @@ async fn start_mock_collector() -> (String, mpsc::UnboundedReceiver<String>) {
                     continue;
                 };
                 let head = head.to_ascii_lowercase();
-                let length = head
+                let content_length = head
                     .split_once("content-length: ")
                     .unwrap()
                     .1
                     .lines()
                     .next()
                     .unwrap();
-                if read_bytes == 0 || body.len() >= length.parse().unwrap() {
+                if read_bytes == 0 || body.len() >= content_length.parse().unwrap() {
                     break;
                 }
             }
@@ -201,9 +200,9 @@ async fn start_mock_collector() -> (String, mpsc::UnboundedReceiver<String>) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_requests_with_sampled_traceparent_are_traced() {
-    let (endpoint, mut export_requests) = start_mock_collector().await;
+    let (collector_url, mut export_requests) = start_mock_collector().await;
     let tracer = Tracer::open(TracingConfig {
-        endpoint,
+        endpoint: collector_url,
         sample_rate: 0.0,
         gateway_name: "gateway-1".into(),
     })
@@ -224,7 +223,7 @@ async fn only_requests_with_sampled_traceparent_are_traced() {
         send_and_get_status(traced_request, model_server.address).await,
         200
     );
-    let export_request = timeout(TIMEOUT, export_requests.recv())
+    let export_request = timeout(TRACE_EXPORT_TIMEOUT, export_requests.recv())
         .await
         .unwrap()
         .unwrap();

@@ -3,7 +3,7 @@
 
 use crate::native_front::{self, ALICE, PROVIDERS};
 use crate::support::client::TestRequest;
-use crate::support::front::serve;
+use crate::support::front::spawn_http_server;
 use crate::support::harness::Cluster;
 use crate::support::model::Model;
 use crate::support::rdma_front::RdmaTestServer;
@@ -60,19 +60,19 @@ async fn policy_enforcement_matches_aws_documentation() {
         return;
     }
     let cluster = Cluster::start(14, 1).await;
-    for (name, secret_key) in [ALICE, ("BOB", "bob-secret-key")] {
+    for (access_key, secret_key) in [ALICE, ("BOB", "bob-secret-key")] {
         let user = User {
-            access_key: name.into(),
+            access_key: access_key.into(),
             secret_key: secret_key.into(),
-            display_name: name.into(),
+            display_name: access_key.into(),
             enabled: true,
             root: false,
         };
         cluster.run_command(ClusterCommand::PutUser { user }).await;
     }
-    let gateway = cluster.gateway().await;
-    let (address, server_task) = serve(&gateway).await;
-    scripts::run(
+    let gateway = cluster.start_gateway().await;
+    let (address, server_task) = spawn_http_server(&gateway).await;
+    scripts::run_python_script(
         "s3_policies.py",
         &[&format!("http://{address}"), "root", "secret"],
     )
@@ -107,7 +107,7 @@ async fn source_ip_and_region_conditions_apply_to_rdma_requests() {
             )
             .await;
             assert_eq!(
-                is_denied(&native_front::store(&client, "k", b"x").await),
+                is_denied(&native_front::put_bytes(&client, "k", b"x").await),
                 expects_denial,
                 "{condition}"
             );
@@ -151,12 +151,14 @@ async fn rdma_and_http_need_same_permissions() {
 
     set_deny_policy(&model, "photos", json!("*"), "s3:GetObject", json!({})).await;
     let if_match = Precondition::Match(vec![object.etag]);
-    let options = PutOptions {
+    let if_match_options = PutOptions {
         precondition: if_match.clone(),
         ..PutOptions::default()
     };
     assert!(is_denied(
-        &client.put_object("photos", "k", &body, &options).await
+        &client
+            .put_object("photos", "k", &body, &if_match_options)
+            .await
     ));
     assert!(is_denied(
         &client.delete_object("photos", "k", &if_match).await
@@ -191,7 +193,7 @@ async fn deny_policy_on_target_bucket_stops_access_log_delivery() {
     };
     let logging_xml = "<BucketLoggingStatus><LoggingEnabled><TargetBucket>logs</TargetBucket><TargetPrefix>p/</TargetPrefix>\
                   </LoggingEnabled></BucketLoggingStatus>";
-    for (condition, expected_log_objects) in [
+    for (condition, expected_log_object_count) in [
         (
             json!({"ArnLike": {"aws:SourceArn": "arn:aws:s3:::photos"}}),
             0,
@@ -220,7 +222,7 @@ async fn deny_policy_on_target_bucket_stops_access_log_delivery() {
         server.stop().await;
         assert_eq!(
             model.object_and_upload_counts().0,
-            expected_log_objects,
+            expected_log_object_count,
             "{condition}"
         );
     }
@@ -244,7 +246,7 @@ async fn stored_policy_statements_that_can_never_match_are_reported() {
         ),
     ] {
         set_deny_policy(&model, "photos", principal, "s3:GetObject", condition).await;
-        let findings = policy_check::findings(&model.config());
+        let findings = policy_check::lint_stored_policies(&model.config());
         assert_eq!(
             findings.len(),
             usize::from(expected_problem_text.is_some()),
@@ -276,9 +278,9 @@ async fn rename_is_rejected_if_a_deny_policy_names_the_user_by_arn_without_its_i
     )
     .await;
     let server = ModelServer::with_model(model, HttpConfig::default()).await;
-    let form = "Action=UpdateUser&Version=2010-05-08&UserName=BOB&NewUserName=robert";
+    let rename_form = "Action=UpdateUser&Version=2010-05-08&UserName=BOB&NewUserName=robert";
     let request = TestRequest::new("POST", "/", ("ROOT", "root-secret-key"))
-        .body(form)
+        .body(rename_form)
         .service("iam");
     let response = request
         .header("content-type", "application/x-www-form-urlencoded")
@@ -297,7 +299,7 @@ fn principal_ids_are_stored_from_feature_level_4_on() {
     )]);
     let policy = StoredPolicy {
         text: "{ }",
-        ids: principal_ids,
+        principal_ids,
     };
     assert_eq!(policy.to_document(Level(3)), "{ }");
     let settings = BucketSettings {
@@ -306,7 +308,7 @@ fn principal_ids_are_stored_from_feature_level_4_on() {
     };
     let stored_policy = StoredPolicy::from_settings(&settings).unwrap();
     assert_eq!(
-        (stored_policy.text, stored_policy.ids),
-        (policy.text, policy.ids)
+        (stored_policy.text, stored_policy.principal_ids),
+        (policy.text, policy.principal_ids)
     );
 }

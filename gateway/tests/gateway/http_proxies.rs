@@ -7,7 +7,7 @@ use crate::support::{ALICE, ModelServer};
 use hyper::StatusCode;
 use std::sync::Arc;
 use tenfour_metadata_client::api::cluster::BucketSettings;
-use tenfour_ops::audit::{AuditConfig, AuditLog, AuditTarget, FileTarget, OnFailure};
+use tenfour_ops::audit::{AuditConfig, AuditLog, AuditTarget, LogFileConfig, OnFailure};
 use tenfour_ops::requester::POLICY_DOCUMENT;
 use tenfour_s3::{HttpConfig, TrustedProxies};
 
@@ -18,14 +18,14 @@ const RESTRICTIVE_POLICY: &str = r#"{"Version": "2012-10-17", "Statement": [
 
 /// Sends one GET for each set of forwarding headers. Returns each response's status, and each GET's
 /// source address in the audit log.
-async fn get_via_proxies(
+async fn send_gets_via_proxies(
     proxies: TrustedProxies,
-    forwarding_headers: &[&[(&str, &str)]],
+    forwarding_header_sets: &[&[(&str, &str)]],
 ) -> (Vec<StatusCode>, Vec<String>) {
     let dir = tempfile::tempdir().unwrap();
-    let path = dir.path().join("audit.log");
-    let target = AuditTarget::File(FileTarget {
-        path: path.clone(),
+    let audit_log_path = dir.path().join("audit.log");
+    let target = AuditTarget::File(LogFileConfig {
+        path: audit_log_path.clone(),
         rotate_bytes: 0,
         max_rotated_files: 1,
     });
@@ -37,13 +37,13 @@ async fn get_via_proxies(
     let model = Model::default();
     model.add_user(ALICE.0, ALICE.1, false);
     let config = HttpConfig {
-        proxies,
+        trusted_proxies: proxies,
         audit: audit_log.clone(),
         ..HttpConfig::default()
     };
     let server = ModelServer::with_model(model, config).await;
-    for path in ["/photos", "/photos/a"] {
-        let response = TestRequest::new("PUT", path, ALICE)
+    for audit_log_path in ["/photos", "/photos/a"] {
+        let response = TestRequest::new("PUT", audit_log_path, ALICE)
             .header("content-length", "0")
             .send(server.address)
             .await;
@@ -62,7 +62,7 @@ async fn get_via_proxies(
             .collect();
     });
     let mut statuses = Vec::new();
-    for headers in forwarding_headers {
+    for headers in forwarding_header_sets {
         let request = TestRequest::new("GET", "/photos/a", ALICE);
         let request = headers.iter().fold(request, |request, (name, value)| {
             request.header(name, value)
@@ -71,53 +71,57 @@ async fn get_via_proxies(
     }
     server.stop().await;
     audit_log.close().await;
-    let log = std::fs::read_to_string(&path).unwrap();
+    let log_text = std::fs::read_to_string(&audit_log_path).unwrap();
     let source_address = |line: &str| {
         let line: serde_json::Value = serde_json::from_str(line).unwrap();
         line["source"].as_str().unwrap_or("nobody").to_owned()
     };
-    (statuses, log.lines().skip(2).map(source_address).collect())
+    (
+        statuses,
+        log_text.lines().skip(2).map(source_address).collect(),
+    )
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn policies_and_audit_log_see_clients_behind_trusted_proxies() {
-    let (allowed_client, denied_client) = (
+    let (allowed_client_header, denied_client_header) = (
         ("x-forwarded-for", "203.0.113.9"),
         ("x-forwarded-for", "192.0.2.1"),
     );
-    let forwarding_headers: [&[_]; 4] = [
-        &[allowed_client],
-        &[denied_client],
+    let forwarding_header_sets: [&[_]; 4] = [
+        &[allowed_client_header],
+        &[denied_client_header],
         &[],
-        &[allowed_client, ("x-forwarded-proto", "http")],
+        &[allowed_client_header, ("x-forwarded-proto", "http")],
     ];
     let trusted_proxies = TrustedProxies::new(&["127.0.0.0/8"], true).unwrap();
-    let (statuses, sources) = get_via_proxies(trusted_proxies, &forwarding_headers).await;
+    let (statuses, source_addresses) =
+        send_gets_via_proxies(trusted_proxies, &forwarding_header_sets).await;
     assert_eq!(statuses, [200_u16, 403, 403, 403]);
     assert_eq!(
-        sources,
+        source_addresses,
         ["203.0.113.9", "192.0.2.1", "127.0.0.1", "203.0.113.9"]
     );
     // First case: the proxy is not configured as terminating TLS, so the request counts as
     // insecure. Second case: the peer is not a trusted proxy, so its forwarding headers are
     // ignored.
-    let (statuses, sources) = get_via_proxies(
+    let (statuses, source_addresses) = send_gets_via_proxies(
         TrustedProxies::new(&["127.0.0.1"], false).unwrap(),
-        &forwarding_headers[..1],
+        &forwarding_header_sets[..1],
     )
     .await;
     assert_eq!(
-        (statuses, sources),
+        (statuses, source_addresses),
         (vec![StatusCode::FORBIDDEN], vec!["203.0.113.9".to_owned()])
     );
     let proxies_excluding_localhost = TrustedProxies::new(&["203.0.113.0/24"], true).unwrap();
-    let (statuses, sources) = get_via_proxies(
+    let (statuses, source_addresses) = send_gets_via_proxies(
         proxies_excluding_localhost,
-        &[&[allowed_client, ("x-forwarded-proto", "https")]],
+        &[&[allowed_client_header, ("x-forwarded-proto", "https")]],
     )
     .await;
     assert_eq!(
-        (statuses, sources),
+        (statuses, source_addresses),
         (vec![StatusCode::FORBIDDEN], vec!["127.0.0.1".to_owned()])
     );
 }

@@ -1,7 +1,7 @@
 //! Tests bucket quotas with boto3 against a real cluster.
 
 use crate::support::client::TestRequest;
-use crate::support::front::serve;
+use crate::support::front::spawn_http_server;
 use crate::support::harness::Cluster;
 use crate::support::scripts;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use tenfour_metadata_client::api::cluster::{BucketChange, Quota};
 use tenfour_types::{BucketId, BucketName};
 use tokio::time::{sleep, timeout};
 
-const ROOT: (&str, &str) = ("root", "secret");
+const ROOT_CREDENTIALS: (&str, &str) = ("root", "secret");
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bucket_quota_limits_uploads_copies_and_versions() {
@@ -18,8 +18,8 @@ async fn bucket_quota_limits_uploads_copies_and_versions() {
         return;
     }
     let cluster = Cluster::start(14, 1).await;
-    let gateway = cluster.gateway().await;
-    let (address, server_task) = serve(&gateway).await;
+    let gateway = cluster.start_gateway().await;
+    let (address, server_task) = spawn_http_server(&gateway).await;
 
     let bucket_quotas = [
         (
@@ -37,8 +37,8 @@ async fn bucket_quota_limits_uploads_copies_and_versions() {
             },
         ),
     ];
-    for (name, quota) in bucket_quotas {
-        let create_response = TestRequest::new("PUT", &format!("/{name}"), ROOT)
+    for (bucket_name, quota) in bucket_quotas {
+        let create_response = TestRequest::new("PUT", &format!("/{bucket_name}"), ROOT_CREDENTIALS)
             .send(address)
             .await;
         assert!(
@@ -47,11 +47,11 @@ async fn bucket_quota_limits_uploads_copies_and_versions() {
             create_response.text()
         );
         let config = gateway.metadata().refresh_config().await.unwrap();
-        let bucket_id: BucketId = config.buckets[&BucketName::new(name).unwrap()].id;
+        let bucket_id: BucketId = config.buckets[&BucketName::new(bucket_name).unwrap()].id;
         let wait_for_usage_count = async || {
             while gateway
                 .metadata()
-                .usage(&[bucket_id])
+                .bucket_usages(&[bucket_id])
                 .await
                 .unwrap()
                 .is_none()
@@ -75,9 +75,15 @@ async fn bucket_quota_limits_uploads_copies_and_versions() {
             })
             .await;
     }
-    scripts::run(
+    scripts::run_python_script(
         "s3_quotas.py",
-        &[&format!("http://{address}"), "small", "few", ROOT.0, ROOT.1],
+        &[
+            &format!("http://{address}"),
+            "small",
+            "few",
+            ROOT_CREDENTIALS.0,
+            ROOT_CREDENTIALS.1,
+        ],
     )
     .await;
     server_task.abort();

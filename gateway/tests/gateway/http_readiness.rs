@@ -13,7 +13,7 @@ use tenfour_s3::{HEALTH_PATH, HttpConfig, ListenSocket, READY_PATH};
 use tokio::time::{Instant, sleep};
 
 /// Time limit for a readiness change; long enough for slow machines.
-const TIMEOUT: Duration = Duration::from_secs(60);
+const READINESS_TIMEOUT: Duration = Duration::from_secs(60);
 
 fn loopback_config() -> HttpConfig {
     HttpConfig {
@@ -22,7 +22,7 @@ fn loopback_config() -> HttpConfig {
     }
 }
 
-async fn probe(address: SocketAddr, path: &str) -> (StatusCode, String) {
+async fn send_probe(address: SocketAddr, path: &str) -> (StatusCode, String) {
     let request = Request::get(path)
         .header("host", "x")
         .body(Full::new(Bytes::new()))
@@ -38,10 +38,10 @@ async fn wait_for_readiness(address: SocketAddr, not_ready_reason: Option<&str>)
     let started_at = Instant::now();
     loop {
         assert_eq!(
-            probe(address, HEALTH_PATH).await,
+            send_probe(address, HEALTH_PATH).await,
             (StatusCode::OK, "ok\n".to_owned())
         );
-        let (status, text) = probe(address, READY_PATH).await;
+        let (status, text) = send_probe(address, READY_PATH).await;
         match not_ready_reason {
             None if status == StatusCode::OK => return,
             Some(not_ready_reason)
@@ -50,7 +50,7 @@ async fn wait_for_readiness(address: SocketAddr, not_ready_reason: Option<&str>)
                 return;
             }
             _ => assert!(
-                started_at.elapsed() < TIMEOUT,
+                started_at.elapsed() < READINESS_TIMEOUT,
                 "got {status} {text}, expected {not_ready_reason:?}"
             ),
         }
@@ -61,7 +61,7 @@ async fn wait_for_readiness(address: SocketAddr, not_ready_reason: Option<&str>)
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn readiness_probe_reports_why_gateway_cannot_serve() {
     let mut cluster = Cluster::start(3, 1).await;
-    let gateway = cluster.gateway().await;
+    let gateway = cluster.start_gateway().await;
     let server = bind_http(gateway.clone(), loopback_config()).await.unwrap();
     let address = server.local_addr();
     let server_task = tokio::spawn(server.run(std::future::pending()));
@@ -87,7 +87,7 @@ async fn requests_during_startup_get_service_unavailable() {
     let run_probes = async {
         wait_for_readiness(address, Some("the gateway is starting")).await;
         assert_eq!(
-            probe(address, "/photos/k").await.0,
+            send_probe(address, "/photos/k").await.0,
             StatusCode::SERVICE_UNAVAILABLE,
             "S3 requests during startup must get a retryable status"
         );

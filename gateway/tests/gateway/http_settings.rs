@@ -1,7 +1,7 @@
 //! Tests Object Lock, tags and bucket settings against a real cluster.
 
 use crate::support::client::{TestRequest, TestResponse};
-use crate::support::front::serve;
+use crate::support::front::spawn_http_server;
 use crate::support::harness::Cluster;
 use crate::support::scripts;
 use hyper::StatusCode;
@@ -10,7 +10,7 @@ use tenfour_metadata_client::api::ClusterCommand;
 use tenfour_ops::dates::iso_date;
 use tenfour_ops::now_ms;
 
-const ROOT: (&str, &str) = ("root", "secret");
+const ROOT_CREDENTIALS: (&str, &str) = ("root", "secret");
 const HOUR_MS: u64 = 3_600_000;
 
 async fn send_ok(request: TestRequest, address: SocketAddr) -> TestResponse {
@@ -27,11 +27,12 @@ async fn send_ok(request: TestRequest, address: SocketAddr) -> TestResponse {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn retention_expires_according_to_cluster_time_and_object_lock_matches_s3() {
     let cluster = Cluster::start(14, 1).await;
-    let gateway = cluster.gateway().await;
-    let (address, server_task) = serve(&gateway).await;
+    let gateway = cluster.start_gateway().await;
+    let (address, server_task) = spawn_http_server(&gateway).await;
 
     send_ok(
-        TestRequest::new("PUT", "/locked", ROOT).header("x-amz-bucket-object-lock-enabled", "true"),
+        TestRequest::new("PUT", "/locked", ROOT_CREDENTIALS)
+            .header("x-amz-bucket-object-lock-enabled", "true"),
         address,
     )
     .await;
@@ -41,7 +42,7 @@ async fn retention_expires_according_to_cluster_time_and_object_lock_matches_s3(
     run_boto3_script(address).await;
 
     let retain_until_ms = now_ms() + HOUR_MS;
-    let put_request = TestRequest::new("PUT", "/locked/k", ROOT)
+    let put_request = TestRequest::new("PUT", "/locked/k", ROOT_CREDENTIALS)
         .header("x-amz-object-lock-mode", "COMPLIANCE")
         .header(
             "x-amz-object-lock-retain-until-date",
@@ -55,7 +56,7 @@ async fn retention_expires_according_to_cluster_time_and_object_lock_matches_s3(
         put_response.headers["x-amz-version-id"].to_str().unwrap()
     );
     let try_delete_version = async || {
-        TestRequest::new("DELETE", &version_path, ROOT)
+        TestRequest::new("DELETE", &version_path, ROOT_CREDENTIALS)
             .send(address)
             .await
     };
@@ -92,9 +93,13 @@ async fn run_boto3_script(address: SocketAddr) {
     if !scripts::python_has_modules("awscli, boto3") {
         return;
     }
-    scripts::run(
+    scripts::run_python_script(
         "s3_settings.py",
-        &[&format!("http://{address}"), ROOT.0, ROOT.1],
+        &[
+            &format!("http://{address}"),
+            ROOT_CREDENTIALS.0,
+            ROOT_CREDENTIALS.1,
+        ],
     )
     .await;
 }

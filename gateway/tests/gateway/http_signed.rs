@@ -15,7 +15,7 @@ use tenfour_s3::{HttpConfig, SigV2, TlsFiles, TrustedProxies};
 use time::format_description::well_known::Rfc3339;
 use time::{Duration, OffsetDateTime};
 
-async fn server_with_bucket(config: HttpConfig) -> ModelServer {
+async fn start_server_with_bucket(config: HttpConfig) -> ModelServer {
     let model = Model::default();
     model.add_user(ALICE.0, ALICE.1, false);
     model.add_user(BOB.0, BOB.1, false);
@@ -36,7 +36,7 @@ async fn server_with_bucket(config: HttpConfig) -> ModelServer {
 
 #[tokio::test]
 async fn signed_date_header_can_replace_x_amz_date() {
-    let server = server_with_bucket(HttpConfig::default()).await;
+    let server = start_server_with_bucket(HttpConfig::default()).await;
     let put_response = TestRequest::new("PUT", "/photos/k", ALICE)
         .date_header("date")
         .body("x")
@@ -52,14 +52,15 @@ async fn signed_date_header_can_replace_x_amz_date() {
     assert_eq!(get_request.send(server.address).await.text(), "x");
     // A changed date invalidates the signature, and a missing date is rejected.
     let mut tampered_request = get_request.build(server.address);
-    let future_time = (OffsetDateTime::now_utc() + Duration::MINUTE).unix_timestamp();
-    let future_time = OffsetDateTime::from_unix_timestamp(future_time)
+    let future_timestamp = (OffsetDateTime::now_utc() + Duration::MINUTE).unix_timestamp();
+    let future_timestamp = OffsetDateTime::from_unix_timestamp(future_timestamp)
         .unwrap()
         .format(&Rfc3339)
         .unwrap();
-    tampered_request
-        .headers_mut()
-        .insert("date", future_time.replace(['-', ':'], "").parse().unwrap());
+    tampered_request.headers_mut().insert(
+        "date",
+        future_timestamp.replace(['-', ':'], "").parse().unwrap(),
+    );
     assert_eq!(
         send(server.address, tampered_request).await.code(),
         "SignatureDoesNotMatch"
@@ -78,7 +79,7 @@ async fn signed_date_header_can_replace_x_amz_date() {
 #[tokio::test]
 async fn wrong_region_error_names_the_right_region() {
     let region = "eu-test-1".to_owned();
-    let server = server_with_bucket(HttpConfig {
+    let server = start_server_with_bucket(HttpConfig {
         region,
         ..HttpConfig::default()
     })
@@ -127,9 +128,9 @@ async fn wrong_region_error_names_the_right_region() {
 
 #[tokio::test]
 async fn creating_own_existing_bucket_succeeds_only_in_us_east_1() {
-    let server = server_with_bucket(HttpConfig::default()).await;
-    let recreate_bucket = async |user| {
-        TestRequest::new("PUT", "/photos", user)
+    let server = start_server_with_bucket(HttpConfig::default()).await;
+    let recreate_bucket = async |credentials| {
+        TestRequest::new("PUT", "/photos", credentials)
             .send(server.address)
             .await
     };
@@ -153,7 +154,7 @@ async fn creating_own_existing_bucket_succeeds_only_in_us_east_1() {
     );
     server.stop().await;
     let region = "eu-test-1".to_owned();
-    let server = server_with_bucket(HttpConfig {
+    let server = start_server_with_bucket(HttpConfig {
         region,
         ..HttpConfig::default()
     })
@@ -168,8 +169,8 @@ async fn creating_own_existing_bucket_succeeds_only_in_us_east_1() {
 
 /// Builds a SigV2-signed POST form that uploads an object with the key `a b/ä`.
 fn sigv2_form_request(
-    user: (&str, &str),
-    expiration: OffsetDateTime,
+    credentials: (&str, &str),
+    expires_at: OffsetDateTime,
     extra_fields: &[(&str, &str)],
 ) -> Request<Full<Bytes>> {
     let fields = [&[("key", "a b/ä")], extra_fields].concat();
@@ -177,18 +178,21 @@ fn sigv2_form_request(
         .iter()
         .map(|(name, value)| format!("{{\"{name}\":\"{value}\"}}"))
         .collect();
-    let expiration = expiration.format(&Rfc3339).unwrap();
+    let expires_at = expires_at.format(&Rfc3339).unwrap();
     let policy = format!(
-        "{{\"expiration\":\"{expiration}\",\"conditions\":[{}]}}",
+        "{{\"expiration\":\"{expires_at}\",\"conditions\":[{}]}}",
         conditions.join(",")
     );
-    let policy = STANDARD.encode(policy);
-    let signing_key = hmac::Key::new(hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY, user.1.as_bytes());
-    let mac = hmac::sign(&signing_key, policy.as_bytes());
+    let base64_policy = STANDARD.encode(policy);
+    let signing_key = hmac::Key::new(
+        hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY,
+        credentials.1.as_bytes(),
+    );
+    let mac = hmac::sign(&signing_key, base64_policy.as_bytes());
     let signature = STANDARD.encode(mac);
     let signature_fields = [
-        ("AWSAccessKeyId", user.0),
-        ("policy", &policy),
+        ("AWSAccessKeyId", credentials.0),
+        ("policy", &base64_policy),
         ("signature", &signature),
     ];
     let mut body = String::new();
@@ -206,12 +210,15 @@ fn sigv2_form_request(
 
 #[tokio::test]
 async fn post_forms_accept_sigv2_unless_disabled() {
-    let server = server_with_bucket(HttpConfig::default()).await;
+    let server = start_server_with_bucket(HttpConfig::default()).await;
     let future_time = OffsetDateTime::now_utc() + Duration::HOUR;
-    let error_code = async |user, expiration| {
-        send(server.address, sigv2_form_request(user, expiration, &[]))
-            .await
-            .code()
+    let error_code = async |credentials, expires_at| {
+        send(
+            server.address,
+            sigv2_form_request(credentials, expires_at, &[]),
+        )
+        .await
+        .code()
     };
     assert_eq!(
         error_code((ALICE.0, "wrong"), future_time).await,
@@ -230,7 +237,7 @@ async fn post_forms_accept_sigv2_unless_disabled() {
     assert_eq!(error_code(ALICE, future_time).await, "");
     assert_eq!(server.model.object_and_upload_counts(), (1, 0));
     server.stop().await;
-    let server = server_with_bucket(HttpConfig {
+    let server = start_server_with_bucket(HttpConfig {
         sigv2: SigV2::Off,
         ..HttpConfig::default()
     })
@@ -247,7 +254,7 @@ async fn post_forms_accept_sigv2_unless_disabled() {
 
 #[tokio::test]
 async fn form_violating_its_policy_is_denied() {
-    let server = server_with_bucket(HttpConfig::default()).await;
+    let server = start_server_with_bucket(HttpConfig::default()).await;
     let future_time = OffsetDateTime::now_utc() + Duration::HOUR;
     let (parts, body) = sigv2_form_request(ALICE, future_time, &[]).into_parts();
     let body = body.collect().await.unwrap().to_bytes();
@@ -263,10 +270,10 @@ async fn form_violating_its_policy_is_denied() {
         (error_response.status, error_response.code().as_str()),
         (StatusCode::FORBIDDEN, "AccessDenied")
     );
-    let text = error_response.text();
+    let error_text = error_response.text();
     assert!(
-        text.contains("Invalid according to Policy: Policy Condition failed: "),
-        "{text}"
+        error_text.contains("Invalid according to Policy: Policy Condition failed: "),
+        "{error_text}"
     );
     let expired_error_text = send(
         server.address,
@@ -291,10 +298,10 @@ async fn location_scheme_is_taken_only_from_trusted_proxies() {
         ("127.0.0.0/8", Some("http"), "http"),
     ] {
         let config = HttpConfig {
-            proxies: TrustedProxies::new(&[trusted_network], true).unwrap(),
+            trusted_proxies: TrustedProxies::new(&[trusted_network], true).unwrap(),
             ..HttpConfig::default()
         };
-        let server = server_with_bucket(config).await;
+        let server = start_server_with_bucket(config).await;
         let mut request =
             sigv2_form_request(ALICE, OffsetDateTime::now_utc() + Duration::HOUR, &[]);
         if let Some(scheme) = forwarded_scheme {
@@ -313,16 +320,16 @@ async fn location_scheme_is_taken_only_from_trusted_proxies() {
 
 #[tokio::test]
 async fn form_response_has_object_location() {
-    let server = server_with_bucket(HttpConfig::default()).await;
+    let server = start_server_with_bucket(HttpConfig::default()).await;
     let future_time = OffsetDateTime::now_utc() + Duration::HOUR;
-    let location = "http://s3.example.com:81/photos/a%20b/%C3%A4";
+    let expected_location = "http://s3.example.com:81/photos/a%20b/%C3%A4";
     let etag = "\"5d41402abc4b2a76b9719d911017c592\"";
     for (success_action_status, expected_status) in [("200", 200), ("201", 201), ("", 204)] {
-        let field = [("success_action_status", success_action_status)];
+        let status_field = [("success_action_status", success_action_status)];
         let extra_fields = if success_action_status.is_empty() {
             &[][..]
         } else {
-            &field
+            &status_field
         };
         let response = send(
             server.address,
@@ -337,12 +344,12 @@ async fn form_response_has_object_location() {
         );
         assert_eq!(
             (&response.headers["location"], &response.headers["etag"]),
-            (&location.parse().unwrap(), &etag.parse().unwrap())
+            (&expected_location.parse().unwrap(), &etag.parse().unwrap())
         );
         if expected_status == 201 {
             let text = response.text();
             for xml_fragment in [
-                &format!("<Location>{location}</Location>"),
+                &format!("<Location>{expected_location}</Location>"),
                 "<Bucket>photos</Bucket>",
                 "<Key>a b/ä</Key>",
                 &format!("<ETag>{}</ETag>", etag.replace('"', "&quot;")),
@@ -371,40 +378,40 @@ async fn form_response_has_object_location() {
 /// Writes a self-signed certificate and its key. As with `openssl req -x509`, the certificate is
 /// marked as a CA.
 fn write_certificate(dir: &std::path::Path) -> TlsFiles {
-    let key = rcgen::KeyPair::generate().unwrap();
+    let key_pair = rcgen::KeyPair::generate().unwrap();
     let mut parameters = rcgen::CertificateParams::new(["127.0.0.1".to_owned()]).unwrap();
     parameters.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
-    let files = TlsFiles {
+    let tls_files = TlsFiles {
         certificate: dir.join("cert.pem"),
         key: dir.join("key.pem"),
     };
     std::fs::write(
-        &files.certificate,
-        parameters.self_signed(&key).unwrap().pem(),
+        &tls_files.certificate,
+        parameters.self_signed(&key_pair).unwrap().pem(),
     )
     .unwrap();
-    std::fs::write(&files.key, key.serialize_pem()).unwrap();
-    files
+    std::fs::write(&tls_files.key, key_pair.serialize_pem()).unwrap();
+    tls_files
 }
 
 #[tokio::test]
 async fn benchmark_client_supports_tls() {
     let (dir, other_dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let files = write_certificate(dir.path());
+    let tls_files = write_certificate(dir.path());
     let model = Model::default();
     model.add_user(ALICE.0, ALICE.1, false);
     let server = ModelServer::with_model(
         model,
         HttpConfig {
-            tls: Some(files.clone()),
+            tls: Some(tls_files.clone()),
             ..HttpConfig::default()
         },
     )
     .await;
     let client_for = |host: &str, ca_bundle: &std::path::Path| {
-        let endpoint = format!("https://{host}:{}", server.address.port());
+        let endpoint_url = format!("https://{host}:{}", server.address.port());
         S3::with_ca_bundle(
-            &endpoint,
+            &endpoint_url,
             "us-east-1",
             "photos",
             ALICE.0,
@@ -412,7 +419,7 @@ async fn benchmark_client_supports_tls() {
             Some(ca_bundle),
         )
     };
-    let trusting_client = client_for("127.0.0.1", &files.certificate).unwrap();
+    let trusting_client = client_for("127.0.0.1", &tls_files.certificate).unwrap();
     trusting_client.create_bucket().await.unwrap();
     trusting_client
         .put("k", Bytes::from("hello"))
@@ -432,7 +439,7 @@ async fn benchmark_client_supports_tls() {
             .to_string()
             .contains("certificate")
     );
-    let wrong_host_client = client_for("localhost", &files.certificate).unwrap();
+    let wrong_host_client = client_for("localhost", &tls_files.certificate).unwrap();
     assert!(
         wrong_host_client
             .create_bucket()
@@ -442,13 +449,13 @@ async fn benchmark_client_supports_tls() {
             .contains("certificate")
     );
     assert!(
-        client_for("127.0.0.1", &files.key)
+        client_for("127.0.0.1", &tls_files.key)
             .err()
             .unwrap()
             .to_string()
             .contains(&format!(
                 "no trusted certificates found in {}",
-                files.key.display()
+                tls_files.key.display()
             ))
     );
     server.stop().await;

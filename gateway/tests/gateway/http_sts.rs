@@ -2,7 +2,7 @@
 //! over RDMA with the native client.
 
 use crate::support::client::TestRequest;
-use crate::support::front::serve;
+use crate::support::front::spawn_http_server;
 use crate::support::harness::Cluster;
 use crate::support::rdma_front::{self, RdmaTestServer};
 use crate::support::scripts;
@@ -15,23 +15,23 @@ use tenfour_access::session::SessionSubject;
 use tenfour_client::native::{Client, ClientConfig, Error, GetOptions, PutOptions};
 use tenfour_metadata_client::api::cluster::IdentityChange;
 use tenfour_metadata_client::api::{ClusterCommand, Config, User};
-use tenfour_ops::sessions::{self, KEY_DOCUMENT, new_key_document};
+use tenfour_ops::sessions::{self, SESSION_SECRET_DOCUMENT, new_session_secret_document};
 use tenfour_ops::{Backend as _, now_ms};
 use tenfour_rdma::Provider;
 use tokio::time::sleep;
 
-const ROOT: (&str, &str) = ("root", "secret");
-const ALICE: (&str, &str) = ("ALICE", "alice-secret-key");
+const ROOT_CREDENTIALS: (&str, &str) = ("root", "secret");
+const ALICE_CREDENTIALS: (&str, &str) = ("ALICE", "alice-secret-key");
 /// Maximum time from revoking a session until its requests are rejected.
 const REVOCATION_TIMEOUT: Duration = Duration::from_secs(1);
 const SHORT_CREDENTIALS_LIFETIME: Duration = Duration::from_secs(6);
 
 fn upsert_alice_command(is_enabled: bool) -> ClusterCommand {
-    upsert_alice_with_secret_command(ALICE.1, is_enabled)
+    upsert_alice_with_secret_command(ALICE_CREDENTIALS.1, is_enabled)
 }
 
 fn upsert_alice_with_secret_command(secret_key: &str, is_enabled: bool) -> ClusterCommand {
-    let (access_key, secret_key) = (ALICE.0.to_owned(), secret_key.to_owned());
+    let (access_key, secret_key) = (ALICE_CREDENTIALS.0.to_owned(), secret_key.to_owned());
     let user = User {
         access_key,
         secret_key,
@@ -44,14 +44,14 @@ fn upsert_alice_with_secret_command(secret_key: &str, is_enabled: bool) -> Clust
 
 /// Replaces the secret from which session credentials are derived.
 async fn set_cluster_session_secret(cluster: &Cluster, config: &Config, secret_byte: u8) {
-    let document = (
-        KEY_DOCUMENT.to_owned(),
-        Some(new_key_document([secret_byte; 32])),
+    let key_document = (
+        SESSION_SECRET_DOCUMENT.to_owned(),
+        Some(new_session_secret_document([secret_byte; 32])),
     );
     let revision = config.identities.revision;
     let change = IdentityChange {
         expected_revision: revision,
-        documents: vec![document],
+        documents: vec![key_document],
         ..IdentityChange::default()
     };
     cluster
@@ -71,8 +71,8 @@ fn issue_credentials(
     let session = Session {
         access_key: format!("ASIA{access_key_suffix}"),
         subject: SessionSubject::User {
-            access_key: ALICE.0.to_owned(),
-            secret_digest: keyring.digest_user_secret(ALICE.1),
+            access_key: ALICE_CREDENTIALS.0.to_owned(),
+            secret_digest: keyring.digest_user_secret(ALICE_CREDENTIALS.1),
         },
         policies: Vec::new(),
         context: Vec::new(),
@@ -89,10 +89,10 @@ fn issue_credentials(
 fn client_config_for_session(
     rdma_server: &RdmaTestServer,
     provider: Provider,
-    credentials: &(String, String, String),
+    session_credentials: &(String, String, String),
 ) -> ClientConfig {
-    let mut config = rdma_server.config(provider, (&credentials.0, &credentials.1));
-    config.session_token = Some(credentials.2.clone());
+    let mut config = rdma_server.config(provider, (&session_credentials.0, &session_credentials.1));
+    config.session_token = Some(session_credentials.2.clone());
     config.retry.attempts_max = 1;
     config
 }
@@ -129,14 +129,16 @@ async fn wait_for_rejection(client: &Client) -> (Duration, String) {
 async fn temporary_credentials_work_over_rdma_until_expired_or_revoked() {
     rdma_front::scale_timeouts();
     let cluster = Cluster::start(14, 1).await;
-    let gateway = cluster.gateway().await;
+    let gateway = cluster.start_gateway().await;
     let rdma_server = RdmaTestServer::start_with_gateway(gateway.clone()).await;
-    let (address, server_task) = serve(&gateway).await;
+    let (address, server_task) = spawn_http_server(&gateway).await;
     cluster.run_command(upsert_alice_command(true)).await;
     let refresh_config = async || -> Arc<Config> { gateway.refresh_config().await.unwrap() };
     set_cluster_session_secret(&cluster, &*refresh_config().await, 1).await;
     let config = refresh_config().await;
-    let create_response = TestRequest::new("PUT", "/data", ALICE).send(address).await;
+    let create_response = TestRequest::new("PUT", "/data", ALICE_CREDENTIALS)
+        .send(address)
+        .await;
     assert_eq!(
         create_response.status,
         StatusCode::OK,
@@ -180,11 +182,11 @@ async fn temporary_credentials_work_over_rdma_until_expired_or_revoked() {
             Some(String::new()),
             None,
         ] {
-            let config = ClientConfig {
+            let client_config = ClientConfig {
                 session_token: token.clone(),
                 ..client_config_for_session(&rdma_server, provider, &valid_credentials)
             };
-            let connect_error = Client::connect(config).await.err();
+            let connect_error = Client::connect(client_config).await.err();
             assert!(
                 matches!(&connect_error, Some(Error::Refused(rejection)) if rejection.code == "AccessDenied"),
                 "{connect_error:?}"
@@ -245,13 +247,21 @@ async fn boto3_and_the_aws_cli_get_temporary_credentials() {
         return;
     }
     let cluster = Cluster::start(14, 1).await;
-    let gateway = cluster.gateway().await;
-    let (address, server_task) = serve(&gateway).await;
+    let gateway = cluster.start_gateway().await;
+    let (address, server_task) = spawn_http_server(&gateway).await;
     run_sts_script(address).await;
     server_task.abort();
     gateway.shutdown().await;
 }
 
 async fn run_sts_script(address: SocketAddr) {
-    scripts::run("s3_sts.py", &[&format!("http://{address}"), ROOT.0, ROOT.1]).await;
+    scripts::run_python_script(
+        "s3_sts.py",
+        &[
+            &format!("http://{address}"),
+            ROOT_CREDENTIALS.0,
+            ROOT_CREDENTIALS.1,
+        ],
+    )
+    .await;
 }

@@ -8,7 +8,7 @@ use tenfour_ops::Backend as _;
 
 const NON_ASCII_DISPOSITION: &str = "attachment; filename=\"résumé 名.pdf\"";
 
-async fn server_with_bucket() -> ModelServer {
+async fn start_server_with_bucket() -> ModelServer {
     let server = ModelServer::start().await;
     TestRequest::new("PUT", "/photos", ALICE)
         .send(server.address)
@@ -18,12 +18,13 @@ async fn server_with_bucket() -> ModelServer {
 
 /// Starts a server with a bucket-wide lifecycle rule. The rule's id contains characters that are
 /// invalid in HTTP headers.
-async fn server_with_lifecycle_rule(action_xml: &str) -> ModelServer {
-    let server = server_with_bucket().await;
-    let rule = format!("<ID>a \"b\"\nä</ID><Filter/><Status>Enabled</Status>{action_xml}");
-    let rules = format!("<LifecycleConfiguration><Rule>{rule}</Rule></LifecycleConfiguration>");
+async fn start_server_with_lifecycle(action_xml: &str) -> ModelServer {
+    let server = start_server_with_bucket().await;
+    let rule_xml = format!("<ID>a \"b\"\nä</ID><Filter/><Status>Enabled</Status>{action_xml}");
+    let lifecycle_xml =
+        format!("<LifecycleConfiguration><Rule>{rule_xml}</Rule></LifecycleConfiguration>");
     let response = TestRequest::new("PUT", "/photos?lifecycle", ALICE)
-        .body(rules)
+        .body(lifecycle_xml)
         .send(server.address)
         .await;
     assert_eq!(response.status, StatusCode::OK, "{}", response.text());
@@ -41,7 +42,7 @@ fn assert_header(response: &TestResponse, name: &str, value: &str) {
 
 #[tokio::test]
 async fn non_ascii_file_names_round_trip() {
-    let server = server_with_bucket().await;
+    let server = start_server_with_bucket().await;
     let headers = [
         ("content-disposition", NON_ASCII_DISPOSITION),
         ("content-type", "text/plain; name=\"名\""),
@@ -64,14 +65,14 @@ async fn non_ascii_file_names_round_trip() {
     let copy_request = with_headers(TestRequest::new("PUT", "/photos/copied", ALICE))
         .header("x-amz-copy-source", "/photos/put");
     send_ok(copy_request.header("x-amz-metadata-directive", "REPLACE")).await;
-    let create_response = send_ok(with_headers(TestRequest::new(
+    let create_response_body = send_ok(with_headers(TestRequest::new(
         "POST",
         "/photos/parts?uploads",
         ALICE,
     )))
     .await
     .text();
-    let upload_id = create_response
+    let upload_id = create_response_body
         .split_once("<UploadId>")
         .unwrap()
         .1
@@ -88,7 +89,7 @@ async fn non_ascii_file_names_round_trip() {
         .to_str()
         .unwrap()
         .to_owned();
-    let part_list = format!(
+    let part_list_xml = format!(
         "<CompleteMultipartUpload><Part><ETag>{etag}</ETag><PartNumber>1</PartNumber></Part></CompleteMultipartUpload>"
     );
     send_ok(
@@ -97,7 +98,7 @@ async fn non_ascii_file_names_round_trip() {
             &format!("/photos/parts?uploadId={upload_id}"),
             ALICE,
         )
-        .body(part_list),
+        .body(part_list_xml),
     )
     .await;
     for key in ["put", "copied", "parts"] {
@@ -122,7 +123,7 @@ async fn non_ascii_file_names_round_trip() {
 
 #[tokio::test]
 async fn non_ascii_metadata_is_returned_as_rfc2047_encoded_words() {
-    let server = server_with_bucket().await;
+    let server = start_server_with_bucket().await;
     let metadata_headers = [
         ("x-amz-meta-bytes", "résumé 名"),
         (
@@ -146,32 +147,32 @@ async fn non_ascii_metadata_is_returned_as_rfc2047_encoded_words() {
         put_response.text()
     );
     for method in ["GET", "HEAD"] {
-        let get_response = TestRequest::new(method, "/photos/k", ALICE)
+        let response = TestRequest::new(method, "/photos/k", ALICE)
             .send(server.address)
             .await;
         assert_header(
-            &get_response,
+            &response,
             "x-amz-meta-bytes",
             "=?UTF-8?B?csOpc3Vtw6kg5ZCN?=",
         );
         assert_header(
-            &get_response,
+            &response,
             "x-amz-meta-words",
             "=?UTF-8?B?csOpc3Vtw6kg5ZCN?=",
         );
-        assert_header(&get_response, "x-amz-meta-ascii", "plain");
-        assert_header(&get_response, "x-amz-meta-no-word", "=?UTF-8?B?w6?=");
+        assert_header(&response, "x-amz-meta-ascii", "plain");
+        assert_header(&response, "x-amz-meta-no-word", "=?UTF-8?B?w6?=");
     }
     server.stop().await;
 }
 
 #[tokio::test]
 async fn user_metadata_is_limited_by_size_not_entry_count() {
-    let server = server_with_bucket().await;
+    let server = start_server_with_bucket().await;
     let put_with_metadata = |entry_count: usize, value: &str| {
         let request = TestRequest::new("PUT", "/photos/k", ALICE).body("x");
-        let numbers = 0..entry_count;
-        let request = numbers.fold(request, |request, number| {
+        let entry_numbers = 0..entry_count;
+        let request = entry_numbers.fold(request, |request, number| {
             request.header(&format!("x-amz-meta-{number:03}"), value)
         });
         let address = server.address;
@@ -212,7 +213,7 @@ async fn user_metadata_is_limited_by_size_not_entry_count() {
 
 #[tokio::test]
 async fn expiration_header_works_with_any_rule_id() {
-    let server = server_with_lifecycle_rule("<Expiration><Days>1</Days></Expiration>").await;
+    let server = start_server_with_lifecycle("<Expiration><Days>1</Days></Expiration>").await;
     for request in [
         TestRequest::new("PUT", "/photos/k", ALICE).body("x"),
         TestRequest::new("HEAD", "/photos/k", ALICE),
@@ -229,8 +230,8 @@ async fn expiration_header_works_with_any_rule_id() {
 
 #[tokio::test]
 async fn upload_is_created_even_if_abort_rule_id_is_invalid_in_a_header() {
-    let action = "<AbortIncompleteMultipartUpload><DaysAfterInitiation>1</DaysAfterInitiation></AbortIncompleteMultipartUpload>";
-    let server = server_with_lifecycle_rule(action).await;
+    let action_xml = "<AbortIncompleteMultipartUpload><DaysAfterInitiation>1</DaysAfterInitiation></AbortIncompleteMultipartUpload>";
+    let server = start_server_with_lifecycle(action_xml).await;
     let create_response = TestRequest::new("POST", "/photos/k?uploads", ALICE)
         .send(server.address)
         .await;

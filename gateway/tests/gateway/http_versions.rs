@@ -13,7 +13,7 @@ use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-const ROOT: (&str, &str) = ("root", "secret");
+const ROOT_CREDENTIALS: (&str, &str) = ("root", "secret");
 
 /// A gateway and its HTTP server.
 struct HttpGateway {
@@ -25,7 +25,7 @@ struct HttpGateway {
 
 impl HttpGateway {
     async fn start_on_cluster(cluster: &Cluster) -> Self {
-        let gateway = cluster.gateway().await;
+        let gateway = cluster.start_gateway().await;
         let config = HttpConfig {
             listen: "127.0.0.1:0".parse().unwrap(),
             ..HttpConfig::default()
@@ -45,7 +45,7 @@ impl HttpGateway {
     }
 
     async fn request(&self, method: &'static str, path: &str, body: &str) -> TestResponse {
-        TestRequest::new(method, path, ROOT)
+        TestRequest::new(method, path, ROOT_CREDENTIALS)
             .body(body.to_owned())
             .send(self.address)
             .await
@@ -85,9 +85,13 @@ async fn versioning_matches_s3_for_boto3() {
     let http_gateway = HttpGateway::start_on_cluster(&cluster).await;
     let mut command = tokio::process::Command::new("python3");
     command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/s3_versions.py"));
-    command.args([&format!("http://{}", http_gateway.address), ROOT.0, ROOT.1]);
-    if let Ok(filter) = std::env::var("ONLY") {
-        command.args(["--only", &filter]);
+    command.args([
+        &format!("http://{}", http_gateway.address),
+        ROOT_CREDENTIALS.0,
+        ROOT_CREDENTIALS.1,
+    ]);
+    if let Ok(test_name_filter) = std::env::var("ONLY") {
+        command.args(["--only", &test_name_filter]);
     }
     let output = timeout(
         Duration::from_secs(110),
@@ -104,7 +108,7 @@ async fn versioning_matches_s3_for_boto3() {
 /// Each check below uses a new bucket, so that the second gateway still has that bucket cached as
 /// unversioned.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn gateway_that_cached_bucket_as_unversioned_handles_versions_correctly() {
+async fn versions_work_with_stale_settings() {
     let cluster = Cluster::start(14, 1).await;
     let (first_gateway, second_gateway) = (
         HttpGateway::start_on_cluster(&cluster).await,

@@ -13,7 +13,7 @@ use quick_xml::Reader;
 use quick_xml::escape::resolve_xml_entity;
 use quick_xml::events::Event;
 
-async fn server_with_bucket() -> ModelServer {
+async fn start_server_with_bucket() -> ModelServer {
     let server = ModelServer::start().await;
     send_ok(&server, TestRequest::new("PUT", "/photos", ALICE)).await;
     server
@@ -21,11 +21,11 @@ async fn server_with_bucket() -> ModelServer {
 
 /// Sends a request, and asserts that it succeeds.
 async fn send_ok(server: &ModelServer, request: TestRequest) -> TestResponse {
-    let description = format!("{} {}", request.method, request.path);
+    let method_and_path = format!("{} {}", request.method, request.path);
     let response = request.send(server.address).await;
     assert!(
         response.status.is_success(),
-        "{description}: {}",
+        "{method_and_path}: {}",
         response.text()
     );
     response
@@ -71,18 +71,22 @@ fn parse_keys(xml: &str, allows_illegal_char_references: bool) -> Result<Vec<Str
                     text.push(check_character(character)?);
                 }
             }
-            Event::GeneralRef(name) => match name.decode().unwrap().strip_prefix("#x") {
-                Some(digits) => {
-                    let character =
-                        char::from_u32(u32::from_str_radix(digits, 16).unwrap()).unwrap();
-                    text.push(if allows_illegal_char_references {
-                        character
-                    } else {
-                        check_character(character)?
-                    });
+            Event::GeneralRef(entity_name) => {
+                match entity_name.decode().unwrap().strip_prefix("#x") {
+                    Some(digits) => {
+                        let character =
+                            char::from_u32(u32::from_str_radix(digits, 16).unwrap()).unwrap();
+                        text.push(if allows_illegal_char_references {
+                            character
+                        } else {
+                            check_character(character)?
+                        });
+                    }
+                    None => {
+                        text.push_str(resolve_xml_entity(&entity_name.decode().unwrap()).unwrap());
+                    }
                 }
-                None => text.push_str(resolve_xml_entity(&name.decode().unwrap()).unwrap()),
-            },
+            }
             Event::Eof => return Ok(keys),
             _ => {}
         }
@@ -156,7 +160,7 @@ async fn put_list_and_delete(server: &ModelServer, key: &str) -> Result<(), Stri
 #[test]
 fn any_stored_key_can_be_listed_and_deleted() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    let server = runtime.block_on(server_with_bucket());
+    let server = runtime.block_on(start_server_with_bucket());
     for key in [
         "a\u{1}b",
         "a\rb",
@@ -176,14 +180,14 @@ fn any_stored_key_can_be_listed_and_deleted() {
             "{key:?}"
         );
     }
-    let strategy = "(\\PC|\\p{Cc}|[<&>\"'\\]+%/\u{fffe}\u{ffff}]){1,40}"
+    let key_strategy = "(\\PC|\\p{Cc}|[<&>\"'\\]+%/\u{fffe}\u{ffff}]){1,40}"
         .prop_filter("keys must not be empty", |key| !key.is_empty());
     let mut runner = TestRunner::new(Config {
         cases: 128,
         failure_persistence: None,
         ..Config::default()
     });
-    let result = runner.run(&strategy, |key| {
+    let result = runner.run(&key_strategy, |key| {
         runtime
             .block_on(put_list_and_delete(&server, &key))
             .map_err(TestCaseError::fail)
@@ -194,7 +198,7 @@ fn any_stored_key_can_be_listed_and_deleted() {
 
 #[tokio::test]
 async fn all_xml_encodings_of_a_key_are_equivalent() {
-    let server = server_with_bucket().await;
+    let server = start_server_with_bucket().await;
     for (xml_key, decoded_key) in [
         ("a&amp;b", "a&b"),
         ("a&#60;b", "a<b"),
@@ -202,12 +206,12 @@ async fn all_xml_encodings_of_a_key_are_equivalent() {
         ("a<![CDATA[&]]>b", "a&b"),
         ("<![CDATA[plain]]>", "plain"),
     ] {
-        for decoded_key in ["a&b", "a<b", "ab", "plain"] {
+        for stored_key in ["a&b", "a<b", "ab", "plain"] {
             send_ok(
                 &server,
                 TestRequest::new(
                     "PUT",
-                    &format!("/photos/{}", percent_encode(decoded_key)),
+                    &format!("/photos/{}", percent_encode(stored_key)),
                     ALICE,
                 )
                 .body("x"),
@@ -223,16 +227,20 @@ async fn all_xml_encodings_of_a_key_are_equivalent() {
         let listing = send_ok(&server, TestRequest::new("GET", "/photos", ALICE))
             .await
             .text();
-        let mut expected = vec!["a&b", "a<b", "ab", "plain"];
-        expected.retain(|stored_key| *stored_key != decoded_key);
-        assert_eq!(parse_keys(&listing, false).unwrap(), expected, "{xml_key}");
+        let mut expected_keys = vec!["a&b", "a<b", "ab", "plain"];
+        expected_keys.retain(|stored_key| *stored_key != decoded_key);
+        assert_eq!(
+            parse_keys(&listing, false).unwrap(),
+            expected_keys,
+            "{xml_key}"
+        );
     }
     server.stop().await;
 }
 
 #[tokio::test]
 async fn xml_is_parsed_like_s3() {
-    let server = server_with_bucket().await;
+    let server = start_server_with_bucket().await;
     send_ok(
         &server,
         TestRequest::new("PUT", "/photos/k", ALICE).body("x"),
@@ -290,8 +298,9 @@ async fn xml_is_parsed_like_s3() {
         TestRequest::new("POST", &format!("/photos/a%01?uploadId={upload_id}"), ALICE)
             .body(part_list)
     };
-    let part_xml = |number: &str| format!("<PartNumber>{number}</PartNumber><ETag>{etag}</ETag>");
-    for (invalid_part, code) in [
+    let part_xml =
+        |part_number: &str| format!("<PartNumber>{part_number}</PartNumber><ETag>{etag}</ETag>");
+    for (invalid_part, expected_code) in [
         (part_xml("1,5"), "MalformedXML"),
         (part_xml("1") + "<Unknown/>", "MalformedXML"),
         (
@@ -302,7 +311,7 @@ async fn xml_is_parsed_like_s3() {
         let response = complete_request(&invalid_part).send(server.address).await;
         assert_eq!(
             (response.status, response.code().as_str()),
-            (StatusCode::BAD_REQUEST, code),
+            (StatusCode::BAD_REQUEST, expected_code),
             "{invalid_part}"
         );
         assert!(response.text().contains("<Message>"), "{}", response.text());
@@ -322,7 +331,7 @@ async fn xml_is_parsed_like_s3() {
 
 #[tokio::test]
 async fn xml_objects_are_returned_unchanged() {
-    let server = server_with_bucket().await;
+    let server = start_server_with_bucket().await;
     let put_request =
         TestRequest::new("PUT", "/photos/k", ALICE).header("content-type", "application/xml");
     send_ok(&server, put_request.body("<a>\u{1}\r\u{fffe}</a>")).await;
@@ -337,11 +346,11 @@ async fn xml_objects_are_returned_unchanged() {
 
 #[tokio::test]
 async fn plus_in_copy_source_is_decoded_as_space() {
-    let server = server_with_bucket().await;
-    for (path, body) in [("a%20b", "space"), ("a%2Bb", "plus"), ("%C3%A4", "letter")] {
+    let server = start_server_with_bucket().await;
+    for (encoded_key, body) in [("a%20b", "space"), ("a%2Bb", "plus"), ("%C3%A4", "letter")] {
         send_ok(
             &server,
-            TestRequest::new("PUT", &format!("/photos/{path}"), ALICE).body(body),
+            TestRequest::new("PUT", &format!("/photos/{encoded_key}"), ALICE).body(body),
         )
         .await;
     }
@@ -358,19 +367,20 @@ async fn plus_in_copy_source_is_decoded_as_space() {
         .split_once('<')
         .unwrap()
         .0;
-    for (source, body) in [
+    for (encoded_source_key, expected_body) in [
         ("a+b", "space"),
         ("a%20b", "space"),
         ("a%2Bb", "plus"),
         ("%C3%A4", "letter"),
     ] {
-        let source = format!("/photos/{source}");
-        let copy_request = |destination: &str| {
-            TestRequest::new("PUT", destination, ALICE).header("x-amz-copy-source", &source)
+        let encoded_source_key = format!("/photos/{encoded_source_key}");
+        let copy_request = |destination_path: &str| {
+            TestRequest::new("PUT", destination_path, ALICE)
+                .header("x-amz-copy-source", &encoded_source_key)
         };
         send_ok(&server, copy_request("/photos/copy")).await;
         let get_response = send_ok(&server, TestRequest::new("GET", "/photos/copy", ALICE)).await;
-        assert_eq!(get_response.text(), body, "{source}");
+        assert_eq!(get_response.text(), expected_body, "{encoded_source_key}");
         let part_response = send_ok(
             &server,
             copy_request(&format!("/photos/parts?partNumber=1&uploadId={upload_id}")),
@@ -380,7 +390,7 @@ async fn plus_in_copy_source_is_decoded_as_space() {
         let etag = get_response.headers["etag"].to_str().unwrap();
         assert!(
             part_response.replace("&quot;", "\"").contains(etag),
-            "{source}: {part_response}"
+            "{encoded_source_key}: {part_response}"
         );
     }
     server.stop().await;
@@ -388,7 +398,7 @@ async fn plus_in_copy_source_is_decoded_as_space() {
 
 #[tokio::test]
 async fn checksums_of_all_kinds_are_verified() {
-    let server = server_with_bucket().await;
+    let server = start_server_with_bucket().await;
     let create_response = send_ok(
         &server,
         TestRequest::new("POST", "/photos/parts?uploads", ALICE),
@@ -403,7 +413,8 @@ async fn checksums_of_all_kinds_are_verified() {
         .unwrap()
         .0;
     let part_path = format!("/photos/parts?partNumber=1&uploadId={upload_id}");
-    let error_code = async |request: TestRequest| request.send(server.address).await.code();
+    let send_for_error_code =
+        async |request: TestRequest| request.send(server.address).await.code();
     // Checksums of `hello world`, computed with `awscrt.checksums` and Python's hashlib.
     for (algorithm, checksum) in [
         ("md5", "XrY7u+Ae7tCTyyK7j1rNww==".to_owned()),
@@ -424,7 +435,7 @@ async fn checksums_of_all_kinds_are_verified() {
             };
             send_ok(&server, put_request("hello world")).await;
             assert_eq!(
-                error_code(put_request("hello worlds")).await,
+                send_for_error_code(put_request("hello worlds")).await,
                 "BadDigest",
                 "{algorithm}"
             );
@@ -436,7 +447,7 @@ async fn checksums_of_all_kinds_are_verified() {
             TestRequest::new("POST", "/photos?delete", ALICE).header(&header_name, &checksum);
         let delete_xml = "<Delete><Object><Key>k</Key></Object></Delete>";
         assert_eq!(
-            error_code(delete_request.body(delete_xml)).await,
+            send_for_error_code(delete_request.body(delete_xml)).await,
             "BadDigest",
             "{algorithm}"
         );
@@ -457,15 +468,17 @@ async fn checksums_of_all_kinds_are_verified() {
             create_request.clone(),
         ] {
             assert_eq!(
-                error_code(request.header(&header_name, &checksum)).await,
+                send_for_error_code(request.header(&header_name, &checksum)).await,
                 "InvalidRequest",
                 "{algorithm}"
             );
         }
         for request in [copy_request, create_request] {
             assert_eq!(
-                error_code(request.header("x-amz-checksum-algorithm", &algorithm.to_uppercase()))
-                    .await,
+                send_for_error_code(
+                    request.header("x-amz-checksum-algorithm", &algorithm.to_uppercase())
+                )
+                .await,
                 "InvalidRequest"
             );
         }
@@ -473,14 +486,17 @@ async fn checksums_of_all_kinds_are_verified() {
     let unknown_algorithm_put = TestRequest::new("PUT", "/photos/other", ALICE)
         .header("x-amz-checksum-blake3", "AAAA")
         .body("a");
-    assert_eq!(error_code(unknown_algorithm_put).await, "InvalidRequest");
+    assert_eq!(
+        send_for_error_code(unknown_algorithm_put).await,
+        "InvalidRequest"
+    );
     assert_eq!(server.model.object_and_upload_counts(), (1, 1));
     server.stop().await;
 }
 
 #[tokio::test]
 async fn chunked_xml_body_is_verified_against_trailing_checksum() {
-    let server = server_with_bucket().await;
+    let server = start_server_with_bucket().await;
     send_ok(
         &server,
         TestRequest::new("PUT", "/photos/k", ALICE).body("x"),
@@ -488,9 +504,10 @@ async fn chunked_xml_body_is_verified_against_trailing_checksum() {
     .await;
     let delete_xml = "<Delete><Object><Key>k</Key></Object></Delete>";
     let delete_request = |checksummed_bytes: &[u8]| {
-        let trailer = STANDARD.encode(aws_lc_rs::digest::digest(&SHA512, checksummed_bytes));
+        let trailing_checksum =
+            STANDARD.encode(aws_lc_rs::digest::digest(&SHA512, checksummed_bytes));
         let body = format!(
-            "{:x}\r\n{delete_xml}\r\n0\r\nx-amz-checksum-sha512:{trailer}\r\n\r\n",
+            "{:x}\r\n{delete_xml}\r\n0\r\nx-amz-checksum-sha512:{trailing_checksum}\r\n\r\n",
             delete_xml.len()
         );
         TestRequest::new("POST", "/photos?delete", ALICE)

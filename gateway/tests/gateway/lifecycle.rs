@@ -12,7 +12,7 @@ use tenfour_metadata_client::api::index::LifecycleScanProgress;
 use tenfour_metadata_client::api::{
     ClusterCommand, Envelope, IndexCommand, IndexQuery, IndexResponse,
 };
-use tenfour_ops::lifecycle::{DOCUMENT_NAME, Expiration, Lifecycle, Rule};
+use tenfour_ops::lifecycle::{DOCUMENT_NAME, Expiration, LifecycleConfig, Rule};
 use tenfour_ops::transfer::ReadRange;
 use tenfour_s3::HttpConfig;
 use tenfour_types::{
@@ -22,10 +22,10 @@ use tokio::time::{sleep, timeout};
 
 const DAY_LENGTH: Duration = Duration::from_secs(5);
 
-async fn gateway_with_short_days(cluster: &Cluster) -> Gateway {
+async fn start_short_day_gateway(cluster: &Cluster) -> Gateway {
     let mut config = cluster.gateway_config();
     config.lifecycle_day = DAY_LENGTH;
-    cluster.gateway_with(config).await
+    cluster.start_gateway_with(config).await
 }
 
 async fn keep_cluster_time_current(cluster: &Cluster) {
@@ -51,16 +51,16 @@ async fn lifecycle_rules_expire_objects_for_boto3() {
         object_lock: Some(ObjectLock::default()),
         ..BucketSettings::default()
     };
-    let (name, owner) = (BucketName::new("locked").unwrap(), "root".to_owned());
+    let (bucket_name, owner) = (BucketName::new("locked").unwrap(), "root".to_owned());
     cluster
         .run_command(ClusterCommand::CreateBucketWithSettings {
-            name,
+            name: bucket_name,
             owner,
             created_ms: 1,
             settings: locked_settings,
         })
         .await;
-    let gateway = gateway_with_short_days(&cluster).await;
+    let gateway = start_short_day_gateway(&cluster).await;
     let lifecycle_task = gateway.start_lifecycle();
     let config = HttpConfig {
         listen: "127.0.0.1:0".parse().unwrap(),
@@ -88,15 +88,15 @@ async fn lifecycle_rules_expire_objects_for_boto3() {
     println!("{}", stdout_and_stderr(&output));
     assert!(output.status.success(), "{}", stdout_and_stderr(&output));
     let counters = gateway.counters();
-    for (name, counter) in [
-        ("objects", &counters.lifecycle_objects),
-        ("versions", &counters.lifecycle_versions),
-        ("markers", &counters.lifecycle_markers),
-        ("uploads", &counters.lifecycle_uploads),
+    for (bucket_name, counter) in [
+        ("objects", &counters.lifecycle_expired_objects),
+        ("versions", &counters.lifecycle_expired_versions),
+        ("markers", &counters.lifecycle_removed_delete_markers),
+        ("uploads", &counters.lifecycle_aborted_uploads),
     ] {
         assert!(
             counter.load(Ordering::Relaxed) > 0,
-            "no expired {name} were counted in the gateway's lifecycle metrics"
+            "no expired {bucket_name} were counted in the gateway's lifecycle metrics"
         );
     }
     drop(lifecycle_task);
@@ -104,10 +104,10 @@ async fn lifecycle_rules_expire_objects_for_boto3() {
     gateway.shutdown().await;
 }
 
-async fn fetch_scan_progress(gateway: &Gateway, group: MetaGroupId) -> LifecycleScanProgress {
+async fn fetch_scan_progress(gateway: &Gateway, group_id: MetaGroupId) -> LifecycleScanProgress {
     match gateway
         .metadata()
-        .query(group, IndexQuery::Lifecycle)
+        .query(group_id, IndexQuery::Lifecycle)
         .await
         .unwrap()
         .response
@@ -119,12 +119,12 @@ async fn fetch_scan_progress(gateway: &Gateway, group: MetaGroupId) -> Lifecycle
 
 async fn wait_for_scan_to_finish(
     gateway: &Gateway,
-    group: MetaGroupId,
+    group_id: MetaGroupId,
     midnight_ms: u64,
 ) -> LifecycleScanProgress {
     let started_at = Instant::now();
     loop {
-        let progress = fetch_scan_progress(gateway, group).await;
+        let progress = fetch_scan_progress(gateway, group_id).await;
         if progress.is_done && progress.midnight_ms == midnight_ms {
             return progress;
         }
@@ -139,15 +139,15 @@ async fn wait_for_scan_to_finish(
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lifecycle_scan_resumes_from_another_gateways_checkpoint() {
     let cluster = Cluster::start(14, 1).await;
-    let gateway = gateway_with_short_days(&cluster).await;
+    let gateway = start_short_day_gateway(&cluster).await;
     let config = gateway.metadata().refresh_config().await.unwrap();
     let bucket_id = config.buckets[&BucketName::new("bucket").unwrap()].id;
-    let group = gateway.metadata().index_groups()[0];
+    let group_id = gateway.metadata().index_groups()[0];
     let is_in_group = |key: &String| {
         gateway
             .metadata()
             .group_of(bucket_id, &ObjectKey::new(key).unwrap())
-            == group
+            == group_id
     };
     let keys: Vec<String> = (10..99)
         .map(|number| format!("k{number}"))
@@ -173,8 +173,8 @@ async fn lifecycle_scan_resumes_from_another_gateways_checkpoint() {
         expiration,
         ..Rule::default()
     }];
-    let document = Some(
-        Lifecycle {
+    let lifecycle_document = Some(
+        LifecycleConfig {
             rules,
             transition_minimum: None,
         }
@@ -182,7 +182,7 @@ async fn lifecycle_scan_resumes_from_another_gateways_checkpoint() {
     );
     let change = BucketChange::Document {
         name: DOCUMENT_NAME.to_owned(),
-        text: document,
+        text: lifecycle_document,
     };
     cluster
         .run_command(ClusterCommand::ChangeBucket {
@@ -215,17 +215,17 @@ async fn lifecycle_scan_resumes_from_another_gateways_checkpoint() {
     let envelope = Envelope {
         id: command_id,
         config: ConfigVersion(u64::MAX),
-        command: IndexCommand::RecordLifecycle(checkpoint),
+        command: IndexCommand::RecordLifecycleProgress(checkpoint),
     };
     gateway
         .metadata()
-        .commit(group, envelope)
+        .commit(group_id, envelope)
         .await
         .unwrap()
         .unwrap();
     let lifecycle_task = gateway.start_lifecycle();
-    let progress = wait_for_scan_to_finish(&gateway, group, midnight_ms).await;
-    assert_eq!((progress.rows, progress.removed), (3, 1));
+    let progress = wait_for_scan_to_finish(&gateway, group_id, midnight_ms).await;
+    assert_eq!((progress.rows, progress.removed_count), (3, 1));
     assert_eq!(
         which_keys_exist().await,
         [true, true, false],
@@ -237,8 +237,8 @@ async fn lifecycle_scan_resumes_from_another_gateways_checkpoint() {
             now_ms: midnight_ms + day_ms,
         })
         .await;
-    let progress = wait_for_scan_to_finish(&gateway, group, midnight_ms + day_ms).await;
-    assert_eq!((progress.rows, progress.removed), (2, 2));
+    let progress = wait_for_scan_to_finish(&gateway, group_id, midnight_ms + day_ms).await;
+    assert_eq!((progress.rows, progress.removed_count), (2, 2));
     assert_eq!(which_keys_exist().await, [false; 3]);
     drop(lifecycle_task);
     gateway.shutdown().await;

@@ -1,7 +1,7 @@
 //! Tests the native (RDMA) client against the in-memory `Model` backend: connection loss, gateway
 //! shutdown, and writes whose outcome is unknown.
 
-use crate::native_front::{ALICE, PROVIDERS, model_with_bucket, store};
+use crate::native_front::{ALICE, PROVIDERS, model_with_bucket, put_bytes};
 use crate::support::rdma_front::{self, RdmaTestServer, eventually};
 use std::time::Duration;
 use tenfour_client::native::{Client, Error, GetOptions, PutOptions};
@@ -14,17 +14,17 @@ async fn concurrent_calls_share_one_connection() {
     let rdma_server = RdmaTestServer::start(model_with_bucket().await, |_| {}).await;
     for provider in PROVIDERS {
         let client = rdma_server.client(provider, ALICE).await;
-        let calls = (0..200_usize).map(|number| {
+        let calls = (0..200_usize).map(|object_number| {
             let client = client.clone();
             async move {
-                let bytes: Vec<u8> = (0..number * 137)
-                    .map(|index| (index + number) as u8)
+                let bytes: Vec<u8> = (0..object_number * 137)
+                    .map(|index| (index + object_number) as u8)
                     .collect();
-                let key = format!("{number:03}");
-                store(&client, &key, &bytes).await.unwrap();
-                let destination = client.buffer(bytes.len() + 5).await.unwrap();
+                let key = format!("{object_number:03}");
+                put_bytes(&client, &key, &bytes).await.unwrap();
+                let destination_buffer = client.buffer(bytes.len() + 5).await.unwrap();
                 let (buffer, result) = client
-                    .get_object("photos", &key, destination, &GetOptions::default())
+                    .get_object("photos", &key, destination_buffer, &GetOptions::default())
                     .await;
                 let result = result.unwrap();
                 assert_eq!(&buffer.unwrap()[..result.bytes], &bytes[..]);
@@ -67,7 +67,7 @@ async fn buckets_are_created_listed_and_removed() {
             error_code(client.create_bucket("No_Bucket").await),
             "InvalidBucketName"
         );
-        store(&client, "k", &[7; 10]).await.unwrap();
+        put_bytes(&client, "k", &[7; 10]).await.unwrap();
         assert_eq!(
             error_code(client.delete_bucket("photos").await),
             "BucketNotEmpty"
@@ -84,24 +84,24 @@ async fn reads_survive_connection_loss() {
     let rdma_server = RdmaTestServer::start(model_with_bucket().await, |_| {}).await;
     for provider in PROVIDERS {
         let client = rdma_server.client(provider, ALICE).await;
-        store(&client, "k", &[7; 1000]).await.unwrap();
+        put_bytes(&client, "k", &[7; 1000]).await.unwrap();
         let reads = (0..4 * REQUESTS_MAX).map(|_| {
             let client = client.clone();
             async move {
-                let destination = client.buffer(1000).await.unwrap();
+                let destination_buffer = client.buffer(1000).await.unwrap();
                 let (buffer, result) = client
-                    .get_object("photos", "k", destination, &GetOptions::default())
+                    .get_object("photos", "k", destination_buffer, &GetOptions::default())
                     .await;
                 let buffer = buffer.expect("the buffer should be returned");
                 assert_eq!((result.unwrap().bytes, &buffer[..]), (1000, &[7; 1000][..]));
             }
         });
-        let reads = tokio::spawn(futures::future::join_all(reads));
+        let reads_task = tokio::spawn(futures::future::join_all(reads));
         for _ in 0..3 {
             tokio::time::sleep(Duration::from_millis(2)).await;
             client.disconnect().await;
         }
-        timeout(Duration::from_secs(30), reads)
+        timeout(Duration::from_secs(30), reads_task)
             .await
             .unwrap()
             .unwrap();
@@ -218,11 +218,11 @@ async fn unknown_outcome_is_retried_only_when_safe() {
     assert!(matches!(result, Err(Error::OutcomeUnknown)), "{result:?}");
     assert_eq!(model.put_count.load(Relaxed), 3);
     // If the precondition fails on the first attempt, the PUT has definitely failed.
-    let conflict_error = client
+    let precondition_error = client
         .put_object("photos", "b", &body, &put_options(Precondition::Absent))
         .await
         .unwrap_err();
-    assert_eq!(conflict_error.code(), Some("PreconditionFailed"));
+    assert_eq!(precondition_error.code(), Some("PreconditionFailed"));
     // Like an unconditional PUT, an unconditional delete is not retried.
     model.hang_next_write.store(true, Relaxed);
     let result = client
@@ -292,13 +292,13 @@ async fn put_from_unregistered_memory_waits_for_client_pool_until_timeout() {
     config.retry.attempts_max = 1;
     let client = Client::connect(config).await.unwrap();
     let whole_pool_buffer = client.buffer(1 << 20).await.unwrap();
-    let source = client
+    let unregistered_buffer = client
         .adopt_bytes(vec![7; 3 << 20].into_boxed_slice())
         .freeze();
     let options = PutOptions::default();
     let put_result = timeout(
         Duration::from_secs(20),
-        client.put_object("photos", "k", &source, &options),
+        client.put_object("photos", "k", &unregistered_buffer, &options),
     )
     .await;
     assert!(
@@ -307,10 +307,10 @@ async fn put_from_unregistered_memory_waits_for_client_pool_until_timeout() {
     );
     drop(whole_pool_buffer);
     client
-        .put_object("photos", "k", &source, &options)
+        .put_object("photos", "k", &unregistered_buffer, &options)
         .await
         .unwrap();
-    drop((client, source));
+    drop((client, unregistered_buffer));
     rdma_server.wait_until_idle().await;
     rdma_server.stop().await;
 }

@@ -3,7 +3,7 @@
 
 use crate::support::client::TestRequest;
 use crate::support::front::bind_http;
-use crate::support::harness::{Cluster, pattern};
+use crate::support::harness::{Cluster, pseudo_random_bytes};
 use crate::support::rdma_front::{self, RdmaTestServer};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -20,7 +20,7 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::oneshot;
 
-const ROOT: (&str, &str) = ("root", "secret");
+const ROOT_CREDENTIALS: (&str, &str) = ("root", "secret");
 const PROVIDERS: [Provider; 2] = [Provider::Shm, Provider::Tcp];
 const PUT_MODES: [PutMode; 3] = [PutMode::Auto, PutMode::Push, PutMode::Pull];
 
@@ -29,8 +29,8 @@ pub struct ClusterFixture {
     gateway: Gateway,
     pub http_address: SocketAddr,
     rdma_server: RdmaTestServer,
-    stop_tx: oneshot::Sender<()>,
-    server_task: tokio::task::JoinHandle<()>,
+    http_stop_tx: oneshot::Sender<()>,
+    http_server_task: tokio::task::JoinHandle<()>,
 }
 
 impl ClusterFixture {
@@ -41,16 +41,16 @@ impl ClusterFixture {
     async fn start_with_nodes(node_count: u32) -> Self {
         rdma_front::scale_timeouts();
         let cluster = Cluster::start(node_count, 1).await;
-        let gateway = cluster.gateway().await;
+        let gateway = cluster.start_gateway().await;
         let config = HttpConfig {
             listen: "127.0.0.1:0".parse().unwrap(),
             ..HttpConfig::default()
         };
-        let server = bind_http(gateway.clone(), config).await.unwrap();
-        let http_address = server.local_addr();
-        let (stop_tx, stop_rx) = oneshot::channel::<()>();
-        let server_task = tokio::spawn(server.run(async move {
-            let _ = stop_rx.await;
+        let http_server = bind_http(gateway.clone(), config).await.unwrap();
+        let http_address = http_server.local_addr();
+        let (http_stop_tx, http_stop_rx) = oneshot::channel::<()>();
+        let http_server_task = tokio::spawn(http_server.run(async move {
+            let _ = http_stop_rx.await;
         }));
         let rdma_server = RdmaTestServer::start_with_gateway(gateway.clone()).await;
         Self {
@@ -58,19 +58,19 @@ impl ClusterFixture {
             gateway,
             http_address,
             rdma_server,
-            stop_tx,
-            server_task,
+            http_stop_tx,
+            http_server_task,
         }
     }
 
     pub async fn client(&self, provider: Provider) -> Client {
-        let mut config = self.rdma_server.config(provider, ROOT);
+        let mut config = self.rdma_server.config(provider, ROOT_CREDENTIALS);
         config.pool_bytes = 160 << 20;
         Client::connect(config).await.unwrap()
     }
 
     async fn read_over_http(&self, key: &str) -> Vec<u8> {
-        let response = TestRequest::new("GET", &format!("/bucket/{key}"), ROOT)
+        let response = TestRequest::new("GET", &format!("/bucket/{key}"), ROOT_CREDENTIALS)
             .send(self.http_address)
             .await;
         assert!(
@@ -85,8 +85,8 @@ impl ClusterFixture {
     pub async fn stop(self) {
         self.rdma_server.wait_until_idle().await;
         self.rdma_server.stop().await;
-        let _ = self.stop_tx.send(());
-        self.server_task.await.unwrap();
+        let _ = self.http_stop_tx.send(());
+        self.http_server_task.await.unwrap();
         self.gateway.shutdown().await;
     }
 }
@@ -97,19 +97,19 @@ pub async fn buffer_with(client: &Client, bytes: &[u8]) -> Frozen {
     buffer.freeze()
 }
 
-async fn read(
+async fn read_with_client(
     client: &Client,
     key: &str,
     buffer_bytes: usize,
     range: Range,
 ) -> Result<Vec<u8>, Error> {
-    let destination = client.buffer(buffer_bytes).await.unwrap();
+    let destination_buffer = client.buffer(buffer_bytes).await.unwrap();
     let options = GetOptions {
         range,
         ..GetOptions::default()
     };
     let (buffer, result) = client
-        .get_object("bucket", key, destination, &options)
+        .get_object("bucket", key, destination_buffer, &options)
         .await;
     let result = result?;
     assert_eq!(result.range.1 - result.range.0, result.bytes as u64);
@@ -123,7 +123,7 @@ async fn objects_of_every_size_round_trip_in_all_put_modes() {
         let client = fixture.client(provider).await;
         assert_eq!(client.transport().await.unwrap(), provider.to_string());
         for size in [0, 1, 4 << 10, 64 << 10, 1 << 20, 32 << 20] {
-            let bytes = pattern(size as u64 + 1, size);
+            let bytes = pseudo_random_bytes(size as u64 + 1, size);
             for mode in PUT_MODES {
                 if size == 32 << 20 && mode == PutMode::Auto {
                     continue;
@@ -151,11 +151,16 @@ async fn objects_of_every_size_round_trip_in_all_put_modes() {
                     (&*provider.to_string(), if size == 0 { "" } else { "shm" })
                 );
                 assert!(
-                    read(&client, &key, size + 7, Range::All).await.unwrap() == bytes,
+                    read_with_client(&client, &key, size + 7, Range::All)
+                        .await
+                        .unwrap()
+                        == bytes,
                     "{key}"
                 );
-                let tail = read(&client, &key, 5, Range::Last(5)).await.unwrap();
-                assert_eq!(tail, bytes[size.saturating_sub(5)..], "{key}");
+                let last_bytes = read_with_client(&client, &key, 5, Range::Last(5))
+                    .await
+                    .unwrap();
+                assert_eq!(last_bytes, bytes[size.saturating_sub(5)..], "{key}");
                 assert!(
                     fixture.read_over_http(&key).await == bytes,
                     "{key} over HTTP"
@@ -171,18 +176,18 @@ async fn objects_of_every_size_round_trip_in_all_put_modes() {
             }
         }
         // Read an object that was stored over HTTP.
-        let bytes = pattern(77, 3_000_000);
-        let request = TestRequest::new("PUT", "/bucket/by-http", ROOT)
+        let bytes = pseudo_random_bytes(77, 3_000_000);
+        let request = TestRequest::new("PUT", "/bucket/by-http", ROOT_CREDENTIALS)
             .header("content-length", "3000000")
             .body(bytes.clone());
         assert!(request.send(fixture.http_address).await.status.is_success());
         assert!(
-            read(&client, "by-http", 3_000_000, Range::All)
+            read_with_client(&client, "by-http", 3_000_000, Range::All)
                 .await
                 .unwrap()
                 == bytes
         );
-        for (range, expected) in [
+        for (range, expected_byte_range) in [
             (Range::From(10, Some(20)), 10..20),
             (Range::From(2_999_990, None), 2_999_990..3_000_000),
             (Range::Last(700_000), 2_300_000..3_000_000),
@@ -191,22 +196,29 @@ async fn objects_of_every_size_round_trip_in_all_put_modes() {
                 1_000_000..2_500_000,
             ),
         ] {
-            let range_data = read(&client, "by-http", 1_500_000, range).await.unwrap();
-            assert!(range_data == bytes[expected.clone()], "{range:?}");
+            let range_data = read_with_client(&client, "by-http", 1_500_000, range)
+                .await
+                .unwrap();
+            assert!(
+                range_data == bytes[expected_byte_range.clone()],
+                "{range:?}"
+            );
         }
         let error_code = |result: Result<Vec<u8>, Error>| {
             result.unwrap_err().code().unwrap_or_default().to_owned()
         };
         assert_eq!(
-            error_code(read(&client, "by-http", 100, Range::All).await),
+            error_code(read_with_client(&client, "by-http", 100, Range::All).await),
             "InvalidRequest"
         );
         assert_eq!(
-            error_code(read(&client, "by-http", 100, Range::From(3_000_000, None)).await),
+            error_code(
+                read_with_client(&client, "by-http", 100, Range::From(3_000_000, None)).await
+            ),
             "InvalidRange"
         );
         assert_eq!(
-            error_code(read(&client, "absent", 100, Range::All).await),
+            error_code(read_with_client(&client, "absent", 100, Range::All).await),
             "NoSuchKey"
         );
     }
@@ -223,13 +235,13 @@ async fn objects_of_every_size_round_trip_in_all_put_modes() {
 async fn caller_provided_buffers_work_with_a_small_client_pool() {
     let fixture = ClusterFixture::start().await;
     for provider in PROVIDERS {
-        let mut config = fixture.rdma_server.config(provider, ROOT);
+        let mut config = fixture.rdma_server.config(provider, ROOT_CREDENTIALS);
         config.pool_bytes = 1 << 20;
         let client = Client::connect(config).await.unwrap();
         let mut transferred_bytes = 0;
         for size in [0, 1, 4 << 10, 64 << 10, 5 << 20] {
-            let bytes = pattern(size as u64 + 3, size);
-            let source = client
+            let bytes = pseudo_random_bytes(size as u64 + 3, size);
+            let source_buffer = client
                 .adopt_bytes(bytes.clone().into_boxed_slice())
                 .freeze();
             for mode in PUT_MODES {
@@ -239,26 +251,27 @@ async fn caller_provided_buffers_work_with_a_small_client_pool() {
                     ..PutOptions::default()
                 };
                 client
-                    .put_object("bucket", &key, &source, &options)
+                    .put_object("bucket", &key, &source_buffer, &options)
                     .await
                     .unwrap();
                 assert!(
                     fixture.read_over_http(&key).await == bytes,
                     "{key} over HTTP"
                 );
-                let destination = client.adopt_bytes(vec![0xee; size + 9].into_boxed_slice());
-                let original_ptr = destination.as_ptr();
-                let (destination, result) = client
-                    .get_object("bucket", &key, destination, &GetOptions::default())
+                let destination_buffer =
+                    client.adopt_bytes(vec![0xee; size + 9].into_boxed_slice());
+                let original_ptr = destination_buffer.as_ptr();
+                let (destination_buffer, result) = client
+                    .get_object("bucket", &key, destination_buffer, &GetOptions::default())
                     .await;
-                let (destination, result) = (destination.unwrap(), result.unwrap());
+                let (destination_buffer, result) = (destination_buffer.unwrap(), result.unwrap());
                 assert!(
                     result.bytes == size
-                        && destination[..size] == bytes[..]
-                        && destination[size..] == [0xee; 9],
+                        && destination_buffer[..size] == bytes[..]
+                        && destination_buffer[size..] == [0xee; 9],
                     "{key}"
                 );
-                assert_eq!(destination.as_ptr(), original_ptr);
+                assert_eq!(destination_buffer.as_ptr(), original_ptr);
                 transferred_bytes += 2 * size as u64;
             }
         }
@@ -269,21 +282,21 @@ async fn caller_provided_buffers_work_with_a_small_client_pool() {
         );
         // Cancelling a call must not free a buffer that the gateway may still access, but every
         // buffer must be freed eventually.
-        let source = client
-            .adopt_bytes(pattern(1, 5 << 20).into_boxed_slice())
+        let source_buffer = client
+            .adopt_bytes(pseudo_random_bytes(1, 5 << 20).into_boxed_slice())
             .freeze();
         for cancel_after_ms in [0, 1, 3, 10] {
             let cancel_delay = Duration::from_millis(cancel_after_ms);
             let options = PutOptions::default();
-            let put_future = client.put_object("bucket", "cancelled", &source, &options);
+            let put_future = client.put_object("bucket", "cancelled", &source_buffer, &options);
             let _ = tokio::time::timeout(cancel_delay, put_future).await;
-            let destination = client.adopt_bytes(vec![0; 5 << 20].into_boxed_slice());
+            let destination_buffer = client.adopt_bytes(vec![0; 5 << 20].into_boxed_slice());
             let key = format!("own-{provider}-{}-Pull", 5 << 20);
             let options = GetOptions::default();
-            let get_future = client.get_object("bucket", &key, destination, &options);
+            let get_future = client.get_object("bucket", &key, destination_buffer, &options);
             let _ = tokio::time::timeout(cancel_delay, get_future).await;
         }
-        drop(source);
+        drop(source_buffer);
         let started_at = Instant::now();
         while client.host_memory_counters().held_bytes > 0 {
             assert!(
@@ -293,7 +306,7 @@ async fn caller_provided_buffers_work_with_a_small_client_pool() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         assert!(
-            read(&client, &format!("own-{provider}-1-Push"), 5, Range::All)
+            read_with_client(&client, &format!("own-{provider}-1-Push"), 5, Range::All)
                 .await
                 .unwrap()
                 .len()
@@ -306,7 +319,7 @@ async fn caller_provided_buffers_work_with_a_small_client_pool() {
 /// Returns how many bytes of its buffer pool a newly started gateway reserves. An idle gateway that
 /// uses more has leaked memory.
 async fn baseline_reserved_bytes(fixture: &ClusterFixture) -> usize {
-    let new_gateway = fixture.cluster.gateway().await;
+    let new_gateway = fixture.cluster.start_gateway().await;
     let reserved_bytes = fixture.cluster.gateway_config().pool_bytes - new_gateway.free_bytes();
     new_gateway.shutdown().await;
     reserved_bytes
@@ -316,7 +329,7 @@ async fn baseline_reserved_bytes(fixture: &ClusterFixture) -> usize {
 async fn conditions_checksums_and_headers_match_s3() {
     let fixture = ClusterFixture::start().await;
     let client = fixture.client(Provider::Shm).await;
-    let content = buffer_with(&client, b"hello world").await;
+    let body = buffer_with(&client, b"hello world").await;
     let crc = Checksum {
         kind: ChecksumKind::Crc32,
         value: vec![0x0d, 0x4a, 0x11, 0x85],
@@ -332,7 +345,7 @@ async fn conditions_checksums_and_headers_match_s3() {
         ..PutOptions::default()
     };
     let put_result = client
-        .put_object("bucket", "k", &content, &options)
+        .put_object("bucket", "k", &body, &options)
         .await
         .unwrap();
     assert_eq!(
@@ -351,17 +364,17 @@ async fn conditions_checksums_and_headers_match_s3() {
     );
     let error_code = |error: Error| error.code().unwrap_or("none").to_owned();
     // The same PUT now fails, because the object exists.
-    let conflict_error = client
-        .put_object("bucket", "k", &content, &options)
+    let precondition_error = client
+        .put_object("bucket", "k", &body, &options)
         .await
         .unwrap_err();
-    assert_eq!(error_code(conflict_error), "PreconditionFailed");
-    let put_options = |change: fn(&mut PutOptions)| {
+    assert_eq!(error_code(precondition_error), "PreconditionFailed");
+    let put_options = |customize: fn(&mut PutOptions)| {
         let mut options = PutOptions::default();
-        change(&mut options);
+        customize(&mut options);
         options
     };
-    for (options, expected) in [
+    for (options, expected_code) in [
         (
             put_options(|options| {
                 options.checksum = Some(Checksum {
@@ -406,10 +419,10 @@ async fn conditions_checksums_and_headers_match_s3() {
                 ..options.clone()
             };
             let error = client
-                .put_object("bucket", "other", &content, &options)
+                .put_object("bucket", "other", &body, &options)
                 .await
                 .unwrap_err();
-            assert_eq!(error_code(error), expected, "{mode:?}");
+            assert_eq!(error_code(error), expected_code, "{mode:?}");
         }
     }
     for kind in [
@@ -424,7 +437,7 @@ async fn conditions_checksums_and_headers_match_s3() {
             ..PutOptions::default()
         };
         let stored_checksums = client
-            .put_object("bucket", "kept", &content, &options)
+            .put_object("bucket", "kept", &body, &options)
             .await
             .unwrap()
             .checksums;
@@ -438,7 +451,7 @@ async fn conditions_checksums_and_headers_match_s3() {
         };
         assert_eq!(
             client
-                .put_object("bucket", "kept", &content, &options)
+                .put_object("bucket", "kept", &body, &options)
                 .await
                 .unwrap()
                 .checksums,
@@ -453,10 +466,10 @@ async fn conditions_checksums_and_headers_match_s3() {
         },
         ..GetOptions::default()
     };
-    let destination = client.buffer(100).await.unwrap();
+    let destination_buffer = client.buffer(100).await.unwrap();
     let if_none_match = conditional_options(None, Some(Tag::OneOf(vec![put_result.etag])));
-    let (destination, result) = client
-        .get_object("bucket", "k", destination, &if_none_match)
+    let (destination_buffer, result) = client
+        .get_object("bucket", "k", destination_buffer, &if_none_match)
         .await;
     assert!(matches!(result, Err(Error::NotModified)));
     let wrong_etag = tenfour_client::native::ETag {
@@ -467,7 +480,7 @@ async fn conditions_checksums_and_headers_match_s3() {
         .get_object(
             "bucket",
             "k",
-            destination.unwrap(),
+            destination_buffer.unwrap(),
             &conditional_options(Some(Tag::OneOf(vec![wrong_etag])), None),
         )
         .await;
@@ -490,7 +503,7 @@ async fn conditions_checksums_and_headers_match_s3() {
         ),
         "NoSuchKey"
     );
-    drop((client, content));
+    drop((client, body));
     fixture.stop().await;
 }
 
@@ -501,8 +514,8 @@ async fn long_listings_and_part_lists_span_several_messages() {
         fixture.client(Provider::Shm).await,
         fixture.client(Provider::Tcp).await,
     ];
-    let [client, tcp_client] = &clients;
-    let empty_body = buffer_with(client, b"").await;
+    let [shm_client, tcp_client] = &clients;
+    let empty_body = buffer_with(shm_client, b"").await;
     // Use long keys, so that a listing spans many RDMA protocol messages.
     let keys: Vec<String> = (0..300)
         .map(|number| format!("list/{number:04}/{}", "k".repeat(700)))
@@ -510,7 +523,7 @@ async fn long_listings_and_part_lists_span_several_messages() {
     let options = PutOptions::default();
     let puts = keys
         .iter()
-        .map(|key| client.put_object("bucket", key, &empty_body, &options));
+        .map(|key| shm_client.put_object("bucket", key, &empty_body, &options));
     for put_result in futures::future::join_all(puts).await {
         put_result.unwrap();
     }
@@ -523,8 +536,8 @@ async fn long_listings_and_part_lists_span_several_messages() {
         Entry::Object { key, .. } => key.clone(),
         Entry::CommonPrefix(prefix) => prefix.clone(),
     };
-    for client in &clients {
-        let listing = client.list("bucket", &list_all_options).await.unwrap();
+    for shm_client in &clients {
+        let listing = shm_client.list("bucket", &list_all_options).await.unwrap();
         assert_eq!(
             listing.entries.iter().map(entry_key).collect::<Vec<_>>(),
             keys
@@ -535,7 +548,7 @@ async fn long_listings_and_part_lists_span_several_messages() {
             most: 3,
             ..list_all_options.clone()
         };
-        let first_page = client.list("bucket", &delimiter_options).await.unwrap();
+        let first_page = shm_client.list("bucket", &delimiter_options).await.unwrap();
         assert_eq!(
             first_page.entries.iter().map(entry_key).collect::<Vec<_>>(),
             ["list/0000/", "list/0001/", "list/0002/"]
@@ -546,7 +559,7 @@ async fn long_listings_and_part_lists_span_several_messages() {
             ..delimiter_options
         };
         assert_eq!(
-            client
+            shm_client
                 .list("bucket", &next_page_options)
                 .await
                 .unwrap()
@@ -559,7 +572,7 @@ async fn long_listings_and_part_lists_span_several_messages() {
             ..list_all_options.clone()
         };
         assert_eq!(
-            client
+            shm_client
                 .list("bucket", &start_after_options)
                 .await
                 .unwrap()
@@ -572,7 +585,7 @@ async fn long_listings_and_part_lists_span_several_messages() {
             ..list_all_options.clone()
         };
         assert_eq!(
-            client
+            shm_client
                 .list("bucket", &invalid_token_options)
                 .await
                 .unwrap_err()
@@ -582,22 +595,22 @@ async fn long_listings_and_part_lists_span_several_messages() {
     }
     // Upload the parts in all PUT modes, over both shared memory and TCP. Also send a part list
     // that is too long for one message.
-    let upload_id = client
+    let upload_id = shm_client
         .create_upload("bucket", "big", &Headers::default(), None)
         .await
         .unwrap();
-    let large_part = pattern(5, 5 << 20);
-    let small_part = pattern(6, 1000);
+    let large_part = pseudo_random_bytes(5, 5 << 20);
+    let small_part = pseudo_random_bytes(6, 1000);
     let mut parts = Vec::new();
-    for (number, (client, mode)) in [
-        (client, PutMode::Push),
+    for (part_index, (shm_client, mode)) in [
+        (shm_client, PutMode::Push),
         (tcp_client, PutMode::Pull),
-        (client, PutMode::Auto),
+        (shm_client, PutMode::Auto),
     ]
     .into_iter()
     .enumerate()
     {
-        let bytes = if number == 2 {
+        let bytes = if part_index == 2 {
             &small_part
         } else {
             &large_part
@@ -606,26 +619,26 @@ async fn long_listings_and_part_lists_span_several_messages() {
             mode,
             ..PutOptions::default()
         };
-        let number = number as u32 + 1;
-        let put_result = client
+        let part_index = part_index as u32 + 1;
+        let put_result = shm_client
             .upload_part(
                 "bucket",
                 "big",
                 &upload_id,
-                number,
-                &buffer_with(client, bytes).await,
+                part_index,
+                &buffer_with(shm_client, bytes).await,
                 &options,
             )
             .await
             .unwrap();
         parts.push(NamedPart {
-            number,
+            number: part_index,
             etag: put_result.etag,
             checksum: put_result.checksums.first().cloned(),
         });
     }
     let unordered_parts = [parts[1].clone(), parts[0].clone()];
-    let result = client
+    let result = shm_client
         .complete_upload(
             "bucket",
             "big",
@@ -641,7 +654,7 @@ async fn long_listings_and_part_lists_span_several_messages() {
             ..parts[0].clone()
         })
         .collect();
-    let result = client
+    let result = shm_client
         .complete_upload(
             "bucket",
             "big",
@@ -664,7 +677,7 @@ async fn long_listings_and_part_lists_span_several_messages() {
         .await
         .unwrap();
     assert_eq!(completion.etag.parts, Some(3));
-    let repeated_completion = client
+    let repeated_completion = shm_client
         .complete_upload(
             "bucket",
             "big",
@@ -678,25 +691,30 @@ async fn long_listings_and_part_lists_span_several_messages() {
         repeated_completion.etag, completion.etag,
         "a repeated completion should return the same ETag"
     );
-    let expected = [&large_part[..], &large_part, &small_part].concat();
-    assert!(fixture.read_over_http("big").await == expected);
+    let expected_bytes = [&large_part[..], &large_part, &small_part].concat();
+    assert!(fixture.read_over_http("big").await == expected_bytes);
     assert!(
-        read(client, "big", expected.len(), Range::All)
+        read_with_client(shm_client, "big", expected_bytes.len(), Range::All)
             .await
             .unwrap()
-            == expected
+            == expected_bytes
     );
-    assert!(read(tcp_client, "big", 1000, Range::Part(3)).await.unwrap() == small_part);
-    let upload_id = client
+    assert!(
+        read_with_client(tcp_client, "big", 1000, Range::Part(3))
+            .await
+            .unwrap()
+            == small_part
+    );
+    let upload_id = shm_client
         .create_upload("bucket", "gone", &Headers::default(), None)
         .await
         .unwrap();
-    client
+    shm_client
         .abort_upload("bucket", "gone", &upload_id)
         .await
         .unwrap();
     assert_eq!(
-        client
+        shm_client
             .abort_upload("bucket", "gone", &upload_id)
             .await
             .unwrap_err()
@@ -710,7 +728,7 @@ async fn long_listings_and_part_lists_span_several_messages() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn calls_fall_back_to_http_without_rdma() {
     let fixture = ClusterFixture::start().await;
-    let mut config = ClientConfig::new(ROOT.0, ROOT.1);
+    let mut config = ClientConfig::new(ROOT_CREDENTIALS.0, ROOT_CREDENTIALS.1);
     config.endpoints = vec!["tcp:127.0.0.1:1".parse().unwrap()];
     assert!(
         matches!(
@@ -720,18 +738,18 @@ async fn calls_fall_back_to_http_without_rdma() {
         "the client must not fall back to HTTP unless configured to"
     );
     config.fallback_http = Some(format!("http://{}", fixture.http_address));
-    let client = Client::connect(config).await.unwrap();
-    assert_eq!(client.transport().await.unwrap(), "http");
-    let bytes = pattern(9, 300_000);
+    let http_client = Client::connect(config).await.unwrap();
+    assert_eq!(http_client.transport().await.unwrap(), "http");
+    let bytes = pseudo_random_bytes(9, 300_000);
     let options = PutOptions {
         headers: Headers(vec![("x-amz-meta-of".into(), "me".into())]),
         keep: Some(ChecksumKind::Sha256),
         precondition: Precondition::Absent,
         ..PutOptions::default()
     };
-    let content = buffer_with(&client, &bytes).await;
-    let put_result = client
-        .put_object("bucket", "http", &content, &options)
+    let body = buffer_with(&http_client, &bytes).await;
+    let put_result = http_client
+        .put_object("bucket", "http", &body, &options)
         .await
         .unwrap();
     assert_eq!(
@@ -741,19 +759,29 @@ async fn calls_fall_back_to_http_without_rdma() {
         ),
         ("http", ChecksumKind::Sha256)
     );
-    let conflict_error = client
-        .put_object("bucket", "http", &content, &options)
+    let precondition_error = http_client
+        .put_object("bucket", "http", &body, &options)
         .await
         .unwrap_err();
-    assert_eq!(conflict_error.code(), Some("PreconditionFailed"));
-    assert!(read(&client, "http", 300_000, Range::All).await.unwrap() == bytes);
-    assert!(read(&client, "http", 10, Range::Last(10)).await.unwrap() == bytes[299_990..]);
+    assert_eq!(precondition_error.code(), Some("PreconditionFailed"));
+    assert!(
+        read_with_client(&http_client, "http", 300_000, Range::All)
+            .await
+            .unwrap()
+            == bytes
+    );
+    assert!(
+        read_with_client(&http_client, "http", 10, Range::Last(10))
+            .await
+            .unwrap()
+            == bytes[299_990..]
+    );
     let rdma_client = fixture.client(Provider::Tcp).await;
     let rdma_head = rdma_client
         .head_object("bucket", "http", &GetOptions::default())
         .await
         .unwrap();
-    let http_head = client
+    let http_head = http_client
         .head_object("bucket", "http", &GetOptions::default())
         .await
         .unwrap();
@@ -770,12 +798,12 @@ async fn calls_fall_back_to_http_without_rdma() {
             rdma_head.object.modified_ms / 1000
         )
     );
-    let listing = client
+    let listing = http_client
         .list("bucket", &ListOptions::default())
         .await
         .unwrap();
     assert_eq!(listing.entries.len(), 1);
-    assert_same_rejections(&client, &rdma_client).await;
+    assert_same_rejections(&http_client, &rdma_client).await;
     for key in [
         "http/../http",
         "x/..",
@@ -786,22 +814,24 @@ async fn calls_fall_back_to_http_without_rdma() {
         "%2e%2e/http",
         "a b+c?d#e&f=g",
     ] {
-        let (content, options) = (
-            buffer_with(&client, key.as_bytes()).await,
+        let (body, options) = (
+            buffer_with(&http_client, key.as_bytes()).await,
             PutOptions::default(),
         );
-        client
-            .put_object("bucket", key, &content, &options)
+        http_client
+            .put_object("bucket", key, &body, &options)
             .await
             .unwrap();
-        for reader in [&client, &rdma_client] {
+        for reader in [&http_client, &rdma_client] {
             assert_eq!(
-                read(reader, key, 100, Range::All).await.unwrap(),
+                read_with_client(reader, key, 100, Range::All)
+                    .await
+                    .unwrap(),
                 key.as_bytes(),
                 "{key}"
             );
         }
-        client
+        http_client
             .delete_object("bucket", key, &Precondition::None)
             .await
             .unwrap();
@@ -811,31 +841,34 @@ async fn calls_fall_back_to_http_without_rdma() {
             .unwrap_err();
         assert_eq!(error.code(), Some("NoSuchKey"), "{key}");
         assert!(
-            read(&client, "http", 300_000, Range::All).await.unwrap() == bytes,
+            read_with_client(&http_client, "http", 300_000, Range::All)
+                .await
+                .unwrap()
+                == bytes,
             "{key}"
         );
     }
-    let upload_id = client
+    let upload_id = http_client
         .create_upload("bucket", "parts", &Headers::default(), None)
         .await
         .unwrap();
-    let part = client
+    let part_result = http_client
         .upload_part(
             "bucket",
             "parts",
             &upload_id,
             7,
-            &content,
+            &body,
             &PutOptions::default(),
         )
         .await
         .unwrap();
     let parts = [NamedPart {
         number: 7,
-        etag: part.etag,
+        etag: part_result.etag,
         checksum: None,
     }];
-    let completion = client
+    let completion = http_client
         .complete_upload(
             "bucket",
             "parts",
@@ -847,46 +880,50 @@ async fn calls_fall_back_to_http_without_rdma() {
         .unwrap();
     assert_eq!(completion.etag.parts, Some(1));
     assert!(
-        read(&rdma_client, "parts", 300_000, Range::All)
+        read_with_client(&rdma_client, "parts", 300_000, Range::All)
             .await
             .unwrap()
             == bytes
     );
-    client
+    http_client
         .delete_object("bucket", "parts", &Precondition::None)
         .await
         .unwrap();
     assert_eq!(
-        client
+        http_client
             .head_object("bucket", "parts", &GetOptions::default())
             .await
             .unwrap_err()
             .code(),
         Some("NoSuchKey")
     );
-    drop((client, rdma_client, content));
+    drop((http_client, rdma_client, body));
     fixture.stop().await;
 }
 
 /// Asserts that invalid requests get the same error code over HTTP and RDMA.
 async fn assert_same_rejections(http_client: &Client, rdma_client: &Client) {
     let error_code = |error: Error| error.code().unwrap_or("none").to_owned();
-    for http_client in [http_client, rdma_client] {
+    for client in [http_client, rdma_client] {
         for (start, end) in [(0, 0), (5, 5), (5, 2)] {
             let range = Range::From(start, Some(end));
             assert_eq!(
-                error_code(read(http_client, "http", 300_000, range).await.unwrap_err()),
+                error_code(
+                    read_with_client(client, "http", 300_000, range)
+                        .await
+                        .unwrap_err()
+                ),
                 "InvalidArgument"
             );
             let options = GetOptions {
                 range,
                 ..GetOptions::default()
             };
-            let head_result = http_client.head_object("bucket", "http", &options).await;
+            let head_result = client.head_object("bucket", "http", &options).await;
             assert_eq!(error_code(head_result.unwrap_err()), "InvalidArgument");
         }
-        let content = buffer_with(http_client, b"x").await;
-        for (bucket, key, header, expected) in [
+        let body = buffer_with(client, b"x").await;
+        for (bucket, key, header, expected_code) in [
             ("..", "k", ("x-amz-meta-a", "v"), "InvalidBucketName"),
             (
                 "bucket/http",
@@ -908,18 +945,22 @@ async fn assert_same_rejections(http_client: &Client, rdma_client: &Client) {
                 headers,
                 ..PutOptions::default()
             };
-            let error = http_client
-                .put_object(bucket, key, &content, &options)
+            let error = client
+                .put_object(bucket, key, &body, &options)
                 .await
                 .unwrap_err();
-            assert_eq!(error_code(error), expected, "{bucket} {key} {header:?}");
+            assert_eq!(
+                error_code(error),
+                expected_code,
+                "{bucket} {key} {header:?}"
+            );
         }
     }
 }
 
 /// Starts a proxy that changes every 0xee byte to 0xef, in both directions. Only bodies are
 /// corrupted, because 0xee does not occur in HTTP headers.
-async fn start_tampering_proxy(server_address: SocketAddr) -> SocketAddr {
+async fn start_corrupting_proxy(server_address: SocketAddr) -> SocketAddr {
     async fn copy_with_corruption(
         mut reader: impl AsyncRead + Unpin,
         mut writer: impl AsyncWrite + Unpin,
@@ -938,8 +979,8 @@ async fn start_tampering_proxy(server_address: SocketAddr) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let proxy_address = listener.local_addr().unwrap();
     tokio::spawn(async move {
-        while let Ok((client, _)) = listener.accept().await {
-            let (from_client, to_client) = client.into_split();
+        while let Ok((client_stream, _)) = listener.accept().await {
+            let (from_client, to_client) = client_stream.into_split();
             let (from_server, to_server) = TcpStream::connect(server_address)
                 .await
                 .unwrap()
@@ -954,15 +995,15 @@ async fn start_tampering_proxy(server_address: SocketAddr) -> SocketAddr {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn corruption_in_transit_over_http_is_detected() {
     let fixture = ClusterFixture::start().await;
-    let mut config = ClientConfig::new(ROOT.0, ROOT.1);
+    let mut config = ClientConfig::new(ROOT_CREDENTIALS.0, ROOT_CREDENTIALS.1);
     config.fallback_http = Some(format!(
         "http://{}",
-        start_tampering_proxy(fixture.http_address).await
+        start_corrupting_proxy(fixture.http_address).await
     ));
-    let client = Client::connect(config).await.unwrap();
-    let content = buffer_with(&client, &[0xee; 1000]).await;
-    let put_result = client
-        .put_object("bucket", "k", &content, &PutOptions::default())
+    let http_client = Client::connect(config).await.unwrap();
+    let body = buffer_with(&http_client, &[0xee; 1000]).await;
+    let put_result = http_client
+        .put_object("bucket", "k", &body, &PutOptions::default())
         .await;
     assert_eq!(
         put_result.unwrap_err().code(),
@@ -982,13 +1023,13 @@ async fn corruption_in_transit_over_http_is_detected() {
         )
         .await
         .unwrap();
-    let result = read(&client, "k", 1000, Range::All).await;
+    let result = read_with_client(&http_client, "k", 1000, Range::All).await;
     assert!(
         matches!(result, Err(Error::Corrupt)),
         "{:?}",
         result.map(|bytes| bytes.len())
     );
-    drop((client, rdma_client, content));
+    drop((http_client, rdma_client, body));
     fixture.stop().await;
 }
 
@@ -1002,8 +1043,8 @@ async fn disabled_user_is_disconnected_and_client_reconnects() {
         enabled: is_enabled,
         root: false,
     };
-    let metadata = fixture.gateway.metadata();
-    metadata
+    let metadata_client = fixture.gateway.metadata();
+    metadata_client
         .cluster_command(ClusterCommand::PutUser {
             user: alice_user(true),
         })
@@ -1018,7 +1059,7 @@ async fn disabled_user_is_disconnected_and_client_reconnects() {
         .rdma_server
         .client(Provider::Shm, ("alice", "alice-secret"))
         .await;
-    metadata
+    metadata_client
         .cluster_command(ClusterCommand::PutUser {
             user: alice_user(false),
         })
@@ -1037,7 +1078,7 @@ async fn disabled_user_is_disconnected_and_client_reconnects() {
         .unwrap_err();
     assert_eq!(login_error.code(), Some("AccessDenied"));
     // Once the user is enabled again, the same client reconnects automatically.
-    metadata
+    metadata_client
         .cluster_command(ClusterCommand::PutUser {
             user: alice_user(true),
         })
@@ -1054,17 +1095,19 @@ async fn disabled_user_is_disconnected_and_client_reconnects() {
         "the new connection should be denied access to another user's bucket"
     );
     let root_client = fixture.client(Provider::Tcp).await;
-    let content = buffer_with(&root_client, b"hello").await;
+    let body = buffer_with(&root_client, b"hello").await;
     root_client
-        .put_object("bucket", "k", &content, &PutOptions::default())
+        .put_object("bucket", "k", &body, &PutOptions::default())
         .await
         .unwrap();
     root_client.disconnect().await;
     assert_eq!(
-        read(&root_client, "k", 5, Range::All).await.unwrap(),
+        read_with_client(&root_client, "k", 5, Range::All)
+            .await
+            .unwrap(),
         b"hello"
     );
-    drop((raw_client, client, root_client, content));
+    drop((raw_client, client, root_client, body));
     fixture.stop().await;
 }
 
@@ -1081,7 +1124,7 @@ mod verbs {
         let client = fixture.client(Provider::Verbs).await;
         assert_eq!(client.transport().await.unwrap(), "verbs");
         for size in [1, 4 << 10, 1 << 20, 32 << 20] {
-            let bytes = pattern(size as u64 + 1, size);
+            let bytes = pseudo_random_bytes(size as u64 + 1, size);
             for mode in [PutMode::Push, PutMode::Pull] {
                 let key = format!("{size}-{mode:?}");
                 let started_at = Instant::now();
@@ -1103,7 +1146,10 @@ mod verbs {
                     ("verbs", "shm")
                 );
                 assert!(
-                    read(&client, &key, size, Range::All).await.unwrap() == bytes,
+                    read_with_client(&client, &key, size, Range::All)
+                        .await
+                        .unwrap()
+                        == bytes,
                     "{key}"
                 );
                 assert!(

@@ -2,10 +2,10 @@
 //! customer keys are never sent over an unencrypted connection.
 
 use crate::native_cluster::buffer_with;
-use crate::native_front::{ALICE, PROVIDERS, model_with_bucket, store};
+use crate::native_front::{ALICE, PROVIDERS, model_with_bucket, put_bytes};
 use crate::support::client::TestRequest;
-use crate::support::front::serve;
-use crate::support::harness::{Cluster, pattern};
+use crate::support::front::spawn_http_server;
+use crate::support::harness::{Cluster, pseudo_random_bytes};
 use crate::support::model::Model;
 use crate::support::rdma_front::{RawClient, RdmaTestServer};
 use serde_json::{Value, json};
@@ -22,11 +22,11 @@ use tenfour_ops::requester::POLICY_DOCUMENT;
 use tenfour_rdma::Provider;
 use tenfour_types::native::{Operation, Read, Request, ToClient, ToGateway};
 
-const ROOT: (&str, &str) = ("root", "secret");
+const ROOT_CREDENTIALS: (&str, &str) = ("root", "secret");
 const CUSTOMER_KEY: CustomerKey = CustomerKey([0; 32]);
 const ALGORITHM_HEADER: &str = "x-amz-server-side-encryption-customer-algorithm";
 
-async fn connect_with_key(
+async fn connect_with_customer_key(
     config: ClientConfig,
     customer_key: CustomerKey,
 ) -> Result<Client, Error> {
@@ -38,8 +38,8 @@ async fn connect_with_key(
 }
 
 /// Builds an HTTP request with the SSE-C headers for `CUSTOMER_KEY`.
-fn sse_c_http_request(method: &'static str, key: &str) -> TestRequest {
-    TestRequest::new(method, &format!("/bucket/{key}"), ROOT)
+fn sse_c_http_request(method: &'static str, object_key: &str) -> TestRequest {
+    TestRequest::new(method, &format!("/bucket/{object_key}"), ROOT_CREDENTIALS)
         .header(ALGORITHM_HEADER, "AES256")
         .header(
             "x-amz-server-side-encryption-customer-key",
@@ -51,19 +51,21 @@ fn sse_c_http_request(method: &'static str, key: &str) -> TestRequest {
         )
 }
 
-async fn read(
+async fn read_with_client(
     client: &Client,
-    (bucket, key): (&str, &str),
+    (bucket, object_key): (&str, &str),
     range: Range,
 ) -> Result<Vec<u8>, Error> {
-    let (destination, options) = (
+    let (destination_buffer, options) = (
         client.buffer(6 << 20).await?,
         GetOptions {
             range,
             ..GetOptions::default()
         },
     );
-    let (buffer, result) = client.get_object(bucket, key, destination, &options).await;
+    let (buffer, result) = client
+        .get_object(bucket, object_key, destination_buffer, &options)
+        .await;
     Ok(buffer.unwrap()[..result?.bytes].to_vec())
 }
 
@@ -83,32 +85,38 @@ async fn objects_and_parts_need_their_customer_key_over_rdma_and_http() {
         ..EncryptionSettings::default()
     };
     let gateway = cluster
-        .gateway_with(GatewayConfig {
+        .start_gateway_with(GatewayConfig {
             encryption,
             ..cluster.gateway_config()
         })
         .await;
-    let ((http_address, server_task), rdma_server) = (
-        serve(&gateway).await,
+    let ((http_address, http_server_task), rdma_server) = (
+        spawn_http_server(&gateway).await,
         RdmaTestServer::start_with_gateway(gateway.clone()).await,
     );
-    let (bytes, put_options) = (pattern(1, (5 << 20) + 70_000), PutOptions::default());
+    let (bytes, put_options) = (
+        pseudo_random_bytes(1, (5 << 20) + 70_000),
+        PutOptions::default(),
+    );
     let put_response = sse_c_http_request("PUT", "theirs")
         .body("hello")
         .send(http_address)
         .await;
     assert!(put_response.status.is_success(), "{}", put_response.text());
     for provider in PROVIDERS {
-        let client = connect_with_key(rdma_server.config(provider, ROOT), CUSTOMER_KEY)
-            .await
-            .unwrap();
-        let wrong_key_client =
-            connect_with_key(rdma_server.config(provider, ROOT), CustomerKey([1; 32]))
+        let client =
+            connect_with_customer_key(rdma_server.config(provider, ROOT_CREDENTIALS), CUSTOMER_KEY)
                 .await
                 .unwrap();
-        let keyless_client = rdma_server.client(provider, ROOT).await;
+        let wrong_key_client = connect_with_customer_key(
+            rdma_server.config(provider, ROOT_CREDENTIALS),
+            CustomerKey([1; 32]),
+        )
+        .await
+        .unwrap();
+        let keyless_client = rdma_server.client(provider, ROOT_CREDENTIALS).await;
         assert_eq!(
-            read(&client, ("bucket", "theirs"), Range::All)
+            read_with_client(&client, ("bucket", "theirs"), Range::All)
                 .await
                 .unwrap(),
             b"hello"
@@ -117,41 +125,41 @@ async fn objects_and_parts_need_their_customer_key_over_rdma_and_http() {
         // Cover each way of storing an object: sent inline with the request, packed into a stripe
         // with other objects, and written to a stripe of its own. Then store a multipart object.
         for length in [0, 1000, 70_000, 1 << 20] {
-            let content = buffer_with(&client, &bytes[..length]).await;
+            let body = buffer_with(&client, &bytes[..length]).await;
             client
-                .put_object("bucket", &length.to_string(), &content, &put_options)
+                .put_object("bucket", &length.to_string(), &body, &put_options)
                 .await
                 .unwrap();
         }
-        let multipart_key = &bytes.len().to_string();
+        let multipart_object_key = &bytes.len().to_string();
         let upload_id = client
-            .create_upload("bucket", multipart_key, &Headers::default(), None)
+            .create_upload("bucket", multipart_object_key, &Headers::default(), None)
             .await
             .unwrap();
         let mut parts = Vec::new();
-        for (number, part) in (1..).zip(bytes.chunks(5 << 20)) {
+        for (number, part_bytes) in (1..).zip(bytes.chunks(5 << 20)) {
             for client_without_valid_key in [&wrong_key_client, &keyless_client] {
-                let content = buffer_with(client_without_valid_key, b"x").await;
+                let body = buffer_with(client_without_valid_key, b"x").await;
                 let result = client_without_valid_key
                     .upload_part(
                         "bucket",
-                        multipart_key,
+                        multipart_object_key,
                         &upload_id,
                         number,
-                        &content,
+                        &body,
                         &put_options,
                     )
                     .await;
                 assert_eq!(error_code_or_message(result), "InvalidRequest");
             }
-            let content = buffer_with(&client, part).await;
+            let body = buffer_with(&client, part_bytes).await;
             let put_result = client
                 .upload_part(
                     "bucket",
-                    multipart_key,
+                    multipart_object_key,
                     &upload_id,
                     number,
-                    &content,
+                    &body,
                     &put_options,
                 )
                 .await;
@@ -164,7 +172,7 @@ async fn objects_and_parts_need_their_customer_key_over_rdma_and_http() {
         client
             .complete_upload(
                 "bucket",
-                multipart_key,
+                multipart_object_key,
                 &upload_id,
                 &parts,
                 &CompleteOptions::default(),
@@ -173,25 +181,25 @@ async fn objects_and_parts_need_their_customer_key_over_rdma_and_http() {
             .unwrap();
 
         for length in [0, 1000, 70_000, 1 << 20, bytes.len()] {
-            let (multipart_key, get_options) = (&*length.to_string(), GetOptions::default());
+            let (multipart_object_key, get_options) = (&*length.to_string(), GetOptions::default());
             assert!(
-                read(&client, ("bucket", multipart_key), Range::All)
+                read_with_client(&client, ("bucket", multipart_object_key), Range::All)
                     .await
                     .unwrap()
                     == bytes[..length],
-                "{multipart_key}"
+                "{multipart_object_key}"
             );
             assert!(
-                sse_c_http_request("GET", multipart_key)
+                sse_c_http_request("GET", multipart_object_key)
                     .send(http_address)
                     .await
                     .body
                     .unwrap()
                     == bytes[..length],
-                "{multipart_key}"
+                "{multipart_object_key}"
             );
             let head_output = client
-                .head_object("bucket", multipart_key, &get_options)
+                .head_object("bucket", multipart_object_key, &get_options)
                 .await
                 .unwrap();
             assert_eq!(
@@ -207,32 +215,32 @@ async fn objects_and_parts_need_their_customer_key_over_rdma_and_http() {
             ] {
                 assert_eq!(
                     error_code_or_message(
-                        read(
+                        read_with_client(
                             client_without_valid_key,
-                            ("bucket", multipart_key),
+                            ("bucket", multipart_object_key),
                             Range::All
                         )
                         .await
                     ),
                     expected_code,
-                    "{multipart_key}"
+                    "{multipart_object_key}"
                 );
                 assert_eq!(
                     error_code_or_message(
                         client_without_valid_key
-                            .head_object("bucket", multipart_key, &get_options)
+                            .head_object("bucket", multipart_object_key, &get_options)
                             .await
                     ),
                     expected_code,
-                    "{multipart_key}"
+                    "{multipart_object_key}"
                 );
             }
         }
         let range_across_part_boundary = Range::From((5 << 20) - 2, Some((5 << 20) + 2));
         assert_eq!(
-            read(
+            read_with_client(
                 &client,
-                ("bucket", multipart_key),
+                ("bucket", multipart_object_key),
                 range_across_part_boundary
             )
             .await
@@ -250,7 +258,7 @@ async fn objects_and_parts_need_their_customer_key_over_rdma_and_http() {
             .await
             .unwrap();
         assert_eq!(
-            error_code_or_message(read(&client, ("bucket", "plain"), Range::All).await),
+            error_code_or_message(read_with_client(&client, ("bucket", "plain"), Range::All).await),
             "InvalidRequest"
         );
         for (header, expected_code) in [
@@ -258,7 +266,7 @@ async fn objects_and_parts_need_their_customer_key_over_rdma_and_http() {
             (ALGORITHM_HEADER, "InvalidRequest"),
         ] {
             let headers = Headers(vec![(header.to_owned(), "AES256".to_owned())]);
-            let (content, options) = (
+            let (body, options) = (
                 buffer_with(&client, b"x").await,
                 PutOptions {
                     headers,
@@ -266,11 +274,7 @@ async fn objects_and_parts_need_their_customer_key_over_rdma_and_http() {
                 },
             );
             assert_eq!(
-                error_code_or_message(
-                    client
-                        .put_object("bucket", "both", &content, &options)
-                        .await
-                ),
+                error_code_or_message(client.put_object("bucket", "both", &body, &options).await),
                 expected_code
             );
         }
@@ -283,7 +287,7 @@ async fn objects_and_parts_need_their_customer_key_over_rdma_and_http() {
     }
     rdma_server.wait_until_idle().await;
     rdma_server.stop().await;
-    server_task.abort();
+    http_server_task.abort();
     gateway.shutdown().await;
 }
 
@@ -294,25 +298,27 @@ async fn customer_key_requires_encrypted_connection() {
     })
     .await;
     for provider in PROVIDERS {
-        let config = || rdma_server.config(provider, ALICE);
-        for (config, expected_message) in [
-            (config(), "supports only plain text"),
+        let default_config = || rdma_server.config(provider, ALICE);
+        for (default_config, expected_message) in [
+            (default_config(), "supports only plain text"),
             (
                 ClientConfig {
                     encryption: WireEncryption::Never,
-                    ..config()
+                    ..default_config()
                 },
                 "`never`",
             ),
             (
                 ClientConfig {
                     fallback_http: Some("http://127.0.0.1:9".into()),
-                    ..config()
+                    ..default_config()
                 },
                 "is unencrypted",
             ),
         ] {
-            let error_message = error_code_or_message(connect_with_key(config, CUSTOMER_KEY).await);
+            let error_message = error_code_or_message(
+                connect_with_customer_key(default_config, CUSTOMER_KEY).await,
+            );
             assert!(error_message.contains(expected_message), "{error_message}");
         }
         let mut raw_client = RawClient::log_in(&rdma_server.endpoint(provider), ALICE)
@@ -372,18 +378,20 @@ async fn set_deny_policy(model: &Model, condition: Value) {
 async fn policies_can_require_encrypted_connection_and_customer_key() {
     let model = model_with_bucket().await;
     let rdma_server = RdmaTestServer::start(model.clone(), |_| {}).await;
-    let config = || rdma_server.config(Provider::Tcp, ALICE);
+    let default_config = || rdma_server.config(Provider::Tcp, ALICE);
     let clients = [
-        Client::connect(config()).await.unwrap(),
+        Client::connect(default_config()).await.unwrap(),
         Client::connect(ClientConfig {
             encryption: WireEncryption::Always,
-            ..config()
+            ..default_config()
         })
         .await
         .unwrap(),
-        connect_with_key(config(), CUSTOMER_KEY).await.unwrap(),
+        connect_with_customer_key(default_config(), CUSTOMER_KEY)
+            .await
+            .unwrap(),
     ];
-    for (condition, expected) in [
+    for (condition, expected_code_per_client) in [
         (
             json!({ "Bool": { "aws:SecureTransport": "false" } }),
             ["AccessDenied", "none", "none"],
@@ -394,21 +402,25 @@ async fn policies_can_require_encrypted_connection_and_customer_key() {
         ),
     ] {
         set_deny_policy(&model, condition.clone()).await;
-        for (client, expected) in clients.iter().zip(expected) {
+        for (client, expected_code_per_client) in clients.iter().zip(expected_code_per_client) {
             assert_eq!(
-                error_code_or_message(store(client, "k", b"hello").await),
-                expected,
+                error_code_or_message(put_bytes(client, "k", b"hello").await),
+                expected_code_per_client,
                 "{condition}"
             );
             assert_eq!(
-                error_code_or_message(read(client, ("photos", "k"), Range::All).await),
-                expected,
+                error_code_or_message(read_with_client(client, ("photos", "k"), Range::All).await),
+                expected_code_per_client,
                 "{condition}"
             );
             let result = client
                 .create_upload("photos", "k", &Headers::default(), None)
                 .await;
-            assert_eq!(error_code_or_message(result), expected, "{condition}");
+            assert_eq!(
+                error_code_or_message(result),
+                expected_code_per_client,
+                "{condition}"
+            );
         }
     }
     drop(clients);

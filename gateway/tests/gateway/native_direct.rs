@@ -6,7 +6,7 @@
 //! delay, and repeat any read whose byte counters must match exactly.
 
 use crate::native_cluster::buffer_with;
-use crate::support::harness::{Cluster, pattern, put};
+use crate::support::harness::{Cluster, pseudo_random_bytes, put};
 use crate::support::rdma_front::{self, RdmaTestServer, eventually, retry_until, scaled_for_vm};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -21,7 +21,7 @@ use tenfour_node::disk::{Faults, FaultyDisk};
 use tenfour_rdma::{
     ClusterKey, ConnectError, ConnectOptions, Domain, DomainConfig, Endpoint, Provider,
 };
-use tenfour_types::direct::Ticket;
+use tenfour_types::direct::DirectReadTicket;
 use tenfour_types::native::PUBLIC_HANDSHAKE_KEY;
 use tenfour_types::{DiskId, Wire as _};
 use tokio::time::{sleep, timeout};
@@ -31,20 +31,23 @@ const MIB: usize = 1 << 20;
 const OBJECT_BYTES: usize = 21 * MIB + 12_345;
 const UNWRITTEN_BYTE: u8 = 0xa5;
 
-struct Fixture {
+struct DirectReadFixture {
     cluster: Cluster,
     gateway: Gateway,
     server: RdmaTestServer,
-    content: Vec<u8>,
+    object_data: Vec<u8>,
 }
 
 /// Configures the endpoints on which a node accepts clients: shared memory, TCP, and the RDMA
 /// device if there is one.
 fn configure_client_listeners(config: &mut NodeConfig) {
-    let socket = config.disks[0]
+    let socket_path = config.disks[0]
         .dir
         .join(format!("node-{}.s3", config.node.0));
-    let endpoints = [Endpoint::Shm(socket), "tcp:127.0.0.1:0".parse().unwrap()];
+    let endpoints = [
+        Endpoint::Shm(socket_path),
+        "tcp:127.0.0.1:0".parse().unwrap(),
+    ];
     let endpoints = endpoints
         .into_iter()
         .chain(rdma_front::rdma_device_endpoint());
@@ -52,7 +55,7 @@ fn configure_client_listeners(config: &mut NodeConfig) {
     config.client_bytes = 32 * MIB;
 }
 
-impl Fixture {
+impl DirectReadFixture {
     async fn start(node_count: u32, configure: impl FnOnce(&mut GatewayConfig)) -> Self {
         rdma_front::scale_timeouts();
         let cluster = Cluster::start_configured(node_count, configure_client_listeners).await;
@@ -63,26 +66,28 @@ impl Fixture {
         let mut config = cluster.gateway_config();
         config.min_hedge_delay = Duration::from_secs(20);
         configure(&mut config);
-        let gateway = cluster.gateway_with(config).await;
-        let server = RdmaTestServer::start_with_gateway(gateway.clone()).await;
-        let content = pattern(1, OBJECT_BYTES);
+        let gateway = cluster.start_gateway_with(config).await;
+        let rdma_server = RdmaTestServer::start_with_gateway(gateway.clone()).await;
+        let object_data = pseudo_random_bytes(1, OBJECT_BYTES);
         let fixture = Self {
             cluster,
             gateway,
-            server,
-            content,
+            server: rdma_server,
+            object_data,
         };
-        fixture.put("object", &PutOptions::default()).await;
+        fixture
+            .put_test_object("object", &PutOptions::default())
+            .await;
         fixture
     }
 
-    async fn client(&self, provider: Provider) -> Client {
+    async fn connect_client(&self, provider: Provider) -> Client {
         self.server.client(provider, ("root", "secret")).await
     }
 
-    async fn put(&self, key: &str, options: &PutOptions) {
-        let client = self.client(Provider::Shm).await;
-        let body = buffer_with(&client, &self.content).await;
+    async fn put_test_object(&self, key: &str, options: &PutOptions) {
+        let client = self.connect_client(Provider::Shm).await;
+        let body = buffer_with(&client, &self.object_data).await;
         client
             .put_object("bucket", key, &body, options)
             .await
@@ -91,7 +96,13 @@ impl Fixture {
 
     /// Reads a range into an oversized buffer. Checks the data, and that the rest of the buffer is
     /// untouched. Returns the buffer, and whether the read was direct.
-    async fn read(&self, client: &Client, key: &str, start: usize, end: usize) -> (Buffer, bool) {
+    async fn read_and_verify(
+        &self,
+        client: &Client,
+        key: &str,
+        start: usize,
+        end: usize,
+    ) -> (Buffer, bool) {
         let mut buffer = client.buffer(end - start + MIB).await.unwrap();
         buffer.fill(UNWRITTEN_BYTE);
         let options = GetOptions {
@@ -102,7 +113,7 @@ impl Fixture {
         let (buffer, get_output) = (buffer.unwrap(), result.unwrap());
         assert_eq!(get_output.bytes, end - start);
         assert!(
-            buffer[..get_output.bytes] == self.content[start..end],
+            buffer[..get_output.bytes] == self.object_data[start..end],
             "{start}..{end}"
         );
         assert!(
@@ -113,26 +124,26 @@ impl Fixture {
     }
 
     async fn whole_read_is_direct(&self, client: &Client, key: &str) -> bool {
-        self.read(client, key, 0, OBJECT_BYTES).await.1
+        self.read_and_verify(client, key, 0, OBJECT_BYTES).await.1
     }
 
     /// Reads the whole object, and returns whether the gateway chose a direct read, even if it then
     /// had to send some chunks itself.
     async fn starts_direct_read(&self, client: &Client, key: &str) -> bool {
-        let direct_reads = &self.gateway.counters().direct_reads;
-        let count_before = load_counter(direct_reads);
-        self.read(client, key, 0, OBJECT_BYTES).await;
-        load_counter(direct_reads) > count_before
+        let direct_read_counter = &self.gateway.counters().direct_reads;
+        let count_before = load_counter(direct_read_counter);
+        self.read_and_verify(client, key, 0, OBJECT_BYTES).await;
+        load_counter(direct_read_counter) > count_before
     }
 
     /// Returns the number of bytes that nodes have written directly to clients, and the number that
     /// the gateway has fetched from nodes.
     fn direct_and_gateway_bytes(&self) -> (usize, usize) {
         let counters = self.gateway.counters();
-        let fetched_bytes = &counters.traffic.get(Provider::Shm).fetched_bytes;
+        let fetched_bytes_counter = &counters.traffic.get(Provider::Shm).fetched_bytes;
         (
             load_counter(&counters.direct_bytes),
-            load_counter(fetched_bytes),
+            load_counter(fetched_bytes_counter),
         )
     }
 
@@ -141,7 +152,7 @@ impl Fixture {
     async fn read_until_fully_direct(&self, client: &Client, start: usize, end: usize) {
         retry_until("nodes deliver the whole range", async || {
             let (direct_bytes, gateway_bytes) = self.direct_and_gateway_bytes();
-            let (_, is_direct) = self.read(client, "object", start, end).await;
+            let (_, is_direct) = self.read_and_verify(client, "object", start, end).await;
             is_direct
                 && self.direct_and_gateway_bytes() == (direct_bytes + end - start, gateway_bytes)
         })
@@ -150,25 +161,25 @@ impl Fixture {
 
     /// Returns the id of the node that holds the object's first bytes.
     async fn node_with_first_shard(&self) -> u32 {
-        let client = self.client(Provider::Shm).await;
+        let client = self.connect_client(Provider::Shm).await;
         let read_counts = || self.cluster.disks.values().map(FaultyDisk::read_count);
-        let mut reading_nodes: Vec<u32> = Vec::new();
+        let mut reading_node_ids: Vec<u32> = Vec::new();
         retry_until("only one node reads from its disk", async || {
             let counts_before: Vec<u64> = read_counts().collect();
-            self.read(&client, "object", 0, MIB).await;
-            reading_nodes = (0..)
+            self.read_and_verify(&client, "object", 0, MIB).await;
+            reading_node_ids = (0..)
                 .zip(read_counts().zip(counts_before))
-                .filter(|(_, (count_after, before))| count_after > before)
-                .map(|(node, _)| node)
+                .filter(|(_, (reads_after, reads_before))| reads_after > reads_before)
+                .map(|(node_id, _)| node_id)
                 .collect();
-            reading_nodes.len() == 1
+            reading_node_ids.len() == 1
         })
         .await;
-        reading_nodes[0]
+        reading_node_ids[0]
     }
 
-    fn set_read_delay(&self, node: u32, read_delay: Duration) {
-        self.cluster.disks[&node].set_faults(Faults {
+    fn set_read_delay(&self, node_id: u32, read_delay: Duration) {
+        self.cluster.disks[&node_id].set_faults(Faults {
             read_delay,
             ..Faults::default()
         });
@@ -183,8 +194,8 @@ fn load_counter(counter: &AtomicU64) -> usize {
     counter.load(Ordering::Relaxed) as usize
 }
 
-async fn assert_nodes_deliver_all_ranges(fixture: &Fixture, provider: Provider) {
-    let client = fixture.client(provider).await;
+async fn assert_nodes_deliver_all_ranges(fixture: &DirectReadFixture, provider: Provider) {
+    let client = fixture.connect_client(provider).await;
     for (start, end) in [
         (0, OBJECT_BYTES),
         (0, MIB),
@@ -198,23 +209,23 @@ async fn assert_nodes_deliver_all_ranges(fixture: &Fixture, provider: Provider) 
 
 /// Asserts that a slow node cannot write to the client's buffer after the GET has returned. The
 /// node's disk is delayed until after the gateway has given up on the node.
-async fn assert_late_node_cannot_write(fixture: &Fixture, provider: Provider) {
-    let (client, late_node) = (
-        fixture.client(provider).await,
+async fn assert_late_node_cannot_write(fixture: &DirectReadFixture, provider: Provider) {
+    let (client, late_node_id) = (
+        fixture.connect_client(provider).await,
         fixture.node_with_first_shard().await,
     );
     let read_delay = scaled_for_vm(Duration::from_millis(1500));
-    let failures = &fixture.gateway.counters().direct_failures;
+    let failure_counter = &fixture.gateway.counters().direct_chunk_failures;
     retry_until("the gateway gives up on the late node", async || {
         fixture.read_until_fully_direct(&client, 0, 2 * MIB).await;
-        let failures_before = load_counter(failures);
-        fixture.set_read_delay(late_node, read_delay);
-        let (mut buffer, _) = fixture.read(&client, "object", 0, 2 * MIB).await;
+        let failures_before = load_counter(failure_counter);
+        fixture.set_read_delay(late_node_id, read_delay);
+        let (mut buffer, _) = fixture.read_and_verify(&client, "object", 0, 2 * MIB).await;
         buffer.fill(UNWRITTEN_BYTE);
-        fixture.set_read_delay(late_node, Duration::ZERO);
+        fixture.set_read_delay(late_node_id, Duration::ZERO);
         sleep(2 * read_delay).await;
         assert!(is_unwritten(&buffer));
-        load_counter(failures) > failures_before
+        load_counter(failure_counter) > failures_before
     })
     .await;
 }
@@ -231,7 +242,7 @@ async fn nodes_deliver_exactly_the_requested_bytes() {
     for (node_count, window_bytes) in [(14, 32 << 20), (3, 1_500_000)] {
         let configure =
             |config: &mut GatewayConfig| config.direct_reads.window_bytes = window_bytes;
-        let fixture = Fixture::start(node_count, configure).await;
+        let fixture = DirectReadFixture::start(node_count, configure).await;
         for provider in [Provider::Shm, Provider::Tcp] {
             assert_nodes_deliver_all_ranges(&fixture, provider).await;
         }
@@ -240,23 +251,28 @@ async fn nodes_deliver_exactly_the_requested_bytes() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn direct_read_through_a_handle_returns_the_opened_version_after_an_overwrite() {
-    let fixture = Fixture::start(3, |_| {}).await;
-    let mut handles = Vec::new();
+    let fixture = DirectReadFixture::start(3, |_| {}).await;
+    let mut clients_and_handles = Vec::new();
     for provider in [Provider::Shm, Provider::Tcp] {
-        let (client, options) = (fixture.client(provider).await, OpenOptions::default());
+        let (client, options) = (
+            fixture.connect_client(provider).await,
+            OpenOptions::default(),
+        );
         let handle = client.open("bucket", "object", &options).await.unwrap();
-        handles.push((client, handle));
+        clients_and_handles.push((client, handle));
     }
-    let replacement = pattern(2, OBJECT_BYTES);
-    put(&fixture.gateway, "object", replacement).await.unwrap();
+    let new_object_data = pseudo_random_bytes(2, OBJECT_BYTES);
+    put(&fixture.gateway, "object", new_object_data)
+        .await
+        .unwrap();
 
-    for (client, handle) in handles {
+    for (client, handle) in clients_and_handles {
         retry_until("nodes deliver the whole range", async || {
             let (direct_bytes, gateway_bytes) = fixture.direct_and_gateway_bytes();
             let buffer = client.buffer(12 * MIB).await.unwrap();
             let (buffer, result) = handle.read_into(777, buffer).await;
             assert_eq!(result.unwrap(), 12 * MIB);
-            assert!(buffer.unwrap()[..] == fixture.content[777..][..12 * MIB]);
+            assert!(buffer.unwrap()[..] == fixture.object_data[777..][..12 * MIB]);
             fixture.direct_and_gateway_bytes() == (direct_bytes + 12 * MIB, gateway_bytes)
         })
         .await;
@@ -265,9 +281,14 @@ async fn direct_read_through_a_handle_returns_the_opened_version_after_an_overwr
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn short_ranges_and_encrypted_connections_pass_through_the_gateway() {
-    let fixture = Fixture::start(3, |_| {}).await;
-    let client = fixture.client(Provider::Tcp).await;
-    assert!(!fixture.read(&client, "object", 5, MIB + 4).await.1);
+    let fixture = DirectReadFixture::start(3, |_| {}).await;
+    let client = fixture.connect_client(Provider::Tcp).await;
+    assert!(
+        !fixture
+            .read_and_verify(&client, "object", 5, MIB + 4)
+            .await
+            .1
+    );
 
     let mut config = fixture.server.config(Provider::Tcp, ("root", "secret"));
     config.encryption = WireEncryption::Always;
@@ -282,8 +303,8 @@ async fn short_ranges_and_encrypted_connections_pass_through_the_gateway() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cached_objects_pass_through_the_gateway_unless_only_their_start_is_cached() {
-    let fixture = Fixture::start(3, |config| config.cache_bytes = 256 * MIB).await;
-    let client = fixture.client(Provider::Shm).await;
+    let fixture = DirectReadFixture::start(3, |config| config.cache_bytes = 256 * MIB).await;
+    let client = fixture.connect_client(Provider::Shm).await;
     let mut config = fixture.server.config(Provider::Tcp, ("root", "secret"));
     config.encryption = WireEncryption::Always;
     let cache_warming_client = Client::connect(config).await.unwrap();
@@ -291,10 +312,10 @@ async fn cached_objects_pass_through_the_gateway_unless_only_their_start_is_cach
         // The cache admits a range on its second read.
         for _ in 0..2 {
             fixture
-                .read(&cache_warming_client, "object", 0, cached_bytes)
+                .read_and_verify(&cache_warming_client, "object", 0, cached_bytes)
                 .await;
         }
-        assert!(!fixture.read(&client, "object", 0, MIB).await.1);
+        assert!(!fixture.read_and_verify(&client, "object", 0, MIB).await.1);
         assert_eq!(
             fixture.starts_direct_read(&client, "object").await,
             is_direct
@@ -305,56 +326,63 @@ async fn cached_objects_pass_through_the_gateway_unless_only_their_start_is_cach
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn encrypted_objects_pass_through_the_gateway() {
     let configure = |config: &mut GatewayConfig| {
-        config.keys.master_keys = MasterKeys::single(&DataKey::random());
+        config.keys.master_keys = MasterKeys::from_single_key(&DataKey::random());
     };
-    let fixture = Fixture::start(3, configure).await;
-    let header = ("x-amz-server-side-encryption".into(), "AES256".into());
+    let fixture = DirectReadFixture::start(3, configure).await;
+    let sse_header = ("x-amz-server-side-encryption".into(), "AES256".into());
     let options = PutOptions {
-        headers: Headers(vec![header]),
+        headers: Headers(vec![sse_header]),
         ..PutOptions::default()
     };
-    fixture.put("encrypted", &options).await;
-    let client = fixture.client(Provider::Shm).await;
+    fixture.put_test_object("encrypted", &options).await;
+    let client = fixture.connect_client(Provider::Shm).await;
     assert!(!fixture.starts_direct_read(&client, "encrypted").await);
     assert!(fixture.starts_direct_read(&client, "object").await);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn gateway_sends_chunks_that_damaged_or_dead_nodes_cannot_deliver() {
-    let mut fixture = Fixture::start(14, |_| {}).await;
-    let (client, node) = (
-        fixture.client(Provider::Tcp).await,
+    let mut fixture = DirectReadFixture::start(14, |_| {}).await;
+    let (client, node_id) = (
+        fixture.connect_client(Provider::Tcp).await,
         fixture.node_with_first_shard().await,
     );
     fixture
         .read_until_fully_direct(&client, 0, OBJECT_BYTES)
         .await;
     let fallback_bytes_before = load_counter(&fixture.gateway.counters().direct_fallback_bytes);
-    let disk = &fixture.cluster.disks[&node];
-    for name in disk.file_names().iter().filter(|name| name.contains("seg")) {
-        disk.corrupt(name, |bytes| {
+    let disk = &fixture.cluster.disks[&node_id];
+    for file_name in disk.file_names().iter().filter(|name| name.contains("seg")) {
+        disk.corrupt_file(file_name, |bytes| {
             let bytes = bytes.iter_mut().skip(50_000).step_by(100_000);
             bytes.for_each(|byte| *byte ^= 0x40);
         });
     }
     assert!(fixture.whole_read_is_direct(&client, "object").await);
-    let store = fixture.cluster.nodes[&node].disk(DiskId(node)).unwrap();
-    assert!(!store.damaged_keys().is_empty());
-    drop(store);
+    let disk_store = fixture.cluster.nodes[&node_id]
+        .disk(DiskId(node_id))
+        .unwrap();
+    assert!(!disk_store.damaged_keys().is_empty());
+    drop(disk_store);
     let fallback_bytes = load_counter(&fixture.gateway.counters().direct_fallback_bytes);
     assert!((MIB..=3 * MIB).contains(&(fallback_bytes - fallback_bytes_before)));
 
-    fixture.cluster.stop_node(node).await;
+    fixture.cluster.stop_node(node_id).await;
     assert!(fixture.whole_read_is_direct(&client, "object").await);
-    for offset in 1..4 {
-        fixture.cluster.stop_node((node + offset) % 14).await;
+    for node_id_offset in 1..4 {
+        fixture
+            .cluster
+            .stop_node((node_id + node_id_offset) % 14)
+            .await;
     }
-    fixture.read(&client, "object", 0, OBJECT_BYTES).await;
+    fixture
+        .read_and_verify(&client, "object", 0, OBJECT_BYTES)
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn late_node_cannot_write_after_the_call_has_returned() {
-    let fixture = Fixture::start(14, use_short_hedge_delays).await;
+    let fixture = DirectReadFixture::start(14, use_short_hedge_delays).await;
     for provider in [Provider::Shm, Provider::Tcp] {
         assert_late_node_cannot_write(&fixture, provider).await;
     }
@@ -362,8 +390,8 @@ async fn late_node_cannot_write_after_the_call_has_returned() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn late_node_cannot_write_after_the_call_was_cancelled() {
-    let fixture = Fixture::start(3, use_short_hedge_delays).await;
-    let client = fixture.client(Provider::Shm).await;
+    let fixture = DirectReadFixture::start(3, use_short_hedge_delays).await;
+    let client = fixture.connect_client(Provider::Shm).await;
     fixture.read_until_fully_direct(&client, 0, MIB).await;
     let (pool_bytes, read_delay) = (client.free_bytes(), Duration::from_millis(1500));
     fixture.set_read_delay(fixture.node_with_first_shard().await, read_delay);
@@ -371,8 +399,12 @@ async fn late_node_cannot_write_after_the_call_was_cancelled() {
         client.buffer(pool_bytes).await.unwrap(),
         GetOptions::default(),
     );
-    let read = client.get_object("bucket", "object", buffer, &options);
-    assert!(timeout(Duration::from_millis(200), read).await.is_err());
+    let get_future = client.get_object("bucket", "object", buffer, &options);
+    assert!(
+        timeout(Duration::from_millis(200), get_future)
+            .await
+            .is_err()
+    );
     eventually("the buffer is released", || {
         client.free_bytes() == pool_bytes
     })
@@ -385,11 +417,11 @@ async fn late_node_cannot_write_after_the_call_was_cancelled() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn client_that_cannot_reach_the_nodes_reads_through_the_gateway() {
-    let fixture = Fixture::start(3, |_| {}).await;
-    for node in 0..3 {
-        std::fs::remove_file(fixture.cluster.socket_path(node).with_extension("s3")).unwrap();
+    let fixture = DirectReadFixture::start(3, |_| {}).await;
+    for node_id in 0..3 {
+        std::fs::remove_file(fixture.cluster.socket_path(node_id).with_extension("s3")).unwrap();
     }
-    let client = fixture.client(Provider::Shm).await;
+    let client = fixture.connect_client(Provider::Shm).await;
     assert!(!fixture.whole_read_is_direct(&client, "object").await);
     let counters = fixture.gateway.counters();
     assert_eq!(load_counter(&counters.direct_fallback_bytes), OBJECT_BYTES);
@@ -405,8 +437,8 @@ async fn reads_are_not_direct_if_most_nodes_have_no_client_listener() {
         }
     };
     let cluster = Cluster::start_configured(14, configure_node).await;
-    let fixture = Fixture::with_cluster(cluster, |_| {}).await;
-    let client = fixture.client(Provider::Shm).await;
+    let fixture = DirectReadFixture::with_cluster(cluster, |_| {}).await;
+    let client = fixture.connect_client(Provider::Shm).await;
     assert!(!fixture.starts_direct_read(&client, "object").await);
 }
 
@@ -417,7 +449,7 @@ async fn node_admits_only_valid_tickets_and_accepts_no_messages() {
     let handshake_key = ClusterKey::from_bytes(PUBLIC_HANDSHAKE_KEY);
     let domain =
         Domain::open(DomainConfig::new(Provider::Shm, "test", handshake_key, MIB)).unwrap();
-    let connect = |ticket: Ticket| {
+    let connect = |ticket: DirectReadTicket| {
         let options = ConnectOptions {
             private_data: ticket.to_bytes(),
             ..ConnectOptions::default()
@@ -425,11 +457,14 @@ async fn node_admits_only_valid_tickets_and_accepts_no_messages() {
         domain.connect(&endpoint, options)
     };
     let cluster_key = crate::support::harness::cluster_key();
-    let forged_ticket = Ticket::issue(&[0; 32], 1, u64::MAX);
-    for ticket in [forged_ticket, Ticket::issue(cluster_key.expose(), 1, 1)] {
+    let forged_ticket = DirectReadTicket::issue(&[0; 32], 1, u64::MAX);
+    for ticket in [
+        forged_ticket,
+        DirectReadTicket::issue(cluster_key.expose(), 1, 1),
+    ] {
         assert!(matches!(connect(ticket).await, Err(ConnectError::Rejected)));
     }
-    let ticket = Ticket::issue(cluster_key.expose(), 1, u64::MAX);
+    let ticket = DirectReadTicket::issue(cluster_key.expose(), 1, u64::MAX);
     let connection = connect(ticket).await.unwrap();
     drop(connection.post_send("a request".into()).await.unwrap());
     eventually("the node disconnects", || !connection.is_connected()).await;
@@ -441,10 +476,13 @@ mod verbs {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "needs an RDMA device: tools/with-rxe"]
     async fn nodes_deliver_exactly_the_requested_bytes() {
-        let fixture = Fixture::start(3, |_| {}).await;
+        let fixture = DirectReadFixture::start(3, |_| {}).await;
         assert_nodes_deliver_all_ranges(&fixture, Provider::Verbs).await;
 
-        let (client, options) = (fixture.client(Provider::Verbs).await, GetOptions::default());
+        let (client, options) = (
+            fixture.connect_client(Provider::Verbs).await,
+            GetOptions::default(),
+        );
         fixture
             .read_until_fully_direct(&client, 0, OBJECT_BYTES)
             .await;
@@ -453,7 +491,7 @@ mod verbs {
             .get_object("bucket", "object", caller_buffer, &options)
             .await;
         assert_eq!(result.unwrap().served.fabric, "direct");
-        assert!(caller_buffer.unwrap()[..] == fixture.content[..]);
+        assert!(caller_buffer.unwrap()[..] == fixture.object_data[..]);
         let counters = client.host_memory_counters();
         assert_eq!(
             (counters.zero_copy_transfers, counters.zero_copy_bytes),
@@ -464,7 +502,7 @@ mod verbs {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "needs an RDMA device: tools/with-rxe"]
     async fn late_node_cannot_write_after_the_call_has_returned() {
-        let fixture = Fixture::start(3, use_short_hedge_delays).await;
+        let fixture = DirectReadFixture::start(3, use_short_hedge_delays).await;
         assert_late_node_cannot_write(&fixture, Provider::Verbs).await;
     }
 }

@@ -4,7 +4,7 @@
 #[path = "../../../rdma/tests/rdma/recorder.rs"]
 mod recorder;
 
-use crate::native_front::{ALICE, model_with_bucket, store};
+use crate::native_front::{ALICE, model_with_bucket, put_bytes};
 use crate::support::rdma_front::{RdmaTestServer, connect_unauthenticated, open_client_domain};
 use recorder::RecordingProxy;
 use tenfour_client::native::{Client, ClientConfig, CustomerKey, Error, GetOptions};
@@ -32,11 +32,11 @@ async fn data_and_object_names_are_encrypted_on_the_wire() {
     let data: Vec<u8> = (0..100_000_u32)
         .flat_map(|index| index.wrapping_mul(0x9e37_79b9).to_le_bytes())
         .collect();
-    let key = "a name of sixty-four bytes, so that pieces of it would be noticed";
+    let object_key = "a name of sixty-four bytes, so that pieces of it would be noticed";
     for (encryption, is_plaintext_on_wire) in [(Always, false), (Never, true)] {
-        let recorder = RecordingProxy::start(address).await;
+        let recording_proxy = RecordingProxy::start(address).await;
         let client = Client::connect(single_attempt_config(
-            Endpoint::Tcp(recorder.address),
+            Endpoint::Tcp(recording_proxy.address),
             encryption,
         ))
         .await
@@ -44,21 +44,26 @@ async fn data_and_object_names_are_encrypted_on_the_wire() {
         // The client writes the small PUT's data into a request slot (a buffer in the gateway's
         // memory). The gateway fetches the large one from the client's memory with an RDMA READ.
         for size in [2_000, data.len()] {
-            store(&client, key, &data[..size]).await.unwrap();
-            let destination = client.buffer(size).await.unwrap();
+            put_bytes(&client, object_key, &data[..size]).await.unwrap();
+            let destination_buffer = client.buffer(size).await.unwrap();
             let (buffer, result) = client
-                .get_object("photos", key, destination, &GetOptions::default())
+                .get_object(
+                    "photos",
+                    object_key,
+                    destination_buffer,
+                    &GetOptions::default(),
+                )
                 .await;
             assert_eq!(result.unwrap().bytes, size);
             assert!(buffer.unwrap()[..] == data[..size]);
         }
         assert_eq!(
-            recorder.count_leaked_chunks(&data) > 0,
+            recording_proxy.count_leaked_chunks(&data) > 0,
             is_plaintext_on_wire,
             "{encryption}"
         );
         assert_eq!(
-            recorder.count_leaked_chunks(key.as_bytes()) > 0,
+            recording_proxy.count_leaked_chunks(object_key.as_bytes()) > 0,
             is_plaintext_on_wire,
             "{encryption}"
         );
@@ -72,24 +77,24 @@ async fn customer_key_forces_encryption_on_loopback() {
     let Endpoint::Tcp(address) = rdma_server.endpoint(Provider::Tcp) else {
         panic!("expected a TCP endpoint")
     };
-    let (recorder, key_bytes) = (
+    let (recording_proxy, customer_key_bytes) = (
         RecordingProxy::start(address).await,
         *blake3::hash(b"a key").as_bytes(),
     );
-    let customer_key = Some(CustomerKey(key_bytes));
+    let customer_key = Some(CustomerKey(customer_key_bytes));
     let client = Client::connect(ClientConfig {
         customer_key,
-        ..single_attempt_config(Endpoint::Tcp(recorder.address), Auto)
+        ..single_attempt_config(Endpoint::Tcp(recording_proxy.address), Auto)
     });
     let client = client.await.unwrap();
     // Cover both ways in which a customer key travels. The PUT writes it into a request slot (a
     // buffer in the gateway's memory), and the HEAD sends it in a message.
-    store(&client, "k", b"hello").await.unwrap();
+    put_bytes(&client, "k", b"hello").await.unwrap();
     client
         .head_object("photos", "k", &GetOptions::default())
         .await
         .unwrap();
-    assert_eq!(recorder.count_leaked_chunks(&key_bytes), 0);
+    assert_eq!(recording_proxy.count_leaked_chunks(&customer_key_bytes), 0);
     rdma_server.stop().await;
 }
 
@@ -111,15 +116,22 @@ async fn encrypted_one_sided_writes_round_trip() {
         .unwrap();
         // Cover inline and chunked transfers.
         for length in [0, 1, 10_000, 70_000, bytes.len()] {
-            let key = format!("{provider}-{length}");
-            store(&client, &key, &bytes[..length]).await.unwrap();
-            let destination = client.buffer(length + 9).await.unwrap();
+            let object_key = format!("{provider}-{length}");
+            put_bytes(&client, &object_key, &bytes[..length])
+                .await
+                .unwrap();
+            let destination_buffer = client.buffer(length + 9).await.unwrap();
             let (buffer, result) = client
-                .get_object("photos", &key, destination, &GetOptions::default())
+                .get_object(
+                    "photos",
+                    &object_key,
+                    destination_buffer,
+                    &GetOptions::default(),
+                )
                 .await;
             assert!(
                 buffer.unwrap()[..result.unwrap().bytes] == bytes[..length],
-                "{key}"
+                "{object_key}"
             );
         }
         // A client without encryption reads the same data.
@@ -127,10 +139,15 @@ async fn encrypted_one_sided_writes_round_trip() {
             Client::connect(single_attempt_config(rdma_server.endpoint(provider), Never))
                 .await
                 .unwrap();
-        let destination = plaintext_client.buffer(70_000).await.unwrap();
-        let key = format!("{provider}-70000");
+        let destination_buffer = plaintext_client.buffer(70_000).await.unwrap();
+        let object_key = format!("{provider}-70000");
         let (buffer, result) = plaintext_client
-            .get_object("photos", &key, destination, &GetOptions::default())
+            .get_object(
+                "photos",
+                &object_key,
+                destination_buffer,
+                &GetOptions::default(),
+            )
             .await;
         assert!(buffer.unwrap()[..result.unwrap().bytes] == bytes[..70_000]);
         drop((client, plaintext_client));
@@ -148,7 +165,7 @@ async fn either_side_can_require_encryption() {
     })
     .await;
     let endpoint = rdma_server.endpoint(Provider::Tcp);
-    store(
+    put_bytes(
         &Client::connect(single_attempt_config(endpoint.clone(), Auto))
             .await
             .unwrap(),
@@ -165,7 +182,7 @@ async fn either_side_can_require_encryption() {
         error.to_string().contains("supports only plain text"),
         "{error}"
     );
-    store(
+    put_bytes(
         &rdma_server.client(Provider::Shm, ALICE).await,
         "k",
         b"said in private",
@@ -209,8 +226,8 @@ async fn start_reencrypting_proxy(
     gateway_endpoint: Endpoint,
     encryption: WireEncryption,
 ) -> Endpoint {
-    let key = ClusterKey::from_bytes(PUBLIC_HANDSHAKE_KEY);
-    let mut config = DomainConfig::new(Provider::Tcp, "in-between", key, 4 << 20);
+    let handshake_key = ClusterKey::from_bytes(PUBLIC_HANDSHAKE_KEY);
+    let mut config = DomainConfig::new(Provider::Tcp, "in-between", handshake_key, 4 << 20);
     config.encryption = encryption;
     let domain = Domain::open(config).unwrap();
     let mut listener = domain
@@ -225,19 +242,22 @@ async fn start_reencrypting_proxy(
                 private_data,
                 ..ConnectOptions::default()
             };
-            let upstream = domain.connect(&gateway_endpoint, options).await.unwrap();
-            let downstream = incoming
-                .accept(upstream.peer_private_data().to_vec())
+            let gateway_connection = domain.connect(&gateway_endpoint, options).await.unwrap();
+            let client_connection = incoming
+                .accept(gateway_connection.peer_private_data().to_vec())
                 .await
                 .unwrap();
-            tokio::spawn(relay(downstream.clone(), upstream.clone()));
-            tokio::spawn(relay(upstream, downstream));
+            tokio::spawn(relay_messages(
+                client_connection.clone(),
+                gateway_connection.clone(),
+            ));
+            tokio::spawn(relay_messages(gateway_connection, client_connection));
         }
     });
     proxy_endpoint
 }
 
-async fn relay(source: Connection, destination: Connection) {
+async fn relay_messages(source: Connection, destination: Connection) {
     while let Ok(Received::Message(message)) = source.recv().await {
         if destination.send(message).await.is_err() {
             break;

@@ -3,8 +3,8 @@
 
 use crate::support::model::{Model, WRITE_TIMES_OUT_SUFFIX};
 use crate::support::rdma_front::{
-    self, RawClient, RdmaTestServer, connect_unauthenticated, current_utc_date, derive_secrets,
-    eventually, login_request, send_login,
+    self, RawClient, RdmaTestServer, connect_unauthenticated, current_utc_date,
+    derive_login_secrets, eventually, login_request, send_login,
 };
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
@@ -34,10 +34,10 @@ pub async fn model_with_bucket() -> Model {
     let model = Model::default();
     model.add_user(ALICE.0, ALICE.1, false);
     model.add_user(BOB.0, BOB.1, false);
-    let name = BucketName::new("photos").unwrap();
+    let bucket_name = BucketName::new("photos").unwrap();
     model
         .commit_cluster_command(ClusterCommand::CreateBucket {
-            name,
+            name: bucket_name,
             owner: ALICE.0.into(),
             created_ms: 1,
         })
@@ -95,7 +95,7 @@ fn build_slot_contents(
     slot_bytes
 }
 
-pub async fn store(client: &Client, key: &str, bytes: &[u8]) -> Result<(), Error> {
+pub async fn put_bytes(client: &Client, key: &str, bytes: &[u8]) -> Result<(), Error> {
     let mut buffer = client.buffer(bytes.len()).await?;
     buffer.copy_from_slice(bytes);
     client
@@ -113,30 +113,30 @@ async fn login_requires_secret_key_and_failures_are_indistinguishable() {
                 .await
                 .is_ok()
         );
-        let mut errors = Vec::new();
-        for user in [
+        let mut login_errors = Vec::new();
+        for credentials in [
             ("ALICE", "another secret"),
             ("NOBODY", "alice-secret-key"),
             ("", "x"),
             (&"A".repeat(500), "x"),
         ] {
-            let error = RawClient::log_in(&rdma_server.endpoint(provider), user)
+            let error = RawClient::log_in(&rdma_server.endpoint(provider), credentials)
                 .await
                 .err()
                 .unwrap();
-            errors.push(error);
+            login_errors.push(error);
         }
         assert!(
-            errors
+            login_errors
                 .iter()
-                .all(|error| error.code == "AccessDenied" && *error == errors[0]),
-            "{errors:?}"
+                .all(|error| error.code == "AccessDenied" && *error == login_errors[0]),
+            "{login_errors:?}"
         );
         let domain = rdma_front::open_client_domain(provider);
         for date in ["19700101", "nonsense", "99999999"] {
             let (connection, client_greeting, server_greeting) =
                 connect_unauthenticated(&domain, &rdma_server.endpoint(provider)).await;
-            let secrets = derive_secrets(
+            let secrets = derive_login_secrets(
                 &connection,
                 (&client_greeting, &server_greeting),
                 ALICE,
@@ -153,7 +153,7 @@ async fn login_requires_secret_key_and_failures_are_indistinguishable() {
         let (first_connection, client_greeting, server_greeting) =
             connect_unauthenticated(&domain, &rdma_server.endpoint(provider)).await;
         let recorded_login = login_request(
-            &derive_secrets(
+            &derive_login_secrets(
                 &first_connection,
                 (&client_greeting, &server_greeting),
                 ALICE,
@@ -190,35 +190,35 @@ async fn rejecting_unknown_user_takes_as_long_as_rejecting_wrong_secret() {
     let mut durations_by_case = [Vec::new(), Vec::new()];
     for iteration in 0..60 {
         let case_index = iteration % 2;
-        let user = [("ALICE", "wrong"), ("NOBODY", "wrong")][case_index];
+        let credentials = [("ALICE", "wrong"), ("NOBODY", "wrong")][case_index];
         let (connection, client_greeting, server_greeting) =
             connect_unauthenticated(&domain, &rdma_server.tcp).await;
         let date = current_utc_date();
-        let login = login_request(
-            &derive_secrets(
+        let login_message = login_request(
+            &derive_login_secrets(
                 &connection,
                 (&client_greeting, &server_greeting),
-                user,
+                credentials,
                 &date,
             ),
-            user.0,
+            credentials.0,
             &date,
         );
         let started_at = Instant::now();
         assert!(matches!(
-            send_login(&connection, &login).await,
+            send_login(&connection, &login_message).await,
             Some(LoginResponse::Rejected(_))
         ));
         durations_by_case[case_index].push(started_at.elapsed());
     }
-    let [wrong_secret_time, unknown_user_time] = durations_by_case.map(|mut durations| {
+    let [wrong_secret_median, unknown_user_median] = durations_by_case.map(|mut durations| {
         durations.sort_unstable();
         durations[durations.len() / 2]
     });
-    let ratio = wrong_secret_time.as_secs_f64() / unknown_user_time.as_secs_f64();
+    let median_ratio = wrong_secret_median.as_secs_f64() / unknown_user_median.as_secs_f64();
     assert!(
-        (0.25..4.0).contains(&ratio),
-        "median time to reject a login differs: wrong secret key {wrong_secret_time:?}, unknown user {unknown_user_time:?}"
+        (0.25..4.0).contains(&median_ratio),
+        "median time to reject a login differs: wrong secret key {wrong_secret_median:?}, unknown user {unknown_user_median:?}"
     );
     rdma_server.stop().await;
 }
@@ -349,7 +349,7 @@ async fn tampered_or_out_of_sequence_frame_ends_session() {
         frame.push(0);
         raw_client.assert_frame_causes_disconnect(frame).await;
         let mut raw_client = RawClient::log_in(&endpoint, ALICE).await.unwrap();
-        let frame_header = raw_client.sealer.header(&[1, 200, 200]).unwrap();
+        let frame_header = raw_client.frame_signer.header(&[1, 200, 200]).unwrap();
         raw_client
             .assert_frame_causes_disconnect([&frame_header[..], &[1, 200, 200]].concat())
             .await;
@@ -377,15 +377,15 @@ async fn crc_digests_are_accepted_only_over_shm_or_a_trusted_network() {
                 if let Operation::Put { content, .. } = &mut operation {
                     content.digest = crc64_digest(tenfour_erasure::crc64(checksummed_data));
                 }
-                let contents =
+                let slot_contents =
                     build_slot_contents(&mut raw_client, 1, request("key", operation), data);
-                let (slot, source) = (
+                let (slot, source_buffer) = (
                     raw_client.welcome.slots[0],
-                    raw_client.frozen_buffer(&contents).await,
+                    raw_client.copy_to_registered_buffer(&slot_contents).await,
                 );
                 raw_client
                     .connection
-                    .write(source, slot.remote, Some(slot.index.into()))
+                    .write(source_buffer, slot.remote, Some(slot.index.into()))
                     .await
                     .unwrap();
                 let Some(ToClient::Reply { result, .. }) = raw_client.receive().await else {
@@ -394,7 +394,7 @@ async fn crc_digests_are_accepted_only_over_shm_or_a_trusted_network() {
                 assert_eq!(result.is_ok(), expects_success, "{provider}: {result:?}");
             }
             let client = rdma_server.client(provider, ALICE).await;
-            store(&client, "key", data).await.unwrap();
+            put_bytes(&client, "key", data).await.unwrap();
             for range in [Range::All, Range::Last(4)] {
                 let options = GetOptions {
                     range,
@@ -420,9 +420,9 @@ async fn limits_are_enforced_and_rejected_puts_store_nothing() {
         // Exceed the limit on concurrent requests, with push-mode PUTs that stay pending because
         // their data is never written.
         let mut raw_client = RawClient::log_in(&endpoint, ALICE).await.unwrap();
-        for id in 0..=REQUESTS_MAX as u32 {
+        for request_id in 0..=REQUESTS_MAX as u32 {
             let frame = raw_client.build_frame(&ToGateway::Request {
-                id,
+                id: request_id,
                 request: request("k", put_operation(b"x", 1, TransferMode::Push)),
             });
             if raw_client.connection.send(frame.into()).await.is_err() {
@@ -444,16 +444,16 @@ async fn limits_are_enforced_and_rejected_puts_store_nothing() {
         // the first write.
         let mut raw_client = RawClient::log_in(&endpoint, ALICE).await.unwrap();
         let slot = raw_client.welcome.slots[0];
-        let contents = build_slot_contents(
+        let slot_contents = build_slot_contents(
             &mut raw_client,
             1,
             request("slot", put_operation(b"hello", 5, TransferMode::Inline)),
             b"hello",
         );
-        let source = raw_client.frozen_buffer(&contents).await;
+        let source_buffer = raw_client.copy_to_registered_buffer(&slot_contents).await;
         raw_client
             .connection
-            .write(source.clone(), slot.remote, Some(0))
+            .write(source_buffer.clone(), slot.remote, Some(0))
             .await
             .unwrap();
         let Some(ToClient::Reply {
@@ -471,7 +471,7 @@ async fn limits_are_enforced_and_rejected_puts_store_nothing() {
         assert_eq!(
             raw_client
                 .connection
-                .write(source, slot.remote, Some(0))
+                .write(source_buffer, slot.remote, Some(0))
                 .await,
             Err(OperationError::RemoteAccess),
             "the old grant should be revoked"
@@ -480,26 +480,26 @@ async fn limits_are_enforced_and_rejected_puts_store_nothing() {
         // Send an RDMA WRITE whose immediate value names a nonexistent request slot. Then, on a new
         // connection, write a request with a truncated body into a slot.
         let raw_client = RawClient::log_in(&endpoint, ALICE).await.unwrap();
-        let zeros = raw_client.frozen_buffer(&[0; 64]).await;
+        let zeroed_buffer = raw_client.copy_to_registered_buffer(&[0; 64]).await;
         let _ = raw_client
             .connection
-            .write(zeros, raw_client.welcome.slots[1].remote, Some(99))
+            .write(zeroed_buffer, raw_client.welcome.slots[1].remote, Some(99))
             .await;
         timeout(Duration::from_secs(5), raw_client.connection.closed())
             .await
             .unwrap();
         let mut raw_client = RawClient::log_in(&endpoint, ALICE).await.unwrap();
         let slot = raw_client.welcome.slots[0];
-        let contents = build_slot_contents(
+        let slot_contents = build_slot_contents(
             &mut raw_client,
             1,
             request("cut", put_operation(b"hello", 5, TransferMode::Inline)),
             b"hell",
         );
-        let source = raw_client.frozen_buffer(&contents).await;
+        let source_buffer = raw_client.copy_to_registered_buffer(&slot_contents).await;
         raw_client
             .connection
-            .write(source, slot.remote, Some(0))
+            .write(source_buffer, slot.remote, Some(0))
             .await
             .unwrap();
         let reply = raw_client.receive().await;
@@ -515,16 +515,16 @@ async fn limits_are_enforced_and_rejected_puts_store_nothing() {
             }) => next_slot,
             other => panic!("{other:?}"),
         };
-        let contents = build_slot_contents(
+        let slot_contents = build_slot_contents(
             &mut raw_client,
             2,
             request("forged", put_operation(b"hello", 5, TransferMode::Inline)),
             b"hallo",
         );
-        let source = raw_client.frozen_buffer(&contents).await;
+        let source_buffer = raw_client.copy_to_registered_buffer(&slot_contents).await;
         raw_client
             .connection
-            .write(source, next_slot.remote, Some(0))
+            .write(source_buffer, next_slot.remote, Some(0))
             .await
             .unwrap();
         let reply = raw_client.receive().await;
@@ -543,7 +543,7 @@ async fn limits_are_enforced_and_rejected_puts_store_nothing() {
             raw_client.receive().await,
             Some(ToClient::WriteHere {
                 id: 3,
-                chunk: 0,
+                chunk_number: 0,
                 ..
             })
         ));
@@ -587,15 +587,18 @@ async fn assert_users_are_isolated(providers: &[Provider]) {
     let rdma_server = RdmaTestServer::start(model_with_bucket().await, |_| {}).await;
     for &provider in providers {
         let alice_client = rdma_server.client(provider, ALICE).await;
-        store(&alice_client, "mine", &[1; 1000]).await.unwrap();
+        put_bytes(&alice_client, "mine", &[1; 1000]).await.unwrap();
         let bob_client = rdma_server.client(provider, BOB).await;
-        let destination = bob_client.buffer(1000).await.unwrap();
+        let destination_buffer = bob_client.buffer(1000).await.unwrap();
         let (_, result) = bob_client
-            .get_object("photos", "mine", destination, &GetOptions::default())
+            .get_object("photos", "mine", destination_buffer, &GetOptions::default())
             .await;
         assert_eq!(result.unwrap_err().code(), Some("AccessDenied"));
         assert_eq!(
-            store(&bob_client, "his", b"x").await.unwrap_err().code(),
+            put_bytes(&bob_client, "his", b"x")
+                .await
+                .unwrap_err()
+                .code(),
             Some("AccessDenied")
         );
         // A request slot's remote key is invalid on any other connection, even one of the same
@@ -603,27 +606,30 @@ async fn assert_users_are_isolated(providers: &[Provider]) {
         let slot_owner = RawClient::log_in(&rdma_server.endpoint(provider), ALICE)
             .await
             .unwrap();
-        let owned_slot = slot_owner.welcome.slots[0].remote;
-        for user in [ALICE, BOB] {
-            let raw_client = RawClient::log_in(&rdma_server.endpoint(provider), user)
+        let slot_region = slot_owner.welcome.slots[0].remote;
+        for credentials in [ALICE, BOB] {
+            let raw_client = RawClient::log_in(&rdma_server.endpoint(provider), credentials)
                 .await
                 .unwrap();
-            let source = raw_client.frozen_buffer(&[9; 64]).await;
+            let source_buffer = raw_client.copy_to_registered_buffer(&[9; 64]).await;
             assert_eq!(
-                raw_client.connection.write(source, owned_slot, None).await,
+                raw_client
+                    .connection
+                    .write(source_buffer, slot_region, None)
+                    .await,
                 Err(OperationError::RemoteAccess)
             );
-            let raw_client = RawClient::log_in(&rdma_server.endpoint(provider), user)
+            let raw_client = RawClient::log_in(&rdma_server.endpoint(provider), credentials)
                 .await
                 .unwrap();
-            let destination = raw_client.domain.pool().lease(64).await.unwrap();
+            let destination_buffer = raw_client.domain.pool().lease(64).await.unwrap();
             let read_result = raw_client
                 .connection
                 .read(
-                    destination,
+                    destination_buffer,
                     Remote {
                         bytes: 64,
-                        ..owned_slot
+                        ..slot_region
                     },
                 )
                 .await;
@@ -652,18 +658,21 @@ async fn assert_random_remote_keys_denied(providers: &[Provider], attempt_count:
     .await;
     for &provider in providers {
         let domain = rdma_front::open_client_domain(provider);
-        let source = {
+        let source_buffer = {
             let mut buffer = domain.pool().lease(64).await.unwrap();
             buffer.fill(9);
             buffer.freeze()
         };
         let mut not_denied_count = 0;
         for _ in 0..attempt_count {
-            let raw_client =
-                RawClient::log_in_with(domain.clone(), &rdma_server.endpoint(provider), ALICE)
-                    .await
-                    .unwrap();
-            let slot = raw_client.welcome.slots.first().map_or(
+            let raw_client = RawClient::log_in_with_domain(
+                domain.clone(),
+                &rdma_server.endpoint(provider),
+                ALICE,
+            )
+            .await
+            .unwrap();
+            let slot_region = raw_client.welcome.slots.first().map_or(
                 Remote {
                     address: 1 << 32,
                     bytes: 64,
@@ -671,15 +680,15 @@ async fn assert_random_remote_keys_denied(providers: &[Provider], attempt_count:
                 },
                 |slot| slot.remote,
             );
-            let random_remote = Remote {
+            let region_with_random_key = Remote {
                 key: rand::random(),
                 bytes: 64,
-                ..slot
+                ..slot_region
             };
             not_denied_count += usize::from(
                 raw_client
                     .connection
-                    .write(source.clone(), random_remote, None)
+                    .write(source_buffer.clone(), region_with_random_key, None)
                     .await
                     != Err(OperationError::RemoteAccess),
             );
@@ -688,7 +697,9 @@ async fn assert_random_remote_keys_denied(providers: &[Provider], attempt_count:
             not_denied_count, 0,
             "{provider}: at least one of {attempt_count} random remote keys gave access to the gateway's memory"
         );
-        println!("{provider}: {attempt_count} random remote keys, {not_denied_count} granted access");
+        println!(
+            "{provider}: {attempt_count} random remote keys, {not_denied_count} granted access"
+        );
     }
     rdma_server.wait_until_idle().await;
     rdma_server.stop().await;
@@ -714,9 +725,9 @@ type ConfigChange = fn(&mut tenfour_metadata_client::api::Config);
 async fn measure_time_to_disconnect(change: ConfigChange) -> Duration {
     let model = model_with_bucket().await;
     let rdma_server = RdmaTestServer::start(model.clone(), |_| {}).await;
-    let mut clients = Vec::new();
+    let mut alice_clients = Vec::new();
     for provider in PROVIDERS {
-        clients.push(
+        alice_clients.push(
             RawClient::log_in(&rdma_server.endpoint(provider), ALICE)
                 .await
                 .unwrap(),
@@ -725,14 +736,16 @@ async fn measure_time_to_disconnect(change: ConfigChange) -> Duration {
     let bob_client = RawClient::log_in(&rdma_server.tcp, BOB).await.unwrap();
     model.update_config(change);
     let started_at = Instant::now();
-    for raw_client in &mut clients {
-        let notice = timeout(Duration::from_secs(60), raw_client.receive())
+    for raw_client in &mut alice_clients {
+        let closing_message = timeout(Duration::from_secs(60), raw_client.receive())
             .await
             .expect("the gateway sent no Closing message within 60 s");
-        assert!(matches!(notice, Some(ToClient::Closing(error)) if error.code == "AccessDenied"));
+        assert!(
+            matches!(closing_message, Some(ToClient::Closing(error)) if error.code == "AccessDenied")
+        );
     }
     let elapsed = started_at.elapsed();
-    for raw_client in &mut clients {
+    for raw_client in &mut alice_clients {
         raw_client.assert_disconnected().await;
     }
     assert!(
@@ -771,8 +784,10 @@ async fn assert_granted_memory_zeroed(providers: &[Provider]) {
     for &provider in providers {
         let previous_client = rdma_server.client(provider, ALICE).await;
         let secret_data = [0xa5; 60_000];
-        futures::future::join_all((0..16).map(|_| store(&previous_client, "secret", &secret_data)))
-            .await;
+        futures::future::join_all(
+            (0..16).map(|_| put_bytes(&previous_client, "secret", &secret_data)),
+        )
+        .await;
         let mut large_buffer = previous_client.buffer(6 << 20).await.unwrap();
         large_buffer.fill(0xa5);
         let push_options = PutOptions {
@@ -789,29 +804,42 @@ async fn assert_granted_memory_zeroed(providers: &[Provider]) {
         let mut raw_client = RawClient::log_in(&rdma_server.endpoint(provider), ALICE)
             .await
             .unwrap();
-        let mut expected = vec![0; 1_300_000];
-        expected[..5].copy_from_slice(b"hello");
+        let mut expected_data = vec![0; 1_300_000];
+        expected_data[..5].copy_from_slice(b"hello");
         raw_client
             .send_request(
                 1,
                 request(
                     "pushed",
-                    put_operation(&expected, expected.len() as u64, TransferMode::Push),
+                    put_operation(
+                        &expected_data,
+                        expected_data.len() as u64,
+                        TransferMode::Push,
+                    ),
                 ),
             )
             .await;
-        let hello_buffer = raw_client.frozen_buffer(b"hello").await;
+        let hello_buffer = raw_client.copy_to_registered_buffer(b"hello").await;
         let reply = loop {
             match raw_client.receive().await {
-                Some(ToClient::WriteHere { chunk, remote, .. }) => {
-                    if chunk == 0 {
+                Some(ToClient::WriteHere {
+                    chunk_number: chunk_index,
+                    remote,
+                    ..
+                }) => {
+                    if chunk_index == 0 {
                         raw_client
                             .connection
                             .write(hello_buffer.clone(), remote.subrange(0, 5).unwrap(), None)
                             .await
                             .unwrap();
                     }
-                    raw_client.send(&ToGateway::Written { id: 1, chunk }).await;
+                    raw_client
+                        .send(&ToGateway::Written {
+                            id: 1,
+                            chunk_number: chunk_index,
+                        })
+                        .await;
                 }
                 other => break other,
             }
@@ -828,8 +856,8 @@ async fn assert_granted_memory_zeroed(providers: &[Provider]) {
         );
         // Send an inline PUT, but leave its declared body unwritten. The gateway processes a slot
         // only after an RDMA WRITE with immediate, so aim that WRITE at the slot's unused end.
-        let slot = raw_client.welcome.slots[0].remote;
-        let contents = build_slot_contents(
+        let slot_region = raw_client.welcome.slots[0].remote;
+        let slot_contents = build_slot_contents(
             &mut raw_client,
             2,
             request(
@@ -839,23 +867,25 @@ async fn assert_granted_memory_zeroed(providers: &[Provider]) {
             &[0; 1000],
         );
         let frame_without_body = raw_client
-            .frozen_buffer(&contents[..contents.len() - 1000])
+            .copy_to_registered_buffer(&slot_contents[..slot_contents.len() - 1000])
             .await;
         raw_client
             .connection
-            .write(frame_without_body, slot, None)
+            .write(frame_without_body, slot_region, None)
             .await
             .unwrap();
-        let filler = raw_client.frozen_buffer(&vec![9; contents.len()]).await;
-        let slot_tail = slot
+        let filler_buffer = raw_client
+            .copy_to_registered_buffer(&vec![9; slot_contents.len()])
+            .await;
+        let slot_tail = slot_region
             .subrange(
-                (REQUEST_SLOT_BYTES - contents.len()) as u32,
-                contents.len() as u32,
+                (REQUEST_SLOT_BYTES - slot_contents.len()) as u32,
+                slot_contents.len() as u32,
             )
             .unwrap();
         raw_client
             .connection
-            .write(filler, slot_tail, Some(0))
+            .write(filler_buffer, slot_tail, Some(0))
             .await
             .unwrap();
         let reply = raw_client.receive().await;
@@ -871,13 +901,13 @@ async fn assert_granted_memory_zeroed(providers: &[Provider]) {
         );
         drop(raw_client);
         let client = rdma_server.client(provider, ALICE).await;
-        for (key, expected) in [("pushed", &expected[..]), ("in-slot", &[0; 1000][..])] {
-            let destination = client.buffer(expected.len()).await.unwrap();
+        for (key, expected_data) in [("pushed", &expected_data[..]), ("in-slot", &[0; 1000][..])] {
+            let destination = client.buffer(expected_data.len()).await.unwrap();
             let (buffer, result) = client
                 .get_object("photos", key, destination, &GetOptions::default())
                 .await;
             assert!(
-                &buffer.unwrap()[..result.unwrap().bytes] == expected,
+                &buffer.unwrap()[..result.unwrap().bytes] == expected_data,
                 "{provider} {key}"
             );
         }
@@ -902,7 +932,7 @@ async fn start_gated_proxy(
         panic!("{gateway_endpoint}")
     };
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let endpoint = Endpoint::Tcp(listener.local_addr().unwrap());
+    let proxy_endpoint = Endpoint::Tcp(listener.local_addr().unwrap());
     let (gate_tx, gate_rx) = oneshot::channel();
     tokio::spawn(async move {
         let (mut from_client, mut to_client) = listener.accept().await.unwrap().0.into_split();
@@ -917,19 +947,19 @@ async fn start_gated_proxy(
         gate_rx.await.unwrap();
         tokio::io::copy(&mut from_client, &mut to_gateway).await
     });
-    (endpoint, gate_tx)
+    (proxy_endpoint, gate_tx)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn failed_pull_put_replies_only_after_its_rdma_reads_finish() {
     let rdma_server = RdmaTestServer::start(model_with_bucket().await, |_| {}).await;
-    let (endpoint, gate_tx) = start_gated_proxy(&rdma_server.tcp, 256 << 10).await;
-    let mut raw_client = RawClient::log_in(&endpoint, ALICE).await.unwrap();
+    let (proxy_endpoint, gate_tx) = start_gated_proxy(&rdma_server.tcp, 256 << 10).await;
+    let mut raw_client = RawClient::log_in(&proxy_endpoint, ALICE).await.unwrap();
     let bytes = vec![3; 2 << 20];
-    let source = raw_client.frozen_buffer(&bytes).await;
+    let source_buffer = raw_client.copy_to_registered_buffer(&bytes).await;
     let grant = raw_client
         .connection
-        .grant_read(source, 0..bytes.len(), Duration::from_secs(60))
+        .grant_read(source_buffer, 0..bytes.len(), Duration::from_secs(60))
         .unwrap();
     let mode = TransferMode::Pull(vec![grant.remote()]);
     raw_client
@@ -973,16 +1003,24 @@ async fn victim() {
             request("half", put_operation(b"?", 40 << 20, TransferMode::Push)),
         )
         .await;
-    let Some(ToClient::WriteHere { chunk, remote, .. }) = raw_client.receive().await else {
+    let Some(ToClient::WriteHere {
+        chunk_number: chunk_index,
+        remote,
+        ..
+    }) = raw_client.receive().await
+    else {
         panic!()
     };
-    let source = raw_client
-        .frozen_buffer(&vec![5; remote.bytes as usize])
+    let source_buffer = raw_client
+        .copy_to_registered_buffer(&vec![5; remote.bytes as usize])
         .await;
-    let chunk_written_notice = raw_client.build_frame(&ToGateway::Written { id: 1, chunk });
+    let chunk_written_notice = raw_client.build_frame(&ToGateway::Written {
+        id: 1,
+        chunk_number: chunk_index,
+    });
     raw_client
         .connection
-        .post_write_then_send(source, remote, chunk_written_notice.into())
+        .post_write_then_send(source_buffer, remote, chunk_written_notice.into())
         .await
         .unwrap()
         .await
@@ -1079,17 +1117,17 @@ async fn assert_no_memory_leak(providers: &[Provider], connection_count: usize) 
                 // Disconnect after a complete PUT.
                 3 => {
                     let slot = raw_client.welcome.slots[0];
-                    let bytes = build_slot_contents(
+                    let slot_contents = build_slot_contents(
                         &mut raw_client,
                         1,
                         request("k", put_operation(b"hello", 5, TransferMode::Inline)),
                         b"hello",
                     );
-                    assert!(bytes.len() < REQUEST_SLOT_BYTES);
-                    let source = raw_client.frozen_buffer(&bytes).await;
+                    assert!(slot_contents.len() < REQUEST_SLOT_BYTES);
+                    let source_buffer = raw_client.copy_to_registered_buffer(&slot_contents).await;
                     raw_client
                         .connection
-                        .write(source, slot.remote, Some(0))
+                        .write(source_buffer, slot.remote, Some(0))
                         .await
                         .unwrap();
                     assert!(matches!(
@@ -1111,7 +1149,7 @@ async fn assert_no_memory_leak(providers: &[Provider], connection_count: usize) 
     );
     // The gateway still serves requests.
     let client = rdma_server.client(providers[0], ALICE).await;
-    store(&client, "after", &[1; 100_000]).await.unwrap();
+    put_bytes(&client, "after", &[1; 100_000]).await.unwrap();
     let options = PutOptions {
         mode: PutMode::Push,
         ..PutOptions::default()

@@ -4,7 +4,7 @@
 
 use crate::support::client::TestRequest;
 use crate::support::front::bind_http;
-use crate::support::harness::{Cluster, pattern, put};
+use crate::support::harness::{Cluster, pseudo_random_bytes, put};
 use crate::support::rdma_front::{RdmaTestServer, eventually};
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -22,8 +22,8 @@ use tenfour_s3::HttpConfig;
 use tenfour_types::Level;
 use tokio::time::{sleep, timeout};
 
-const ROOT: (&str, &str) = ("root", "secret");
-const ALICE: (&str, &str) = ("alice", "alice-secret");
+const ROOT_CREDENTIALS: (&str, &str) = ("root", "secret");
+const ALICE_CREDENTIALS: (&str, &str) = ("alice", "alice-secret");
 const MIB: usize = 1 << 20;
 /// Each case holds the transport, whether one-sided reads are requested, and the expected read
 /// mode.
@@ -34,34 +34,34 @@ const READ_MODE_CASES: [(Provider, bool, ReadMode); 4] = [
     (Provider::Tcp, false, ReadMode::Request),
 ];
 
-struct Fixture {
+struct HandleFixture {
     cluster: Cluster,
     gateway: Gateway,
     server: RdmaTestServer,
     http_address: SocketAddr,
 }
 
-impl Fixture {
+impl HandleFixture {
     async fn start(limits: HandleLimits) -> Self {
         Self::start_with_renewal_interval(limits, Duration::from_millis(100)).await
     }
 
-    async fn start_with_renewal_interval(limits: HandleLimits, interval: Duration) -> Self {
+    async fn start_with_renewal_interval(limits: HandleLimits, renewal_interval: Duration) -> Self {
         let cluster = Cluster::start(14, 1).await;
         let gateway_config = GatewayConfig {
-            read_renewal_interval: interval,
+            read_renewal_interval: renewal_interval,
             replaced_read_timeout: Duration::from_millis(100),
             ..cluster.gateway_config()
         };
         let user = User {
-            access_key: ALICE.0.to_owned(),
-            secret_key: ALICE.1.to_owned(),
-            display_name: ALICE.0.to_owned(),
+            access_key: ALICE_CREDENTIALS.0.to_owned(),
+            secret_key: ALICE_CREDENTIALS.1.to_owned(),
+            display_name: ALICE_CREDENTIALS.0.to_owned(),
             enabled: true,
             root: false,
         };
         cluster.run_command(ClusterCommand::PutUser { user }).await;
-        let gateway = cluster.gateway_with(gateway_config).await;
+        let gateway = cluster.start_gateway_with(gateway_config).await;
         gateway
             .metadata()
             .require_level(Level::NEWEST)
@@ -74,7 +74,7 @@ impl Fixture {
         let http_server = bind_http(gateway.clone(), http_config).await.unwrap();
         let http_address = http_server.local_addr();
         tokio::spawn(http_server.run(std::future::pending()));
-        let server = RdmaTestServer::start(gateway.clone(), |config| {
+        let rdma_server = RdmaTestServer::start(gateway.clone(), |config| {
             config.handle_limits = limits;
             config.handle_counters = gateway.counters().object_handles.clone();
         })
@@ -82,19 +82,19 @@ impl Fixture {
         Self {
             cluster,
             gateway,
-            server,
+            server: rdma_server,
             http_address,
         }
     }
 
     async fn put_pattern(&self, key: &str, seed: u64, size: usize) -> Vec<u8> {
-        let content = pattern(seed, size);
+        let content = pseudo_random_bytes(seed, size);
         put(&self.gateway, key, content.clone()).await.unwrap();
         content
     }
 
-    fn handle_counter(&self, select: fn(&HandleCounters) -> &AtomicU64) -> u64 {
-        select(&self.gateway.counters().object_handles).load(Relaxed)
+    fn read_handle_counter(&self, select_counter: fn(&HandleCounters) -> &AtomicU64) -> u64 {
+        select_counter(&self.gateway.counters().object_handles).load(Relaxed)
     }
 
     /// Waits until the live (not yet released) object data in all stripes totals exactly
@@ -112,27 +112,27 @@ impl Fixture {
     }
 
     async fn put_over_http(&self, path: &str, body: String) {
-        let request = TestRequest::new("PUT", path, ROOT).body(body);
+        let request = TestRequest::new("PUT", path, ROOT_CREDENTIALS).body(body);
         let response = request.send(self.http_address).await;
         assert!(response.status.is_success(), "{}", response.text());
     }
 
-    /// Sets a bucket policy that lets Alice read the keys that match `resource`. `condition` is
+    /// Sets a bucket policy that lets Alice read the keys that match `key_pattern`. `condition_json` is
     /// either empty, or a comma followed by the statement's `Condition` member.
-    async fn allow_alice(&self, resource: &str, condition: &str) {
+    async fn allow_alice_to_read(&self, key_pattern: &str, condition_json: &str) {
         let policy = format!(
             r#"{{"Version":"2012-10-17","Statement":[{{"Effect":"Allow","Action":"s3:GetObject",
             "Principal":{{"AWS":"arn:aws:iam::000000000000:user/alice"}},
-            "Resource":"arn:aws:s3:::bucket/{resource}"{condition}}}]}}"#
+            "Resource":"arn:aws:s3:::bucket/{key_pattern}"{condition_json}}}]}}"#
         );
         self.put_over_http("/bucket?policy", policy).await;
     }
 
-    async fn open_in_every_mode(&self, user: (&str, &str), key: &str) -> Vec<ObjectHandle> {
+    async fn open_in_every_mode(&self, credentials: (&str, &str), key: &str) -> Vec<ObjectHandle> {
         let mut handles = Vec::new();
         for (provider, is_one_sided, mode) in READ_MODE_CASES {
-            let client = self.server.client(provider, user).await;
-            let handle = open(&client, key, is_one_sided).await;
+            let client = self.server.client(provider, credentials).await;
+            let handle = open_handle(&client, key, is_one_sided).await;
             assert_eq!(handle.mode(), mode);
             handles.push(handle);
         }
@@ -140,7 +140,7 @@ impl Fixture {
     }
 }
 
-async fn open(client: &Client, key: &str, one_sided: bool) -> ObjectHandle {
+async fn open_handle(client: &Client, key: &str, one_sided: bool) -> ObjectHandle {
     let options = OpenOptions {
         one_sided,
         emulates_one_sided: true,
@@ -176,48 +176,54 @@ async fn read_error_code(handle: &ObjectHandle) -> String {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn handles_keep_their_version_until_they_are_closed() {
-    let fixture = Fixture::start(HandleLimits::default()).await;
-    let mut objects = Vec::new();
+    let fixture = HandleFixture::start(HandleLimits::default()).await;
+    let mut handles_and_contents = Vec::new();
     for size in [0, 1, 5000, 11 * MIB + 1] {
         let key = size.to_string();
         let content = fixture.put_pattern(&key, 1, size).await;
-        objects.push((fixture.open_in_every_mode(ROOT, &key).await, content));
+        handles_and_contents.push((
+            fixture.open_in_every_mode(ROOT_CREDENTIALS, &key).await,
+            content,
+        ));
         fixture.put_pattern(&key, 2, size).await;
     }
     assert_eq!(
-        fixture.handle_counter(|counters| &counters.loaded_copies),
+        fixture.read_handle_counter(|counters| &counters.loaded_copies),
         4,
         "the gateway should load each version into memory once, however many handles it has"
     );
-    let client = fixture.server.client(Provider::Shm, ROOT).await;
-    for (handles, _) in &objects {
+    let client = fixture.server.client(Provider::Shm, ROOT_CREDENTIALS).await;
+    for (handles, _) in &handles_and_contents {
         let deletion = client.delete_object("bucket", handles[0].key(), &Precondition::None);
         deletion.await.unwrap();
     }
     // The newer version of each key has no handles, so its data is released. The older versions
     // stay pinned by their handles.
-    let pinned_bytes = objects.iter().map(|(_, content)| content.len()).sum();
+    let pinned_bytes = handles_and_contents
+        .iter()
+        .map(|(_, content)| content.len())
+        .sum();
     fixture.wait_for_live_bytes(pinned_bytes).await;
     let lookup_count = || fixture.gateway.counters().lookup.count.load(Relaxed);
     let initial_lookup_count = lookup_count();
-    for (handles, content) in &objects {
+    for (handles, content) in &handles_and_contents {
         for handle in handles {
             assert_handle_reads_content(handle, content).await;
         }
     }
     assert_eq!(lookup_count(), initial_lookup_count);
 
-    let (handles, content) = objects.pop().unwrap();
+    let (handles, content) = handles_and_contents.pop().unwrap();
     let view = handles[0].try_view(7..MIB as u64).unwrap();
     handles[0].close().await;
     assert_eq!(handles[0].mode(), ReadMode::Closed);
     assert_eq!(read_error_code(&handles[0]).await, "NoSuchHandle");
-    drop((handles, objects));
+    drop((handles, handles_and_contents));
     eventually(
         "the gateway releases the handles and its in-memory copies",
         || {
-            fixture.handle_counter(|counters| &counters.open_handles) == 0
-                && fixture.handle_counter(|counters| &counters.open_loaded_bytes) == 0
+            fixture.read_handle_counter(|counters| &counters.open_handles) == 0
+                && fixture.read_handle_counter(|counters| &counters.open_loaded_bytes) == 0
         },
     )
     .await;
@@ -227,17 +233,21 @@ async fn handles_keep_their_version_until_they_are_closed() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn handles_stay_readable_after_objects_are_repacked() {
-    let mut fixture = Fixture::start(HandleLimits::default()).await;
+    let mut fixture = HandleFixture::start(HandleLimits::default()).await;
     let mut contents = Vec::new();
-    for number in 0..40 {
+    for object_number in 0..40 {
         contents.push(
             fixture
-                .put_pattern(&format!("images/{number:03}"), number, 100 << 10)
+                .put_pattern(
+                    &format!("images/{object_number:03}"),
+                    object_number,
+                    100 << 10,
+                )
                 .await,
         );
     }
     fixture.put_pattern("other", 1, 1).await;
-    let client = fixture.server.client(Provider::Shm, ROOT).await;
+    let client = fixture.server.client(Provider::Shm, ROOT_CREDENTIALS).await;
     let options = OpenOptions::default();
     let lookup_count = || fixture.gateway.counters().lookup.count.load(Relaxed);
     let initial_lookup_count = lookup_count();
@@ -250,13 +260,13 @@ async fn handles_stay_readable_after_objects_are_repacked() {
         "opening a prefix should batch its metadata lookups"
     );
     assert_eq!(handles.len(), contents.len());
-    let mut moved_count = 0;
-    for group in fixture.gateway.metadata().index_groups() {
-        moved_count += fixture.gateway.repack(group).await.unwrap();
+    let mut repacked_object_count = 0;
+    for group_id in fixture.gateway.metadata().index_groups() {
+        repacked_object_count += fixture.gateway.repack(group_id).await.unwrap();
     }
-    assert!(moved_count > 0);
+    assert!(repacked_object_count > 0);
     let wait_for_release = async {
-        while fixture.cluster.stripes().await.len() > contents.len() - moved_count / 2 {
+        while fixture.cluster.stripes().await.len() > contents.len() - repacked_object_count / 2 {
             sleep(Duration::from_millis(50)).await;
         }
     };
@@ -271,49 +281,59 @@ async fn handles_stay_readable_after_objects_are_repacked() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn handles_are_revoked_within_a_second_of_losing_permission() {
-    let mut fixture =
-        Fixture::start_with_renewal_interval(HandleLimits::default(), Duration::from_mins(10))
-            .await;
+    let mut fixture = HandleFixture::start_with_renewal_interval(
+        HandleLimits::default(),
+        Duration::from_mins(10),
+    )
+    .await;
     let content = fixture.put_pattern("kept", 1, 5000).await;
     fixture.put_pattern("revoked", 2, 5000).await;
-    fixture.allow_alice("*", "").await;
-    let client = fixture.server.client(Provider::Tcp, ALICE).await;
-    let kept_handle = open(&client, "kept", true).await;
-    let mut handles = fixture.open_in_every_mode(ALICE, "revoked").await;
-    handles.push(open(&client, "revoked", true).await);
-    fixture.allow_alice("kept", "").await;
+    fixture.allow_alice_to_read("*", "").await;
+    let client = fixture
+        .server
+        .client(Provider::Tcp, ALICE_CREDENTIALS)
+        .await;
+    let kept_handle = open_handle(&client, "kept", true).await;
+    let mut handles = fixture
+        .open_in_every_mode(ALICE_CREDENTIALS, "revoked")
+        .await;
+    handles.push(open_handle(&client, "revoked", true).await);
+    fixture.allow_alice_to_read("kept", "").await;
     sleep(Duration::from_secs(1)).await;
     for handle in &handles {
         assert_eq!(handle.try_view(0..1), None);
         assert_eq!(read_error_code(handle).await, "AccessDenied");
     }
-    assert_eq!(fixture.handle_counter(|counters| &counters.revocations), 5);
+    assert_eq!(
+        fixture.read_handle_counter(|counters| &counters.revoked_handles),
+        5
+    );
     assert_eq!(kept_handle.mode(), ReadMode::RdmaRead);
     assert_handle_reads_content(&kept_handle, &content).await;
 
     // A tag change must also revoke handles, although it leaves the cluster configuration
     // unchanged.
-    let tagging = |value| {
+    let tagging_xml = |value| {
         format!(
             "<Tagging><TagSet><Tag><Key>shared</Key><Value>{value}</Value></Tag></TagSet></Tagging>"
         )
     };
     fixture
-        .put_over_http("/bucket/revoked?tagging", tagging("yes"))
+        .put_over_http("/bucket/revoked?tagging", tagging_xml("yes"))
         .await;
-    let condition = r#","Condition":{"StringEquals":{"s3:ExistingObjectTag/shared":"yes"}}"#;
-    fixture.allow_alice("*", condition).await;
+    let condition_json = r#","Condition":{"StringEquals":{"s3:ExistingObjectTag/shared":"yes"}}"#;
+    fixture.allow_alice_to_read("*", condition_json).await;
     // Open more handles than the gateway's background permission check can cover in a second.
     let (keys, options) = (vec!["revoked"; 4000], OpenOptions::default());
-    let results = client.open_many("bucket", &keys, &options).await;
-    let mut handles: Vec<_> = results.into_iter().map(Result::unwrap).collect();
-    handles.push(open(&client, "revoked", true).await);
+    let open_results = client.open_many("bucket", &keys, &options).await;
+    let mut handles: Vec<_> = open_results.into_iter().map(Result::unwrap).collect();
+    handles.push(open_handle(&client, "revoked", true).await);
     for (provider, is_one_sided, _) in READ_MODE_CASES {
-        let client = fixture.server.client(provider, ALICE).await;
-        handles.push(open(&client, "revoked", is_one_sided).await);
+        let client = fixture.server.client(provider, ALICE_CREDENTIALS).await;
+        handles.push(open_handle(&client, "revoked", is_one_sided).await);
     }
     fixture
-        .put_over_http("/bucket/revoked?tagging", tagging("no"))
+        .put_over_http("/bucket/revoked?tagging", tagging_xml("no"))
         .await;
     sleep(Duration::from_secs(1)).await;
     for handle in handles
@@ -329,10 +349,13 @@ async fn handles_are_revoked_within_a_second_of_losing_permission() {
     // While the metadata service is down, the gateway cannot check the object's tags, so reads must
     // not succeed.
     fixture
-        .put_over_http("/bucket/revoked?tagging", tagging("yes"))
+        .put_over_http("/bucket/revoked?tagging", tagging_xml("yes"))
         .await;
-    let client = fixture.server.client(Provider::Shm, ALICE).await;
-    let handle = open(&client, "revoked", false).await;
+    let client = fixture
+        .server
+        .client(Provider::Shm, ALICE_CREDENTIALS)
+        .await;
+    let handle = open_handle(&client, "revoked", false).await;
     handle.load().await.unwrap();
     fixture.cluster.stop_metadata().await;
     eventually("the copy is withdrawn", || {
@@ -352,15 +375,15 @@ async fn handle_limits_are_per_user_and_disconnect_releases_handles() {
         pinned_bytes_per_user: 3 * MIB as u64,
         one_sided_memory_bytes: 5 * MIB as u64 / 2,
     };
-    let fixture = Fixture::start(limits).await;
+    let fixture = HandleFixture::start(limits).await;
     let large_content = fixture.put_pattern("large", 1, 2 * MIB).await;
     let small_content = fixture.put_pattern("small", 2, MIB).await;
     fixture.put_pattern("empty", 3, 0).await;
-    fixture.allow_alice("*", "").await;
-    let root = fixture.server.client(Provider::Shm, ROOT).await;
+    fixture.allow_alice_to_read("*", "").await;
+    let root_client = fixture.server.client(Provider::Shm, ROOT_CREDENTIALS).await;
     let (large_handle, small_handle) = (
-        open(&root, "large", true).await,
-        open(&root, "small", true).await,
+        open_handle(&root_client, "large", true).await,
+        open_handle(&root_client, "small", true).await,
     );
     assert_eq!(
         (large_handle.mode(), small_handle.mode()),
@@ -371,21 +394,30 @@ async fn handle_limits_are_per_user_and_disconnect_releases_handles() {
         Some("OneSidedUnavailable")
     );
     let options = OpenOptions::default();
-    let error = root.open("bucket", "small", &options).await.unwrap_err();
+    let error = root_client
+        .open("bucket", "small", &options)
+        .await
+        .unwrap_err();
     assert_eq!(error.code(), Some("TooManyHandles"));
-    let results = root
+    let open_results = root_client
         .open_many("bucket", &["missing", "empty", "empty"], &options)
         .await;
-    let codes: Vec<_> = results
+    let error_codes: Vec<_> = open_results
         .iter()
         .map(|result| result.as_ref().err()?.code())
         .collect();
-    assert_eq!(codes, [Some("NoSuchKey"), None, Some("TooManyHandles")]);
+    assert_eq!(
+        error_codes,
+        [Some("NoSuchKey"), None, Some("TooManyHandles")]
+    );
 
     // The gateway has no memory for both in-memory copies. It evicts the root user's copy, which is
     // larger, to load Alice's.
-    let alice = fixture.server.client(Provider::Shm, ALICE).await;
-    let alices_handle = open(&alice, "small", true).await;
+    let alice_client = fixture
+        .server
+        .client(Provider::Shm, ALICE_CREDENTIALS)
+        .await;
+    let alices_handle = open_handle(&alice_client, "small", true).await;
     assert_eq!(alices_handle.mode(), ReadMode::Mapped);
     eventually("the copy is withdrawn", || {
         large_handle.mode() == ReadMode::Request
@@ -393,14 +425,17 @@ async fn handle_limits_are_per_user_and_disconnect_releases_handles() {
     .await;
     assert_handle_reads_content(&alices_handle, &small_content).await;
     assert_eq!(
-        fixture.handle_counter(|counters| &counters.rejected_opens),
+        fixture.read_handle_counter(|counters| &counters.rejected_opens),
         2
     );
     assert_eq!(
-        fixture.handle_counter(|counters| &counters.declined_loads),
+        fixture.read_handle_counter(|counters| &counters.declined_loads),
         2
     );
-    assert_eq!(fixture.handle_counter(|counters| &counters.evictions), 1);
+    assert_eq!(
+        fixture.read_handle_counter(|counters| &counters.evicted_copies),
+        1
+    );
 
     // Closing Alice's handle frees her in-memory copy. Reads through the root user's handle then
     // make the gateway reload the evicted copy.
@@ -416,10 +451,10 @@ async fn handle_limits_are_per_user_and_disconnect_releases_handles() {
         .await
         .unwrap();
     assert_handle_reads_content(&large_handle, &large_content).await;
-    let _alices_handle = open(&alice, "small", false).await;
+    let _alices_handle = open_handle(&alice_client, "small", false).await;
 
-    root.disconnect().await;
-    let handle_count = || fixture.handle_counter(|counters| &counters.open_handles);
+    root_client.disconnect().await;
+    let handle_count = || fixture.read_handle_counter(|counters| &counters.open_handles);
     eventually("root's handles are released", || {
         handle_count() == 1 && large_handle.mode() == ReadMode::Request
     })
@@ -431,11 +466,11 @@ async fn handle_limits_are_per_user_and_disconnect_releases_handles() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn handles_without_one_sided_reads_never_return_another_version() {
-    let fixture = Fixture::start(HandleLimits::default()).await;
+    let fixture = HandleFixture::start(HandleLimits::default()).await;
     let content = fixture.put_pattern("key", 1, 5000).await;
-    let mut config = ClientConfig::new(ROOT.0, ROOT.1);
+    let mut config = ClientConfig::new(ROOT_CREDENTIALS.0, ROOT_CREDENTIALS.1);
     config.fallback_http = Some(format!("http://{}", fixture.http_address));
-    let handle = open(&Client::connect(config).await.unwrap(), "key", true).await;
+    let handle = open_handle(&Client::connect(config).await.unwrap(), "key", true).await;
     assert_eq!(handle.mode(), ReadMode::Unpinned);
     assert_handle_reads_content(&handle, &content).await;
     fixture.put_pattern("key", 2, 5000).await;
@@ -449,20 +484,23 @@ async fn handles_without_one_sided_reads_never_return_another_version() {
         )
         .await;
     let content = fixture.put_pattern("key", 3, 5000).await;
-    let client = fixture.server.client(Provider::Tcp, ROOT).await;
-    let handle = open(&client, "key", false).await;
-    fixture.allow_alice("*", "").await;
-    let alice = fixture.server.client(Provider::Tcp, ALICE).await;
-    let alices_handle = open(&alice, "key", false).await;
+    let client = fixture.server.client(Provider::Tcp, ROOT_CREDENTIALS).await;
+    let handle = open_handle(&client, "key", false).await;
+    fixture.allow_alice_to_read("*", "").await;
+    let alice_client = fixture
+        .server
+        .client(Provider::Tcp, ALICE_CREDENTIALS)
+        .await;
+    let alices_handle = open_handle(&alice_client, "key", false).await;
     fixture.put_pattern("key", 4, 5000).await;
     client.disconnect().await;
     assert_handle_reads_content(&handle, &content).await;
     // Alice may read only current versions, so she cannot reopen her replaced version after a
     // disconnect.
-    alice.disconnect().await;
+    alice_client.disconnect().await;
     assert_eq!(read_error_code(&alices_handle).await, "StaleHandle");
 
-    let mut config = fixture.server.config(Provider::Shm, ROOT);
+    let mut config = fixture.server.config(Provider::Shm, ROOT_CREDENTIALS);
     config.customer_key = Some(CustomerKey([7; 32]));
     let client = Client::connect(config).await.unwrap();
     let body = client.adopt_bytes(content.clone().into()).freeze();
@@ -470,14 +508,14 @@ async fn handles_without_one_sided_reads_never_return_another_version() {
         .put_object("bucket", "sse-c", &body, &PutOptions::default())
         .await
         .unwrap();
-    let handle = open(&client, "sse-c", true).await;
+    let handle = open_handle(&client, "sse-c", true).await;
     assert_eq!(handle.mode(), ReadMode::Request);
     assert_handle_reads_content(&handle, &content).await;
 
     // A delete with a handle subresource must be rejected, not treated as a delete of the object.
-    for resource in ["bucket?handle=1", "bucket?open"] {
+    for bucket_with_subresource in ["bucket?handle=1", "bucket?open"] {
         let result = client
-            .delete_object(resource, "key", &Precondition::None)
+            .delete_object(bucket_with_subresource, "key", &Precondition::None)
             .await;
         assert_eq!(result.unwrap_err().code(), Some("InvalidRequest"));
     }

@@ -11,9 +11,15 @@ use tenfour_rdma::Provider;
 const BUCKET: &str = "bucket";
 
 async fn read_version(client: &Client, key: &str, version_id: &str) -> Result<Vec<u8>, Error> {
-    let destination = client.buffer(100).await.unwrap();
+    let destination_buffer = client.buffer(100).await.unwrap();
     let (buffer, result) = client
-        .get_version(BUCKET, key, version_id, destination, &GetOptions::default())
+        .get_version(
+            BUCKET,
+            key,
+            version_id,
+            destination_buffer,
+            &GetOptions::default(),
+        )
         .await;
     let result = result?;
     assert_eq!(result.object.version_id(), Some(version_id));
@@ -42,18 +48,18 @@ async fn list_all_version_pages(
         for entry in page.entries {
             let VersionEntry::Version {
                 key,
-                version,
+                version: version_id,
                 is_latest,
-                is_marker,
+                is_marker: is_delete_marker,
                 ..
             } = entry
             else {
                 panic!("unexpected common prefix without a delimiter")
             };
-            versions.push((key, version, is_latest, is_marker));
+            versions.push((key, version_id, is_latest, is_delete_marker));
         }
         match page.next {
-            Some(token) => options.from = From::Token(token),
+            Some(continuation_token) => options.from = From::Token(continuation_token),
             None => return versions,
         }
     }
@@ -75,18 +81,18 @@ async fn assert_versioning_works(client: &Client, prefix: &str) {
             .unwrap();
         version_ids.push(version_id.unwrap());
     }
-    for (id, text) in version_ids.iter().zip(["one", "two"]) {
+    for (version_id, text) in version_ids.iter().zip(["one", "two"]) {
         assert_eq!(
-            read_version(client, key, id).await.unwrap(),
+            read_version(client, key, version_id).await.unwrap(),
             text.as_bytes()
         );
         let head_output = client
-            .head_version(BUCKET, key, id, &GetOptions::default())
+            .head_version(BUCKET, key, version_id, &GetOptions::default())
             .await
             .unwrap();
         assert_eq!(
             (head_output.object.version_id(), head_output.object.size),
-            (Some(id.as_str()), 3)
+            (Some(version_id.as_str()), 3)
         );
     }
     let current_head = client
@@ -101,7 +107,7 @@ async fn assert_versioning_works(client: &Client, prefix: &str) {
         .delete_version(BUCKET, key, None, &Precondition::None)
         .await
         .unwrap();
-    let marker_id = deletion.version_id.filter(|_| deletion.is_marker).unwrap();
+    let delete_marker_id = deletion.version_id.filter(|_| deletion.is_marker).unwrap();
     assert_eq!(
         error_code(
             client
@@ -111,34 +117,35 @@ async fn assert_versioning_works(client: &Client, prefix: &str) {
         "NoSuchKey"
     );
     assert_eq!(
-        error_code(read_version(client, key, &marker_id).await),
+        error_code(read_version(client, key, &delete_marker_id).await),
         "MethodNotAllowed"
     );
     assert_eq!(
         error_code(read_version(client, key, "nonsense").await),
         "InvalidArgument"
     );
-    let expected = [
-        (&marker_id, true, true),
+    let expected_versions = [
+        (&delete_marker_id, true, true),
         (&version_ids[1], false, false),
         (&version_ids[0], false, false),
     ];
-    let expected =
-        expected.map(|(id, is_latest, is_marker)| (key.clone(), id.clone(), is_latest, is_marker));
+    let expected_versions = expected_versions.map(|(version_id, is_latest, is_delete_marker)| {
+        (key.clone(), version_id.clone(), is_latest, is_delete_marker)
+    });
     for page_size in [1, 2, 1000] {
         assert_eq!(
             list_all_version_pages(client, &format!("{prefix}/"), page_size).await,
-            expected,
+            expected_versions,
             "{page_size}"
         );
     }
     let marker_deletion = client
-        .delete_version(BUCKET, key, Some(&marker_id), &Precondition::None)
+        .delete_version(BUCKET, key, Some(&delete_marker_id), &Precondition::None)
         .await
         .unwrap();
     assert_eq!(
         (marker_deletion.version_id, marker_deletion.is_marker),
-        (Some(marker_id), true)
+        (Some(delete_marker_id), true)
     );
     client
         .delete_version(BUCKET, key, Some(&version_ids[1]), &Precondition::None)
@@ -209,12 +216,12 @@ async fn assert_attributes_round_trip(client: &Client, key: &str) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn versions_are_written_read_listed_and_removed() {
     let fixture = ClusterFixture::start().await;
-    let client = fixture.client(Provider::Tcp).await;
-    let unversioned_put_result = client
+    let tcp_client = fixture.client(Provider::Tcp).await;
+    let unversioned_put_result = tcp_client
         .put_version(
             BUCKET,
             "old",
-            &buffer_with(&client, b"old").await,
+            &buffer_with(&tcp_client, b"old").await,
             &PutOptions::default(),
         )
         .await;
@@ -233,12 +240,15 @@ async fn versions_are_written_read_listed_and_removed() {
     config.fallback_http = Some(format!("http://{}", fixture.http_address));
     let http_client = Client::connect(config).await.unwrap();
     let shm_client = fixture.client(Provider::Shm).await;
-    for client in [&client, &shm_client, &http_client] {
-        let transport = client.transport().await.unwrap();
-        assert_versioning_works(client, &transport).await;
-        assert_attributes_round_trip(client, &format!("tagged-{transport}")).await;
-        assert_eq!(read_version(client, "old", "null").await.unwrap(), b"old");
+    for tcp_client in [&tcp_client, &shm_client, &http_client] {
+        let transport = tcp_client.transport().await.unwrap();
+        assert_versioning_works(tcp_client, &transport).await;
+        assert_attributes_round_trip(tcp_client, &format!("tagged-{transport}")).await;
+        assert_eq!(
+            read_version(tcp_client, "old", "null").await.unwrap(),
+            b"old"
+        );
     }
-    drop((client, shm_client, http_client));
+    drop((tcp_client, shm_client, http_client));
     fixture.stop().await;
 }

@@ -18,34 +18,34 @@ use crate::device::DeviceError;
 
 /// A device, and its primary context.
 #[derive(Debug)]
-pub(crate) struct Context {
+pub(crate) struct CudaContext {
     pub(super) device: sys::CUdevice,
-    context: sys::CUcontext,
+    handle: sys::CUcontext,
 }
 
 // SAFETY: driver handles may be used from any thread.
-unsafe impl Send for Context {}
+unsafe impl Send for CudaContext {}
 // SAFETY: driver handles may be used from several threads at once; the driver synchronises
 // internally.
-unsafe impl Sync for Context {}
+unsafe impl Sync for CudaContext {}
 
-impl Context {
+impl CudaContext {
     /// Retains the primary context of the device with this ordinal. The caller must have checked
     /// that the CUDA driver is installed.
-    pub(crate) fn open(ordinal: i32) -> Result<Arc<Self>, DeviceError> {
+    pub(crate) fn open(device_ordinal: i32) -> Result<Arc<Self>, DeviceError> {
         result::init().with_call_name("cuInit")?;
-        let device = result::device::get(ordinal).with_call_name("cuDeviceGet")?;
+        let device = result::device::get(device_ordinal).with_call_name("cuDeviceGet")?;
         // SAFETY: the driver has just returned the device.
-        let context = unsafe { result::primary_ctx::retain(device) }
+        let handle = unsafe { result::primary_ctx::retain(device) }
             .with_call_name("cuDevicePrimaryCtxRetain")?;
-        Ok(Arc::new(Self { device, context }))
+        Ok(Arc::new(Self { device, handle }))
     }
 
     /// Makes the context current on the calling thread, and does not restore the previous one. Call
     /// this only on threads that this crate created; other threads use `enter_scoped`.
     pub(crate) fn make_current(&self) -> Result<(), DeviceError> {
         // SAFETY: the context is retained for the lifetime of `self`.
-        unsafe { result::ctx::set_current(self.context) }.with_call_name("cuCtxSetCurrent")
+        unsafe { result::ctx::set_current(self.handle) }.with_call_name("cuCtxSetCurrent")
     }
 
     /// Makes the context current until the guard is dropped. Use this on the application's threads.
@@ -55,7 +55,10 @@ impl Context {
         Ok(ContextGuard(previous_context.unwrap_or(ptr::null_mut())))
     }
 
-    pub(super) fn attribute(&self, attribute: sys::CUdevice_attribute) -> Result<i32, DeviceError> {
+    pub(super) fn device_attribute(
+        &self,
+        attribute: sys::CUdevice_attribute,
+    ) -> Result<i32, DeviceError> {
         // SAFETY: the device handle came from the driver.
         unsafe { result::device::get_attribute(self.device, attribute) }
             .with_call_name("cuDeviceGetAttribute")
@@ -64,11 +67,11 @@ impl Context {
     /// Whether memory that belongs to the given context can be used in this context. Memory from a
     /// CUDA memory pool has a null context, and is always accepted.
     pub(super) fn matches(&self, memory_context: sys::CUcontext) -> bool {
-        memory_context.is_null() || memory_context == self.context
+        memory_context.is_null() || memory_context == self.handle
     }
 }
 
-impl Drop for Context {
+impl Drop for CudaContext {
     fn drop(&mut self) {
         // SAFETY: the context was retained exactly once, in `open`.
         let _ = unsafe { result::primary_ctx::release(self.device) };
@@ -94,7 +97,7 @@ pub(super) struct KernelSource {
 /// Kernels loaded into a context.
 #[derive(Debug)]
 pub(super) struct LoadedModule {
-    pub(super) context: Arc<Context>,
+    pub(super) context: Arc<CudaContext>,
     module: sys::CUmodule,
 }
 
@@ -106,14 +109,17 @@ unsafe impl Sync for LoadedModule {}
 
 impl LoadedModule {
     /// Loads the kernels. `context` must be current on the calling thread.
-    pub(super) fn new(context: &Arc<Context>, source: &KernelSource) -> Result<Self, DeviceError> {
+    pub(super) fn new(
+        context: &Arc<CudaContext>,
+        source: &KernelSource,
+    ) -> Result<Self, DeviceError> {
         Ok(Self {
             module: load_module(context.device, source)?,
             context: context.clone(),
         })
     }
 
-    pub(super) fn function(&self, name: &str) -> Result<sys::CUfunction, DeviceError> {
+    pub(super) fn find_function(&self, name: &str) -> Result<sys::CUfunction, DeviceError> {
         // SAFETY: the module is loaded.
         unsafe { result::module::get_function(self.module, c_string(name)) }
             .with_call_name("cuModuleGetFunction")

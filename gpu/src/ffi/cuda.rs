@@ -8,14 +8,16 @@ use tenfour_types::limits::{DATA_SHARDS, SHARD_BYTES_MAX, TOTAL_SHARDS};
 
 use super::module::Stream;
 use super::{DriverResultExt, Module, PinnedMemory};
-use crate::device::{Device, DeviceError, InputLocation, Job, LANE_COUNT, Slot, group_by_work};
-use crate::host_memory::Registrations;
+use crate::device::{
+    Device, DeviceError, InputLocation, LANE_COUNT, Slot, StripeJob, group_by_work,
+};
+use crate::host_memory::RegisteredRanges;
 
 #[derive(Debug)]
 pub(crate) struct CudaDevice {
     module: Arc<Module>,
-    lanes: Vec<Stream>,
-    registrations: Registrations,
+    lane_streams: Vec<Stream>,
+    registrations: RegisteredRanges,
 }
 
 /// A *slot*: host and device memory for one stripe. It holds ten source shards, followed by the
@@ -39,8 +41,8 @@ impl CudaDevice {
             .collect::<Result<_, _>>()?;
         Ok(Self {
             module: module.clone(),
-            lanes: lane_streams,
-            registrations: Registrations::default(),
+            lane_streams,
+            registrations: RegisteredRanges::default(),
         })
     }
 }
@@ -75,10 +77,11 @@ impl Device for CudaDevice {
     }
 
     fn allocate_slot(&mut self) -> Result<CudaSlot, DeviceError> {
-        let bytes = TOTAL_SHARDS * SHARD_BYTES_MAX;
-        let host_memory = PinnedMemory::new(self.module.context(), bytes)?;
+        let slot_bytes = TOTAL_SHARDS * SHARD_BYTES_MAX;
+        let host_memory = PinnedMemory::new(self.module.context(), slot_bytes)?;
         // SAFETY: the context is current.
-        let device_address = unsafe { result::malloc_sync(bytes) }.with_call_name("cuMemAlloc")?;
+        let device_address =
+            unsafe { result::malloc_sync(slot_bytes) }.with_call_name("cuMemAlloc")?;
         Ok(CudaSlot {
             host_memory,
             device_address,
@@ -88,12 +91,16 @@ impl Device for CudaDevice {
         })
     }
 
-    fn registrations(&self) -> Registrations {
+    fn registrations(&self) -> RegisteredRanges {
         self.registrations.clone()
     }
 
-    fn launch(&mut self, lane: usize, jobs: &mut [Job<CudaSlot>]) -> Result<(), DeviceError> {
-        let stream = &self.lanes[lane];
+    fn launch(
+        &mut self,
+        lane_index: usize,
+        jobs: &mut [StripeJob<CudaSlot>],
+    ) -> Result<(), DeviceError> {
+        let stream = &self.lane_streams[lane_index];
         for job in jobs.iter_mut() {
             copy_sources_to_device(stream, job)?;
         }
@@ -125,33 +132,36 @@ impl Device for CudaDevice {
         stream.record_event()
     }
 
-    fn is_done(&mut self, lane: usize) -> Result<bool, DeviceError> {
-        self.lanes[lane].is_done()
+    fn is_done(&mut self, lane_index: usize) -> Result<bool, DeviceError> {
+        self.lane_streams[lane_index].is_done()
     }
 }
 
 /// Copies a job's source shards to the device. A source is either *staged* in the slot's host
 /// memory, or lies in the caller's *registered* (pinned) memory. Adjacent staged shards share one
 /// transfer, and each registered shard gets its own.
-fn copy_sources_to_device(stream: &Stream, job: &mut Job<CudaSlot>) -> Result<(), DeviceError> {
-    let Job {
+fn copy_sources_to_device(
+    stream: &Stream,
+    job: &mut StripeJob<CudaSlot>,
+) -> Result<(), DeviceError> {
+    let StripeJob {
         work,
         shard_bytes,
-        inputs,
+        input_locations: inputs,
         slot,
     } = job;
     (slot.shard_bytes, slot.output_count) = (*shard_bytes, work.output_indices().len());
-    let mut index = 0;
-    while index < DATA_SHARDS {
-        let destination = slot.device_address + (index * *shard_bytes) as u64;
-        let (source_ptr, shard_count) = match inputs[index] {
+    let mut source_index = 0;
+    while source_index < DATA_SHARDS {
+        let destination_address = slot.device_address + (source_index * *shard_bytes) as u64;
+        let (source_ptr, shard_count) = match inputs[source_index] {
             InputLocation::Registered(source) => (source.address as *const u8, 1),
             InputLocation::Staged => {
-                let staged_inputs = inputs[index..]
+                let staged_inputs = inputs[source_index..]
                     .iter()
                     .take_while(|input| matches!(input, InputLocation::Staged));
                 (
-                    slot.host_memory[index * *shard_bytes..].as_ptr(),
+                    slot.host_memory[source_index * *shard_bytes..].as_ptr(),
                     staged_inputs.count(),
                 )
             }
@@ -159,8 +169,10 @@ fn copy_sources_to_device(stream: &Stream, job: &mut Job<CudaSlot>) -> Result<()
         // SAFETY: the source is valid for this length, because it lies in the slot or is a whole
         // registered shard. Both kinds of memory are pinned, so the asynchronous copy stays safe
         // even if the caller times out and returns first.
-        unsafe { stream.copy_to_device(destination, source_ptr, shard_count * *shard_bytes)? };
-        index += shard_count;
+        unsafe {
+            stream.copy_to_device(destination_address, source_ptr, shard_count * *shard_bytes)?;
+        };
+        source_index += shard_count;
     }
     Ok(())
 }

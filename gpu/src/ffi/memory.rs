@@ -15,19 +15,19 @@ use cudarc::driver::{result, sys};
 use tenfour_types::Scaled;
 use tenfour_types::limits::{SHARD_ALIGN_BYTES, TOTAL_SHARDS};
 
-use super::context::Context;
+use super::context::CudaContext;
 use super::module::Stream;
 use super::{DriverResultExt, Module};
 use crate::device::{DeviceError, catch_driver_panic};
 use crate::engine::BATCH_TIMEOUT;
-use crate::host_memory::Registrations;
-use crate::work::{Stripe, Work};
+use crate::host_memory::RegisteredRanges;
+use crate::work::{Stripe, StripeOperation};
 
 /// Pinned host memory.
 pub(crate) struct PinnedMemory {
-    context: Arc<Context>,
+    context: Arc<CudaContext>,
     start: NonNull<u8>,
-    bytes: usize,
+    size_bytes: usize,
 }
 
 // SAFETY: this is plain memory, and only the owner of the value can access it.
@@ -37,22 +37,22 @@ unsafe impl Sync for PinnedMemory {}
 
 impl PinnedMemory {
     /// Allocates zeroed memory.
-    pub(crate) fn new(context: &Arc<Context>, bytes: usize) -> Result<Self, DeviceError> {
+    pub(crate) fn new(context: &Arc<CudaContext>, size_bytes: usize) -> Result<Self, DeviceError> {
         let _context_guard = context.enter_scoped()?;
         // SAFETY: a context is current; the flag makes the memory usable from all contexts.
-        let start = unsafe { result::malloc_host(bytes, sys::CU_MEMHOSTALLOC_PORTABLE) }
+        let start = unsafe { result::malloc_host(size_bytes, sys::CU_MEMHOSTALLOC_PORTABLE) }
             .with_call_name("cuMemHostAlloc")?;
         let allocation_error = DeviceError::Driver {
             call: "cuMemHostAlloc",
             reason: "out of memory".to_owned(),
         };
         let start = NonNull::new(start.cast::<u8>()).ok_or(allocation_error)?;
-        // SAFETY: the allocation is `bytes` long, and exclusively ours.
-        unsafe { start.write_bytes(0, bytes) };
+        // SAFETY: the allocation is `size_bytes` long, and exclusively ours.
+        unsafe { start.write_bytes(0, size_bytes) };
         Ok(Self {
             context: context.clone(),
             start,
-            bytes,
+            size_bytes,
         })
     }
 }
@@ -63,14 +63,14 @@ impl Deref for PinnedMemory {
     fn deref(&self) -> &[u8] {
         // SAFETY: the whole allocation is initialised, and lives as long as `self`. The device
         // writes to the memory only while a running batch of GPU jobs owns this value.
-        unsafe { slice::from_raw_parts(self.start.as_ptr(), self.bytes) }
+        unsafe { slice::from_raw_parts(self.start.as_ptr(), self.size_bytes) }
     }
 }
 
 impl DerefMut for PinnedMemory {
     fn deref_mut(&mut self) -> &mut [u8] {
         // SAFETY: as in `deref`; in addition, `self` is borrowed exclusively.
-        unsafe { slice::from_raw_parts_mut(self.start.as_ptr(), self.bytes) }
+        unsafe { slice::from_raw_parts_mut(self.start.as_ptr(), self.size_bytes) }
     }
 }
 
@@ -86,7 +86,7 @@ impl Drop for PinnedMemory {
 
 impl fmt::Debug for PinnedMemory {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "PinnedMemory({} bytes)", self.bytes)
+        write!(formatter, "PinnedMemory({} bytes)", self.size_bytes)
     }
 }
 
@@ -94,7 +94,7 @@ impl fmt::Debug for PinnedMemory {
 /// keeps the range mapped until then.
 struct HostRegistration {
     module: Arc<Module>,
-    base_address: usize,
+    start_address: usize,
     _owner: Box<dyn Any + Send + Sync>,
 }
 
@@ -103,7 +103,7 @@ impl Drop for HostRegistration {
         let _ = self.module.make_current();
         // SAFETY: the memory was registered at that address. It is still mapped, because the owner
         // is dropped only afterwards.
-        let _ = unsafe { sys::cuMemHostUnregister(self.base_address as *mut _) };
+        let _ = unsafe { sys::cuMemHostUnregister(self.start_address as *mut _) };
     }
 }
 
@@ -115,7 +115,7 @@ impl Drop for HostRegistration {
 /// them, and its output would fail verification.
 pub(crate) fn register(
     module: &Arc<Module>,
-    registrations: &Registrations,
+    registrations: &RegisteredRanges,
     owner: Box<dyn Any + Send + Sync>,
     start_address: usize,
     bytes: usize,
@@ -136,7 +136,7 @@ pub(crate) fn register(
         bytes,
         HostRegistration {
             module: module.clone(),
-            base_address: start_address,
+            start_address,
             _owner: owner,
         },
     );
@@ -149,23 +149,24 @@ pub(crate) fn register(
 pub struct DeviceMemory {
     stream: Stream,
     module: Arc<Module>,
-    start: u64,
-    bytes: usize,
+    start_address: u64,
+    size_bytes: usize,
     free_on_drop: bool,
 }
 
 impl DeviceMemory {
     /// Allocates device memory.
-    pub(crate) fn new(module: &Arc<Module>, bytes: usize) -> Result<Self, DeviceError> {
+    pub(crate) fn new(module: &Arc<Module>, size_bytes: usize) -> Result<Self, DeviceError> {
         module.make_current()?;
         let stream = Stream::new(module.context())?;
         // SAFETY: a context is current.
-        let start = unsafe { result::malloc_sync(bytes) }.with_call_name("cuMemAlloc")?;
+        let start_address =
+            unsafe { result::malloc_sync(size_bytes) }.with_call_name("cuMemAlloc")?;
         Ok(Self {
             stream,
             module: module.clone(),
-            start,
-            bytes,
+            start_address,
+            size_bytes,
             free_on_drop: true,
         })
     }
@@ -185,8 +186,8 @@ impl DeviceMemory {
             Ok(Self {
                 stream: Stream::new(module.context())?,
                 module: module.clone(),
-                start,
-                bytes,
+                start_address: start,
+                size_bytes: bytes,
                 free_on_drop: false,
             })
         })
@@ -195,24 +196,24 @@ impl DeviceMemory {
     /// Returns the device address of the first byte.
     #[must_use]
     pub fn address(&self) -> u64 {
-        self.start
+        self.start_address
     }
 
     /// Returns the size in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
-        self.bytes
+        self.size_bytes
     }
 
     /// Copies host bytes to the start of the device memory, and waits for the copy.
-    pub fn write(&mut self, from: &[u8]) -> Result<(), DeviceError> {
-        self.check_capacity_and_make_current(from.len())?;
+    pub fn write(&mut self, source: &[u8]) -> Result<(), DeviceError> {
+        self.check_capacity_and_make_current(source.len())?;
         // SAFETY: both ranges stay valid for the length of the copy until the wait below returns,
         // and the wait succeeds only after the copy has completed. After a failure, the driver may
         // still read the caller's memory, which is harmless.
         unsafe {
             self.stream
-                .copy_to_device(self.start, from.as_ptr(), from.len())?;
+                .copy_to_device(self.start_address, source.as_ptr(), source.len())?;
         };
         self.finish()
     }
@@ -225,7 +226,7 @@ impl DeviceMemory {
         // leaked.
         unsafe {
             self.stream
-                .copy_to_host(destination.as_mut_ptr(), self.start, bytes)?;
+                .copy_to_host(destination.as_mut_ptr(), self.start_address, bytes)?;
         };
         match self.finish() {
             Ok(()) => Ok(destination.to_vec()),
@@ -238,32 +239,35 @@ impl DeviceMemory {
 
     /// Computes the parity of the given number of stripes at the start of this memory. Blocks the
     /// calling thread until the kernel finishes or times out.
-    pub fn encode(&mut self, stripes: usize, shard_bytes: usize) -> Result<(), DeviceError> {
-        self.launch(stripes, shard_bytes, &Work::encode())?;
+    pub fn encode(&mut self, stripe_count: usize, shard_bytes: usize) -> Result<(), DeviceError> {
+        self.launch(stripe_count, shard_bytes, &StripeOperation::encode())?;
         self.finish()
     }
 
-    /// Reconstructs the `requested` shards in each of the first `stripes` stripes, from the shards
+    /// Reconstructs the `requested_indices` shards in each of the first `stripe_count` stripes, from the shards
     /// that are marked in `present`. Returns `false` without doing anything if fewer than ten
-    /// shards are present, or if `requested` is not a list of one to four missing shards.
+    /// shards are present, or if `requested_indices` is not a list of one to four missing shards.
     pub fn rebuild(
         &mut self,
-        stripes: usize,
+        stripe_count: usize,
         shard_bytes: usize,
         present: [bool; TOTAL_SHARDS],
-        requested: &[usize],
+        requested_indices: &[usize],
     ) -> Result<bool, DeviceError> {
-        let is_missing_shard =
-            |shard: &usize| present.get(*shard).is_some_and(|is_present| !is_present);
+        let is_missing_shard = |shard_index: &usize| {
+            present
+                .get(*shard_index)
+                .is_some_and(|is_present| !is_present)
+        };
         let has_enough_shards =
             present.iter().filter(|is_present| **is_present).count() >= TOTAL_SHARDS - 4;
-        let Some(work) = (has_enough_shards && requested.iter().all(is_missing_shard))
-            .then(|| Work::rebuild(present, requested))
+        let Some(work) = (has_enough_shards && requested_indices.iter().all(is_missing_shard))
+            .then(|| StripeOperation::rebuild(present, requested_indices))
             .flatten()
         else {
             return Ok(false);
         };
-        self.launch(stripes, shard_bytes, &work)?;
+        self.launch(stripe_count, shard_bytes, &work)?;
         self.finish()?;
         Ok(true)
     }
@@ -273,27 +277,30 @@ impl DeviceMemory {
         &mut self,
         stripe_count: usize,
         shard_bytes: usize,
-        work: &Work,
+        work: &StripeOperation,
     ) -> Result<(), DeviceError> {
         let needed_bytes = stripe_count
             .checked_mul(shard_bytes)
             .and_then(|bytes| bytes.checked_mul(TOTAL_SHARDS));
         if shard_bytes == 0
-            || needed_bytes.is_none_or(|needed_bytes| needed_bytes > self.bytes)
+            || needed_bytes.is_none_or(|needed_bytes| needed_bytes > self.size_bytes)
             || !shard_bytes.is_multiple_of(SHARD_ALIGN_BYTES)
         {
             return Err(DeviceError::Memory {
                 // A count of 0 would denote a plain copy.
                 stripes: stripe_count.max(1),
                 shard_bytes,
-                bytes: self.bytes,
+                bytes: self.size_bytes,
             });
         }
         self.module.make_current()?;
         let stripe_bytes = (shard_bytes * TOTAL_SHARDS) as u64;
         let stripes: Vec<Stripe> = (0..stripe_count as u64)
             .map(|stripe_index| {
-                Stripe::in_index_order(self.start + stripe_index * stripe_bytes, shard_bytes)
+                Stripe::in_index_order(
+                    self.start_address + stripe_index * stripe_bytes,
+                    shard_bytes,
+                )
             })
             .collect();
         // SAFETY: the stripes are within this memory, and the caller keeps the memory borrowed
@@ -307,8 +314,11 @@ impl DeviceMemory {
         self.check_capacity_and_make_current(bytes.saturating_mul(2))?;
         // SAFETY: both ranges are within this memory.
         unsafe {
-            self.stream
-                .copy_within(self.start + bytes as u64, self.start, bytes)
+            self.stream.copy_within_device(
+                self.start_address + bytes as u64,
+                self.start_address,
+                bytes,
+            )
         }
     }
 
@@ -321,12 +331,12 @@ impl DeviceMemory {
         result
     }
 
-    fn check_capacity_and_make_current(&self, bytes: usize) -> Result<(), DeviceError> {
-        if bytes > self.bytes {
+    fn check_capacity_and_make_current(&self, needed_bytes: usize) -> Result<(), DeviceError> {
+        if needed_bytes > self.size_bytes {
             return Err(DeviceError::Memory {
                 stripes: 0,
-                shard_bytes: bytes,
-                bytes: self.bytes,
+                shard_bytes: needed_bytes,
+                bytes: self.size_bytes,
             });
         }
         self.module.make_current()
@@ -338,7 +348,7 @@ impl Drop for DeviceMemory {
         if self.free_on_drop {
             let _ = self.module.make_current();
             // SAFETY: allocated in `new`; the driver waits for any work that still uses it.
-            let _ = unsafe { result::free_sync(self.start) };
+            let _ = unsafe { result::free_sync(self.start_address) };
         }
     }
 }

@@ -31,13 +31,13 @@ use crate::device::DeviceError;
 
 /// Attaches the name of a driver call to its error.
 trait DriverResultExt<T> {
-    fn with_call_name(self, call: &'static str) -> Result<T, DeviceError>;
+    fn with_call_name(self, call_name: &'static str) -> Result<T, DeviceError>;
 }
 
 impl<T> DriverResultExt<T> for Result<T, DriverError> {
-    fn with_call_name(self, call: &'static str) -> Result<T, DeviceError> {
+    fn with_call_name(self, call_name: &'static str) -> Result<T, DeviceError> {
         self.map_err(|error| DeviceError::Driver {
-            call,
+            call: call_name,
             reason: error.to_string(),
         })
     }

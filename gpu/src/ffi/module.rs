@@ -9,9 +9,11 @@ use std::time::Instant;
 use cudarc::driver::{result, sys};
 
 use super::DriverResultExt;
-use super::context::{Context, KernelSource, LoadedModule};
+use super::context::{CudaContext, KernelSource, LoadedModule};
 use crate::device::DeviceError;
-use crate::work::{Kernel, Launch, Stripe, THREADS_PER_BLOCK, Work, split_into_launches};
+use crate::work::{
+    Kernel, KernelLaunch, Stripe, StripeOperation, THREADS_PER_BLOCK, split_into_launches,
+};
 
 const ERASURE_KERNELS: KernelSource = KernelSource {
     text: include_str!("../kernel/code.cu"),
@@ -22,7 +24,7 @@ const ERASURE_KERNELS: KernelSource = KernelSource {
 #[derive(Debug)]
 pub struct Module {
     loaded_module: LoadedModule,
-    functions: [sys::CUfunction; Kernel::ALL.len()],
+    kernel_functions: [sys::CUfunction; Kernel::ALL.len()],
     device_name: String,
 }
 
@@ -35,19 +37,20 @@ unsafe impl Sync for Module {}
 impl Module {
     /// Loads the kernels on the device with this ordinal. The caller must have checked that the
     /// CUDA driver is installed.
-    pub(crate) fn open(ordinal: i32) -> Result<Arc<Self>, DeviceError> {
-        let context = Context::open(ordinal)?;
-        let name = result::device::get_name(context.device).with_call_name("cuDeviceGetName")?;
+    pub(crate) fn open(device_ordinal: i32) -> Result<Arc<Self>, DeviceError> {
+        let context = CudaContext::open(device_ordinal)?;
+        let device_name =
+            result::device::get_name(context.device).with_call_name("cuDeviceGetName")?;
         context.make_current()?;
         let loaded_module = LoadedModule::new(&context, &ERASURE_KERNELS)?;
-        let mut functions = [ptr::null_mut(); _];
-        for (kernel, function) in Kernel::ALL.into_iter().zip(&mut functions) {
-            *function = loaded_module.function(kernel.name())?;
+        let mut kernel_functions = [ptr::null_mut(); _];
+        for (kernel, function) in Kernel::ALL.into_iter().zip(&mut kernel_functions) {
+            *function = loaded_module.find_function(kernel.name())?;
         }
         Ok(Arc::new(Self {
             loaded_module,
-            functions,
-            device_name: name,
+            kernel_functions,
+            device_name,
         }))
     }
 
@@ -57,7 +60,7 @@ impl Module {
     }
 
     /// Returns the context that the kernels are loaded in.
-    pub(crate) fn context(&self) -> &Arc<Context> {
+    pub(crate) fn context(&self) -> &Arc<CudaContext> {
         &self.loaded_module.context
     }
 
@@ -70,8 +73,8 @@ impl Module {
 /// A CUDA stream, with an event that marks the end of its work.
 #[derive(Debug)]
 pub(crate) struct Stream {
-    context: Arc<Context>,
-    stream: sys::CUstream,
+    context: Arc<CudaContext>,
+    handle: sys::CUstream,
     end_event: sys::CUevent,
 }
 
@@ -80,12 +83,12 @@ unsafe impl Send for Stream {}
 
 impl Stream {
     /// Creates a stream. `context` must be current on the calling thread.
-    pub(crate) fn new(context: &Arc<Context>) -> Result<Self, DeviceError> {
-        let stream = result::stream::create(result::stream::StreamKind::NonBlocking)
+    pub(crate) fn new(context: &Arc<CudaContext>) -> Result<Self, DeviceError> {
+        let handle = result::stream::create(result::stream::StreamKind::NonBlocking)
             .with_call_name("cuStreamCreate")?;
         let mut new_stream = Self {
             context: context.clone(),
-            stream,
+            handle,
             end_event: ptr::null_mut(),
         };
         new_stream.end_event = result::event::create(sys::CUevent_flags::CU_EVENT_DISABLE_TIMING)
@@ -104,7 +107,7 @@ impl Stream {
         bytes: usize,
     ) -> Result<(), DeviceError> {
         // SAFETY: guaranteed by the caller.
-        unsafe { sys::cuMemcpyHtoDAsync_v2(destination, source.cast(), bytes, self.stream) }
+        unsafe { sys::cuMemcpyHtoDAsync_v2(destination, source.cast(), bytes, self.handle) }
             .result()
             .with_call_name("cuMemcpyHtoDAsync")
     }
@@ -120,21 +123,21 @@ impl Stream {
         bytes: usize,
     ) -> Result<(), DeviceError> {
         // SAFETY: guaranteed by the caller.
-        unsafe { sys::cuMemcpyDtoHAsync_v2(destination.cast(), source, bytes, self.stream) }
+        unsafe { sys::cuMemcpyDtoHAsync_v2(destination.cast(), source, bytes, self.handle) }
             .result()
             .with_call_name("cuMemcpyDtoHAsync")
     }
 
     /// # Safety
     /// Both ranges must be device memory, and must not overlap.
-    pub(crate) unsafe fn copy_within(
+    pub(crate) unsafe fn copy_within_device(
         &self,
         destination: u64,
         source: u64,
         bytes: usize,
     ) -> Result<(), DeviceError> {
         // SAFETY: guaranteed by the caller.
-        unsafe { result::memcpy_dtod_async(destination, source, bytes, self.stream) }
+        unsafe { result::memcpy_dtod_async(destination, source, bytes, self.handle) }
             .with_call_name("cuMemcpyDtoDAsync")
     }
 
@@ -146,20 +149,20 @@ impl Stream {
     pub(crate) unsafe fn launch(
         &self,
         module: &Module,
-        work: &Work,
+        work: &StripeOperation,
         stripes: &[Stripe],
     ) -> Result<(), DeviceError> {
         let plan_parameter_words = work.plan_parameter();
-        let function = module.functions[work.kernel as usize];
-        for Launch {
+        let function = module.kernel_functions[work.kernel as usize];
+        for KernelLaunch {
             block_count,
             stripes,
             batch,
         } in split_into_launches(stripes)
         {
-            let batch = (&raw const *batch).cast_mut().cast::<c_void>();
+            let batch_parameter = (&raw const *batch).cast_mut().cast::<c_void>();
             let mut all_parameters = [
-                batch,
+                batch_parameter,
                 plan_parameter_words.as_ptr().cast_mut().cast::<c_void>(),
             ];
             let parameters = if plan_parameter_words.is_empty() {
@@ -188,14 +191,14 @@ impl Stream {
     ) -> Result<(), DeviceError> {
         let (grid_dim, block_dim) = ((grid_width, grid_height, 1), (THREADS_PER_BLOCK, 1, 1));
         // SAFETY: guaranteed by the caller.
-        unsafe { result::launch_kernel(function, grid_dim, block_dim, 0, self.stream, parameters) }
+        unsafe { result::launch_kernel(function, grid_dim, block_dim, 0, self.handle, parameters) }
             .with_call_name("cuLaunchKernel")
     }
 
     /// Records the stream's end event, which completes when all work launched so far has completed.
     pub(crate) fn record_event(&self) -> Result<(), DeviceError> {
         // SAFETY: the event and the stream live as long as `self`.
-        unsafe { result::event::record(self.end_event, self.stream) }
+        unsafe { result::event::record(self.end_event, self.handle) }
             .with_call_name("cuEventRecord")
     }
 
@@ -233,7 +236,7 @@ impl Drop for Stream {
             if !self.end_event.is_null() {
                 let _ = result::event::destroy(self.end_event);
             }
-            let _ = result::stream::destroy(self.stream);
+            let _ = result::stream::destroy(self.handle);
         }
     }
 }

@@ -13,9 +13,9 @@ use std::sync::OnceLock;
 use libloading::Library;
 use tenfour_types::limits::{DATA_SHARDS, SHARD_BYTES_MAX, TOTAL_SHARDS};
 
-use crate::device::{Device, DeviceError, InputLocation, Job, Slot, group_by_work};
-use crate::host_memory::Registrations;
-use crate::work::{Kernel, Launch, Work, split_into_launches};
+use crate::device::{Device, DeviceError, InputLocation, Slot, StripeJob, group_by_work};
+use crate::host_memory::RegisteredRanges;
+use crate::work::{Kernel, KernelLaunch, StripeOperation, split_into_launches};
 
 type HostKernel = unsafe extern "C" fn(u32, u32, *const c_void, *const c_void);
 
@@ -85,9 +85,9 @@ fn load_kernels(dir: tempfile::TempDir) -> HostKernels {
     // Leak the library, so that no function pointer outlives its code.
     let library: &'static Library = Box::leak(Box::new(library));
     HostKernels(Kernel::ALL.map(|kernel| {
-        let name = format!("{}_on_host", kernel.name());
+        let symbol_name = format!("{}_on_host", kernel.name());
         // SAFETY: on_host.cpp defines a function with this signature for each kernel.
-        *unsafe { library.get::<HostKernel>(name.as_bytes()) }.unwrap()
+        *unsafe { library.get::<HostKernel>(symbol_name.as_bytes()) }.unwrap()
     }))
 }
 
@@ -120,7 +120,7 @@ impl HostSlot {
     }
 
     /// Sets the output range for the next job.
-    pub(crate) fn set_output_range(&mut self, work: &Work, shard_bytes: usize) {
+    pub(crate) fn set_output_range(&mut self, work: &StripeOperation, shard_bytes: usize) {
         let start = DATA_SHARDS * shard_bytes;
         self.output_range = start..start + work.output_indices().len() * shard_bytes;
     }
@@ -151,15 +151,19 @@ impl Device for HostDevice {
         Ok(HostSlot::new())
     }
 
-    fn registrations(&self) -> Registrations {
-        Registrations::default()
+    fn registrations(&self) -> RegisteredRanges {
+        RegisteredRanges::default()
     }
 
-    fn launch(&mut self, _lane: usize, jobs: &mut [Job<HostSlot>]) -> Result<(), DeviceError> {
+    fn launch(
+        &mut self,
+        _lane: usize,
+        jobs: &mut [StripeJob<HostSlot>],
+    ) -> Result<(), DeviceError> {
         let mut slot_addresses = Vec::new();
         for job in jobs.iter_mut() {
             assert!(
-                job.inputs
+                job.input_locations
                     .iter()
                     .all(|input| matches!(input, InputLocation::Staged)),
                 "the host device supports only staged inputs"
@@ -169,7 +173,7 @@ impl Device for HostDevice {
         }
         for (work, stripes) in group_by_work(jobs, |job_index, _| slot_addresses[job_index]) {
             let plan_parameter_words = work.plan_parameter();
-            for Launch {
+            for KernelLaunch {
                 block_count,
                 stripes,
                 batch,

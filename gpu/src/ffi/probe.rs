@@ -49,8 +49,8 @@ pub(crate) fn driver_version() -> Result<(i32, i32), DeviceError> {
 
 /// Lists the driver's devices.
 pub(crate) fn devices() -> Result<Vec<FoundDevice>, DeviceError> {
-    let count = result::device::get_count().with_call_name("cuDeviceGetCount")?;
-    (0..count).map(device_info).collect()
+    let device_count = result::device::get_count().with_call_name("cuDeviceGetCount")?;
+    (0..device_count).map(device_info).collect()
 }
 
 /// Describes the device with this ordinal.

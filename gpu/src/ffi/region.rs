@@ -113,7 +113,7 @@ impl From<DeviceError> for NotShared {
 /// device's regions have been dropped.
 #[derive(Default)]
 pub struct CudaDevices {
-    workers: Mutex<Vec<(i32, Arc<DeviceWorker>)>>,
+    workers_by_ordinal: Mutex<Vec<(i32, Arc<DeviceWorker>)>>,
 }
 
 impl CudaDevices {
@@ -138,7 +138,7 @@ impl CudaDevices {
         let worker = self.get_or_create_worker(pointer_info.owning_device_ordinal)?;
         let region = CudaRegion {
             worker,
-            info: pointer_info,
+            pointer_info,
             memory: Arc::new(memory),
         };
         catch_driver_panic(|| region.wait_for_pending_work())?;
@@ -146,7 +146,7 @@ impl CudaDevices {
     }
 
     fn get_or_create_worker(&self, ordinal: i32) -> Result<Arc<DeviceWorker>, DeviceError> {
-        let mut workers = self.workers.lock();
+        let mut workers = self.workers_by_ordinal.lock();
         if let Some((_, worker)) = workers
             .iter()
             .find(|(device_ordinal, _)| *device_ordinal == ordinal)
@@ -174,7 +174,7 @@ pub struct DmaBuf {
 /// A range of device memory that is owned by the application.
 pub struct CudaRegion {
     worker: Arc<DeviceWorker>,
-    info: PointerInfo,
+    pointer_info: PointerInfo,
     memory: Arc<dyn CudaMemory>,
 }
 
@@ -198,24 +198,25 @@ impl CudaRegion {
     }
 
     /// Fills a host buffer with the region's bytes, starting at `offset`.
-    pub fn read(&self, offset: usize, into: &mut [u8]) -> Result<(), PointerError> {
+    pub fn read(&self, offset: usize, destination: &mut [u8]) -> Result<(), PointerError> {
         let source_address =
-            self.checked_range_address(offset..offset.saturating_add(into.len()))?;
+            self.checked_range_address(offset..offset.saturating_add(destination.len()))?;
         // SAFETY: the range is within the region, whose owner keeps it allocated.
         Ok(catch_driver_panic(|| unsafe {
-            self.worker.read(source_address, into)
+            self.worker.read(source_address, destination)
         })?)
     }
 
-    /// Copies `from` into the region at `offset`.
-    pub fn write(&self, offset: usize, from: &[u8]) -> Result<(), PointerError> {
+    /// Copies `source` into the region at `offset`.
+    pub fn write(&self, offset: usize, source: &[u8]) -> Result<(), PointerError> {
         if !self.is_writable() {
             return Err(PointerError::ReadOnly(self.address()));
         }
         let destination_address =
-            self.checked_range_address(offset..offset.saturating_add(from.len()))?;
+            self.checked_range_address(offset..offset.saturating_add(source.len()))?;
         // SAFETY: the range is within the region, whose owner keeps it allocated.
-        let result = catch_driver_panic(|| unsafe { self.worker.write(destination_address, from) });
+        let result =
+            catch_driver_panic(|| unsafe { self.worker.write(destination_address, source) });
         if matches!(result, Err(DeviceError::Hung(_))) {
             // The copy may still happen, so leak the memory to prevent its reuse.
             std::mem::forget(self.memory.clone());
@@ -228,7 +229,7 @@ impl CudaRegion {
     /// could not hash the memory on the device.
     pub fn share(&self) -> Result<DmaBuf, NotShared> {
         let not_shared_error = |reason: &str| Err(NotShared(reason.to_owned()));
-        if self.info.is_managed {
+        if self.pointer_info.is_managed {
             return not_shared_error(
                 "CUDA managed memory cannot be shared, because it can migrate between device and \
                  host",
@@ -237,7 +238,7 @@ impl CudaRegion {
         if !self
             .worker
             .context
-            .matches(self.info.context as sys::CUcontext)
+            .matches(self.pointer_info.context_handle as sys::CUcontext)
         {
             return not_shared_error(
                 "the GPU memory does not belong to the device's primary CUDA context",
@@ -247,7 +248,7 @@ impl CudaRegion {
             return not_shared_error("the GPU memory is not aligned to 16 bytes");
         }
         let dma_buf_attribute = DeviceAttribute::CU_DEVICE_ATTRIBUTE_DMA_BUF_SUPPORTED;
-        if catch_driver_panic(|| self.worker.context.attribute(dma_buf_attribute))? == 0 {
+        if catch_driver_panic(|| self.worker.context.device_attribute(dma_buf_attribute))? == 0 {
             return not_shared_error(
                 "the driver does not support DMA-BUF, which requires Linux 5.12 and NVIDIA's open \
                  kernel modules",
@@ -266,18 +267,19 @@ impl CudaRegion {
         use sys::CUGPUDirectRDMAWritesOrdering::CU_GPU_DIRECT_RDMA_WRITES_ORDERING_OWNER as ORDERED_FOR_OWNER;
         catch_driver_panic(|| {
             let context = &self.worker.context;
-            let ordering = context
-                .attribute(DeviceAttribute::CU_DEVICE_ATTRIBUTE_GPU_DIRECT_RDMA_WRITES_ORDERING)?;
-            if ordering >= ORDERED_FOR_OWNER as i32 {
+            let write_ordering = context.device_attribute(
+                DeviceAttribute::CU_DEVICE_ATTRIBUTE_GPU_DIRECT_RDMA_WRITES_ORDERING,
+            )?;
+            if write_ordering >= ORDERED_FOR_OWNER as i32 {
                 return Ok(());
             }
             let _context_guard = context.enter_scoped()?;
-            let target =
+            let flush_target =
                 sys::CUflushGPUDirectRDMAWritesTarget::CU_FLUSH_GPU_DIRECT_RDMA_WRITES_TARGET_CURRENT_CTX;
-            let scope =
+            let flush_scope =
                 sys::CUflushGPUDirectRDMAWritesScope::CU_FLUSH_GPU_DIRECT_RDMA_WRITES_TO_OWNER;
             // SAFETY: a context is current.
-            unsafe { sys::cuFlushGPUDirectRDMAWrites(target, scope) }
+            unsafe { sys::cuFlushGPUDirectRDMAWrites(flush_target, flush_scope) }
                 .result()
                 .with_call_name("cuFlushGPUDirectRDMAWrites")
         })
@@ -315,14 +317,14 @@ impl CudaRegion {
     }
 
     fn wait_for_pending_work(&self) -> Result<(), DeviceError> {
-        let Some(stream) = self.memory.filled_by() else {
+        let Some(stream_handle) = self.memory.filled_by() else {
             return Ok(());
         };
         let _context_guard = self.worker.context.enter_scoped()?;
         let started_at = Instant::now();
         loop {
             // SAFETY: the contract of `CudaMemory` guarantees that the stream handle is valid.
-            match unsafe { sys::cuStreamQuery(stream as sys::CUstream) } {
+            match unsafe { sys::cuStreamQuery(stream_handle as sys::CUstream) } {
                 sys::CUresult::CUDA_ERROR_NOT_READY
                     if started_at.elapsed() > STARTUP_TIMEOUT.scaled() =>
                 {
@@ -352,7 +354,7 @@ struct PointerInfo {
     owning_device_ordinal: i32,
     is_managed: bool,
     /// Handle of the context that owns the memory, or zero for memory from a CUDA memory pool.
-    context: usize,
+    context_handle: usize,
     /// End address (exclusive) of the allocation or mapping that contains the queried address.
     mapping_end_address: u64,
 }
@@ -388,7 +390,8 @@ fn locate_range(address: u64, bytes: usize) -> Result<PointerInfo, PointerError>
 
 fn query_pointer(address: u64) -> Result<PointerInfo, PointerError> {
     let (mut memory_type, mut is_managed, mut ordinal) = (0_u32, 0_u32, -1_i32);
-    let (mut context, mut start, mut size) = (ptr::null_mut::<u8>(), 0_u64, 0_usize);
+    let (mut context, mut mapping_start_address, mut mapping_bytes) =
+        (ptr::null_mut::<u8>(), 0_u64, 0_usize);
     let attributes = [
         (
             PointerAttribute::CU_POINTER_ATTRIBUTE_MEMORY_TYPE,
@@ -408,11 +411,11 @@ fn query_pointer(address: u64) -> Result<PointerInfo, PointerError> {
         ),
         (
             PointerAttribute::CU_POINTER_ATTRIBUTE_RANGE_START_ADDR,
-            (&raw mut start).cast(),
+            (&raw mut mapping_start_address).cast(),
         ),
         (
             PointerAttribute::CU_POINTER_ATTRIBUTE_RANGE_SIZE,
-            (&raw mut size).cast(),
+            (&raw mut mapping_bytes).cast(),
         ),
     ];
     let (mut attribute_names, mut outputs) = (
@@ -428,16 +431,18 @@ fn query_pointer(address: u64) -> Result<PointerInfo, PointerError> {
             address,
         )
     };
-    let end_address = start.saturating_add(size as u64);
+    let mapping_end_address = mapping_start_address.saturating_add(mapping_bytes as u64);
     let is_device_memory =
         memory_type == sys::CUmemorytype::CU_MEMORYTYPE_DEVICE as u32 || is_managed != 0;
     match status.result() {
-        Ok(()) if is_device_memory && ordinal >= 0 && end_address > address => Ok(PointerInfo {
-            owning_device_ordinal: ordinal,
-            is_managed: is_managed != 0,
-            context: context as usize,
-            mapping_end_address: end_address,
-        }),
+        Ok(()) if is_device_memory && ordinal >= 0 && mapping_end_address > address => {
+            Ok(PointerInfo {
+                owning_device_ordinal: ordinal,
+                is_managed: is_managed != 0,
+                context_handle: context as usize,
+                mapping_end_address,
+            })
+        }
         Ok(()) if memory_type == sys::CUmemorytype::CU_MEMORYTYPE_HOST as u32 => {
             Err(PointerError::Host(address))
         }
@@ -459,8 +464,8 @@ fn export_dma_buf(
     bytes: usize,
 ) -> Result<DmaBuf, DeviceError> {
     let page_size = rustix::param::page_size() as u64;
-    let start = address - address % page_size;
-    let length = (address + bytes as u64).next_multiple_of(page_size) - start;
+    let aligned_start = address - address % page_size;
+    let aligned_length = (address + bytes as u64).next_multiple_of(page_size) - aligned_start;
     let mut fd = -1_i32;
     let handle_type = sys::CUmemRangeHandleType::CU_MEM_RANGE_HANDLE_TYPE_DMA_BUF_FD;
     let _context_guard = worker.context.enter_scoped()?;
@@ -468,8 +473,8 @@ fn export_dma_buf(
     unsafe {
         sys::cuMemGetHandleForAddressRange(
             (&raw mut fd).cast(),
-            start,
-            length as usize,
+            aligned_start,
+            aligned_length as usize,
             handle_type,
             0,
         )
@@ -478,7 +483,7 @@ fn export_dma_buf(
         // The driver has just created the descriptor, so nothing else owns it.
         Ok(DmaBuf {
             file: OwnedFd::from_raw_fd(fd),
-            offset: address - start,
+            offset: address - aligned_start,
         })
     }
 }

@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use tenfour_types::Scaled;
 
 use super::DriverResultExt;
-use super::context::{Context, KernelSource, LoadedModule};
+use super::context::{CudaContext, KernelSource, LoadedModule};
 use super::memory::PinnedMemory;
 use super::module::Stream;
 use crate::device::DeviceError;
@@ -45,11 +45,11 @@ const SPIN_DURATION: Duration = Duration::from_micros(50);
 /// Kernel parameters for hashing one level of the BLAKE3 tree. The layout must match the struct in
 /// `kernel/digest.cu` exactly.
 #[repr(C)]
-struct TreeLevel {
+struct TreeLevelParameters {
     input_address: u64,
     output_address: u64,
-    first_chunk: u64,
-    count: u64,
+    first_chunk_index: u64,
+    node_count: u64,
 }
 
 /// The kernels of `kernel/digest.cu`.
@@ -68,20 +68,20 @@ unsafe impl Sync for DigestKernels {}
 /// Device memory for chaining values.
 struct ChainingValueBuffer {
     start_address: u64,
-    context: Arc<Context>,
+    context: Arc<CudaContext>,
 }
 
 impl ChainingValueBuffer {
     /// `context` must be current on the calling thread.
-    fn new(context: &Arc<Context>) -> Result<Self, DeviceError> {
+    fn new(context: &Arc<CudaContext>) -> Result<Self, DeviceError> {
         // The buffer has two parts. The first holds the chaining values of the BLAKE3 chunks (the
         // tree's leaves). The second is half as large, and holds the values of their parents. Each
         // higher tree level reads one part and writes the other.
         let bytes = (CHUNKS_PER_BATCH + CHUNKS_PER_BATCH / 2) * CHAINING_VALUE_BYTES;
         // SAFETY: a context is current.
-        let start = unsafe { result::malloc_sync(bytes) }.with_call_name("cuMemAlloc")?;
+        let start_address = unsafe { result::malloc_sync(bytes) }.with_call_name("cuMemAlloc")?;
         Ok(Self {
-            start_address: start,
+            start_address,
             context: context.clone(),
         })
     }
@@ -100,7 +100,7 @@ impl Drop for ChainingValueBuffer {
 /// A stream and its buffers, used by one caller at a time.
 struct Lane {
     stream: Stream,
-    staging: PinnedMemory,
+    staging_buffer: PinnedMemory,
     chaining_value_buffer: Option<ChainingValueBuffer>,
 }
 
@@ -124,14 +124,14 @@ impl Lane {
 
 /// The context, lanes and hash kernels of one device.
 pub(super) struct DeviceWorker {
-    pub(super) context: Arc<Context>,
+    pub(super) context: Arc<CudaContext>,
     idle_lanes: Mutex<Vec<Lane>>,
     kernels: OnceLock<Result<DigestKernels, DeviceError>>,
 }
 
 impl DeviceWorker {
-    pub(super) fn new(ordinal: i32) -> Result<Self, DeviceError> {
-        let context = Context::open(ordinal)?;
+    pub(super) fn new(device_ordinal: i32) -> Result<Self, DeviceError> {
+        let context = CudaContext::open(device_ordinal)?;
         Ok(Self {
             context,
             idle_lanes: Mutex::default(),
@@ -155,13 +155,13 @@ impl DeviceWorker {
                 // copy completes.
                 unsafe {
                     lane.stream.copy_to_host(
-                        lane.staging.as_mut_ptr(),
+                        lane.staging_buffer.as_mut_ptr(),
                         chunk_address,
                         chunk.len(),
                     )?;
                 };
                 lane.wait_for_completion()?;
-                chunk.copy_from_slice(&lane.staging[..chunk.len()]);
+                chunk.copy_from_slice(&lane.staging_buffer[..chunk.len()]);
             }
             Ok(())
         })
@@ -179,12 +179,12 @@ impl DeviceWorker {
         self.with_lane(|lane| {
             for (chunk_index, chunk) in source.chunks(STAGING_BYTES).enumerate() {
                 let chunk_address = destination_address + (chunk_index * STAGING_BYTES) as u64;
-                lane.staging[..chunk.len()].copy_from_slice(chunk);
+                lane.staging_buffer[..chunk.len()].copy_from_slice(chunk);
                 // SAFETY: the staging buffer holds the chunk, and lives until the copy completes.
                 unsafe {
                     lane.stream.copy_to_device(
                         chunk_address,
-                        lane.staging.as_ptr(),
+                        lane.staging_buffer.as_ptr(),
                         chunk.len(),
                     )?;
                 };
@@ -223,8 +223,9 @@ impl DeviceWorker {
                 }
             };
             let mut chaining_values = Vec::with_capacity(subtree_count);
-            for first_subtree in (0..subtree_count).step_by(SUBTREES_PER_BATCH) {
-                let batch_subtree_count = SUBTREES_PER_BATCH.min(subtree_count - first_subtree);
+            for first_subtree_index in (0..subtree_count).step_by(SUBTREES_PER_BATCH) {
+                let batch_subtree_count =
+                    SUBTREES_PER_BATCH.min(subtree_count - first_subtree_index);
                 // SAFETY: the caller guarantees that the input is valid, and the lane owns the
                 // scratch buffer.
                 let chaining_values_address = unsafe {
@@ -233,20 +234,24 @@ impl DeviceWorker {
                         kernels,
                         input_address,
                         scratch_address,
-                        (first_subtree, batch_subtree_count),
+                        (first_subtree_index, batch_subtree_count),
                     )?
                 };
-                let bytes = batch_subtree_count * CHAINING_VALUE_BYTES;
+                let chaining_values_bytes = batch_subtree_count * CHAINING_VALUE_BYTES;
                 // SAFETY: the lane owns both buffers, and they are large enough.
                 unsafe {
                     lane.stream.copy_to_host(
-                        lane.staging.as_mut_ptr(),
+                        lane.staging_buffer.as_mut_ptr(),
                         chaining_values_address,
-                        bytes,
+                        chaining_values_bytes,
                     )?;
                 };
                 lane.wait_for_completion()?;
-                chaining_values.extend(lane.staging[..bytes].as_chunks::<CHAINING_VALUE_BYTES>().0);
+                chaining_values.extend(
+                    lane.staging_buffer[..chaining_values_bytes]
+                        .as_chunks::<CHAINING_VALUE_BYTES>()
+                        .0,
+                );
             }
             Ok(chaining_values)
         })
@@ -256,8 +261,10 @@ impl DeviceWorker {
         let load_kernels = || {
             let _context_guard = self.context.enter_scoped()?;
             let module = LoadedModule::new(&self.context, &DIGEST_KERNELS)?;
-            let (chunk_kernel, parent_kernel) =
-                (module.function("chunks")?, module.function("parents")?);
+            let (chunk_kernel, parent_kernel) = (
+                module.find_function("chunks")?,
+                module.find_function("parents")?,
+            );
             Ok(DigestKernels {
                 chunk_kernel,
                 parent_kernel,
@@ -283,7 +290,7 @@ impl DeviceWorker {
             Some(lane) => lane,
             None => Lane {
                 stream: Stream::new(&self.context)?,
-                staging: PinnedMemory::new(&self.context, STAGING_BYTES)?,
+                staging_buffer: PinnedMemory::new(&self.context, STAGING_BYTES)?,
                 chaining_value_buffer: None,
             },
         };
@@ -299,7 +306,7 @@ impl DeviceWorker {
     }
 }
 
-/// Launches the hashing of `subtree_count` subtrees, starting at index `first_subtree`, and returns
+/// Launches the hashing of `subtree_count` subtrees, starting at index `first_subtree_index`, and returns
 /// the address of their chaining values.
 ///
 /// # Safety
@@ -310,18 +317,18 @@ unsafe fn launch_tree_levels(
     kernels: &DigestKernels,
     input_address: u64,
     scratch_address: u64,
-    (first_subtree, subtree_count): (usize, usize),
+    (first_subtree_index, subtree_count): (usize, usize),
 ) -> Result<u64, DeviceError> {
     let mut node_count = (subtree_count << SUBTREE_LEVELS) as u64;
-    let (mut current_buffer, mut next_buffer) = (
+    let (mut current_level_address, mut next_level_address) = (
         scratch_address,
         scratch_address + (CHUNKS_PER_BATCH * CHAINING_VALUE_BYTES) as u64,
     );
-    let chunk_level = TreeLevel {
-        input_address: input_address + (first_subtree * SUBTREE_BYTES) as u64,
-        output_address: current_buffer,
-        first_chunk: (first_subtree << SUBTREE_LEVELS) as u64,
-        count: node_count,
+    let chunk_level = TreeLevelParameters {
+        input_address: input_address + (first_subtree_index * SUBTREE_BYTES) as u64,
+        output_address: current_level_address,
+        first_chunk_index: (first_subtree_index << SUBTREE_LEVELS) as u64,
+        node_count,
     };
     // SAFETY: guaranteed by the caller.
     unsafe { launch_tree_level(lane, kernels.chunk_kernel, chunk_level)? };
@@ -333,17 +340,17 @@ unsafe fn launch_tree_levels(
             launch_tree_level(
                 lane,
                 kernels.parent_kernel,
-                TreeLevel {
-                    input_address: current_buffer,
-                    output_address: next_buffer,
-                    first_chunk: 0,
-                    count: node_count,
+                TreeLevelParameters {
+                    input_address: current_level_address,
+                    output_address: next_level_address,
+                    first_chunk_index: 0,
+                    node_count,
                 },
             )?;
         };
-        (current_buffer, next_buffer) = (next_buffer, current_buffer);
+        (current_level_address, next_level_address) = (next_level_address, current_level_address);
     }
-    Ok(current_buffer)
+    Ok(current_level_address)
 }
 
 /// # Safety
@@ -352,11 +359,11 @@ unsafe fn launch_tree_levels(
 unsafe fn launch_tree_level(
     lane: &Lane,
     function: sys::CUfunction,
-    mut level: TreeLevel,
+    mut level: TreeLevelParameters,
 ) -> Result<(), DeviceError> {
-    let block_count = level.count.div_ceil(u64::from(THREADS_PER_BLOCK)) as u32;
+    let block_count = level.node_count.div_ceil(u64::from(THREADS_PER_BLOCK)) as u32;
     let mut parameters = [(&raw mut level).cast::<c_void>()];
-    // SAFETY: guaranteed by the caller; both kernels take a `TreeLevel`.
+    // SAFETY: guaranteed by the caller; both kernels take a `TreeLevelParameters`.
     unsafe {
         lane.stream
             .launch_function(function, (block_count, 1), &mut parameters)

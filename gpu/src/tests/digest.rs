@@ -6,7 +6,7 @@ use crate::digest::{SUBTREE_BYTES, SUBTREE_LEVELS, finish_digest};
 use crate::work::THREADS_PER_BLOCK;
 use blake3::hazmat::HasherExt as _;
 
-const PTX: &str = include_str!("../kernel/digest.ptx");
+const DIGEST_PTX: &str = include_str!("../kernel/digest.ptx");
 /// Base address of the simulated device memory.
 const BASE_ADDRESS: u64 = 1 << 32;
 
@@ -32,23 +32,23 @@ fn run_tree_level(program: &Program, tree_level_fields: [u64; 4], memory: &mut S
 #[test]
 fn ptx_chaining_values_match_blake3() {
     let (chunk_program, parent_program) = (
-        Program::parse(PTX, "chunks"),
-        Program::parse(PTX, "parents"),
+        Program::parse(DIGEST_PTX, "chunks"),
+        Program::parse(DIGEST_PTX, "parents"),
     );
-    let bytes: Vec<u8> = (0..3 * SUBTREE_BYTES)
+    let input: Vec<u8> = (0..3 * SUBTREE_BYTES)
         .map(|index| ((index * 31) >> 3) as u8)
         .collect();
-    let mut memory = SimulatedMemory(bytes.clone());
-    let (first_buffer, second_buffer) = (
-        BASE_ADDRESS + bytes.len() as u64,
-        BASE_ADDRESS + bytes.len() as u64 + (SUBTREE_BYTES / 8) as u64,
+    let mut memory = SimulatedMemory(input.clone());
+    let (first_scratch_address, second_scratch_address) = (
+        BASE_ADDRESS + input.len() as u64,
+        BASE_ADDRESS + input.len() as u64 + (SUBTREE_BYTES / 8) as u64,
     );
-    memory.0.resize(bytes.len() + SUBTREE_BYTES / 4, 0);
+    memory.0.resize(input.len() + SUBTREE_BYTES / 4, 0);
     // Run the kernels on the second of three subtrees, so that BLAKE3's chunk counter does not
     // start at zero. The CPU hashes the other two.
     let mut chaining_values = vec![
         blake3::Hasher::new()
-            .update(&bytes[..SUBTREE_BYTES])
+            .update(&input[..SUBTREE_BYTES])
             .finalize_non_root(),
     ];
     let mut node_count = 1 << SUBTREE_LEVELS;
@@ -56,26 +56,27 @@ fn ptx_chaining_values_match_blake3() {
         &chunk_program,
         [
             BASE_ADDRESS + SUBTREE_BYTES as u64,
-            first_buffer,
+            first_scratch_address,
             node_count,
             node_count,
         ],
         &mut memory,
     );
-    let (mut current_buffer, mut next_buffer) = (first_buffer, second_buffer);
+    let (mut current_level_address, mut next_level_address) =
+        (first_scratch_address, second_scratch_address);
     for _ in 0..SUBTREE_LEVELS {
         node_count /= 2;
         run_tree_level(
             &parent_program,
-            [current_buffer, next_buffer, 0, node_count],
+            [current_level_address, next_level_address, 0, node_count],
             &mut memory,
         );
-        (current_buffer, next_buffer) = (next_buffer, current_buffer);
+        (current_level_address, next_level_address) = (next_level_address, current_level_address);
     }
-    let offset = (current_buffer - BASE_ADDRESS) as usize;
+    let offset = (current_level_address - BASE_ADDRESS) as usize;
     chaining_values.push(memory.0[offset..offset + 32].try_into().unwrap());
     assert_eq!(
-        finish_digest(chaining_values, &bytes[2 * SUBTREE_BYTES..]),
-        *blake3::hash(&bytes).as_bytes()
+        finish_digest(chaining_values, &input[2 * SUBTREE_BYTES..]),
+        *blake3::hash(&input).as_bytes()
     );
 }

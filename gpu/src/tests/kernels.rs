@@ -4,36 +4,36 @@
 
 use super::ptx::PtxDevice;
 use super::{Shards, loss_patterns, random_stripe};
-use crate::device::{Device, InputLocation, Job, Slot};
+use crate::device::{Device, InputLocation, Slot, StripeJob};
 use crate::ffi::on_host::{HostDevice, HostSlot, host_kernels};
-use crate::work::Work;
+use crate::work::StripeOperation;
 
 /// Runs the stripes on `device` as one batch, and verifies the output. `free_slots` holds stripe
 /// buffers, which are reused between calls.
 fn check_batch(
     device: &mut impl Device<Slot = HostSlot>,
     free_slots: &mut Vec<HostSlot>,
-    batch: &[(Work, &Shards)],
+    batch: &[(StripeOperation, &Shards)],
 ) {
-    let mut jobs: Vec<Job<HostSlot>> = batch
+    let mut jobs: Vec<StripeJob<HostSlot>> = batch
         .iter()
         .map(|(work, shards)| {
             let mut slot = free_slots
                 .pop()
                 .unwrap_or_else(|| device.allocate_slot().unwrap());
             let shard_bytes = shards[0].len();
-            for (buffer, source) in slot
+            for (buffer, source_index) in slot
                 .inputs()
                 .chunks_exact_mut(shard_bytes)
                 .zip(work.sources)
             {
-                buffer.copy_from_slice(&shards[source]);
+                buffer.copy_from_slice(&shards[source_index]);
             }
             slot.inputs()[10 * shard_bytes..14 * shard_bytes].fill(0xee);
-            Job {
+            StripeJob {
                 work: work.clone(),
                 shard_bytes,
-                inputs: [InputLocation::Staged; 10],
+                input_locations: [InputLocation::Staged; 10],
                 slot,
             }
         })
@@ -63,19 +63,23 @@ fn check_batch(
 
 /// Tests every loss pattern, requesting from one to all of the lost shards.
 fn check_all_loss_patterns(mut device: impl Device<Slot = HostSlot>, shard_bytes: usize) {
-    let (shards, mut slots) = (random_stripe(shard_bytes, 1), Vec::new());
+    let (shards, mut free_slots) = (random_stripe(shard_bytes, 1), Vec::new());
     let (mut pattern_count, mut rebuild_count) = (0, 0);
-    for lost_shards in loss_patterns() {
+    for lost_indices in loss_patterns() {
         pattern_count += 1;
-        let is_present = std::array::from_fn(|shard| !lost_shards.contains(&shard));
-        if lost_shards.is_empty() {
-            check_batch(&mut device, &mut slots, &[(Work::encode(), &shards)]);
+        let is_present = std::array::from_fn(|shard_index| !lost_indices.contains(&shard_index));
+        if lost_indices.is_empty() {
+            check_batch(
+                &mut device,
+                &mut free_slots,
+                &[(StripeOperation::encode(), &shards)],
+            );
         }
         // Request the first n and the last n lost shards, for every n.
-        for requested_shards in (1..=lost_shards.len()).flat_map(|requested_count| {
+        for requested_indices in (1..=lost_indices.len()).flat_map(|requested_count| {
             [
-                lost_shards[..requested_count].to_vec(),
-                lost_shards
+                lost_indices[..requested_count].to_vec(),
+                lost_indices
                     .iter()
                     .rev()
                     .take(requested_count)
@@ -85,9 +89,9 @@ fn check_all_loss_patterns(mut device: impl Device<Slot = HostSlot>, shard_bytes
         }) {
             check_batch(
                 &mut device,
-                &mut slots,
+                &mut free_slots,
                 &[(
-                    Work::rebuild(is_present, &requested_shards).unwrap(),
+                    StripeOperation::rebuild(is_present, &requested_indices).unwrap(),
                     &shards,
                 )],
             );
@@ -122,26 +126,31 @@ fn host_kernels_handle_many_shard_lengths() {
         return;
     };
     let mut device = HostDevice::new(kernels);
-    let mut slots = Vec::new();
-    let lengths = (1..=70).map(|cache_lines| cache_lines * 64).chain([
-        4032,
-        4096,
-        4160,
-        8192,
-        16384,
-        16448,
-        65536 + 64,
-        262_144,
-        1 << 20,
-    ]);
-    for shard_bytes in lengths {
+    let mut free_slots = Vec::new();
+    let shard_lengths = (1..=70)
+        .map(|cache_line_count| cache_line_count * 64)
+        .chain([
+            4032,
+            4096,
+            4160,
+            8192,
+            16384,
+            16448,
+            65536 + 64,
+            262_144,
+            1 << 20,
+        ]);
+    for shard_bytes in shard_lengths {
         let shards = random_stripe(shard_bytes, shard_bytes as u64);
-        let is_present = std::array::from_fn(|shard| shard >= 4);
-        let rebuild_work = Work::rebuild(is_present, &[3, 1, 0, 2]).unwrap();
+        let is_present = std::array::from_fn(|shard_index| shard_index >= 4);
+        let rebuild_work = StripeOperation::rebuild(is_present, &[3, 1, 0, 2]).unwrap();
         check_batch(
             &mut device,
-            &mut slots,
-            &[(Work::encode(), &shards), (rebuild_work, &shards)],
+            &mut free_slots,
+            &[
+                (StripeOperation::encode(), &shards),
+                (rebuild_work, &shards),
+            ],
         );
     }
 }
@@ -151,13 +160,13 @@ fn check_large_batch(mut device: impl Device<Slot = HostSlot>) {
     let stripes: Vec<Shards> = (1..=27)
         .map(|stripe_number| random_stripe(stripe_number * 320, stripe_number as u64))
         .collect();
-    let is_present = std::array::from_fn(|shard| shard != 2 && shard != 12);
+    let is_present = std::array::from_fn(|shard_index| shard_index != 2 && shard_index != 12);
     let work_items = [
-        Work::encode(),
-        Work::rebuild(is_present, &[2]).unwrap(),
-        Work::rebuild(is_present, &[2, 12]).unwrap(),
+        StripeOperation::encode(),
+        StripeOperation::rebuild(is_present, &[2]).unwrap(),
+        StripeOperation::rebuild(is_present, &[2, 12]).unwrap(),
     ];
-    let batch: Vec<(Work, &Shards)> = work_items
+    let batch: Vec<(StripeOperation, &Shards)> = work_items
         .into_iter()
         .flat_map(|work| stripes.iter().map(move |shards| (work.clone(), shards)))
         .collect();

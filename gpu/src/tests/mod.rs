@@ -30,9 +30,11 @@ pub(crate) fn random_stripe(shard_bytes: usize, seed: u64) -> Shards {
     let (data, parity) = shards.split_at_mut(10);
     data.iter_mut().for_each(|shard| rng.fill_bytes(shard));
     let data: [&[u8]; 10] = std::array::from_fn(|shard| &data[shard][..]);
-    let mut parity = parity.iter_mut().map(|shard| &mut shard[..]);
-    let mut parity: [&mut [u8]; 4] = std::array::from_fn(|_| parity.next().unwrap());
-    reference_codec().encode(&data, &mut parity, None).unwrap();
+    let mut parity_shards = parity.iter_mut().map(|shard| &mut shard[..]);
+    let mut parity_shards: [&mut [u8]; 4] = std::array::from_fn(|_| parity_shards.next().unwrap());
+    reference_codec()
+        .encode(&data, &mut parity_shards, None)
+        .unwrap();
     shards
 }
 
@@ -47,7 +49,7 @@ fn loss_patterns() -> impl Iterator<Item = Vec<usize>> {
         .filter(|lost_mask| lost_mask.count_ones() <= 4)
         .map(|lost_mask| {
             (0..14)
-                .filter(|shard| lost_mask >> shard & 1 == 1)
+                .filter(|shard_index| lost_mask >> shard_index & 1 == 1)
                 .collect()
         })
 }

@@ -7,12 +7,12 @@
 
 use std::collections::HashMap;
 
-use crate::device::{Device, DeviceError, Job, group_by_work};
+use crate::device::{Device, DeviceError, StripeJob, group_by_work};
 use crate::ffi::on_host::HostSlot;
-use crate::host_memory::Registrations;
-use crate::work::{Kernel, Launch, THREADS_PER_BLOCK, split_into_launches};
+use crate::host_memory::RegisteredRanges;
+use crate::work::{Kernel, KernelLaunch, THREADS_PER_BLOCK, split_into_launches};
 
-const PTX: &str = include_str!("../kernel/code.ptx");
+const ERASURE_PTX: &str = include_str!("../kernel/code.ptx");
 /// Spacing of slots (stripe buffers) in the simulated address space: the slot of job `n` starts at
 /// `(n + 1) * SLOT_ADDRESS_STRIDE`.
 const SLOT_ADDRESS_STRIDE: u64 = 1 << 32;
@@ -58,8 +58,8 @@ pub(super) trait VectorMemory {
 impl Program {
     pub(super) fn parse(ptx: &'static str, kernel_name: &str) -> Self {
         let entry_prefix = format!(".visible .entry {kernel_name}(");
-        let (_, text) = ptx.split_once(&entry_prefix).unwrap();
-        let (signature, body) = text.split_once("{\n").unwrap();
+        let (_, entry_text) = ptx.split_once(&entry_prefix).unwrap();
+        let (signature, body) = entry_text.split_once("{\n").unwrap();
         let (body, _) = body.split_once("\n}").unwrap();
         let parameter_count = signature.matches(".param").count() as u64;
         let mut operands_by_name: HashMap<&str, Operand> = HashMap::new();
@@ -70,14 +70,14 @@ impl Program {
         ] {
             operands_by_name.insert(name, Operand::Register(register));
         }
-        let lines = || {
+        let body_lines = || {
             body.lines()
                 .filter_map(|line| line.split("//").next())
                 .map(str::trim)
                 .filter(|line| !line.is_empty())
         };
         let mut pc = 0;
-        for line in lines().filter(|line| !line.starts_with('.')) {
+        for line in body_lines().filter(|line| !line.starts_with('.')) {
             match line.strip_suffix(':') {
                 Some(label) => drop(operands_by_name.insert(label, Operand::Immediate(pc))),
                 None => pc += 1,
@@ -94,53 +94,58 @@ impl Program {
             ))
         };
         let mut register_count = 3;
-        let mut parse_operand = |text: &'static str| {
-            if let Some(known_operand) = operands_by_name.get(text) {
+        let mut parse_operand = |entry_text: &'static str| {
+            if let Some(known_operand) = operands_by_name.get(entry_text) {
                 return *known_operand;
             }
-            if let Some(value) = text
+            if let Some(value) = entry_text
                 .strip_prefix("0x")
                 .map(|digits| u64::from_str_radix(digits, 16).unwrap())
             {
                 return Operand::Immediate(value);
             }
-            if let Some(value) = text
+            if let Some(value) = entry_text
                 .parse::<i64>()
                 .ok()
                 .map(|value| Operand::Immediate(value as u64))
-                .or(parse_parameter(text))
+                .or(parse_parameter(entry_text))
             {
                 return value;
             }
-            assert!(text.starts_with('%'), "unknown operand {text:?}");
+            assert!(
+                entry_text.starts_with('%'),
+                "unknown operand {entry_text:?}"
+            );
             register_count += 1;
-            operands_by_name.insert(text, Operand::Register(register_count - 1));
+            operands_by_name.insert(entry_text, Operand::Register(register_count - 1));
             Operand::Register(register_count - 1)
         };
         let mut instructions = Vec::new();
-        for line in lines().filter(|line| !line.starts_with('.') && !line.ends_with(':')) {
+        for line in body_lines().filter(|line| !line.starts_with('.') && !line.ends_with(':')) {
             let line = line.strip_suffix(';').unwrap();
-            let (guard, line) = match line
+            let (predicate_operand, line) = match line
                 .strip_prefix('@')
                 .map(|line| line.split_once(' ').unwrap())
             {
                 Some((predicate, line)) => (Some(parse_operand(predicate)), line.trim()),
                 None => (None, line),
             };
-            let guard = guard.map(|predicate| match predicate {
+            let predicate_operand = predicate_operand.map(|predicate| match predicate {
                 Operand::Register(register) => register,
-                operand => panic!("the predicate {operand:?} of a PTX instruction is not a register"),
+                operand => {
+                    panic!("the predicate {operand:?} of a PTX instruction is not a register")
+                }
             });
-            let (opcode, rest) = line.split_once([' ', '\t']).unwrap_or((line, ""));
-            let operand_tokens = rest
+            let (opcode, operand_text) = line.split_once([' ', '\t']).unwrap_or((line, ""));
+            let operand_tokens = operand_text
                 .split(',')
-                .map(|word| word.trim_matches(['{', '}', ' ', '\t']))
-                .filter(|word| !word.is_empty());
+                .map(|token| token.trim_matches(['{', '}', ' ', '\t']))
+                .filter(|token| !token.is_empty());
             let operands = operand_tokens
-                .map(|word| {
-                    match word
+                .map(|token| {
+                    match token
                         .strip_prefix('[')
-                        .and_then(|word| word.strip_suffix(']'))
+                        .and_then(|token| token.strip_suffix(']'))
                     {
                         Some(address) => {
                             let (base, offset) = address.split_once('+').unwrap_or((address, "0"));
@@ -155,12 +160,12 @@ impl Program {
                                 }
                             }
                         }
-                        None => parse_operand(word),
+                        None => parse_operand(token),
                     }
                 })
                 .collect();
             instructions.push(Instruction {
-                predicate_register: guard,
+                predicate_register: predicate_operand,
                 opcode,
                 operands,
             });
@@ -179,15 +184,15 @@ impl Program {
         memory: &mut (impl VectorMemory + ?Sized),
     ) {
         let mut registers = vec![0; self.register_count];
-        for (stripe, block) in
+        for (stripe_index, block_index) in
             (0..stripe_count).flat_map(|stripe| (0..block_count).map(move |block| (stripe, block)))
         {
-            for thread in 0..THREADS_PER_BLOCK {
+            for thread_index in 0..THREADS_PER_BLOCK {
                 (
                     registers[BLOCK_INDEX_REGISTER],
                     registers[STRIPE_INDEX_REGISTER],
-                ) = (u64::from(block), u64::from(stripe));
-                registers[THREAD_INDEX_REGISTER] = u64::from(thread);
+                ) = (u64::from(block_index), u64::from(stripe_index));
+                registers[THREAD_INDEX_REGISTER] = u64::from(thread_index);
                 self.run_thread(&mut registers, parameters, memory);
             }
         }
@@ -202,13 +207,13 @@ impl Program {
     ) {
         let mut pc = 0;
         while let Some(Instruction {
-            predicate_register: guard,
+            predicate_register,
             opcode,
             operands,
         }) = self.instructions.get(pc)
         {
             pc += 1;
-            if guard.is_some_and(|predicate| registers[predicate] == 0) {
+            if predicate_register.is_some_and(|predicate| registers[predicate] == 0) {
                 continue;
             }
             let operand_u64 = |operand_index: usize| match operands[operand_index] {
@@ -245,7 +250,11 @@ impl Program {
                 "mul.wide.s32" => {
                     (i64::from(operand_u32(1) as i32) * i64::from(operand_u32(2) as i32)) as u64
                 }
-                "prmt.b32" => u64::from(permute(operand_u32(1), operand_u32(2), operand_u32(3))),
+                "prmt.b32" => u64::from(permute_bytes(
+                    operand_u32(1),
+                    operand_u32(2),
+                    operand_u32(3),
+                )),
                 "setp.ge.u64" => u64::from(operand_u64(1) >= operand_u64(2)),
                 "setp.eq.b32" | "setp.eq.s32" => u64::from(operand_u32(1) == operand_u32(2)),
                 "setp.ne.s32" => u64::from(operand_u32(1) != operand_u32(2)),
@@ -281,7 +290,9 @@ impl Program {
                         .copy_from_slice(&stored_bytes);
                     continue;
                 }
-                unknown_opcode => panic!("the PTX interpreter does not implement the instruction {unknown_opcode}"),
+                unknown_opcode => panic!(
+                    "the PTX interpreter does not implement the instruction {unknown_opcode}"
+                ),
             };
             let Operand::Register(destination) = operands[0] else {
                 panic!(
@@ -297,7 +308,7 @@ impl Program {
 
 /// Implements `prmt`: each selector nibble picks one of eight bytes. If the nibble's top bit is
 /// set, the result is that byte's sign bit, replicated.
-fn permute(low: u32, high: u32, selector: u32) -> u32 {
+fn permute_bytes(low: u32, high: u32, selector: u32) -> u32 {
     let bytes = (u64::from(high) << 32 | u64::from(low)).to_le_bytes();
     u32::from_le_bytes(std::array::from_fn(|position| {
         let nibble = selector >> (4 * position);
@@ -320,14 +331,14 @@ fn read_parameter<const BYTES: usize>(parameters: &[&[u8]; 2], address: u64) -> 
         .unwrap()
 }
 
-impl VectorMemory for [Job<HostSlot>] {
+impl VectorMemory for [StripeJob<HostSlot>] {
     fn vector_at(&mut self, address: u64) -> &mut [u8; 16] {
-        let (job_position, offset) = (
+        let (job_index, offset) = (
             address / SLOT_ADDRESS_STRIDE - 1,
             (address % SLOT_ADDRESS_STRIDE) as usize,
         );
         assert!(offset.is_multiple_of(16), "unaligned vector at {offset}");
-        (&mut self[job_position as usize].slot.memory[offset..offset + 16])
+        (&mut self[job_index as usize].slot.memory[offset..offset + 16])
             .try_into()
             .unwrap()
     }
@@ -339,7 +350,7 @@ pub(super) struct PtxDevice([Program; Kernel::ALL.len()]);
 
 impl PtxDevice {
     pub(super) fn new() -> Self {
-        Self(Kernel::ALL.map(|kernel| Program::parse(PTX, kernel.name())))
+        Self(Kernel::ALL.map(|kernel| Program::parse(ERASURE_PTX, kernel.name())))
     }
 }
 
@@ -354,11 +365,15 @@ impl Device for PtxDevice {
         Ok(HostSlot::new())
     }
 
-    fn registrations(&self) -> Registrations {
-        Registrations::default()
+    fn registrations(&self) -> RegisteredRanges {
+        RegisteredRanges::default()
     }
 
-    fn launch(&mut self, _lane: usize, jobs: &mut [Job<HostSlot>]) -> Result<(), DeviceError> {
+    fn launch(
+        &mut self,
+        _lane: usize,
+        jobs: &mut [StripeJob<HostSlot>],
+    ) -> Result<(), DeviceError> {
         jobs.iter_mut()
             .for_each(|job| job.slot.set_output_range(&job.work, job.shard_bytes));
         for (work, stripes) in group_by_work(jobs, |job_index, _| {
@@ -370,7 +385,7 @@ impl Device for PtxDevice {
                 .iter()
                 .flat_map(|word| word.to_le_bytes())
                 .collect();
-            for Launch {
+            for KernelLaunch {
                 block_count,
                 stripes,
                 batch,
@@ -393,7 +408,7 @@ impl Device for PtxDevice {
 
 #[test]
 fn prmt_matches_specification() {
-    assert_eq!(permute(0x8070_ff01, 0, 0xba98), 0xff00_ff00);
-    assert_eq!(permute(0x4433_2211, 0x8877_6655, 0x7531), 0x8866_4422);
-    assert_eq!(permute(0x4433_2211, 0x8877_6655, 0xf040), 0xff11_5511);
+    assert_eq!(permute_bytes(0x8070_ff01, 0, 0xba98), 0xff00_ff00);
+    assert_eq!(permute_bytes(0x4433_2211, 0x8877_6655, 0x7531), 0x8866_4422);
+    assert_eq!(permute_bytes(0x4433_2211, 0x8877_6655, 0xf040), 0xff11_5511);
 }

@@ -13,11 +13,11 @@ use tenfour_erasure::{
 
 use super::{Shards, data_shards, random_stripe};
 use crate::codec::DeviceCodec;
-use crate::counters::Counters;
-use crate::device::{Device, DeviceError, Job};
-use crate::engine::{Engine, SLOT_COUNT};
+use crate::counters::OffloadCounters;
+use crate::device::{Device, DeviceError, StripeJob};
+use crate::engine::{DeviceEngine, SLOT_COUNT};
 use crate::ffi::on_host::{HostDevice, HostSlot, host_kernels};
-use crate::host_memory::Registrations;
+use crate::host_memory::RegisteredRanges;
 use crate::measure;
 use crate::selector::{CodecSelector, Cost, Costs, OffloadPolicy, Operation};
 
@@ -58,7 +58,7 @@ impl FaultSwitch {
 
 #[derive(Debug)]
 struct FaultyDevice {
-    device: HostDevice,
+    inner_device: HostDevice,
     fault_switch: Arc<FaultSwitch>,
     launched_at: Instant,
 }
@@ -71,14 +71,18 @@ impl Device for FaultyDevice {
     }
 
     fn allocate_slot(&mut self) -> Result<HostSlot, DeviceError> {
-        self.device.allocate_slot()
+        self.inner_device.allocate_slot()
     }
 
-    fn registrations(&self) -> Registrations {
-        self.device.registrations()
+    fn registrations(&self) -> RegisteredRanges {
+        self.inner_device.registrations()
     }
 
-    fn launch(&mut self, lane: usize, jobs: &mut [Job<HostSlot>]) -> Result<(), DeviceError> {
+    fn launch(
+        &mut self,
+        lane_index: usize,
+        jobs: &mut [StripeJob<HostSlot>],
+    ) -> Result<(), DeviceError> {
         let launch_error = || DeviceError::Driver {
             call: "cuLaunchKernel",
             reason: "injected error".to_owned(),
@@ -98,7 +102,7 @@ impl Device for FaultyDevice {
             }
             _ => {}
         }
-        self.device.launch(lane, jobs)?;
+        self.inner_device.launch(lane_index, jobs)?;
         self.launched_at = Instant::now();
         for job in jobs {
             match self.fault_switch.get() {
@@ -110,7 +114,7 @@ impl Device for FaultyDevice {
         Ok(())
     }
 
-    fn is_done(&mut self, lane: usize) -> Result<bool, DeviceError> {
+    fn is_done(&mut self, lane_index: usize) -> Result<bool, DeviceError> {
         match self.fault_switch.get() {
             Fault::PollFails => Err(DeviceError::Driver {
                 call: "cuEventQuery",
@@ -121,7 +125,7 @@ impl Device for FaultyDevice {
                 (0..20).for_each(|_| thread::sleep(Duration::from_millis(5)));
                 Ok(self.launched_at.elapsed() > Duration::from_secs(1))
             }
-            _ => self.device.is_done(lane),
+            _ => self.inner_device.is_done(lane_index),
         }
     }
 }
@@ -130,20 +134,24 @@ impl Device for FaultyDevice {
 /// fault. Returns `None` if there is no C++ compiler.
 fn faulty_codec(
     fault: Fault,
-    timeout: Duration,
-) -> Option<(DeviceCodec<FaultyDevice>, Arc<Counters>, Arc<FaultSwitch>)> {
+    batch_timeout: Duration,
+) -> Option<(
+    DeviceCodec<FaultyDevice>,
+    Arc<OffloadCounters>,
+    Arc<FaultSwitch>,
+)> {
     let kernels = host_kernels()?;
     let fault_switch = Arc::new(FaultSwitch(Mutex::new(fault), Condvar::new()));
     let device_switch = fault_switch.clone();
     let open_device = move || {
         Ok(FaultyDevice {
-            device: HostDevice::new(kernels),
+            inner_device: HostDevice::new(kernels),
             fault_switch: device_switch,
             launched_at: Instant::now(),
         })
     };
-    let counters = Arc::<Counters>::default();
-    let engine = Engine::start(open_device, timeout, Duration::from_secs(60)).unwrap();
+    let counters = Arc::<OffloadCounters>::default();
+    let engine = DeviceEngine::start(open_device, batch_timeout, Duration::from_secs(60)).unwrap();
     Some((
         DeviceCodec::new(engine, best(), counters.clone()),
         counters,
@@ -169,14 +177,15 @@ fn check_encode(codec: &dyn Codec, shards: &Shards) -> Result<(), CodecError> {
     Ok(())
 }
 
-fn check_rebuild(codec: &dyn Codec, shards: &Shards, lost_shards: &[usize]) {
-    let present_shards =
-        std::array::from_fn(|shard| (!lost_shards.contains(&shard)).then_some(&shards[shard][..]));
-    let mut buffers: Vec<Vec<u8>> = lost_shards
+fn check_rebuild(codec: &dyn Codec, shards: &Shards, lost_indices: &[usize]) {
+    let present_shards = std::array::from_fn(|shard_index| {
+        (!lost_indices.contains(&shard_index)).then_some(&shards[shard_index][..])
+    });
+    let mut buffers: Vec<Vec<u8>> = lost_indices
         .iter()
         .map(|_| vec![0; shards[0].len()])
         .collect();
-    let mut rebuild_buffers: Vec<(usize, &mut [u8])> = lost_shards
+    let mut rebuild_buffers: Vec<(usize, &mut [u8])> = lost_indices
         .iter()
         .copied()
         .zip(buffers.iter_mut().map(|buffer| &mut buffer[..]))
@@ -187,7 +196,7 @@ fn check_rebuild(codec: &dyn Codec, shards: &Shards, lost_shards: &[usize]) {
     assert!(
         buffers
             .iter()
-            .zip(lost_shards)
+            .zip(lost_indices)
             .all(|(buffer, shard)| *buffer == shards[*shard])
     );
 }
@@ -213,11 +222,15 @@ fn healthy_device_is_used() {
     else {
         return;
     };
-    for number in 1..=66 {
-        check_encode(&codec, &random_stripe(64 * number as usize, number)).unwrap();
+    for stripe_number in 1..=66 {
+        check_encode(
+            &codec,
+            &random_stripe(64 * stripe_number as usize, stripe_number),
+        )
+        .unwrap();
     }
     let shards = random_stripe(40_000 / 64 * 64, 5);
-    for lost_shards in [
+    for lost_indices in [
         &[3][..],
         &[13],
         &[3, 11],
@@ -225,13 +238,13 @@ fn healthy_device_is_used() {
         &[10, 11, 12, 13],
         &[1, 2, 3, 10],
     ] {
-        check_rebuild(&codec, &shards, lost_shards);
+        check_rebuild(&codec, &shards, lost_indices);
     }
     assert_eq!(codec.engine().failure(), None);
     assert_eq!(
         (
             counter_value(&counters.stripes),
-            counter_value(&counters.cpu_fallbacks)
+            counter_value(&counters.cpu_fallback_stripes)
         ),
         (72, 0)
     );
@@ -277,13 +290,13 @@ fn device_faults_are_invisible_to_callers() {
                     scope.spawn(|| check_encode(&codec, &shards).unwrap());
                 }
             });
-            let failure = codec.engine().failure().unwrap().to_string();
+            let failure_message = codec.engine().failure().unwrap().to_string();
             assert!(
-                failure.starts_with(expected_message),
-                "{fault:?}: {failure}"
+                failure_message.starts_with(expected_message),
+                "{fault:?}: {failure_message}"
             );
             assert!(
-                (1..=4).contains(&counter_value(&counters.cpu_fallbacks)),
+                (1..=4).contains(&counter_value(&counters.cpu_fallback_stripes)),
                 "{fault:?}"
             );
             // The device stays disabled even if it would work again.
@@ -415,7 +428,7 @@ fn selection_follows_measured_costs() {
     assert_eq!(
         (
             counter_value(&counters.stripes),
-            counter_value(&counters.cpu_stripes)
+            counter_value(&counters.direct_cpu_stripes)
         ),
         (0, 1),
         "the CPU must be used until costs have been measured"
@@ -440,7 +453,7 @@ fn selection_follows_measured_costs() {
     assert_eq!(
         (
             counter_value(&counters.stripes),
-            counter_value(&counters.cpu_stripes)
+            counter_value(&counters.direct_cpu_stripes)
         ),
         (1, 3)
     );
@@ -450,8 +463,8 @@ fn selection_follows_measured_costs() {
     assert_eq!(
         (
             counter_value(&counters.stripes),
-            counter_value(&counters.cpu_fallbacks),
-            counter_value(&counters.cpu_stripes)
+            counter_value(&counters.cpu_fallback_stripes),
+            counter_value(&counters.direct_cpu_stripes)
         ),
         (1, 1, 4)
     );
@@ -491,8 +504,8 @@ fn selector_compares_cpu_time_when_all_cores_are_encoding() {
 #[ignore = "suspends its own process; run as a subprocess by suspended_process_keeps_its_device"]
 fn stripe_in_flight_survives_sigstop() {
     // The timeout must be long enough for the threads to be scheduled after the process resumes.
-    let timeout = Duration::from_secs(6);
-    let Some((codec, counters, _fault_switch)) = faulty_codec(Fault::Slow, timeout) else {
+    let batch_timeout = Duration::from_secs(6);
+    let Some((codec, counters, _fault_switch)) = faulty_codec(Fault::Slow, batch_timeout) else {
         return;
     };
     thread::scope(|scope| {
@@ -502,7 +515,7 @@ fn stripe_in_flight_survives_sigstop() {
         // for the device expires.
         let suspend_script = format!(
             "kill -STOP $PPID; sleep {}; kill -CONT $PPID",
-            3 * timeout.as_secs() + 1
+            3 * batch_timeout.as_secs() + 1
         );
         assert!(
             Command::new("sh")
@@ -527,10 +540,10 @@ fn suspended_process_keeps_its_device() {
         .args(["--ignored", "stripe_in_flight_survives_sigstop"])
         .output()
         .unwrap();
-    let output = String::from_utf8_lossy(&process_output.stdout);
+    let stdout = String::from_utf8_lossy(&process_output.stdout);
     assert!(
-        output.contains("1 passed; 0 failed"),
-        "{output}{}",
+        stdout.contains("1 passed; 0 failed"),
+        "{stdout}{}",
         String::from_utf8_lossy(&process_output.stderr)
     );
 }
@@ -571,19 +584,25 @@ fn device_encodes_and_rebuilds_every_shape() {
     };
     let shards = random_stripe(256, 1);
     for shape in Shape::all() {
-        let [parity, cpu_parity] = [&codec as &dyn Codec, &*best()].map(|codec| {
+        let [device_parity, cpu_parity] = [&codec as &dyn Codec, &*best()].map(|codec| {
             let mut parity = [[0; 256]; 4];
             let mut outputs = parity.each_mut().map(|shard| &mut shard[..]);
             encode_shortened(codec, shape, &data_shards(&shards), &mut outputs, None).unwrap();
             parity
         });
-        assert_eq!(parity, cpu_parity, "{shape}");
-        let mut present =
+        assert_eq!(device_parity, cpu_parity, "{shape}");
+        let mut present_shards =
             std::array::from_fn(|shard| (1..10).contains(&shard).then(|| &shards[shard][..]));
-        present[12] = Some(&parity[2][..]);
-        let mut rebuilt = [0; 256];
-        reconstruct_shortened(&codec, shape, &present, &mut [(0, &mut rebuilt[..])]).unwrap();
-        assert_eq!(rebuilt[..], shards[0], "{shape}");
+        present_shards[12] = Some(&device_parity[2][..]);
+        let mut rebuilt_shard = [0; 256];
+        reconstruct_shortened(
+            &codec,
+            shape,
+            &present_shards,
+            &mut [(0, &mut rebuilt_shard[..])],
+        )
+        .unwrap();
+        assert_eq!(rebuilt_shard[..], shards[0], "{shape}");
     }
     assert_eq!(counters.stripes.load(Ordering::Relaxed), 20);
 }

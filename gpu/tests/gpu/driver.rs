@@ -128,9 +128,9 @@ mod with_configured_mock_driver {
     #[ignore = "needs the mock driver; run by runs_against_mock_driver"]
     fn release_frees_all_resources() {
         let gpu = Gpu::open(best(), OffloadPolicy::Always, 1).unwrap();
-        let pages = vec![0_u8; 4096];
-        let start_address = pages.as_ptr().addr();
-        gpu.register(pages, start_address, 4096).unwrap();
+        let host_memory = vec![0_u8; 4096];
+        let start_address = host_memory.as_ptr().addr();
+        gpu.register(host_memory, start_address, 4096).unwrap();
         let codec = gpu.codec();
         gpu.release();
         let release_marker_file = PathBuf::from(std::env::var_os("TENFOUR_TEST_RELEASED").unwrap());
@@ -143,21 +143,25 @@ mod with_configured_mock_driver {
             thread::sleep(Duration::from_millis(5));
         }
         let data = [const { [7; 64] }; 10];
-        let mut parity = [const { [[0; 64]; 4] }; 2];
-        for (codec, parity) in [codec, best()].iter().zip(&mut parity) {
-            let mut parity = parity.each_mut().map(|shard| &mut shard[..]);
+        let mut parity_by_codec = [const { [[0; 64]; 4] }; 2];
+        for (codec, parity_by_codec) in [codec, best()].iter().zip(&mut parity_by_codec) {
+            let mut parity_by_codec = parity_by_codec.each_mut().map(|shard| &mut shard[..]);
             codec
-                .encode(&data.each_ref().map(|shard| &shard[..]), &mut parity, None)
+                .encode(
+                    &data.each_ref().map(|shard| &shard[..]),
+                    &mut parity_by_codec,
+                    None,
+                )
                 .unwrap();
         }
-        assert_eq!(parity[0], parity[1]);
+        assert_eq!(parity_by_codec[0], parity_by_codec[1]);
     }
 }
 
 /// Compiles the mock driver, or returns `None` without a compiler.
 fn compile_mock_driver() -> Option<tempfile::TempDir> {
     let dir = tempfile::tempdir().unwrap();
-    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/driver/cuda.cpp");
+    let source_path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/driver/cuda.cpp");
     let preferred_compiler = std::env::var("CXX").ok();
     for compiler in preferred_compiler
         .as_deref()
@@ -176,7 +180,7 @@ fn compile_mock_driver() -> Option<tempfile::TempDir> {
         ]);
         let Ok(output) = command
             .arg(dir.path().join("libcuda.so"))
-            .arg(&source)
+            .arg(&source_path)
             .output()
         else {
             continue;
@@ -196,12 +200,16 @@ fn compile_mock_driver() -> Option<tempfile::TempDir> {
     None
 }
 
-fn run_with_driver(driver_dir: &Path, test_filter: &str, (name, value): (&str, &str)) -> Output {
+fn run_tests_with_mock(
+    driver_dir: &Path,
+    test_filter: &str,
+    (env_name, env_value): (&str, &str),
+) -> Output {
     let mut command = Command::new(std::env::current_exe().unwrap());
     command
         .args(["--ignored", test_filter])
         .env("LD_LIBRARY_PATH", driver_dir)
-        .env(name, value);
+        .env(env_name, env_value);
     command.output().unwrap()
 }
 
@@ -211,7 +219,7 @@ fn runs_against_mock_driver() {
         return;
     };
     let release_marker_file = dir.path().join("released");
-    for (test_filter, env_var, expected_passes) in [
+    for (test_filter, env_var, expected_pass_count) in [
         ("without_a_gpu::", ("TENFOUR_TEST_HANGS", "never"), 5),
         (
             "old_driver_is_reported",
@@ -242,10 +250,10 @@ fn runs_against_mock_driver() {
             1,
         ),
     ] {
-        let output = run_with_driver(dir.path(), test_filter, env_var);
+        let output = run_tests_with_mock(dir.path(), test_filter, env_var);
         let stdout = String::from_utf8_lossy(&output.stdout);
         let all_passed = output.status.success()
-            && stdout.contains(&format!("{expected_passes} passed; 0 failed"));
+            && stdout.contains(&format!("{expected_pass_count} passed; 0 failed"));
         assert!(
             all_passed,
             "{stdout}{}",

@@ -9,7 +9,7 @@ use rand::{Rng, SeedableRng};
 use tenfour_erasure::{BlockSums, best, block_sums, by_name};
 use tenfour_gpu::{Gpu, OffloadPolicy};
 
-type Shards = [Vec<u8>; 14];
+type StripeShards = [Vec<u8>; 14];
 
 fn open_gpu() -> Gpu {
     Gpu::open(best(), OffloadPolicy::Always, 1).expect("these tests need a GPU")
@@ -23,9 +23,9 @@ fn counter_value(gpu: &Gpu, name: &str) -> u64 {
         .1
 }
 
-fn random_stripe(shard_bytes: usize, seed: u64) -> Shards {
+fn random_stripe(shard_bytes: usize, seed: u64) -> StripeShards {
     let mut rng = StdRng::seed_from_u64(seed);
-    let mut shards: Shards = std::array::from_fn(|_| vec![0; shard_bytes]);
+    let mut shards: StripeShards = std::array::from_fn(|_| vec![0; shard_bytes]);
     let (data, parity) = shards.split_at_mut(10);
     data.iter_mut().for_each(|shard| rng.fill_bytes(shard));
     let data: [&[u8]; 10] = std::array::from_fn(|shard| &data[shard][..]);
@@ -38,19 +38,19 @@ fn random_stripe(shard_bytes: usize, seed: u64) -> Shards {
     shards
 }
 
-fn check_encode(gpu: &Gpu, shards: &Shards) {
+fn check_encode(gpu: &Gpu, shards: &StripeShards) {
     let data: [&[u8]; 10] = std::array::from_fn(|shard| &shards[shard][..]);
-    let mut parity: [Vec<u8>; 4] = std::array::from_fn(|_| vec![0; shards[0].len()]);
+    let mut computed_parity: [Vec<u8>; 4] = std::array::from_fn(|_| vec![0; shards[0].len()]);
     let mut checksums = [const { BlockSums::new() }; 14];
     gpu.codec()
         .encode(
             &data,
-            &mut parity.each_mut().map(|shard| &mut shard[..]),
+            &mut computed_parity.each_mut().map(|shard| &mut shard[..]),
             Some(&mut checksums),
         )
         .unwrap();
     assert!(
-        parity[..] == shards[10..],
+        computed_parity[..] == shards[10..],
         "wrong parity for shards of {} bytes",
         shards[0].len()
     );
@@ -66,15 +66,15 @@ fn check_encode(gpu: &Gpu, shards: &Shards) {
 /// GPU thread and one CUDA thread block process.
 pub fn encodes_many_lengths_from_many_threads() {
     let gpu = open_gpu();
-    let lengths: Vec<usize> = (1..=70)
+    let shard_lengths: Vec<usize> = (1..=70)
         .map(|cache_lines| cache_lines * 64)
         .chain([4160, 16384, 16448, 65536 + 64, 1 << 18, 1 << 20])
         .collect();
     std::thread::scope(|scope| {
         for thread_index in 0..4 {
-            let (gpu, lengths) = (&gpu, &lengths);
+            let (gpu, shard_lengths) = (&gpu, &shard_lengths);
             scope.spawn(move || {
-                lengths.iter().for_each(|shard_bytes| {
+                shard_lengths.iter().for_each(|shard_bytes| {
                     check_encode(gpu, &random_stripe(*shard_bytes, thread_index));
                 });
             });
@@ -82,7 +82,10 @@ pub fn encodes_many_lengths_from_many_threads() {
     });
     println!("{gpu}: {:?}", gpu.counters());
     assert_eq!(gpu.failure(), None);
-    assert_eq!(counter_value(&gpu, "gpu_stripes"), 4 * lengths.len() as u64);
+    assert_eq!(
+        counter_value(&gpu, "gpu_stripes"),
+        4 * shard_lengths.len() as u64
+    );
 }
 
 /// Reconstructs every set of up to four lost shards.
@@ -90,30 +93,30 @@ pub fn rebuilds_every_loss_pattern() {
     let gpu = open_gpu();
     let shards = random_stripe(4096 + 64, 1);
     for lost_mask in (1..1_u32 << 14).filter(|mask| mask.count_ones() <= 4) {
-        let lost_shards: Vec<usize> = (0..14)
+        let lost_shard_indices: Vec<usize> = (0..14)
             .filter(|shard| lost_mask >> shard & 1 == 1)
             .collect();
         let present_shards = std::array::from_fn(|shard| {
-            (!lost_shards.contains(&shard)).then_some(&shards[shard][..])
+            (!lost_shard_indices.contains(&shard)).then_some(&shards[shard][..])
         });
-        let mut buffers: Vec<Vec<u8>> = lost_shards
+        let mut rebuilt_shards: Vec<Vec<u8>> = lost_shard_indices
             .iter()
             .map(|_| vec![0; shards[0].len()])
             .collect();
-        let mut outputs: Vec<(usize, &mut [u8])> = lost_shards
+        let mut outputs: Vec<(usize, &mut [u8])> = lost_shard_indices
             .iter()
             .copied()
-            .zip(buffers.iter_mut().map(|buffer| &mut buffer[..]))
+            .zip(rebuilt_shards.iter_mut().map(|buffer| &mut buffer[..]))
             .collect();
         gpu.codec()
             .reconstruct(&present_shards, &mut outputs)
             .unwrap();
         assert!(
-            buffers
+            rebuilt_shards
                 .iter()
-                .zip(&lost_shards)
+                .zip(&lost_shard_indices)
                 .all(|(buffer, shard)| *buffer == shards[*shard]),
-            "wrong data after rebuilding shards {lost_shards:?}"
+            "wrong data after rebuilding shards {lost_shard_indices:?}"
         );
     }
     assert_eq!(gpu.failure(), None);
@@ -124,12 +127,13 @@ pub fn rebuilds_every_loss_pattern() {
 /// buffer.
 pub fn registered_memory_is_read_without_staging() {
     let gpu = open_gpu();
-    let pages = Arc::new(vec![7_u8; 16 << 20]);
-    let start_address = pages.as_ptr().addr().next_multiple_of(4096);
-    gpu.register(pages.clone(), start_address, 15 << 20)
+    let host_memory = Arc::new(vec![7_u8; 16 << 20]);
+    let start_address = host_memory.as_ptr().addr().next_multiple_of(4096);
+    gpu.register(host_memory.clone(), start_address, 15 << 20)
         .unwrap();
-    let offset = start_address - pages.as_ptr().addr();
-    let data: [&[u8]; 10] = std::array::from_fn(|shard| &pages[offset + shard * 65536..][..65536]);
+    let start_offset = start_address - host_memory.as_ptr().addr();
+    let data: [&[u8]; 10] =
+        std::array::from_fn(|shard| &host_memory[start_offset + shard * 65536..][..65536]);
     let mut parity = [const { [0; 65536] }; 4];
     gpu.codec()
         .encode(
@@ -138,15 +142,15 @@ pub fn registered_memory_is_read_without_staging() {
             None,
         )
         .unwrap();
-    let mut expected = [const { [0; 65536] }; 4];
+    let mut expected_parity = [const { [0; 65536] }; 4];
     best()
         .encode(
             &data,
-            &mut expected.each_mut().map(|shard| &mut shard[..]),
+            &mut expected_parity.each_mut().map(|shard| &mut shard[..]),
             None,
         )
         .unwrap();
-    assert!(parity == expected);
+    assert!(parity == expected_parity);
     assert_eq!(
         (gpu.failure(), counter_value(&gpu, "gpu_stripes")),
         (None, 1)
@@ -156,43 +160,45 @@ pub fn registered_memory_is_read_without_staging() {
 /// Encodes and reconstructs data that is already in device memory.
 pub fn device_memory_is_encoded_and_rebuilt_in_place() {
     let gpu = open_gpu();
-    let stripes: Vec<Shards> = (0..30).map(|seed| random_stripe(1 << 16, seed)).collect();
-    let all_shard_bytes: Vec<u8> = stripes.iter().flatten().flatten().copied().collect();
-    let mut memory = gpu.device_memory(all_shard_bytes.len()).unwrap();
-    let with_shards_zeroed = |lost_shards: &[usize]| {
-        let mut bytes = all_shard_bytes.clone();
+    let stripes: Vec<StripeShards> = (0..30).map(|seed| random_stripe(1 << 16, seed)).collect();
+    let expected_contents: Vec<u8> = stripes.iter().flatten().flatten().copied().collect();
+    let mut device_memory = gpu.device_memory(expected_contents.len()).unwrap();
+    let with_shards_zeroed = |lost_shard_indices: &[usize]| {
+        let mut bytes = expected_contents.clone();
         for stripe in bytes.chunks_exact_mut(14 << 16) {
-            lost_shards
+            lost_shard_indices
                 .iter()
                 .for_each(|shard| stripe[shard << 16..][..1 << 16].fill(0));
         }
         bytes
     };
-    memory
+    device_memory
         .write(&with_shards_zeroed(&[10, 11, 12, 13]))
         .unwrap();
-    memory.encode(stripes.len(), 1 << 16).unwrap();
-    assert!(memory.read(all_shard_bytes.len()).unwrap() == all_shard_bytes);
-    for lost_shards in [
+    device_memory.encode(stripes.len(), 1 << 16).unwrap();
+    assert!(device_memory.read(expected_contents.len()).unwrap() == expected_contents);
+    for lost_shard_indices in [
         &[4][..],
         &[0, 12],
         &[1, 2, 3],
         &[6, 7, 8, 9],
         &[0, 5, 10, 13],
     ] {
-        memory.write(&with_shards_zeroed(lost_shards)).unwrap();
-        let is_present = std::array::from_fn(|shard| !lost_shards.contains(&shard));
+        device_memory
+            .write(&with_shards_zeroed(lost_shard_indices))
+            .unwrap();
+        let is_present = std::array::from_fn(|shard| !lost_shard_indices.contains(&shard));
         assert!(
-            memory
-                .rebuild(stripes.len(), 1 << 16, is_present, lost_shards)
+            device_memory
+                .rebuild(stripes.len(), 1 << 16, is_present, lost_shard_indices)
                 .unwrap()
         );
         assert!(
-            memory.read(all_shard_bytes.len()).unwrap() == all_shard_bytes,
-            "wrong data after rebuilding shards {lost_shards:?}"
+            device_memory.read(expected_contents.len()).unwrap() == expected_contents,
+            "wrong data after rebuilding shards {lost_shard_indices:?}"
         );
     }
-    assert!(memory.encode(stripes.len() + 1, 1 << 16).is_err());
+    assert!(device_memory.encode(stripes.len() + 1, 1 << 16).is_err());
 }
 
 /// Measures the cost of erasure coding on the CPU and on the GPU, as a gateway does at startup.

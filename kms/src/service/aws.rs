@@ -58,13 +58,15 @@ impl AwsKms {
         &self,
         client: &Client,
         key_id: &str,
-        context: Option<&str>,
+        encryption_context: Option<&str>,
     ) -> Result<GeneratedKey, KeyError> {
-        let body = json!({ "KeyId": key_id, "KeySpec": "AES_256", "EncryptionContext": parse_context(context)? });
-        let response = self.call(client, "GenerateDataKey", &body).await?;
+        let body = json!({ "KeyId": key_id, "KeySpec": "AES_256", "EncryptionContext": parse_encryption_context(encryption_context)? });
+        let response = self
+            .send_signed_request(client, "GenerateDataKey", &body)
+            .await?;
         let kms_response = parse_response(&response, key_id)?;
         Ok(GeneratedKey {
-            key: parse_key(&decode_base64(&kms_response.plaintext)?)?,
+            plaintext_key: parse_key(&decode_base64(&kms_response.plaintext)?)?,
             wrapped_key: decode_base64(&kms_response.ciphertext)?.to_vec(),
         })
     }
@@ -77,17 +79,17 @@ impl AwsKms {
         client: &Client,
         key_id: &str,
         wrapped_key: &[u8],
-        context: Option<&str>,
+        encryption_context: Option<&str>,
     ) -> Result<DataKey, KeyError> {
         let ciphertext_base64 = STANDARD.encode(wrapped_key);
-        let body = json!({ "CiphertextBlob": ciphertext_base64, "EncryptionContext": parse_context(context)? });
-        let response = self.call(client, "Decrypt", &body).await?;
+        let body = json!({ "CiphertextBlob": ciphertext_base64, "EncryptionContext": parse_encryption_context(encryption_context)? });
+        let response = self.send_signed_request(client, "Decrypt", &body).await?;
         parse_key(&decode_base64(
             &parse_response(&response, key_id)?.plaintext,
         )?)
     }
 
-    async fn call(
+    async fn send_signed_request(
         &self,
         client: &Client,
         operation: &str,
@@ -97,7 +99,8 @@ impl AwsKms {
         let credentials = Credentials::parse(&credentials_text, self.profile.as_deref())
             .map_err(|error| KeyError::Unavailable(error.to_string()))?;
         let body = body.to_string();
-        let headers = self.signed_request_headers(client.url(), &credentials, operation, &body);
+        let headers =
+            self.signed_request_headers(client.base_url(), &credentials, operation, &body);
         let headers = headers.map_err(|error| KeyError::Unavailable(error.to_string()))?;
         client
             .send(&ServiceRequest {
@@ -159,7 +162,8 @@ impl AwsKms {
             headers: &signed_headers,
             payload_hash: &sha256_hex(body.as_bytes()),
         };
-        let authorization = HeaderValue::from_str(&signer.authorization(&request, &timestamp))?;
+        let authorization =
+            HeaderValue::from_str(&signer.authorization_header(&request, &timestamp))?;
         headers.insert(AUTHORIZATION, authorization);
         Ok(headers)
     }
@@ -170,13 +174,13 @@ impl AwsKms {
     "profile {0:?} in the AWS KMS credentials file lacks `access_key` or `secret_key`: check the file and \
      the `profile` option"
 )]
-struct IncompleteProfile(String);
+struct IncompleteProfileError(String);
 
 impl<'a> Credentials<'a> {
     /// Reads the credentials of one profile. If `profile` is `None`, uses the file's only profile,
     /// or `default` if there are several. Lines before the first section header belong to
     /// `default`.
-    fn parse(text: &'a str, profile: Option<&str>) -> Result<Self, IncompleteProfile> {
+    fn parse(text: &'a str, profile: Option<&str>) -> Result<Self, IncompleteProfileError> {
         let (mut profiles, mut current_profile) = (BTreeMap::<&str, Self>::new(), DEFAULT_PROFILE);
         for line in text.lines().map(str::trim) {
             if let Some((name, _)) = line.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
@@ -211,20 +215,24 @@ impl<'a> Credentials<'a> {
         });
         credentials
             .copied()
-            .ok_or_else(|| IncompleteProfile(profile_name.to_owned()))
+            .ok_or_else(|| IncompleteProfileError(profile_name.to_owned()))
     }
 }
 
 /// Parses the client's encryption context, which must be a JSON object with string values.
-fn parse_context(context: Option<&str>) -> Result<BTreeMap<String, String>, KeyError> {
+fn parse_encryption_context(
+    encryption_context: Option<&str>,
+) -> Result<BTreeMap<String, String>, KeyError> {
     let invalid_context_error = |_| {
         KeyError::Rejected(
             "the encryption context must be a JSON object with string values".to_owned(),
         )
     };
-    context.map_or_else(
+    encryption_context.map_or_else(
         || Ok(BTreeMap::new()),
-        |context| serde_json::from_str(context).map_err(invalid_context_error),
+        |encryption_context| {
+            serde_json::from_str(encryption_context).map_err(invalid_context_error)
+        },
     )
 }
 
@@ -276,14 +284,14 @@ mod tests {
             ),
             ("AK", "a=b", None)
         );
-        let aws_form = "[default]\naws_access_key_id = AK\naws_secret_access_key=s\naws_session_token = \
+        let aws_format_text = "[default]\naws_access_key_id = AK\naws_secret_access_key=s\naws_session_token = \
              t\nregion = x\n";
-        let aws_form = Credentials::parse(aws_form, None).unwrap();
+        let aws_format_text = Credentials::parse(aws_format_text, None).unwrap();
         assert_eq!(
             (
-                aws_form.access_key,
-                aws_form.secret_key,
-                aws_form.session_token
+                aws_format_text.access_key,
+                aws_format_text.secret_key,
+                aws_format_text.session_token
             ),
             ("AK", "s", Some("t"))
         );
@@ -329,9 +337,12 @@ mod tests {
 
     #[test]
     fn context_must_be_an_object_of_strings() {
-        assert_eq!(parse_context(Some("{\"a\":\"b\"}")).unwrap()["a"], "b");
-        assert!(parse_context(None).unwrap().is_empty());
-        assert!(parse_context(Some("{\"a\":1}")).is_err());
+        assert_eq!(
+            parse_encryption_context(Some("{\"a\":\"b\"}")).unwrap()["a"],
+            "b"
+        );
+        assert!(parse_encryption_context(None).unwrap().is_empty());
+        assert!(parse_encryption_context(Some("{\"a\":1}")).is_err());
     }
 
     #[test]
@@ -366,7 +377,7 @@ mod tests {
             };
             assert_eq!(
                 header("authorization"),
-                signer.authorization(&request, header("x-amz-date"))
+                signer.authorization_header(&request, header("x-amz-date"))
             );
         }
     }

@@ -31,7 +31,7 @@ const RESPONSE_BYTES_MAX: usize = 64 << 10;
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum ClientError {
     #[error("invalid URL {0:?}: must start with http:// or https://")]
-    Url(String),
+    InvalidUrl(String),
     /// The certificates for verifying the service could not be loaded.
     #[error(transparent)]
     Tls(#[from] TlsClientError),
@@ -43,7 +43,7 @@ enum AttemptError {
     #[error(transparent)]
     SemaphoreClosed(#[from] AcquireError),
     #[error("the URL of the request to the key service is invalid")]
-    Url,
+    InvalidUrl,
     #[error(transparent)]
     Request(#[from] RequestError),
     #[error("{0}")]
@@ -69,7 +69,7 @@ pub struct ServiceResponse {
 
 /// A client for one key service.
 pub struct Client {
-    url: String,
+    base_url: String,
     http_client: HttpClient,
     attempt_timeout: Duration,
     request_permits: Semaphore,
@@ -82,22 +82,22 @@ impl Client {
     /// Creates a client that trusts the certificates in `ca_file`, or the system's certificates if
     /// `ca_file` is `None`.
     pub fn new(
-        url: &str,
+        base_url: &str,
         ca_file: Option<&Path>,
         attempt_timeout: Duration,
     ) -> Result<Self, ClientError> {
-        let url = url.trim_end_matches('/').to_owned();
+        let base_url = base_url.trim_end_matches('/').to_owned();
         let is_http_url =
             |uri: &Uri| matches!(uri.scheme_str(), Some("http" | "https")) && uri.host().is_some();
-        if !url.parse().is_ok_and(|uri| is_http_url(&uri)) {
-            return Err(ClientError::Url(url));
+        if !base_url.parse().is_ok_and(|uri| is_http_url(&uri)) {
+            return Err(ClientError::InvalidUrl(base_url));
         }
         let http_client = HttpClient::new(HttpClientOptions {
             ca_file,
             ..HttpClientOptions::default()
         })?;
         Ok(Self {
-            url,
+            base_url,
             http_client,
             attempt_timeout,
             request_permits: Semaphore::new(CONCURRENT_REQUESTS_MAX),
@@ -105,8 +105,8 @@ impl Client {
         })
     }
 
-    pub fn url(&self) -> &str {
-        &self.url
+    pub fn base_url(&self) -> &str {
+        &self.base_url
     }
 
     /// Sends a request, retrying on transport errors, timeouts, 429 and 5xx responses.
@@ -120,7 +120,7 @@ impl Client {
             return Err(KeyError::Unavailable(reason.clone()));
         }
         let (mut backoff, mut failure_reason) = (FIRST_BACKOFF, String::new());
-        for attempt in 1..=ATTEMPTS_MAX {
+        for attempt_number in 1..=ATTEMPTS_MAX {
             let attempt_future = timeout(self.attempt_timeout.scaled(), async {
                 let _permit = self.request_permits.acquire().await?;
                 self.send_once(service_request).await
@@ -138,13 +138,13 @@ impl Client {
                     );
                 }
             }
-            if attempt < ATTEMPTS_MAX {
+            if attempt_number < ATTEMPTS_MAX {
                 sleep(backoff.scaled()).await;
                 backoff *= 2;
             }
         }
         tracing::warn!(
-            url = self.url,
+            url = self.base_url,
             "request to the key service failed: {failure_reason}"
         );
         *self.last_failure.lock() = Some((Instant::now(), failure_reason.clone()));
@@ -156,9 +156,9 @@ impl Client {
         service_request: &ServiceRequest,
     ) -> Result<ServiceResponse, AttemptError> {
         let mut request = Request::new(Full::new(service_request.body.clone()));
-        let url = format!("{}{}", self.url, service_request.path);
+        let url = format!("{}{}", self.base_url, service_request.path);
         *request.method_mut() = Method::POST;
-        *request.uri_mut() = url.parse().map_err(|_| AttemptError::Url)?;
+        *request.uri_mut() = url.parse().map_err(|_| AttemptError::InvalidUrl)?;
         *request.headers_mut() = service_request.headers.clone();
         let response = self.http_client.send(request).await?;
         let status = response.status();

@@ -34,7 +34,7 @@ use tenfour_encryption::wrap::WRAPPED_KEY_BYTES;
 use tenfour_encryption::{DataKey, WrappingKey};
 use tenfour_types::Scaled as _;
 use thiserror::Error;
-use ttl_cache::{TtlCache, digest};
+use ttl_cache::{TtlCache, digest_of_parts};
 use vault::VaultTransit;
 use zeroize::Zeroizing;
 
@@ -47,7 +47,7 @@ pub const WILDCARD_KEY: &str = "*";
 pub struct ServiceConfig {
     /// An `http://` or `https://` URL.
     pub url: String,
-    pub engine: ServiceApiConfig,
+    pub api: ServiceApiConfig,
     /// The names by which requests refer to this service's keys. `*` matches any key that is not in
     /// the keyring and that no service lists by name.
     pub keys: Vec<String>,
@@ -108,7 +108,7 @@ pub enum ServiceConfigError {
 /// A key that a key service generated, in plaintext and wrapped form.
 #[derive(Clone)]
 struct GeneratedKey {
-    key: DataKey,
+    plaintext_key: DataKey,
     wrapped_key: Vec<u8>,
 }
 
@@ -117,10 +117,10 @@ enum ServiceApi {
     Aws(AwsKms),
 }
 
-struct Service {
-    keys: Vec<String>,
+struct KeyService {
+    key_names: Vec<String>,
     default_key: Option<String>,
-    engine: ServiceApi,
+    api: ServiceApi,
     client: Client,
     /// Plaintext of generated keys, looked up by their wrapped form and associated data.
     unwrapped_keys: TtlCache<DataKey>,
@@ -133,23 +133,26 @@ struct Service {
 pub struct ServiceKey<'a> {
     /// The key's id within the service.
     pub id: &'a str,
-    service: &'a Service,
+    service: &'a KeyService,
 }
 
 /// All key services of a gateway.
 #[derive(Default)]
-pub struct Services(Vec<Service>);
+pub struct KeyServices(Vec<KeyService>);
 
-impl Services {
+impl KeyServices {
     /// Validates the configurations. The services are not contacted until they are needed.
     pub fn new(configs: &[ServiceConfig]) -> Result<Self, ServiceConfigError> {
-        let mut services: Vec<Service> = Vec::new();
+        let mut services: Vec<KeyService> = Vec::new();
         for config in configs {
             if config.keys.is_empty() {
                 return Err(ServiceConfigError::NoKeys(config.url.clone()));
             }
-            let is_already_listed =
-                |key: &&String| services.iter().any(|service| service.keys.contains(key));
+            let is_already_listed = |key: &&String| {
+                services
+                    .iter()
+                    .any(|service| service.key_names.contains(key))
+            };
             if let Some(duplicate_key) = config.keys.iter().find(is_already_listed) {
                 return Err(ServiceConfigError::DuplicateKey(duplicate_key.clone()));
             }
@@ -163,17 +166,21 @@ impl Services {
                     return Err(ServiceConfigError::MultipleDefaultKeys);
                 }
             }
-            services.push(Service::new(config)?);
+            services.push(KeyService::new(config)?);
         }
         Ok(Self(services))
     }
 
     /// Finds a key that a service lists under either `key_name` (as given in the request) or
     /// `key_id` (the id extracted from an ARN or alias). Ignores wildcard entries.
-    pub fn find<'a>(&'a self, key_name: &'a str, key_id: &'a str) -> Option<ServiceKey<'a>> {
-        let find_in_service = |service: &'a Service| {
+    pub fn find_listed_key<'a>(
+        &'a self,
+        key_name: &'a str,
+        key_id: &'a str,
+    ) -> Option<ServiceKey<'a>> {
+        let find_in_service = |service: &'a KeyService| {
             let key = service
-                .keys
+                .key_names
                 .iter()
                 .find(|key| *key != WILDCARD_KEY && (*key == key_name || *key == key_id));
             key.map(|id| ServiceKey { id, service })
@@ -191,10 +198,10 @@ impl Services {
         let service = self
             .0
             .iter()
-            .find(|service| service.keys.iter().any(|key| key == WILDCARD_KEY))?;
+            .find(|service| service.key_names.iter().any(|key| key == WILDCARD_KEY))?;
         // AWS KMS accepts ARNs, including those of other accounts, so keep the full key name
         // instead of extracting the id.
-        let id = if matches!(service.engine, ServiceApi::Aws(_)) {
+        let id = if matches!(service.api, ServiceApi::Aws(_)) {
             key_name
         } else {
             key_id
@@ -219,21 +226,21 @@ impl Services {
         let mut results = Vec::new();
         for service in &self.0 {
             let key_ids = service
-                .keys
+                .key_names
                 .iter()
                 .filter(|key| *key != WILDCARD_KEY)
                 .chain(&service.default_key);
             let key_ids: BTreeSet<&String> = key_ids.collect();
             for id in key_ids {
                 let (service_key, start_time) = (ServiceKey { id, service }, Instant::now());
-                let result = match service_key.generate(b"check", None).await {
+                let result = match service_key.request_generated_key(b"check", None).await {
                     Ok(generated_key) => service_key
-                        .decrypt(&generated_key.wrapped_key, b"check", None)
+                        .unwrap_generated_key(&generated_key.wrapped_key, b"check", None)
                         .await
                         .map(|_| start_time.elapsed()),
                     Err(error) => Err(error),
                 };
-                results.push((format!("{}, key {id}", service.client.url()), result));
+                results.push((format!("{}, key {id}", service.client.base_url()), result));
             }
         }
         results
@@ -248,9 +255,9 @@ impl Services {
     }
 }
 
-impl Service {
+impl KeyService {
     fn new(config: &ServiceConfig) -> Result<Self, ServiceConfigError> {
-        let engine = match &config.engine {
+        let api = match &config.api {
             ServiceApiConfig::Vault {
                 mount,
                 namespace,
@@ -268,9 +275,9 @@ impl Service {
             } => ServiceApi::Aws(AwsKms::new(region, credentials_file, profile.clone())),
         };
         Ok(Self {
-            keys: config.keys.clone(),
+            key_names: config.keys.clone(),
             default_key: config.default_key.clone(),
-            engine,
+            api,
             client: Client::new(&config.url, config.ca_file.as_deref(), config.timeout)?,
             unwrapped_keys: TtlCache::new(config.cache_ttl.scaled()),
             bucket_keys: TtlCache::new(config.cache_ttl.scaled()),
@@ -280,28 +287,30 @@ impl Service {
 
 impl ServiceKey<'_> {
     /// Wraps a data key with a key that the service generates. Returns the wrapped data key
-    /// followed by the wrapped generated key. If `uses_bucket_key` is set, reuses a cached
+    /// followed by the wrapped generated key. If `is_bucket_key_enabled` is set, reuses a cached
     /// generated key that has the same associated data.
     pub async fn wrap(
         &self,
         data_key: &DataKey,
         associated_data: &[u8],
-        client_context: Option<&str>,
-        uses_bucket_key: bool,
+        encryption_context: Option<&str>,
+        is_bucket_key_enabled: bool,
     ) -> Result<Vec<u8>, KeyError> {
-        let bucket_key_digest = digest(&[self.id.as_bytes(), associated_data]);
-        let cached_bucket_key = uses_bucket_key
+        let bucket_key_digest = digest_of_parts(&[self.id.as_bytes(), associated_data]);
+        let cached_bucket_key = is_bucket_key_enabled
             .then(|| self.service.bucket_keys.get(&bucket_key_digest))
             .flatten();
         let generated_key = match cached_bucket_key {
             Some(generated_key) => generated_key,
             None => {
-                let generated_key = self.generate(associated_data, client_context).await?;
+                let generated_key = self
+                    .request_generated_key(associated_data, encryption_context)
+                    .await?;
                 self.service.unwrapped_keys.put(
-                    digest(&[&generated_key.wrapped_key, associated_data]),
-                    generated_key.key.clone(),
+                    digest_of_parts(&[&generated_key.wrapped_key, associated_data]),
+                    generated_key.plaintext_key.clone(),
                 );
-                if uses_bucket_key {
+                if is_bucket_key_enabled {
                     self.service
                         .bucket_keys
                         .put(bucket_key_digest, generated_key.clone());
@@ -310,7 +319,7 @@ impl ServiceKey<'_> {
             }
         };
         Ok([
-            WrappingKey::from_data_key(generated_key.key).wrap(data_key, associated_data),
+            WrappingKey::from_data_key(generated_key.plaintext_key).wrap(data_key, associated_data),
             generated_key.wrapped_key,
         ]
         .concat())
@@ -321,17 +330,21 @@ impl ServiceKey<'_> {
         &self,
         payload: &[u8],
         associated_data: &[u8],
-        client_context: Option<&str>,
+        encryption_context: Option<&str>,
     ) -> Result<DataKey, KeyError> {
         let (wrapped_data_key, wrapped_generated_key) = payload
             .split_at_checked(WRAPPED_KEY_BYTES)
             .ok_or(KeyError::Damaged)?;
-        let wrapped_key_digest = digest(&[wrapped_generated_key, associated_data]);
+        let wrapped_key_digest = digest_of_parts(&[wrapped_generated_key, associated_data]);
         let generated_key = match self.service.unwrapped_keys.get(&wrapped_key_digest) {
             Some(key) => key,
             None => {
                 let key = self
-                    .decrypt(wrapped_generated_key, associated_data, client_context)
+                    .unwrap_generated_key(
+                        wrapped_generated_key,
+                        associated_data,
+                        encryption_context,
+                    )
                     .await?;
                 self.service
                     .unwrapped_keys
@@ -344,37 +357,40 @@ impl ServiceKey<'_> {
             .map_err(|_| KeyError::Damaged)
     }
 
-    async fn generate(
+    async fn request_generated_key(
         &self,
         associated_data: &[u8],
-        client_context: Option<&str>,
+        encryption_context: Option<&str>,
     ) -> Result<GeneratedKey, KeyError> {
         let client = &self.service.client;
-        match &self.service.engine {
+        match &self.service.api {
             ServiceApi::Vault(vault) => {
                 vault
                     .generate_data_key(client, self.id, associated_data)
                     .await
             }
-            ServiceApi::Aws(aws) => aws.generate_data_key(client, self.id, client_context).await,
+            ServiceApi::Aws(aws) => {
+                aws.generate_data_key(client, self.id, encryption_context)
+                    .await
+            }
         }
     }
 
-    async fn decrypt(
+    async fn unwrap_generated_key(
         &self,
         wrapped_key: &[u8],
         associated_data: &[u8],
-        client_context: Option<&str>,
+        encryption_context: Option<&str>,
     ) -> Result<DataKey, KeyError> {
         let client = &self.service.client;
-        match &self.service.engine {
+        match &self.service.api {
             ServiceApi::Vault(vault) => {
                 vault
                     .decrypt(client, self.id, wrapped_key, associated_data)
                     .await
             }
             ServiceApi::Aws(aws) => {
-                aws.decrypt(client, self.id, wrapped_key, client_context)
+                aws.decrypt(client, self.id, wrapped_key, encryption_context)
                     .await
             }
         }

@@ -36,16 +36,19 @@ impl SecretFile {
         let cache_entry = self.cache.lock().clone();
         match cache_entry {
             Some((read_at, text)) if read_at.elapsed() < RELOAD_INTERVAL => Ok(text),
-            _ => self.read().await,
+            _ => self.read_and_cache().await,
         }
     }
 
     /// Re-reads the file, and returns its contents if they differ from `current_text`.
     pub async fn reload_if_changed(&self, current_text: &SecretText) -> Option<SecretText> {
-        self.read().await.ok().filter(|text| text != current_text)
+        self.read_and_cache()
+            .await
+            .ok()
+            .filter(|text| text != current_text)
     }
 
-    async fn read(&self) -> Result<SecretText, KeyError> {
+    async fn read_and_cache(&self) -> Result<SecretText, KeyError> {
         let path = self.path.clone();
         // Read on a blocking thread, since the file may be on a hung network file system.
         let read_task =

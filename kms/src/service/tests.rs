@@ -37,7 +37,7 @@ struct MockKeyService {
     /// The valid Vault token. If `None`, Vault requests get a 503.
     valid_vault_token: Mutex<Option<String>>,
     /// The Vault path or AWS operation of each request received.
-    requests: Mutex<Vec<String>>,
+    received_requests: Mutex<Vec<String>>,
 }
 
 impl MockKeyService {
@@ -49,7 +49,7 @@ impl MockKeyService {
         Arc::new(Self {
             wrapping_key,
             valid_vault_token: token,
-            requests: Mutex::default(),
+            received_requests: Mutex::default(),
         })
     }
 
@@ -81,13 +81,15 @@ impl MockKeyService {
                         .map_or("", |value| value.to_str().unwrap_or_default())
                 };
                 let body = serde_json::from_slice(&body).unwrap();
-                let (status, reply) = match header("x-amz-target").strip_prefix("TrentService.") {
+                let (status, response_body) = match header("x-amz-target")
+                    .strip_prefix("TrentService.")
+                {
                     Some(operation) => mock.handle_aws(operation, header("authorization"), &body),
                     None => {
                         mock.handle_vault(request_parts.uri.path(), header("x-vault-token"), &body)
                     }
                 };
-                let mut response = Response::new(Full::<Bytes>::from(reply.to_string()));
+                let mut response = Response::new(Full::<Bytes>::from(response_body.to_string()));
                 *response.status_mut() = status;
                 Ok::<_, Infallible>(response)
             }
@@ -115,7 +117,7 @@ impl MockKeyService {
     }
 
     fn handle_vault(&self, path: &str, token: &str, body: &Value) -> (StatusCode, Value) {
-        self.requests.lock().push(path.to_owned());
+        self.received_requests.lock().push(path.to_owned());
         let error_response = |status, reason: &str| (status, json!({ "errors": [reason] }));
         match &*self.valid_vault_token.lock() {
             None => return error_response(StatusCode::SERVICE_UNAVAILABLE, "Vault is sealed"),
@@ -158,7 +160,7 @@ impl MockKeyService {
         authorization: &str,
         body: &Value,
     ) -> (StatusCode, Value) {
-        self.requests.lock().push(operation.to_owned());
+        self.received_requests.lock().push(operation.to_owned());
         let expected_scope = format!(
             "/{REGION}/kms/aws4_request, SignedHeaders=content-type;host;x-amz-date;x-amz-target,"
         );
@@ -197,14 +199,14 @@ impl MockKeyService {
 }
 
 fn vault_config(url: &str, token_file: &Path) -> ServiceConfig {
-    let engine = ServiceApiConfig::Vault {
+    let api = ServiceApiConfig::Vault {
         mount: "transit".into(),
         namespace: None,
         token_file: token_file.to_owned(),
     };
     ServiceConfig {
         url: url.to_owned(),
-        engine,
+        api,
         keys: vec!["orders".into(), "none".into()],
         default_key: None,
         ca_file: None,
@@ -215,18 +217,22 @@ fn vault_config(url: &str, token_file: &Path) -> ServiceConfig {
 
 /// Creates a key manager with empty caches. Each key manager simulates a separate gateway.
 fn new_key_manager(config: &ServiceConfig) -> KeyManager {
-    let services = Services::new(std::slice::from_ref(config)).unwrap();
+    let services = KeyServices::new(std::slice::from_ref(config)).unwrap();
     KeyManager {
         services,
         ..KeyManager::default()
     }
 }
 
-fn kms_request(key_id: &str, context: Option<&str>, use_bucket_key: bool) -> EncryptionRequest {
-    EncryptionRequest::Kms {
+fn kms_request(
+    key_id: &str,
+    context: Option<&str>,
+    is_bucket_key_enabled: bool,
+) -> EncryptionRequest {
+    EncryptionRequest::SseKms {
         key_id: Some(key_id.to_owned()),
-        context: context.map(str::to_owned),
-        is_bucket_key_enabled: use_bucket_key,
+        encryption_context: context.map(str::to_owned),
+        is_bucket_key_enabled,
     }
 }
 
@@ -251,9 +257,9 @@ async fn unwrap_data_key(
 }
 
 fn write_secret_file(dir: &Path, text: &str) -> PathBuf {
-    let file = dir.join("token");
-    fs::write(&file, text).unwrap();
-    file
+    let path = dir.join("token");
+    fs::write(&path, text).unwrap();
+    path
 }
 
 #[tokio::test]
@@ -275,7 +281,7 @@ async fn vault_wraps_data_keys_and_gateway_caches_them() {
         key
     );
     assert_eq!(
-        mock_service.requests.lock().len(),
+        mock_service.received_requests.lock().len(),
         1,
         "a generated key should be cached"
     );
@@ -289,7 +295,7 @@ async fn vault_wraps_data_keys_and_gateway_caches_them() {
         );
     }
     assert_eq!(
-        *mock_service.requests.lock(),
+        *mock_service.received_requests.lock(),
         [
             "/v1/transit/datakey/plaintext/orders",
             "/v1/transit/decrypt/orders"
@@ -340,14 +346,14 @@ async fn bucket_key_needs_one_request_for_many_objects() {
         first_object.0, second_object.0,
         "each object should have its own data key"
     );
-    assert_eq!(mock_service.requests.lock().len(), 1);
+    assert_eq!(mock_service.received_requests.lock().len(), 1);
     generate_key(&key_manager, &kms_request("orders", None, false))
         .await
         .unwrap();
     generate_key(&key_manager, &kms_request("orders", None, false))
         .await
         .unwrap();
-    assert_eq!(mock_service.requests.lock().len(), 3);
+    assert_eq!(mock_service.received_requests.lock().len(), 3);
 }
 
 #[tokio::test]
@@ -373,14 +379,14 @@ async fn renewed_token_is_reloaded_and_outage_fails_fast() {
     generate_key(&key_manager, &request).await.unwrap();
 
     *mock_service.valid_vault_token.lock() = None;
-    let requests_before_outage = mock_service.requests.lock().len();
+    let requests_before_outage = mock_service.received_requests.lock().len();
     let error = generate_key(&key_manager, &request).await.unwrap_err();
     assert!(
         matches!(&error, KeyError::Unavailable(reason) if reason.contains("503")),
         "{error}"
     );
     assert_eq!(
-        mock_service.requests.lock().len(),
+        mock_service.received_requests.lock().len(),
         requests_before_outage + 3
     );
     assert_eq!(
@@ -388,7 +394,7 @@ async fn renewed_token_is_reloaded_and_outage_fails_fast() {
         error
     );
     assert_eq!(
-        mock_service.requests.lock().len(),
+        mock_service.received_requests.lock().len(),
         requests_before_outage + 3,
         "no request should be sent during the cooldown"
     );
@@ -428,7 +434,7 @@ async fn aws_kms_requests_are_signed_and_errors_classified() {
     let credentials_file =
         write_secret_file(dir.path(), "access_key = \"AK\"\nsecret_key = \"s\"\n");
     let config = ServiceConfig {
-        engine: ServiceApiConfig::Aws {
+        api: ServiceApiConfig::Aws {
             region: REGION.into(),
             credentials_file,
             profile: None,
@@ -452,7 +458,7 @@ async fn aws_kms_requests_are_signed_and_errors_classified() {
         key
     );
     assert_eq!(
-        *mock_service.requests.lock(),
+        *mock_service.received_requests.lock(),
         ["GenerateDataKey", "Decrypt"]
     );
     let generation_error = async |key_id: &str| {
@@ -492,9 +498,9 @@ async fn default_key_is_used_when_none_is_named() {
     for request in [
         EncryptionRequest::S3,
         EncryptionRequest::S3,
-        EncryptionRequest::Kms {
+        EncryptionRequest::SseKms {
             key_id: None,
-            context: None,
+            encryption_context: None,
             is_bucket_key_enabled: true,
         },
     ] {
@@ -508,7 +514,7 @@ async fn default_key_is_used_when_none_is_named() {
         );
     }
     assert_eq!(
-        mock_service.requests.lock().len(),
+        mock_service.received_requests.lock().len(),
         2,
         "SSE-S3 objects should share a key"
     );
@@ -539,14 +545,14 @@ async fn service_certificate_is_verified() {
         }
     });
     let config_without_ca = vault_config(&url, &write_secret_file(dir.path(), "t"));
-    let error = generate_key(
+    let error_text = generate_key(
         &new_key_manager(&config_without_ca),
         &kms_request("orders", None, false),
     )
     .await
     .unwrap_err()
     .to_string();
-    assert!(error.contains("certificate"), "{error}");
+    assert!(error_text.contains("certificate"), "{error_text}");
     let ca_file = dir.path().join("ca.pem");
     fs::write(&ca_file, cert.pem()).unwrap();
     let config_with_ca = ServiceConfig {
@@ -593,12 +599,12 @@ async fn works_with_real_vault() {
     let Ok(mut server) = spawn_result.map(ServerProcess) else {
         return eprintln!("SKIPPED: `vault` is not installed; only the mock was tested");
     };
-    let lines = BufReader::new(server.0.stdout.take().unwrap()).lines();
-    // Keep `lines` alive until the test ends, so that Vault can continue to write to its stdout
+    let stdout_lines = BufReader::new(server.0.stdout.take().unwrap()).lines();
+    // Keep `stdout_lines` alive until the test ends, so that Vault can continue to write to its stdout
     // pipe.
-    let mut lines = lines.map_while(Result::ok);
+    let mut stdout_lines = stdout_lines.map_while(Result::ok);
     assert!(
-        lines.any(|line| line.contains("Development mode")),
+        stdout_lines.any(|line| line.contains("Development mode")),
         "vault did not start"
     );
     let url = format!("http://127.0.0.1:{port}");
@@ -657,7 +663,7 @@ async fn works_with_real_vault() {
         unwrap_data_key(&new_key_manager(&config), &encryption).await,
         Err(KeyError::Disabled("orders".into()))
     );
-    let results = Services::new(&[config]).unwrap().self_test().await;
+    let results = KeyServices::new(&[config]).unwrap().self_test().await;
     assert_eq!(
         results
             .iter()

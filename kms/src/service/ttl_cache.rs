@@ -9,11 +9,11 @@ use std::time::{Duration, Instant};
 const ENTRIES_MAX: usize = 10_000;
 
 /// The digest of a lookup's inputs, which identifies a cache entry.
-pub type Digest = [u8; 32];
+pub type EntryDigest = [u8; 32];
 
 /// A cache whose entries expire after a fixed time.
 pub struct TtlCache<V> {
-    entries: Mutex<HashMap<Digest, (Instant, V)>>,
+    entries: Mutex<HashMap<EntryDigest, (Instant, V)>>,
     ttl: Duration,
 }
 
@@ -27,15 +27,15 @@ impl<V: Clone> TtlCache<V> {
     }
 
     /// Returns the entry's value, unless it has expired.
-    pub fn get(&self, key: &Digest) -> Option<V> {
+    pub fn get(&self, entry_digest: &EntryDigest) -> Option<V> {
         let entries = self.entries.lock();
-        let (expires_at, value) = entries.get(key)?;
+        let (expires_at, value) = entries.get(entry_digest)?;
         (Instant::now() < *expires_at).then(|| value.clone())
     }
 
     /// Inserts an entry. If the cache is full, first evicts the expired entries. If it is still
     /// full, evicts an arbitrary entry.
-    pub fn put(&self, entry_digest: Digest, value: V) {
+    pub fn put(&self, entry_digest: EntryDigest, value: V) {
         if self.ttl.is_zero() {
             return;
         }
@@ -45,9 +45,9 @@ impl<V: Clone> TtlCache<V> {
             entries.retain(|_, (expires_at, _)| now < *expires_at);
         }
         if entries.len() >= ENTRIES_MAX
-            && let Some(key_to_evict) = entries.keys().next().copied()
+            && let Some(digest_to_evict) = entries.keys().next().copied()
         {
-            entries.remove(&key_to_evict);
+            entries.remove(&digest_to_evict);
         }
         entries.insert(entry_digest, (Instant::now() + self.ttl, value));
     }
@@ -63,7 +63,7 @@ impl<V: Clone> TtlCache<V> {
 
 /// Hashes a sequence of byte strings. Each string is prefixed with its length, so that `["a",
 /// "bc"]` and `["ab", "c"]` have different digests.
-pub fn digest(parts: &[&[u8]]) -> Digest {
+pub fn digest_of_parts(parts: &[&[u8]]) -> EntryDigest {
     let mut hasher = blake3::Hasher::new();
     for part in parts {
         hasher
@@ -81,11 +81,11 @@ mod tests {
     fn entries_expire_and_cache_size_is_bounded() {
         let cache = TtlCache::new(Duration::from_hours(1));
         for number in 0..ENTRIES_MAX + 5 {
-            cache.put(digest(&[&number.to_le_bytes()]), number);
+            cache.put(digest_of_parts(&[&number.to_le_bytes()]), number);
         }
         assert_eq!(cache.entries.lock().len(), ENTRIES_MAX);
         assert_eq!(
-            cache.get(&digest(&[&(ENTRIES_MAX + 4).to_le_bytes()])),
+            cache.get(&digest_of_parts(&[&(ENTRIES_MAX + 4).to_le_bytes()])),
             Some(ENTRIES_MAX + 4)
         );
         let short_ttl_cache = TtlCache::new(Duration::from_millis(1));
@@ -97,6 +97,9 @@ mod tests {
         let disabled_cache = TtlCache::new(Duration::ZERO);
         disabled_cache.put([0; 32], ());
         assert!(disabled_cache.entries.lock().is_empty());
-        assert_ne!(digest(&[b"a", b"bc"]), digest(&[b"ab", b"c"]));
+        assert_ne!(
+            digest_of_parts(&[b"a", b"bc"]),
+            digest_of_parts(&[b"ab", b"c"])
+        );
     }
 }

@@ -41,15 +41,15 @@ struct TransitData<'a> {
 impl VaultTransit {
     /// Returns `None` if `mount_path` is not a valid URL path, or `namespace` is not a valid HTTP header
     /// value.
-    pub fn new(mount: &str, namespace: Option<&str>, token_file: &Path) -> Option<Self> {
-        let mount = mount.trim_matches('/');
-        format!("/v1/{mount}/")
+    pub fn new(mount_path: &str, namespace: Option<&str>, token_file: &Path) -> Option<Self> {
+        let mount_path = mount_path.trim_matches('/');
+        format!("/v1/{mount_path}/")
             .parse::<Uri>()
             .ok()
-            .filter(|uri| uri.query().is_none() && !mount.is_empty())?;
+            .filter(|uri| uri.query().is_none() && !mount_path.is_empty())?;
         let namespace = namespace.map(HeaderValue::from_str).transpose().ok()?;
         Some(Self {
-            mount_path: mount.to_owned(),
+            mount_path: mount_path.to_owned(),
             namespace,
             token_file: SecretFile::new(token_file),
         })
@@ -61,15 +61,15 @@ impl VaultTransit {
         &self,
         client: &Client,
         key_name: &str,
-        context: &[u8],
+        associated_data: &[u8],
     ) -> Result<GeneratedKey, KeyError> {
-        let body = json!({ "bits": 256, "context": STANDARD.encode(context) });
+        let body = json!({ "bits": 256, "context": STANDARD.encode(associated_data) });
         let response = self
             .send_request(client, "datakey/plaintext", key_name, &body.to_string())
             .await?;
         let data = self.parse_response(&response, key_name)?;
         Ok(GeneratedKey {
-            key: parse_key(&decode_base64(&data.plaintext)?)?,
+            plaintext_key: parse_key(&decode_base64(&data.plaintext)?)?,
             wrapped_key: data.ciphertext.as_bytes().to_vec(),
         })
     }
@@ -80,10 +80,10 @@ impl VaultTransit {
         client: &Client,
         key_name: &str,
         wrapped_key: &[u8],
-        context: &[u8],
+        associated_data: &[u8],
     ) -> Result<DataKey, KeyError> {
         let ciphertext = std::str::from_utf8(wrapped_key).map_err(|_| KeyError::Damaged)?;
-        let body = json!({ "ciphertext": ciphertext, "context": STANDARD.encode(context) });
+        let body = json!({ "ciphertext": ciphertext, "context": STANDARD.encode(associated_data) });
         let response = self
             .send_request(client, "decrypt", key_name, &body.to_string())
             .await?;
@@ -133,10 +133,10 @@ impl VaultTransit {
                     .to_owned(),
             )
         };
-        let mut token = HeaderValue::from_str(token.trim()).map_err(invalid_token_error)?;
-        token.set_sensitive(true);
+        let mut token_header = HeaderValue::from_str(token.trim()).map_err(invalid_token_error)?;
+        token_header.set_sensitive(true);
         let mut headers = HeaderMap::new();
-        headers.insert("x-vault-token", token);
+        headers.insert("x-vault-token", token_header);
         headers.insert("x-vault-request", HeaderValue::from_static("true"));
         headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
         if let Some(namespace) = &self.namespace {

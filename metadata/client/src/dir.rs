@@ -22,12 +22,12 @@ pub fn add_path_context(dir: &Path) -> impl FnOnce(io::Error) -> io::Error + use
 pub fn create_durably(dir: &Path) -> io::Result<()> {
     fs::create_dir_all(dir).map_err(add_path_context(dir))?;
     let mut child_dir = dir.canonicalize().map_err(add_path_context(dir))?;
-    let device = child_dir
+    let device_id = child_dir
         .metadata()
         .map_err(add_path_context(&child_dir))?
         .dev();
     while let Some(parent) = child_dir.parent().map(Path::to_owned) {
-        if parent.metadata().map_err(add_path_context(&parent))?.dev() != device {
+        if parent.metadata().map_err(add_path_context(&parent))?.dev() != device_id {
             break;
         }
         match File::open(&parent) {
@@ -93,23 +93,23 @@ mod tests {
             // Only root can change a directory's owner.
             return;
         }
-        let parent = tempfile::tempdir().unwrap();
-        let (own_dir, foreign_dir, link) = (
-            parent.path().join("a"),
-            parent.path().join("b"),
-            parent.path().join("c"),
+        let parent_dir = tempfile::tempdir().unwrap();
+        let (own_dir, foreign_dir, symlink_path) = (
+            parent_dir.path().join("a"),
+            parent_dir.path().join("b"),
+            parent_dir.path().join("c"),
         );
         create_private(&own_dir).unwrap();
         fs::create_dir(&foreign_dir).unwrap();
-        symlink(&own_dir, &link).unwrap();
-        for path in [&foreign_dir, &link] {
+        symlink(&own_dir, &symlink_path).unwrap();
+        for path in [&foreign_dir, &symlink_path] {
             lchown(path, Some(65534), None).unwrap();
             // Accepted: the parent is not world-writable yet, so only its owner could have created
             // this entry.
             create_private(path).unwrap();
         }
-        fs::set_permissions(parent.path(), Permissions::from_mode(0o1777)).unwrap();
-        for path in [&foreign_dir, &link] {
+        fs::set_permissions(parent_dir.path(), Permissions::from_mode(0o1777)).unwrap();
+        for path in [&foreign_dir, &symlink_path] {
             assert!(
                 create_private(path)
                     .unwrap_err()

@@ -13,8 +13,8 @@ pub mod integrity;
 pub mod net;
 
 pub use client::{
-    CommandTicket, ConfigScope, Export, FlushWait, GroupLogIndexes, GroupStatus, JoinError,
+    CommandTicket, ConfigScope, FlushWait, GroupExport, GroupLogIndexes, GroupStatus, JoinError,
     JoinResponse, Lease, Metadata, MetadataConfig, MetadataError, MetadataStatus, QuotaCheck,
-    ReadTicket, ReplicaStatus, Replicas, StripeTicket, request_join,
+    ReadTicket, ReplicaSet, ReplicaStatus, StripeTicket, request_join,
 };
 pub use net::{JoinToken, TokenError};

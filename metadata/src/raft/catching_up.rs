@@ -41,9 +41,9 @@ struct CatchUpProgress {
 }
 
 impl CatchUpTracker {
-    pub(super) fn start_tracking(&self, replica: u64, snapshot_index: u64) {
+    pub(super) fn start_tracking(&self, replica_id: u64, snapshot_index: u64) {
         self.0.lock().insert(
-            replica,
+            replica_id,
             CatchUpProgress {
                 snapshot_index,
                 matched_index_and_time: (0, Instant::now()),
@@ -54,8 +54,8 @@ impl CatchUpTracker {
 
     /// Records that the replica's snapshot transfer, if any, was interrupted. The transfer may
     /// resume later.
-    pub(super) fn mark_interrupted(&self, replica: u64, now: Instant) {
-        if let Some(progress) = self.0.lock().get_mut(&replica) {
+    pub(super) fn mark_interrupted(&self, replica_id: u64, now: Instant) {
+        if let Some(progress) = self.0.lock().get_mut(&replica_id) {
             progress.interrupted_at.get_or_insert(now);
         }
     }
@@ -70,15 +70,15 @@ impl CatchUpTracker {
     ///
     /// Also stops tracking replicas that have caught up or stalled, or that need entries below
     /// `oldest_retained_index`. The latter need another snapshot.
-    pub(super) fn retain_log_after_index(
+    pub(super) fn update_retention_index(
         &self,
         replication_progress: &BTreeMap<u64, Option<LogId>>,
         last_index: u64,
         oldest_retained_index: u64,
         now: Instant,
     ) -> Option<u64> {
-        let mut replicas = self.0.lock();
-        replicas.retain(|replica, progress| {
+        let mut progress_by_replica = self.0.lock();
+        progress_by_replica.retain(|replica, progress| {
             let Some(matched_log_id) = replication_progress.get(replica) else {
                 return false;
             };
@@ -107,7 +107,7 @@ impl CatchUpTracker {
             }
             is_catching_up && are_needed_entries_retained
         });
-        replicas
+        progress_by_replica
             .values()
             .map(|progress| {
                 progress
@@ -142,8 +142,8 @@ impl LogRetention {
         free_disk_bytes: u64,
     ) -> u64 {
         let max_retained_bytes = free_disk_bytes.min(RETAINED_BYTES_MAX);
-        while let Some((last_index, bytes_at_checkpoint)) = self.size_samples.front()
-            && appended_bytes - bytes_at_checkpoint > max_retained_bytes
+        while let Some((last_index, bytes_at_sample)) = self.size_samples.front()
+            && appended_bytes - bytes_at_sample > max_retained_bytes
         {
             self.oldest_index = *last_index;
             self.size_samples.pop_front();
@@ -157,49 +157,53 @@ mod tests {
     use super::*;
     use openraft::CommittedLeaderId;
 
-    fn matched_log_ids(indexes: &[(u64, u64)]) -> BTreeMap<u64, Option<LogId>> {
+    fn matched_log_ids(matched_index_by_replica: &[(u64, u64)]) -> BTreeMap<u64, Option<LogId>> {
         let log_id_at = |index| Some(LogId::new(CommittedLeaderId::new(1, 1), index));
-        indexes
+        matched_index_by_replica
             .iter()
-            .map(|(replica, index)| (*replica, log_id_at(*index)))
+            .map(|(replica_id, index)| (*replica_id, log_id_at(*index)))
             .collect()
     }
 
     #[test]
     fn log_is_retained_until_replica_catches_up() {
         let tracker = CatchUpTracker::default();
-        let min_matched = |index, last_index| {
-            tracker.retain_log_after_index(
-                &matched_log_ids(&[(3, index)]),
+        let retention_index = |matched_index, last_index| {
+            tracker.update_retention_index(
+                &matched_log_ids(&[(3, matched_index)]),
                 last_index,
                 0,
                 Instant::now(),
             )
         };
-        assert_eq!(min_matched(10, 5_000), None);
+        assert_eq!(retention_index(10, 5_000), None);
         tracker.start_tracking(3, 5_000);
-        assert_eq!(min_matched(10, 5_000), Some(5_000), "snapshot in transfer");
         assert_eq!(
-            min_matched(5_000, 90_000),
+            retention_index(10, 5_000),
+            Some(5_000),
+            "snapshot in transfer"
+        );
+        assert_eq!(
+            retention_index(5_000, 90_000),
             Some(5_000),
             "the snapshot has arrived"
         );
-        assert_eq!(min_matched(70_000, 90_000), Some(70_000));
-        assert_eq!(min_matched(90_000, 90_001), None);
+        assert_eq!(retention_index(70_000, 90_000), Some(70_000));
+        assert_eq!(retention_index(90_000, 90_001), None);
         assert_eq!(
-            min_matched(90_000, 200_000),
+            retention_index(90_000, 200_000),
             None,
             "a caught-up replica is no longer tracked"
         );
         tracker.start_tracking(3, 200_000);
         tracker.start_tracking(3, 300_000);
-        assert_eq!(min_matched(90_000, 300_000), Some(300_000));
+        assert_eq!(retention_index(90_000, 300_000), Some(300_000));
         assert_eq!(
-            tracker.retain_log_after_index(&BTreeMap::new(), 300_000, 0, Instant::now()),
+            tracker.update_retention_index(&BTreeMap::new(), 300_000, 0, Instant::now()),
             None,
             "another replica is the leader"
         );
-        assert_eq!(min_matched(90_000, 300_000), None);
+        assert_eq!(retention_index(90_000, 300_000), None);
     }
 
     #[test]
@@ -210,26 +214,30 @@ mod tests {
         tracker.start_tracking(3, 5_000);
         tracker.start_tracking(4, 6_000);
         tracker.start_tracking(5, 7_000);
-        let min_matched = |indexes: [u64; 3], oldest_retained_index, now| {
-            let progress = matched_log_ids(&[(3, indexes[0]), (4, indexes[1]), (5, indexes[2])]);
-            tracker.retain_log_after_index(&progress, 90_000, oldest_retained_index, now)
+        let retention_index = |matched_indexes: [u64; 3], oldest_retained_index, now| {
+            let progress = matched_log_ids(&[
+                (3, matched_indexes[0]),
+                (4, matched_indexes[1]),
+                (5, matched_indexes[2]),
+            ]);
+            tracker.update_retention_index(&progress, 90_000, oldest_retained_index, now)
         };
         assert_eq!(
-            min_matched([10, 10, 10], 0, start + hour),
+            retention_index([10, 10, 10], 0, start + hour),
             Some(5_000),
             "a snapshot transfer has no time limit"
         );
         assert_eq!(
-            min_matched([5_000, 10, 10], 0, start + 2 * hour),
+            retention_index([5_000, 10, 10], 0, start + 2 * hour),
             Some(5_000)
         );
         assert_eq!(
-            min_matched([5_000, 10, 10], 0, start + 3 * hour),
+            retention_index([5_000, 10, 10], 0, start + 3 * hour),
             Some(6_000),
             "the first replica has stalled"
         );
         assert_eq!(
-            min_matched([5_000, 10, 10], 6_500, start + 3 * hour),
+            retention_index([5_000, 10, 10], 6_500, start + 3 * hour),
             Some(7_000),
             "the second replica is too far behind"
         );
@@ -238,27 +246,31 @@ mod tests {
     #[test]
     fn log_is_retained_briefly_after_interrupted_snapshot() {
         let (tracker, start) = (CatchUpTracker::default(), Instant::now());
-        let min_matched =
-            |now| tracker.retain_log_after_index(&matched_log_ids(&[(3, 10)]), 90_000, 0, now);
+        let retention_index =
+            |now| tracker.update_retention_index(&matched_log_ids(&[(3, 10)]), 90_000, 0, now);
         tracker.start_tracking(3, 5_000);
         tracker.mark_interrupted(3, start);
         tracker.mark_interrupted(3, start + RESUME_TIMEOUT.scaled());
-        assert_eq!(min_matched(start + RESUME_TIMEOUT.scaled()), Some(5_000));
+        assert_eq!(
+            retention_index(start + RESUME_TIMEOUT.scaled()),
+            Some(5_000)
+        );
         tracker.start_tracking(3, 5_000);
         assert_eq!(
-            min_matched(start + 2 * RESUME_TIMEOUT.scaled()),
+            retention_index(start + 2 * RESUME_TIMEOUT.scaled()),
             Some(5_000),
             "the transfer has resumed"
         );
         tracker.mark_interrupted(3, start);
-        assert_eq!(min_matched(start + 2 * RESUME_TIMEOUT.scaled()), None);
+        assert_eq!(retention_index(start + 2 * RESUME_TIMEOUT.scaled()), None);
     }
 
     #[test]
     fn log_retention_is_limited_by_free_space() {
         let mut retention = LogRetention::default();
-        (1..=10)
-            .for_each(|checkpoint| retention.add_size_sample(checkpoint * 100, checkpoint * 1_000));
+        (1..=10).for_each(|sample_number| {
+            retention.add_size_sample(sample_number * 100, sample_number * 1_000);
+        });
         assert_eq!(retention.oldest_retained_index(10_000, 20_000), 0);
         assert_eq!(
             retention.oldest_retained_index(10_000, 4_000),

@@ -73,7 +73,7 @@ pub(super) async fn run_elections(
             // heartbeat.
             tokio::time::sleep(heartbeat_interval / 2).await;
         }
-        if liveness.failure().is_some() {
+        if liveness.failure_reason().is_some() {
             continue;
         }
         if let Some(left_at_index) = left_at_index {
@@ -102,13 +102,13 @@ pub(super) async fn run_elections(
         let Ok(last_heard_at) = raft.with_raft_state(RaftState::vote_last_modified).await else {
             return;
         };
-        let time_since_openraft_heard_leader = last_heard_at
+        let openraft_leader_silence = last_heard_at
             .map(|last_heard_at| last_heard_at.elapsed())
             .unwrap_or_default();
         let is_election_due = match leader_silence {
-            Some(_) => liveness.is_election_due(time_since_openraft_heard_leader),
-            None if has_leader => time_since_openraft_heard_leader > 2 * election_timeout,
-            None => was_blocked || time_since_openraft_heard_leader > election_timeout,
+            Some(_) => liveness.is_election_due(openraft_leader_silence),
+            None if has_leader => openraft_leader_silence > 2 * election_timeout,
+            None => was_blocked || openraft_leader_silence > election_timeout,
         };
         if is_election_due && raft.trigger().elect().await.is_err() {
             return;

@@ -10,7 +10,7 @@ use crate::raft::catching_up::{CAUGHT_UP_LAG_MAX, LogRetention};
 use crate::raft::election::{self, current_leader, has_rejoined};
 use crate::raft::network::{GroupLiveness, GroupNetwork, NetworkFactory, poll_peer_logs};
 use crate::raft::proposer::Proposer;
-use crate::raft::reader::Reader;
+use crate::raft::reader::ReadServer;
 use crate::raft::reply::respond_and_flush;
 use crate::raft::timing::RaftTiming;
 use crate::raft::{
@@ -70,11 +70,11 @@ pub(crate) struct GroupConfig {
     pub(crate) log_archive_bytes: u64,
     pub(crate) log: LogStore,
     pub(crate) state_machine: StateMachine,
-    pub(crate) links: Arc<PeerLinks>,
+    pub(crate) peer_links: Arc<PeerLinks>,
     pub(crate) cluster_query_handler: ClusterQueryHandler,
 }
 
-pub(crate) struct Group {
+pub(crate) struct RaftGroup {
     pub(crate) id: MetaGroupId,
     pub(crate) raft: Raft,
     pub(crate) state_machine: StateMachine,
@@ -96,27 +96,27 @@ pub(crate) struct Group {
     is_paused: AtomicBool,
 }
 
-impl Group {
+impl RaftGroup {
     pub(crate) async fn start(config: GroupConfig) -> Result<Self, GroupError> {
         let GroupConfig {
             group,
-            local_replica_id: replica,
+            local_replica_id: replica_id,
             timing,
             log_retained_entries,
             log_archive_bytes,
             log,
             state_machine,
-            links,
+            peer_links: links,
             cluster_query_handler,
         } = config;
-        let archive = log.archive(log_archive_bytes);
+        let archive = log.open_archive(log_archive_bytes);
         let state_machine = state_machine.with_archive(archive.clone());
         let network_factory = NetworkFactory::new(group.0, links, log.clone(), archive.clone());
         let network = network_factory.group_network();
         let left_at_index = log.left_at_index();
         let raft_config = build_raft_config(group, timing, left_at_index.is_none())?;
         let start_future = Box::pin(Raft::new(
-            replica,
+            replica_id,
             Arc::new(raft_config),
             network_factory,
             log.clone(),
@@ -125,7 +125,7 @@ impl Group {
         let raft = network
             .supervisor
             .clone()
-            .run(start_future)
+            .supervise(start_future)
             .await
             .map_err(|error| GroupError::Start(error.into()))?;
         let liveness = GroupLiveness::start(
@@ -142,7 +142,7 @@ impl Group {
             raft: raft.clone(),
             commit_latency: Arc::clone(&commit_latency),
         };
-        let reader = Reader {
+        let reader = ReadServer {
             group,
             raft: raft.clone(),
             liveness: Arc::clone(&liveness),
@@ -155,7 +155,7 @@ impl Group {
             tokio::spawn(poll_peer_logs(
                 raft.clone(),
                 Arc::clone(&network),
-                replica,
+                replica_id,
                 timing,
             )),
             tokio::spawn(election::run_elections(
@@ -187,18 +187,18 @@ impl Group {
     }
 
     /// Queues an encoded command without waiting. The outcome is sent to `reply_to`.
-    pub(crate) fn commit(&self, envelope: Bytes, reply_to: ReplyTo) {
-        let rejection = if envelope.len() > ENVELOPE_BYTES_MAX {
+    pub(crate) fn enqueue_command(&self, encoded_command: Bytes, reply_to: ReplyTo) {
+        let rejection = if encoded_command.len() > ENVELOPE_BYTES_MAX {
             Some((
                 reply_to,
                 RequestError::Rejected(format!(
                     "a metadata command of {} bytes exceeds the maximum size of a Raft log entry",
-                    envelope.len()
+                    encoded_command.len()
                 )),
             ))
         } else {
             self.command_queue
-                .try_send((envelope, reply_to))
+                .try_send((encoded_command, reply_to))
                 .err()
                 .map(|error| (error.into_inner().1, RequestError::Busy))
         };
@@ -207,10 +207,10 @@ impl Group {
         }
     }
 
-    /// Like [`Group::commit`], but waits for the outcome and returns it.
-    pub(crate) async fn commit_and_wait(&self, envelope: Bytes) -> CommandOutcome {
+    /// Like [`Group::enqueue_command`], but waits for the outcome and returns it.
+    pub(crate) async fn commit_and_wait(&self, encoded_command: Bytes) -> CommandOutcome {
         let (sender, outcome_receiver) = oneshot::channel();
-        self.commit(envelope, ReplyTo::Local(sender));
+        self.enqueue_command(encoded_command, ReplyTo::Local(sender));
         outcome_receiver
             .await
             .unwrap_or(Err(RequestError::OutcomeUnknown))
@@ -219,7 +219,11 @@ impl Group {
     /// Queues a linearizable read without waiting. The response is sent to `reply_to`.
     pub(crate) fn read(&self, query: ReadQuery, reply_to: ReadReplyTo) {
         if let Err(error) = self.read_queue.try_send((query, reply_to)) {
-            let ReadReplyTo { outbox, id, .. } = error.into_inner().1;
+            let ReadReplyTo {
+                outbox,
+                request_id: id,
+                ..
+            } = error.into_inner().1;
             outbox.enqueue(|out| RequestError::Busy.write(out, id, self.id.0));
             outbox.schedule_flush();
         }
@@ -231,13 +235,13 @@ impl Group {
     }
 
     /// Returns the member with this id, from this replica's view of the membership.
-    pub(crate) fn member(&self, id: u64) -> Option<Replica> {
+    pub(crate) fn member(&self, replica_id: u64) -> Option<Replica> {
         self.raft
             .metrics()
             .borrow()
             .membership_config
             .membership()
-            .get_node(&id)
+            .get_node(&replica_id)
             .cloned()
     }
 
@@ -254,7 +258,7 @@ impl Group {
     }
 
     /// Handles a candidate's request for this replica's vote.
-    pub(crate) async fn vote(
+    pub(crate) async fn handle_vote_request(
         &self,
         request: VoteRequest<u64>,
     ) -> Result<VoteResponse<u64>, GroupError> {
@@ -268,7 +272,7 @@ impl Group {
             && let Some(rejection) = self
                 .network
                 .vote_guard
-                .rejection(&request, self.stored_vote())
+                .reject_if_outdated(&request, self.stored_vote())
         {
             return Ok(rejection);
         }
@@ -321,7 +325,7 @@ impl Group {
     }
 
     fn stored_vote(&self) -> Vote {
-        self.log.vote().lock().unwrap_or_default()
+        self.log.shared_vote().lock().unwrap_or_default()
     }
 
     /// Whether this replica may vote. After rejoining a group, it must first recover the log
@@ -343,8 +347,8 @@ impl Group {
 
     /// Whether this replica follows the leader identified by `leader_vote` (in openraft, a vote is
     /// a term and a replica id).
-    pub(crate) fn follows(&self, leader_vote: Vote) -> bool {
-        self.liveness.follows(leader_vote)
+    pub(crate) fn follows_leader(&self, leader_vote: Vote) -> bool {
+        self.liveness.follows_leader(leader_vote)
     }
 
     #[cfg(test)]
@@ -374,7 +378,7 @@ impl Group {
         if self.is_paused() {
             return None;
         }
-        let failure = self.liveness.failure();
+        let failure = self.liveness.failure_reason();
         // Tasks exit only when the group stops, or on a panic.
         let has_task_exited = || {
             self.tasks.iter().any(JoinHandle::is_finished) && !is_planted(Bug::DeadRaftCoreIgnored)
@@ -392,9 +396,9 @@ impl Group {
     }
 
     /// Checkpoints the tables if the log has grown enough since the last checkpoint, then purges
-    /// the log below the checkpoint. Entries after `needed_index` are kept, because a split of this
+    /// the log below the checkpoint. Entries after `split_retention_index` are kept, because a split of this
     /// group still needs them.
-    pub(crate) async fn checkpoint_if_due(&self, needed_index: Option<u64>) {
+    pub(crate) async fn checkpoint_if_due(&self, split_retention_index: Option<u64>) {
         let mut last_checkpoint = self.last_checkpoint.lock().await;
         let (applied_index, checkpoint_index) = {
             let metrics = self.raft.metrics();
@@ -419,19 +423,19 @@ impl Group {
                 .retention
                 .add_size_sample(applied_index, appended_bytes);
         }
-        self.purge_log(appended_bytes, &mut last_checkpoint, needed_index)
+        self.purge_log(appended_bytes, &mut last_checkpoint, split_retention_index)
             .await;
     }
 
     /// Purges the log below the last checkpoint, except for:
     /// - the last `log_retained_entries` entries before the checkpoint;
-    /// - entries after `needed_index`;
+    /// - entries after `split_retention_index`;
     /// - entries that lagging replicas need to catch up.
     async fn purge_log(
         &self,
         appended_bytes: u64,
         last_checkpoint: &mut LastCheckpoint,
-        needed_index: Option<u64>,
+        split_retention_index: Option<u64>,
     ) {
         let (already_purged_index, purge_up_to_index, min_matched_index) = {
             let metrics = self.raft.metrics();
@@ -443,7 +447,7 @@ impl Group {
             let oldest_retained_index = last_checkpoint
                 .retention
                 .oldest_retained_index(appended_bytes, self.log.free_disk_bytes());
-            let min_matched_index = self.network.catch_up_tracker.retain_log_after_index(
+            let min_matched_index = self.network.catch_up_tracker.update_retention_index(
                 replication_progress,
                 last_index,
                 oldest_retained_index,
@@ -455,17 +459,17 @@ impl Group {
             //
             // The archive must also contain a replica's last matched entry, because that entry's id
             // is sent as `prev_log_id`.
-            let matched_index_not_covered_by_archive =
+            let unarchived_matched_index =
                 min_matched_index.filter(|min_matched| !self.archive.covers(*min_matched));
             (
                 index_or_zero(metrics.purged),
                 index_or_zero(metrics.snapshot).saturating_sub(self.log_retained_entries),
-                matched_index_not_covered_by_archive,
+                unarchived_matched_index,
             )
         };
         let purge_up_to_index = purge_up_to_index
             .min(min_matched_index.unwrap_or(u64::MAX))
-            .min(needed_index.unwrap_or(u64::MAX));
+            .min(split_retention_index.unwrap_or(u64::MAX));
         if purge_up_to_index > already_purged_index {
             let _ = self.raft.trigger().purge_log(purge_up_to_index).await;
         }
@@ -486,7 +490,7 @@ impl Group {
     }
 }
 
-impl Drop for Group {
+impl Drop for RaftGroup {
     /// Aborts the tasks, whose `Raft` handles would otherwise keep openraft's core running.
     fn drop(&mut self) {
         self.abort_tasks();

@@ -6,7 +6,7 @@
 //! build a snapshot, only a checkpoint is taken. The snapshot's data is streamed from a frozen
 //! (point-in-time) view only when a replica needs it. All table access runs on blocking threads.
 
-use crate::raft::tables::{APPLIED_KEY, MEMBERSHIP_KEY, Tables, read_raft_row};
+use crate::raft::tables::{APPLIED_KEY, GroupTables, MEMBERSHIP_KEY, read_raft_row};
 use crate::raft_types::{
     Entry, LogId, Replies, SnapshotMeta, SnapshotStream, StorageError, StoredMembership, TypeConfig,
 };
@@ -26,7 +26,7 @@ use tokio::sync::watch;
 #[derive(Clone)]
 pub(crate) struct StateMachine {
     group: MetaGroupId,
-    tables: Arc<Tables>,
+    tables: Arc<GroupTables>,
     /// Where an incoming snapshot is stored while it is being received.
     incoming_snapshot_path: PathBuf,
     /// The index of the last applied entry.
@@ -38,8 +38,12 @@ pub(crate) struct StateMachine {
 impl StateMachine {
     /// Wraps newly opened tables. Blocks until their contents are durable, because openraft may
     /// purge the log up to the tables' applied index.
-    pub(crate) fn open(group: MetaGroupId, tables: Tables, dir: &Path) -> Result<Self, TableError> {
-        if matches!(tables, Tables::Index(_))
+    pub(crate) fn open(
+        group: MetaGroupId,
+        tables: GroupTables,
+        dir: &Path,
+    ) -> Result<Self, TableError> {
+        if matches!(tables, GroupTables::Index(_))
             && tables
                 .read(|table| read_raft_row::<LogId>(table, APPLIED_KEY))?
                 .is_none()
@@ -54,14 +58,14 @@ impl StateMachine {
         tables.checkpoint()?;
         // Read everything that openraft needs at startup, to detect damage now.
         tables.read(|table| read_raft_row::<StoredMembership>(table, MEMBERSHIP_KEY))?;
-        let applied = tables.read(|table| read_raft_row::<LogId>(table, APPLIED_KEY))?;
-        let applied = watch::Sender::new(applied.map_or(0, |log_id| log_id.index));
+        let applied_log_id = tables.read(|table| read_raft_row::<LogId>(table, APPLIED_KEY))?;
+        let applied_log_id = watch::Sender::new(applied_log_id.map_or(0, |log_id| log_id.index));
         let incoming_snapshot_path = dir.join(format!("incoming-{}.snapshot", group.0));
         Ok(Self {
             group,
             tables: Arc::new(tables),
             incoming_snapshot_path,
-            applied_index_sender: Arc::new(applied),
+            applied_index_sender: Arc::new(applied_log_id),
             archive: None,
         })
     }
@@ -74,36 +78,39 @@ impl StateMachine {
         }
     }
 
-    /// Calls `read` with a consistent view of the tables and the index of the last entry applied to
+    /// Calls `read_table` with a consistent view of the tables and the index of the last entry applied to
     /// that view. Blocks.
     pub(crate) fn read<R>(
         &self,
-        read: impl FnOnce(&dyn Table, u64) -> Result<R, TableError>,
+        read_table: impl FnOnce(&dyn Table, u64) -> Result<R, TableError>,
     ) -> Result<R, TableError> {
         self.tables.read(|table| {
-            let applied = read_raft_row::<LogId>(table, APPLIED_KEY)?;
-            read(table, applied.map_or(0, |log_id| log_id.index))
+            let applied_log_id = read_raft_row::<LogId>(table, APPLIED_KEY)?;
+            read_table(table, applied_log_id.map_or(0, |log_id| log_id.index))
         })
     }
 
     /// Returns the last applied index and the digest of all rows. Replicas at the same applied
     /// index have the same digest. Blocks while it scans all rows.
-    pub(crate) fn digest(&self) -> Result<(u64, [u8; 16]), TableError> {
+    pub(crate) fn applied_index_and_digest(&self) -> Result<(u64, [u8; 16]), TableError> {
         let table = self.tables.freeze()?;
-        let applied = read_raft_row::<LogId>(&*table, APPLIED_KEY)?;
-        Ok((applied.map_or(0, |log_id| log_id.index), digest(&*table)?))
+        let applied_log_id = read_raft_row::<LogId>(&*table, APPLIED_KEY)?;
+        Ok((
+            applied_log_id.map_or(0, |log_id| log_id.index),
+            digest(&*table)?,
+        ))
     }
 
     /// Returns a point-in-time view of the tables, and the index of the last entry applied to it.
     /// Blocks.
     pub(crate) fn freeze(&self) -> Result<(Box<dyn Table + Send>, u64), TableError> {
         let table = self.tables.freeze()?;
-        let applied = read_raft_row::<LogId>(&*table, APPLIED_KEY)?;
-        Ok((table, applied.map_or(0, |log_id| log_id.index)))
+        let applied_log_id = read_raft_row::<LogId>(&*table, APPLIED_KEY)?;
+        Ok((table, applied_log_id.map_or(0, |log_id| log_id.index)))
     }
 
     /// Returns a reference to the tables. They stay open until the last reference is dropped.
-    pub(crate) fn tables(&self) -> Arc<Tables> {
+    pub(crate) fn tables(&self) -> Arc<GroupTables> {
         Arc::clone(&self.tables)
     }
 
@@ -133,7 +140,7 @@ impl StateMachine {
         SnapshotStream::create_incoming_file(&self.incoming_snapshot_path)
     }
 
-    fn apply_all(&self, entries: Vec<Entry>) -> Result<Vec<Replies>, TableError> {
+    fn archive_and_apply(&self, entries: Vec<Entry>) -> Result<Vec<Replies>, TableError> {
         let last_index = entries.last().map(|entry| entry.log_id.index);
         if let Some(archive) = &self.archive {
             archive.append(&entries);
@@ -177,21 +184,21 @@ impl StateMachine {
         Ok(frozen_snapshot)
     }
 
-    fn install(&self, snapshot: SnapshotStream) -> Result<(), TableError> {
+    fn install_and_checkpoint(&self, snapshot: SnapshotStream) -> Result<(), TableError> {
         self.tables.install(&mut *snapshot.into_reader()?)?;
         self.tables.checkpoint()?;
-        let applied = self
+        let applied_log_id = self
             .tables
             .read(|table| read_raft_row::<LogId>(table, APPLIED_KEY))?;
         self.applied_index_sender
-            .send_replace(applied.map_or(0, |log_id| log_id.index));
+            .send_replace(applied_log_id.map_or(0, |log_id| log_id.index));
         Ok(())
     }
 
     async fn run_blocking<T: Send + 'static>(
         &self,
         verb: ErrorVerb,
-        work: impl FnOnce(Self) -> Result<T, TableError> + Send + 'static,
+        operation: impl FnOnce(Self) -> Result<T, TableError> + Send + 'static,
     ) -> Result<T, StorageError> {
         let state_machine = self.clone();
         let storage_error = |message: String| {
@@ -201,7 +208,7 @@ impl StateMachine {
             ));
             StorageIOError::new(ErrorSubject::StateMachine, verb, error).into()
         };
-        match tokio::task::spawn_blocking(move || work(state_machine)).await {
+        match tokio::task::spawn_blocking(move || operation(state_machine)).await {
             Ok(result) => result.map_err(|error| storage_error(error.to_string())),
             Err(error) => Err(storage_error(error.to_string())),
         }
@@ -230,7 +237,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     {
         let entries: Vec<Entry> = entries.into_iter().collect();
         self.run_blocking(ErrorVerb::Write, move |state_machine| {
-            state_machine.apply_all(entries)
+            state_machine.archive_and_apply(entries)
         })
         .await
     }
@@ -252,7 +259,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         snapshot: Box<SnapshotStream>,
     ) -> Result<(), StorageError> {
         self.run_blocking(ErrorVerb::Write, move |state_machine| {
-            state_machine.install(*snapshot)
+            state_machine.install_and_checkpoint(*snapshot)
         })
         .await
     }

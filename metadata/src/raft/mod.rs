@@ -17,7 +17,7 @@ mod tables;
 mod timing;
 
 pub(crate) use catching_up::{CatchUpTracker, RESUME_TIMEOUT};
-pub(crate) use group::{Group, GroupConfig, GroupError};
+pub(crate) use group::{GroupConfig, GroupError, RaftGroup};
 pub(crate) use machine::StateMachine;
 pub(crate) use network::{
     GroupHeartbeat, InvalidAddress, PeerLinks, SnapshotBegin, send_heartbeats,
@@ -27,5 +27,5 @@ pub(crate) use reply::{
     CommandOutcome, CommandReply, ReadReplyTo, ReplyTo, RequestError, enqueue_response,
 };
 pub use tables::count_object_metadata_groups;
-pub(crate) use tables::{Tables, last_applied_id, members, replace_membership, tables_dir};
+pub(crate) use tables::{GroupTables, last_applied_id, members, replace_membership, tables_dir};
 pub use timing::RaftTiming;

@@ -37,12 +37,12 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tenfour_metadata_client::net::{
-    Connection, ExpectedPeer, Frame, Identity, Kind, Link, LinkError,
+    Connection, ExpectedPeer, Frame, FrameKind, Identity, Link, LinkError,
 };
 use tenfour_types::{HostPort, Scaled};
 use thiserror::Error;
 use tokio::sync::Notify;
-use transfers::Transfers;
+use transfers::OutgoingTransfers;
 use vote_guard::VoteGuard;
 
 /// Delay before retrying an unreachable peer.
@@ -75,7 +75,7 @@ pub(crate) struct PeerLinks {
     identity: Identity,
     configured_addresses: BTreeMap<u64, HostPort>,
     peers: Mutex<PeerMap>,
-    transfers: Arc<Transfers>,
+    transfers: Arc<OutgoingTransfers>,
     liveness_registry: LivenessRegistry,
 }
 
@@ -96,18 +96,24 @@ impl PeerLinks {
     }
 
     /// Returns the link to a member.
-    pub(crate) fn link(&self, id: u64, replica: &Replica) -> Result<Arc<Link>, InvalidAddress> {
-        Ok(Arc::clone(&self.connections_to(id, replica)?.control_link))
+    pub(crate) fn control_link(
+        &self,
+        replica_id: u64,
+        replica: &Replica,
+    ) -> Result<Arc<Link>, InvalidAddress> {
+        Ok(Arc::clone(
+            &self.connections_to(replica_id, replica)?.control_link,
+        ))
     }
 
     fn connections_to(
         &self,
-        id: u64,
+        replica_id: u64,
         replica: &Replica,
     ) -> Result<Arc<PeerConnections>, InvalidAddress> {
         // Groups may temporarily record different addresses for a replica. Prefer the configured
         // address, so that one connection serves all groups.
-        let address: HostPort = match self.configured_addresses.get(&id) {
+        let address: HostPort = match self.configured_addresses.get(&replica_id) {
             Some(address) => address.clone(),
             None => replica
                 .address
@@ -116,14 +122,17 @@ impl PeerLinks {
         };
         let incarnation = replica.incarnation;
         let mut peers = self.peers.lock();
-        if let Some((cached_incarnation, peer)) = peers.get(&(id, address.clone()))
+        if let Some((cached_incarnation, peer)) = peers.get(&(replica_id, address.clone()))
             && *cached_incarnation == incarnation
         {
             return Ok(Arc::clone(peer));
         }
-        let expected_peer = ExpectedPeer::Replica { id, incarnation };
+        let expected_peer = ExpectedPeer::Replica {
+            id: replica_id,
+            incarnation,
+        };
         let peer = PeerConnections::new(address.clone(), &self.identity, expected_peer);
-        peers.insert((id, address), (incarnation, Arc::clone(&peer)));
+        peers.insert((replica_id, address), (incarnation, Arc::clone(&peer)));
         Ok(peer)
     }
 
@@ -139,7 +148,7 @@ pub(crate) struct NetworkFactory(Arc<GroupNetwork>);
 
 /// State shared by the network clients of one Raft group, of which there is one per peer.
 pub(super) struct GroupNetwork {
-    group: u16,
+    group_id: u16,
     links: Arc<PeerLinks>,
     /// Notified when this replica's election failed only because a candidate with a shorter log had
     /// voted for itself. This replica then campaigns again.
@@ -148,7 +157,7 @@ pub(super) struct GroupNetwork {
     pub(super) catch_up_tracker: CatchUpTracker,
     pub(super) supervisor: Supervisor,
     pub(super) vote_guard: VoteGuard,
-    vote: Arc<Mutex<Option<Vote>>>,
+    persisted_vote: Arc<Mutex<Option<Vote>>>,
     /// Source of entries for lagging replicas.
     log: LogStore,
     archive: GroupArchive,
@@ -156,22 +165,22 @@ pub(super) struct GroupNetwork {
 
 impl NetworkFactory {
     pub(super) fn new(
-        group: u16,
+        group_id: u16,
         links: Arc<PeerLinks>,
         log: LogStore,
         archive: GroupArchive,
     ) -> Self {
-        let (election_blocked, catch_up_tracker, vote) =
-            (Arc::default(), CatchUpTracker::default(), log.vote());
+        let (election_blocked, catch_up_tracker, persisted_vote) =
+            (Arc::default(), CatchUpTracker::default(), log.shared_vote());
         let (supervisor, vote_guard) = (Supervisor::default(), VoteGuard::default());
         Self(Arc::new(GroupNetwork {
-            group,
+            group_id,
             links,
             election_blocked,
             catch_up_tracker,
             supervisor,
             vote_guard,
-            vote,
+            persisted_vote,
             log,
             archive,
         }))
@@ -185,10 +194,10 @@ impl NetworkFactory {
 impl RaftNetworkFactory<TypeConfig> for NetworkFactory {
     type Network = Client;
 
-    async fn new_client(&mut self, target: u64, node: &Replica) -> Client {
+    async fn new_client(&mut self, peer_id: u64, replica: &Replica) -> Client {
         Client::new(
-            target,
-            self.0.links.connections_to(target, node),
+            peer_id,
+            self.0.links.connections_to(peer_id, replica),
             self.group_network(),
         )
     }
@@ -251,7 +260,7 @@ impl Client {
             .map_err(|error| CallError::Address(error.clone()))
     }
 
-    fn link(&self) -> Result<&Link, CallError> {
+    fn control_link(&self) -> Result<&Link, CallError> {
         Ok(&self.connections()?.control_link)
     }
 
@@ -272,7 +281,7 @@ impl Client {
             }
             AppendEntriesResponse::Conflict if prev_log_id <= self.last_acknowledged_log_id => {
                 tracing::warn!(
-                    group = self.network.group,
+                    group = self.network.group_id,
                     replica = self.peer_id,
                     acknowledged = self
                         .last_acknowledged_log_id
@@ -288,12 +297,12 @@ impl Client {
 
     /// Fails if this replica has been deposed. openraft would otherwise keep sending entries from a
     /// log that the new leader may have overwritten.
-    fn ensure_not_deposed(&self, vote: Vote) -> Result<(), CallError> {
+    fn ensure_not_deposed(&self, leader_vote: Vote) -> Result<(), CallError> {
         let is_deposed = self
             .network
-            .vote
+            .persisted_vote
             .lock()
-            .is_some_and(|stored_vote| stored_vote > vote);
+            .is_some_and(|stored_vote| stored_vote > leader_vote);
         if is_deposed {
             Err(CallError::HigherVote)
         } else {
@@ -304,14 +313,14 @@ impl Client {
     async fn call<A: serde::de::DeserializeOwned>(
         &self,
         timeout: Duration,
-        kind: Kind,
-        encode: impl FnOnce(&mut Vec<u8>) -> io::Result<()>,
+        kind: FrameKind,
+        write_body: impl FnOnce(&mut Vec<u8>) -> io::Result<()>,
     ) -> Result<A, CallError> {
-        let link = self.link()?;
+        let link = self.control_link()?;
         // openraft cancels this call after `timeout`. While a peer is down that happens several
         // times a second, so `TimeoutLogger` reports it with a rate-limited message.
         let _timeout_logger = TimeoutLogger::new(link.address(), timeout);
-        self.call_on_connection(&*link.get_or_connect().await?, timeout, kind, encode)
+        self.call_on_connection(&*link.get_or_connect().await?, timeout, kind, write_body)
             .await
     }
 
@@ -319,12 +328,12 @@ impl Client {
         &self,
         connection: &Connection,
         timeout: Duration,
-        kind: Kind,
-        encode: impl FnOnce(&mut Vec<u8>) -> io::Result<()>,
+        kind: FrameKind,
+        write_body: impl FnOnce(&mut Vec<u8>) -> io::Result<()>,
     ) -> Result<A, CallError> {
         decode_response(
             &connection
-                .request_with_timeout(timeout, kind, self.network.group, encode)
+                .request_with_timeout(timeout, kind, self.network.group_id, write_body)
                 .await?,
         )
     }
@@ -332,7 +341,7 @@ impl Client {
 
 fn decode_response<A: serde::de::DeserializeOwned>(frame: &Frame) -> Result<A, CallError> {
     match frame.kind {
-        Kind::Success => frame.decode().ok_or(CallError::Malformed),
+        FrameKind::Success => frame.decode().ok_or(CallError::Malformed),
         _ => Err(CallError::Rejected(rejection_reason(frame))),
     }
 }
@@ -361,7 +370,7 @@ impl Drop for TimeoutLogger {
                 self.address.clone(),
                 "timed out waiting for a response".to_owned(),
             )
-            .log(now);
+            .log_rate_limited(now);
         }
     }
 }
@@ -395,7 +404,7 @@ type RpcError = RPCError<u64, Replica, RaftError<u64>>;
 fn to_rpc_error(error: CallError) -> RpcError {
     if let CallError::Link(error @ (LinkError::Unreachable(..) | LinkError::WrongPeer(..))) = &error
     {
-        error.log(Instant::now());
+        error.log_rate_limited(Instant::now());
     }
     match &error {
         CallError::Link(LinkError::ConnectionLost) => RPCError::Network(NetworkError::new(&error)),
@@ -406,17 +415,22 @@ fn to_rpc_error(error: CallError) -> RpcError {
 impl RaftNetwork<TypeConfig> for Client {
     async fn append_entries(
         &mut self,
-        rpc: AppendEntriesRequest<TypeConfig>,
+        request: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<u64>, RpcError> {
-        self.ensure_not_deposed(rpc.vote).map_err(to_rpc_error)?;
-        let (prev_log_id, timeout) = (rpc.prev_log_id, option.hard_ttl());
-        let last_log_id = rpc.entries.last().map(|entry| entry.log_id).or(prev_log_id);
-        let response = if rpc.entries.is_empty() {
-            self.call(timeout, Kind::Append, postcard_encoder(&rpc))
+        self.ensure_not_deposed(request.vote)
+            .map_err(to_rpc_error)?;
+        let (prev_log_id, timeout) = (request.prev_log_id, option.hard_ttl());
+        let last_log_id = request
+            .entries
+            .last()
+            .map(|entry| entry.log_id)
+            .or(prev_log_id);
+        let response = if request.entries.is_empty() {
+            self.call(timeout, FrameKind::Append, postcard_encoder(&request))
                 .await
         } else {
-            self.replicate(rpc, timeout).await
+            self.send_entries(request, timeout).await
         };
         let response = response.map_err(to_rpc_error)?;
         self.warn_if_peer_lost_entries(prev_log_id, last_log_id, &response);
@@ -439,17 +453,25 @@ impl RaftNetwork<TypeConfig> for Client {
 
     async fn vote(
         &mut self,
-        rpc: VoteRequest<u64>,
+        request: VoteRequest<u64>,
         option: RPCOption,
     ) -> Result<VoteResponse<u64>, RpcError> {
-        if let Some(rejection) = self.network.vote_guard.rejection(&rpc, rpc.vote) {
+        if let Some(rejection) = self
+            .network
+            .vote_guard
+            .reject_if_outdated(&request, request.vote)
+        {
             return Ok(rejection);
         }
         let response = self
-            .call(option.hard_ttl(), Kind::Vote, postcard_encoder(&rpc))
+            .call(
+                option.hard_ttl(),
+                FrameKind::Vote,
+                postcard_encoder(&request),
+            )
             .await
             .map_err(to_rpc_error)?;
-        if is_blocked_by_stale_candidate(&rpc, &response) {
+        if is_blocked_by_stale_candidate(&request, &response) {
             self.network.election_blocked.notify_one();
         }
         Ok(response)
@@ -469,7 +491,7 @@ impl RaftNetwork<TypeConfig> for Client {
         };
         if result.is_err() {
             let GroupNetwork {
-                group,
+                group_id,
                 links,
                 catch_up_tracker,
                 ..
@@ -480,7 +502,7 @@ impl RaftNetwork<TypeConfig> for Client {
             {
                 links
                     .transfers
-                    .keep_interrupted(*group, self.peer_id, unfinished_table_copy);
+                    .keep_interrupted(*group_id, self.peer_id, unfinished_table_copy);
             }
         }
         result.map(SnapshotResponse::new)
@@ -510,7 +532,7 @@ mod tests {
 
     const TIMEOUT: Duration = Duration::from_secs(60);
 
-    fn identity() -> Identity {
+    fn test_identity() -> Identity {
         let hello = Hello::new(
             ClusterId([1; 16]),
             Role::Replica {
@@ -524,13 +546,17 @@ mod tests {
     /// Returns the network of group 1, with an empty log.
     fn test_network(dir: &Path) -> Arc<GroupNetwork> {
         let database = Arc::new(Database::open(&dir.join("log")).unwrap());
-        let loaded_log = database.load().unwrap().remove(&1).unwrap_or_default();
+        let loaded_log = database
+            .recover_logs()
+            .unwrap()
+            .remove(&1)
+            .unwrap_or_default();
         let writer = Writer::start(Arc::clone(&database)).unwrap();
         let log = LogStore::new(1, database, writer, loaded_log);
-        let archive = log.archive(1 << 30);
+        let archive = log.open_archive(1 << 30);
         NetworkFactory::new(
             1,
-            Arc::new(PeerLinks::new(identity(), BTreeMap::new())),
+            Arc::new(PeerLinks::new(test_identity(), BTreeMap::new())),
             log,
             archive,
         )
@@ -540,7 +566,7 @@ mod tests {
     fn replica_status(applied_index: u64) -> ReplicaStatus {
         let group_status = GroupStatus {
             group: MetaGroupId(1),
-            leader: Some(1),
+            leader_id: Some(1),
             term: 1,
             voters: vec![1, 2],
             learners: Vec::new(),
@@ -549,7 +575,7 @@ mod tests {
             purged_index: 0,
         };
         ReplicaStatus {
-            replica: 2,
+            replica_id: 2,
             groups: vec![group_status],
         }
     }
@@ -567,7 +593,7 @@ mod tests {
     /// arrives, the mock drops the connection without storing it.
     async fn mock_snapshot_receiver(listener: TcpListener, received: Arc<Mutex<ReceivedSnapshot>>) {
         while let Ok((mut stream, _)) = listener.accept().await {
-            let (identity, received) = (identity(), Arc::clone(&received));
+            let (identity, received) = (test_identity(), Arc::clone(&received));
             tokio::spawn(async move {
                 handshake::accept(&mut stream, &identity.key, &identity.hello.to_bytes())
                     .await
@@ -575,52 +601,67 @@ mod tests {
                 let (read_half, mut write_half) = stream.into_split();
                 let mut frames = FrameReader::new(read_half, None);
                 while let Ok(Some(Frame {
-                    id,
+                    request_id,
                     kind,
                     group,
                     body,
                 })) = frames.next().await
                 {
-                    let (mut out, response_kind) = (Vec::new(), Kind::Success);
+                    let (mut out, response_kind) = (Vec::new(), FrameKind::Success);
                     {
                         let mut received = received.lock();
                         match kind {
-                            Kind::Status => {
+                            FrameKind::Status => {
                                 let applied_index = if received.is_installed { 9 } else { 0 };
                                 Frame::write(
                                     &mut out,
-                                    id,
+                                    request_id,
                                     response_kind,
                                     group,
                                     &replica_status(applied_index),
                                 )
                                 .unwrap();
                             }
-                            Kind::SnapshotBegin => {
+                            FrameKind::SnapshotBegin => {
                                 received.begin_count += 1;
-                                Frame::write(&mut out, id, response_kind, group, &7u64).unwrap();
+                                Frame::write(&mut out, request_id, response_kind, group, &7u64)
+                                    .unwrap();
                             }
-                            Kind::SnapshotChunk => {
+                            FrameKind::SnapshotChunk => {
                                 if received.bytes.len() == 20 && !received.has_disconnected {
                                     received.has_disconnected = true;
                                     return;
                                 }
                                 received.bytes.extend_from_slice(&body[8..]);
-                                Frame::write(&mut out, id, response_kind, group, &()).unwrap();
-                            }
-                            Kind::SnapshotResume => {
-                                let progress = (8u64, received.bytes.len() as u64);
-                                Frame::write(&mut out, id, response_kind, group, &progress)
+                                Frame::write(&mut out, request_id, response_kind, group, &())
                                     .unwrap();
                             }
-                            Kind::SnapshotEnd => {
+                            FrameKind::SnapshotResume => {
+                                let session_and_offset = (8u64, received.bytes.len() as u64);
+                                Frame::write(
+                                    &mut out,
+                                    request_id,
+                                    response_kind,
+                                    group,
+                                    &session_and_offset,
+                                )
+                                .unwrap();
+                            }
+                            FrameKind::SnapshotEnd => {
                                 received.is_installed = true;
-                                Frame::write(&mut out, id, response_kind, group, &Vote::new(1, 1))
-                                    .unwrap();
+                                Frame::write(
+                                    &mut out,
+                                    request_id,
+                                    response_kind,
+                                    group,
+                                    &Vote::new(1, 1),
+                                )
+                                .unwrap();
                             }
                             _ => {
                                 let success = AppendEntriesResponse::<u64>::Success;
-                                Frame::write(&mut out, id, response_kind, group, &success).unwrap();
+                                Frame::write(&mut out, request_id, response_kind, group, &success)
+                                    .unwrap();
                             }
                         }
                     }
@@ -635,7 +676,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let peer = PeerConnections::new(
             listener.local_addr().unwrap().into(),
-            &identity(),
+            &test_identity(),
             ExpectedPeer::AnyReplica,
         );
         let received = Arc::<Mutex<ReceivedSnapshot>>::default();
@@ -694,26 +735,42 @@ mod tests {
                 let (read_half, mut write_half) = stream.into_split();
                 let mut frames = FrameReader::new(read_half, None);
                 while let Ok(Some(Frame {
-                    id, kind, group, ..
+                    request_id,
+                    kind,
+                    group,
+                    ..
                 })) = frames.next().await
                 {
                     let mut out = Vec::new();
                     match kind {
-                        Kind::Status => {
-                            Frame::write(&mut out, id, Kind::Success, group, &replica_status(0))
+                        FrameKind::Status => {
+                            Frame::write(
+                                &mut out,
+                                request_id,
+                                FrameKind::Success,
+                                group,
+                                &replica_status(0),
+                            )
+                            .unwrap();
+                        }
+                        FrameKind::SnapshotBegin => {
+                            Frame::write(&mut out, request_id, FrameKind::Success, group, &7u64)
                                 .unwrap();
                         }
-                        Kind::SnapshotBegin => {
-                            Frame::write(&mut out, id, Kind::Success, group, &7u64).unwrap();
-                        }
-                        Kind::SnapshotEnd => {
+                        FrameKind::SnapshotEnd => {
                             connection_count
                                 .subscribe()
                                 .wait_for(|count| *count >= 3)
                                 .await
                                 .unwrap();
-                            Frame::write(&mut out, id, Kind::Success, group, &Vote::new(1, 1))
-                                .unwrap();
+                            Frame::write(
+                                &mut out,
+                                request_id,
+                                FrameKind::Success,
+                                group,
+                                &Vote::new(1, 1),
+                            )
+                            .unwrap();
                         }
                         _ => {}
                     }
@@ -727,13 +784,13 @@ mod tests {
     async fn snapshot_survives_unresponsive_connection() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let replica_task = tokio::spawn(mock_unresponsive_installer(listener, identity()));
-        let peer = PeerConnections::new(address.into(), &identity(), ExpectedPeer::AnyReplica);
+        let replica_task = tokio::spawn(mock_unresponsive_installer(listener, test_identity()));
+        let peer = PeerConnections::new(address.into(), &test_identity(), ExpectedPeer::AnyReplica);
         let dir = tempfile::tempdir().unwrap();
         let network = test_network(dir.path());
         let new_client = || Client::new(2, Ok(Arc::clone(&peer)), Arc::clone(&network));
         peer.control_link.get_or_connect().await.unwrap();
-        let heartbeats = async {
+        let heartbeat_loop = async {
             loop {
                 let (vote, entries) = (Vote::new(1, 1), Vec::new());
                 let heartbeat = AppendEntriesRequest {
@@ -758,7 +815,7 @@ mod tests {
         let transfer =
             sending_client.catch_up_peer(Vote::new(1, 1), snapshot, &mut unfinished_copy);
         tokio::select! {
-            () = heartbeats => {}
+            () = heartbeat_loop => {}
             transfer_result = timeout(TIMEOUT, transfer) => assert_eq!(transfer_result.unwrap().unwrap(), Vote::new(1, 1)),
         }
         replica_task.abort();
@@ -766,13 +823,13 @@ mod tests {
 
     #[test]
     fn groups_with_different_peer_addresses_keep_their_connections() {
-        let links = PeerLinks::new(identity(), BTreeMap::new());
+        let links = PeerLinks::new(test_identity(), BTreeMap::new());
         let link_to_port = |port: u16| {
             let replica = Replica {
                 address: format!("127.0.0.1:{port}"),
                 incarnation: 1,
             };
-            links.link(3, &replica).unwrap()
+            links.control_link(3, &replica).unwrap()
         };
         let (first_link, second_link) = (link_to_port(1), link_to_port(2));
         assert!(!Arc::ptr_eq(&first_link, &second_link));
@@ -786,17 +843,17 @@ mod tests {
     async fn deposed_leader_stops_sending() {
         let dir = tempfile::tempdir().unwrap();
         let network = test_network(dir.path());
-        *network.vote.lock() = Some(Vote::new(2, 3));
+        *network.persisted_vote.lock() = Some(Vote::new(2, 3));
         let mut client = Client::new(2, Err(InvalidAddress("nowhere".to_owned())), network);
         let mut is_send_attempted = async |vote| {
-            let rpc = AppendEntriesRequest {
+            let request = AppendEntriesRequest {
                 vote,
                 prev_log_id: None,
                 entries: Vec::new(),
                 leader_commit: None,
             };
             let error = client
-                .append_entries(rpc, RPCOption::new(TIMEOUT))
+                .append_entries(request, RPCOption::new(TIMEOUT))
                 .await
                 .unwrap_err();
             !error.to_string().contains("another leader")

@@ -53,44 +53,44 @@ impl Proposer {
             let mut batch_builder = BatchBuilder::new();
             let mut reply_targets = Vec::with_capacity(pending_commands.len());
             let mut commands_for_next_entry = Vec::new();
-            for (envelope, reply_to) in pending_commands.drain(..) {
+            for (encoded_command, reply_to) in pending_commands.drain(..) {
                 if !commands_for_next_entry.is_empty() {
-                    commands_for_next_entry.push((envelope, reply_to));
-                } else if !self.is_decodable(&envelope) {
+                    commands_for_next_entry.push((encoded_command, reply_to));
+                } else if !self.is_decodable(&encoded_command) {
                     let error = RequestError::Rejected(
                         "the metadata replica failed to decode the command".to_owned(),
                     );
                     respond_and_flush(self.group.0, reply_to, Err(error));
-                } else if batch_builder.push(&envelope) {
+                } else if batch_builder.push(&encoded_command) {
                     reply_targets.push(reply_to);
                 } else {
-                    commands_for_next_entry.push((envelope, reply_to));
+                    commands_for_next_entry.push((encoded_command, reply_to));
                 }
             }
             pending_commands = commands_for_next_entry;
             if !reply_targets.is_empty() {
-                self.propose(batch_builder, reply_targets).await;
+                self.propose_and_respond(batch_builder, reply_targets).await;
             }
         }
     }
 
-    /// Whether `envelope` decodes as a command of this group. A command that does not decode must
+    /// Whether `encoded_command` decodes as a command of this group. A command that does not decode must
     /// not be proposed, because every replica would fail when applying it.
-    fn is_decodable(&self, envelope: &[u8]) -> bool {
+    fn is_decodable(&self, encoded_command: &[u8]) -> bool {
         if self.group.0 == 0 {
             matches!(
-                postcard::take_from_bytes::<ClusterEnvelope>(envelope),
+                postcard::take_from_bytes::<ClusterEnvelope>(encoded_command),
                 Ok((_, []))
             )
         } else {
             matches!(
-                postcard::take_from_bytes::<Envelope<IndexCommand>>(envelope),
+                postcard::take_from_bytes::<Envelope<IndexCommand>>(encoded_command),
                 Ok((_, []))
             )
         }
     }
 
-    async fn propose(&self, batch: BatchBuilder, reply_targets: Vec<ReplyTo>) {
+    async fn propose_and_respond(&self, batch_builder: BatchBuilder, reply_targets: Vec<ReplyTo>) {
         let mut outboxes_to_flush = Vec::new();
         let mut metrics_receiver = self.raft.server_metrics();
         let (vote, redirect_error) = {
@@ -112,7 +112,7 @@ impl Proposer {
         let started_at = Instant::now();
         let write_result = tokio::select! {
             biased;
-            write_result = self.raft.client_write(batch.build()) => write_result.ok(),
+            write_result = self.raft.client_write(batch_builder.build()) => write_result.ok(),
             // openraft may never respond after a leader change: a snapshot may replace the entry,
             // or this replica may have left the group.
             _ = metrics_receiver.wait_for(|current_metrics| current_metrics.vote != vote || current_metrics.state != ServerState::Leader) => None,
@@ -132,11 +132,11 @@ impl Proposer {
                 }
             }
             Some(Replies::Cluster(replies)) => {
-                for (reply_to, (reply, fence)) in reply_targets.into_iter().zip(replies) {
+                for (reply_to, (reply, fence_number)) in reply_targets.into_iter().zip(replies) {
                     respond(
                         self.group.0,
                         reply_to,
-                        Ok(CommandReply::Cluster(reply, fence)),
+                        Ok(CommandReply::Cluster(reply, fence_number)),
                         &mut outboxes_to_flush,
                     );
                 }
@@ -159,18 +159,18 @@ impl Proposer {
 /// Returns a redirect if this replica is not the leader. Call this only before proposing, because a
 /// redirect tells the client that the command had no effect.
 fn not_leader_error(metrics: &RaftServerMetrics<u64, Replica>) -> Option<RequestError> {
-    let leader = current_leader(metrics);
-    if leader == Some(metrics.id) {
+    let leader_id = current_leader(metrics);
+    if leader_id == Some(metrics.id) {
         return None;
     }
     let membership = metrics.membership_config.membership();
     let address_of = |id: u64| {
         membership
             .get_node(&id)
-            .map(|node| node.address.clone())
+            .map(|replica| replica.address.clone())
             .unwrap_or_default()
     };
     Some(RequestError::NotLeader(
-        leader.map(|id| (id, address_of(id))),
+        leader_id.map(|id| (id, address_of(id))),
     ))
 }

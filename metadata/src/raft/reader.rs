@@ -68,7 +68,7 @@ type QueuedRead = (Instant, PendingRead);
 pub(crate) type ClusterQueryHandler =
     Arc<dyn Fn(&dyn Table, u64, ClusterQuery) -> Result<ClusterResponse, TableError> + Send + Sync>;
 
-pub(super) struct Reader {
+pub(super) struct ReadServer {
     pub(super) group: MetaGroupId,
     pub(super) raft: Raft,
     pub(super) liveness: Arc<GroupLiveness>,
@@ -76,7 +76,7 @@ pub(super) struct Reader {
     pub(super) cluster_query_handler: ClusterQueryHandler,
 }
 
-impl Reader {
+impl ReadServer {
     /// Runs until the group stops.
     pub(super) async fn run(self, read_receiver: mpsc::Receiver<PendingRead>) {
         let Self {
@@ -88,7 +88,7 @@ impl Reader {
         } = self;
         let (background_sender, background_receiver) = mpsc::channel(BACKGROUND_QUEUE_MAX);
         let executor = ReadExecutor {
-            group: group.0,
+            group_id: group.0,
             state_machine,
             cluster_query_handler,
         };
@@ -138,7 +138,7 @@ async fn confirm_and_dispatch(
 /// Executes reads after leadership has been confirmed.
 #[derive(Clone)]
 struct ReadExecutor {
-    group: u16,
+    group_id: u16,
     state_machine: StateMachine,
     cluster_query_handler: ClusterQueryHandler,
 }
@@ -192,17 +192,17 @@ impl ReadExecutor {
             query,
             ReadReplyTo {
                 outbox,
-                id,
+                request_id,
                 max_feature_level,
             },
         ) in reads
         {
-            match self.read(query) {
+            match self.execute_query(query) {
                 Ok(ReadResponse::Index(response)) => {
                     enqueue_response(
                         &outbox,
-                        id,
-                        self.group,
+                        request_id,
+                        self.group_id,
                         &response,
                         &RequestError::response_too_large(),
                     );
@@ -210,8 +210,8 @@ impl ReadExecutor {
                 Ok(ReadResponse::Cluster(response)) => {
                     enqueue_cluster_read_response(
                         &outbox,
-                        id,
-                        self.group,
+                        request_id,
+                        self.group_id,
                         max_feature_level,
                         &AtLevel(max_feature_level, &response),
                     );
@@ -220,11 +220,17 @@ impl ReadExecutor {
                 // another replica. Respond with `NotLeader`, so that the client retries until a new
                 // leader is elected.
                 Err(TableError::Damaged(_)) if self.state_machine.has_other_voters() => {
-                    outbox.enqueue(|out| RequestError::NotLeader(None).write(out, id, self.group));
+                    outbox.enqueue(|out| {
+                        RequestError::NotLeader(None).write(out, request_id, self.group_id)
+                    });
                 }
                 Err(error) => {
                     outbox.enqueue(|out| {
-                        RequestError::Rejected(error.to_string()).write(out, id, self.group)
+                        RequestError::Rejected(error.to_string()).write(
+                            out,
+                            request_id,
+                            self.group_id,
+                        )
                     });
                 }
             }
@@ -235,7 +241,7 @@ impl ReadExecutor {
         }
     }
 
-    fn read(&self, read_query: ReadQuery) -> Result<ReadResponse, TableError> {
+    fn execute_query(&self, read_query: ReadQuery) -> Result<ReadResponse, TableError> {
         self.state_machine
             .read(|table, applied_index| match read_query {
                 ReadQuery::Index(query) => {
@@ -249,8 +255,14 @@ impl ReadExecutor {
     }
 
     fn reject(&self, reads: Vec<PendingRead>, error: &RequestError) {
-        for (_, ReadReplyTo { outbox, id, .. }) in reads {
-            outbox.enqueue(|out| error.write(out, id, self.group));
+        for (
+            _,
+            ReadReplyTo {
+                outbox, request_id, ..
+            },
+        ) in reads
+        {
+            outbox.enqueue(|out| error.write(out, request_id, self.group_id));
             outbox.schedule_flush();
         }
     }
@@ -272,9 +284,9 @@ fn redirect_error(forward_to_leader: ForwardToLeader<u64, Replica>) -> RequestEr
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::Tables;
+    use crate::raft::GroupTables;
     use crate::table::FjallStore;
-    use tenfour_metadata_client::net::{FrameReader, Kind};
+    use tenfour_metadata_client::net::{FrameKind, FrameReader};
     use tenfour_types::{BucketId, Level};
     use tokio::net::{TcpListener, TcpStream};
 
@@ -288,32 +300,32 @@ mod tests {
             listener.accept().await.unwrap().0.into_split().1,
             None,
         ));
-        let writer = Arc::clone(&outbox);
-        tokio::spawn(async move { writer.run().await });
+        let writer_outbox = Arc::clone(&outbox);
+        tokio::spawn(async move { writer_outbox.run_writer().await });
         let mut frame_reader = FrameReader::new(client.into_split().0, None);
 
         let dir = tempfile::tempdir().unwrap();
-        let tables = Tables::Index(FjallStore::open(&dir.path().join("tables")).unwrap());
+        let tables = GroupTables::Index(FjallStore::open(&dir.path().join("tables")).unwrap());
         let state_machine = StateMachine::open(MetaGroupId(1), tables, dir.path()).unwrap();
         let cluster_query_handler: ClusterQueryHandler =
             Arc::new(|_, _, _| Err(TableError::Corrupt("unexpected cluster query".into())));
         let executor = ReadExecutor {
-            group: 1,
+            group_id: 1,
             state_machine,
             cluster_query_handler,
         };
 
-        let pending_read = |id, query| {
+        let pending_read = |request_id, query| {
             let reply_to = ReadReplyTo {
                 outbox: Arc::clone(&outbox),
-                id,
+                request_id,
                 max_feature_level: Level::NEWEST,
             };
             (ReadQuery::Index(query), reply_to)
         };
-        let background_read = |id| {
+        let background_read = |request_id| {
             pending_read(
-                id,
+                request_id,
                 IndexQuery::StripeStates {
                     stripes: Vec::new(),
                 },
@@ -336,19 +348,19 @@ mod tests {
                 .next()
                 .await
                 .unwrap()
-                .map(|frame| (frame.id, frame.kind))
+                .map(|frame| (frame.request_id, frame.kind))
                 .unwrap()
         };
         let mut first_responses = [next_response().await, next_response().await];
         first_responses.sort_by_key(|(id, _)| *id);
         assert_eq!(
             first_responses,
-            [(2, Kind::Success), (3, Kind::Busy)],
+            [(2, FrameKind::Success), (3, FrameKind::Busy)],
             "the second background read must overflow the queue"
         );
         drop(background_sender);
         executor.serve_background(background_receiver).await;
-        assert_eq!(next_response().await, (1, Kind::Success));
+        assert_eq!(next_response().await, (1, FrameKind::Success));
 
         let (background_sender, background_receiver) = mpsc::channel(2);
         let stale_queued_at = Instant::now()
@@ -366,9 +378,9 @@ mod tests {
         executor.serve_background(background_receiver).await;
         assert_eq!(
             next_response().await,
-            (4, Kind::Busy),
+            (4, FrameKind::Busy),
             "an expired read must be rejected"
         );
-        assert_eq!(next_response().await, (5, Kind::Success));
+        assert_eq!(next_response().await, (5, FrameKind::Success));
     }
 }

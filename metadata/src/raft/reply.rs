@@ -6,7 +6,7 @@
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use tenfour_metadata_client::api::{ClusterReply, IndexReply};
-use tenfour_metadata_client::net::{Frame, Kind, Outbox};
+use tenfour_metadata_client::net::{Frame, FrameKind, Outbox};
 use tenfour_types::Level;
 use tenfour_types::level::LARGE_RESPONSES_LEVEL;
 use tokio::sync::oneshot;
@@ -31,12 +31,23 @@ impl RequestError {
         Self::Rejected("the metadata response exceeds the maximum message size".to_owned())
     }
 
-    pub(crate) fn write(&self, out: &mut Vec<u8>, id: u64, group: u16) -> std::io::Result<()> {
+    pub(crate) fn write(
+        &self,
+        out: &mut Vec<u8>,
+        request_id: u64,
+        group_id: u16,
+    ) -> std::io::Result<()> {
         match self {
-            Self::NotLeader(leader) => Frame::write(out, id, Kind::NotLeader, group, leader),
-            Self::OutcomeUnknown => Frame::write(out, id, Kind::OutcomeUnknown, group, &()),
-            Self::Rejected(reason) => Frame::write(out, id, Kind::Rejected, group, reason),
-            Self::Busy => Frame::write(out, id, Kind::Busy, group, &()),
+            Self::NotLeader(leader) => {
+                Frame::write(out, request_id, FrameKind::NotLeader, group_id, leader)
+            }
+            Self::OutcomeUnknown => {
+                Frame::write(out, request_id, FrameKind::OutcomeUnknown, group_id, &())
+            }
+            Self::Rejected(reason) => {
+                Frame::write(out, request_id, FrameKind::Rejected, group_id, reason)
+            }
+            Self::Busy => Frame::write(out, request_id, FrameKind::Busy, group_id, &()),
         }
     }
 }
@@ -54,14 +65,17 @@ pub(crate) enum CommandReply {
 
 /// Destination of a command's outcome.
 pub(crate) enum ReplyTo {
-    Connection { outbox: Arc<Outbox>, id: u64 },
+    Connection {
+        outbox: Arc<Outbox>,
+        request_id: u64,
+    },
     Local(oneshot::Sender<CommandOutcome>),
 }
 
 /// Destination of a read's response.
 pub(crate) struct ReadReplyTo {
     pub(crate) outbox: Arc<Outbox>,
-    pub(crate) id: u64,
+    pub(crate) request_id: u64,
     /// The highest cluster feature level that the client supports.
     pub(crate) max_feature_level: Level,
 }
@@ -70,13 +84,14 @@ pub(crate) struct ReadReplyTo {
 /// client does not wait in vain.
 pub(crate) fn enqueue_response<T: Serialize>(
     outbox: &Outbox,
-    id: u64,
-    group: u16,
+    request_id: u64,
+    group_id: u16,
     response: &T,
     oversize_error: &RequestError,
 ) {
-    if !outbox.enqueue(|out| Frame::write(out, id, Kind::Success, group, response)) {
-        outbox.enqueue(|out| oversize_error.write(out, id, group));
+    if !outbox.enqueue(|out| Frame::write(out, request_id, FrameKind::Success, group_id, response))
+    {
+        outbox.enqueue(|out| oversize_error.write(out, request_id, group_id));
     }
 }
 
@@ -85,38 +100,40 @@ pub(crate) fn enqueue_response<T: Serialize>(
 /// normal message size limit.
 pub(crate) fn enqueue_cluster_read_response<T: Serialize>(
     outbox: &Outbox,
-    id: u64,
-    group: u16,
+    request_id: u64,
+    group_id: u16,
     max_feature_level: Level,
     response: &T,
 ) {
     if max_feature_level < LARGE_RESPONSES_LEVEL {
         enqueue_response(
             outbox,
-            id,
-            group,
+            request_id,
+            group_id,
             response,
             &RequestError::response_too_large(),
         );
-    } else if !outbox.enqueue(|out| Frame::write_large_response(out, id, group, response)) {
-        outbox.enqueue(|out| RequestError::response_too_large().write(out, id, group));
+    } else if !outbox
+        .enqueue(|out| Frame::write_large_response(out, request_id, group_id, response))
+    {
+        outbox.enqueue(|out| RequestError::response_too_large().write(out, request_id, group_id));
     }
 }
 
 pub(super) fn respond_to_all_with_error(
-    group: u16,
+    group_id: u16,
     reply_targets: Vec<ReplyTo>,
     error: &RequestError,
     outboxes_to_flush: &mut Vec<Arc<Outbox>>,
 ) {
     for reply_to in reply_targets {
-        respond(group, reply_to, Err(error.clone()), outboxes_to_flush);
+        respond(group_id, reply_to, Err(error.clone()), outboxes_to_flush);
     }
 }
 
-pub(super) fn respond_and_flush(group: u16, reply_to: ReplyTo, outcome: CommandOutcome) {
+pub(super) fn respond_and_flush(group_id: u16, reply_to: ReplyTo, outcome: CommandOutcome) {
     let mut outboxes_to_flush = Vec::new();
-    respond(group, reply_to, outcome, &mut outboxes_to_flush);
+    respond(group_id, reply_to, outcome, &mut outboxes_to_flush);
     for outbox in outboxes_to_flush {
         outbox.schedule_flush();
     }
@@ -125,7 +142,7 @@ pub(super) fn respond_and_flush(group: u16, reply_to: ReplyTo, outcome: CommandO
 /// Delivers an outcome. If the outcome is queued on a connection, its outbox is added to
 /// `outboxes_to_flush` for the caller to flush.
 pub(super) fn respond(
-    group: u16,
+    group_id: u16,
     reply_to: ReplyTo,
     outcome: CommandOutcome,
     outboxes_to_flush: &mut Vec<Arc<Outbox>>,
@@ -134,16 +151,28 @@ pub(super) fn respond(
         ReplyTo::Local(sender) => {
             let _ = sender.send(outcome);
         }
-        ReplyTo::Connection { outbox, id } => {
+        ReplyTo::Connection { outbox, request_id } => {
             match &outcome {
                 Ok(CommandReply::Index(reply)) => {
-                    enqueue_response(&outbox, id, group, reply, &RequestError::OutcomeUnknown);
+                    enqueue_response(
+                        &outbox,
+                        request_id,
+                        group_id,
+                        reply,
+                        &RequestError::OutcomeUnknown,
+                    );
                 }
                 Ok(CommandReply::Cluster(reply, _)) => {
-                    enqueue_response(&outbox, id, group, reply, &RequestError::OutcomeUnknown);
+                    enqueue_response(
+                        &outbox,
+                        request_id,
+                        group_id,
+                        reply,
+                        &RequestError::OutcomeUnknown,
+                    );
                 }
                 Err(error) => {
-                    outbox.enqueue(|out| error.write(out, id, group));
+                    outbox.enqueue(|out| error.write(out, request_id, group_id));
                 }
             }
             mark_for_flush(outboxes_to_flush, outbox);
@@ -189,11 +218,11 @@ mod tests {
                 .next()
                 .await
                 .unwrap()
-                .map(|frame| (frame.id, frame.kind))
+                .map(|frame| (frame.request_id, frame.kind))
                 .unwrap()
         };
-        assert_eq!(next_response().await, (1, Kind::Rejected));
-        assert_eq!(next_response().await, (2, Kind::Success));
+        assert_eq!(next_response().await, (1, FrameKind::Rejected));
+        assert_eq!(next_response().await, (2, FrameKind::Success));
     }
 
     #[tokio::test]
@@ -206,21 +235,24 @@ mod tests {
             listener.accept().await.unwrap().0.into_split().1,
             None,
         ));
-        let map = vec![7u8; 2 * MESSAGE_BYTES_MAX];
-        enqueue_cluster_read_response(&outbox, 1, 0, Level(2), &map);
-        enqueue_cluster_read_response(&outbox, 2, 0, Level(3), &map);
+        let large_body = vec![7u8; 2 * MESSAGE_BYTES_MAX];
+        enqueue_cluster_read_response(&outbox, 1, 0, Level(2), &large_body);
+        enqueue_cluster_read_response(&outbox, 2, 0, Level(3), &large_body);
         let writer_task = tokio::spawn({
             let outbox = Arc::clone(&outbox);
-            async move { outbox.run().await }
+            async move { outbox.run_writer().await }
         });
         outbox.schedule_flush();
         let mut frame_reader = FrameReader::new(client.into_split().0, None).for_responses();
         assert_eq!(
             frame_reader.next().await.unwrap().unwrap().kind,
-            Kind::Rejected
+            FrameKind::Rejected
         );
         let response = frame_reader.next().await.unwrap().unwrap();
-        assert_eq!((response.id, response.decode::<Vec<u8>>()), (2, Some(map)));
+        assert_eq!(
+            (response.request_id, response.decode::<Vec<u8>>()),
+            (2, Some(large_body))
+        );
         writer_task.abort();
     }
 }

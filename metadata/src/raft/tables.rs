@@ -2,8 +2,10 @@
 //! Group 0 (the cluster configuration group) uses sled. The other groups, which hold the object
 //! index, use fjall.
 
-use crate::raft_types::{Batch, Entry, LogId, MalformedBatch, Replica, Replies, StoredMembership};
-use crate::state::{apply_cluster, apply_object_group_command};
+use crate::raft_types::{
+    CommandBatch, Entry, LogId, MalformedBatch, Replica, Replies, StoredMembership,
+};
+use crate::state::{apply_cluster_command, apply_object_group_command};
 use crate::store::Database;
 use crate::table::{
     Changes, CompactionThresholds, FjallStore, Overlay, SledStore, SnapshotSummary, Space, Store,
@@ -26,32 +28,32 @@ const ENTRIES_PER_COMMIT_MAX: usize = 128;
 pub(super) const APPLIED_KEY: &[u8] = b"applied";
 pub(super) const MEMBERSHIP_KEY: &[u8] = b"membership";
 
-pub(crate) enum Tables {
+pub(crate) enum GroupTables {
     Cluster(SledStore),
     Index(FjallStore),
 }
 
-impl Tables {
+impl GroupTables {
     /// Opens a group's tables in a replica's directory, creating them if needed. Blocks.
     pub(crate) fn open(
-        group: u16,
+        group_id: u16,
         database: &Arc<Database>,
-        dir: &Path,
+        replica_dir: &Path,
     ) -> Result<Self, TableError> {
-        Ok(if group == 0 {
-            let (sled_db, sync) = database.sled_handle_and_sync_fn();
-            Self::Cluster(SledStore::open(sled_db, "cluster", sync)?)
+        Ok(if group_id == 0 {
+            let (sled_db, sync_fn) = database.sled_handle_and_sync_fn();
+            Self::Cluster(SledStore::open(sled_db, "cluster", sync_fn)?)
         } else {
-            Self::Index(FjallStore::open(&tables_dir(dir, group))?)
+            Self::Index(FjallStore::open(&tables_dir(replica_dir, group_id))?)
         })
     }
     pub(crate) fn read<R>(
         &self,
-        read: impl FnOnce(&dyn Table) -> Result<R, TableError>,
+        read_table: impl FnOnce(&dyn Table) -> Result<R, TableError>,
     ) -> Result<R, TableError> {
         match self {
-            Self::Cluster(store) => store.read(read),
-            Self::Index(store) => store.read(read),
+            Self::Cluster(store) => store.read(read_table),
+            Self::Index(store) => store.read(read_table),
         }
     }
     pub(crate) fn commit(&self, changes: Changes) -> Result<(), TableError> {
@@ -109,14 +111,14 @@ impl Tables {
     pub(crate) fn read_as_if_applied<R>(
         &self,
         entries: &[Entry],
-        read: impl FnOnce(&dyn Table) -> Result<R, TableError>,
+        read_table: impl FnOnce(&dyn Table) -> Result<R, TableError>,
     ) -> Result<R, TableError> {
         self.read(|table| {
             let mut overlay = Overlay::new(table);
             for entry in entries {
                 self.apply_entry(&mut overlay, entry)?;
             }
-            read(&overlay)
+            read_table(&overlay)
         })
     }
 
@@ -134,16 +136,16 @@ impl Tables {
                 Ok(Replies::None)
             }
             EntryPayload::Normal(batch) => match *self {
-                Tables::Index(_) => {
+                GroupTables::Index(_) => {
                     decode_and_apply_commands(batch, |envelope: Envelope<IndexCommand>| {
                         apply_object_group_command(table, entry.log_id.index, &envelope)
                     })
                     .map(Replies::Index)
                 }
-                Tables::Cluster(_) => {
+                GroupTables::Cluster(_) => {
                     decode_and_apply_commands(batch, |envelope: ClusterEnvelope| {
-                        let result = apply_cluster(table, envelope.id, &envelope.command)?;
-                        Ok((result.reply, result.awaited_fence))
+                        let result = apply_cluster_command(table, envelope.id, &envelope.command)?;
+                        Ok((result.reply, result.awaited_fence_number))
                     })
                     .map(Replies::Cluster)
                 }
@@ -170,12 +172,12 @@ impl Tables {
     pub(crate) fn repairable_damage(&self) -> Option<String> {
         match self {
             Self::Cluster(_) => None,
-            Self::Index(store) => store.damage(),
+            Self::Index(store) => store.damage_reason(),
         }
     }
     /// Reclaims some of the space of deleted rows, given `free_bytes` of free disk space. Returns
     /// whether more work may remain. Blocks.
-    pub(crate) fn compact_deleted(&self, free_bytes: u64) -> Result<bool, TableError> {
+    pub(crate) fn compact_deleted_rows(&self, free_bytes: u64) -> Result<bool, TableError> {
         match self {
             Self::Cluster(_) => Ok(false),
             Self::Index(store) => {
@@ -214,14 +216,14 @@ pub fn count_object_metadata_groups(replica_dir: &Path) -> usize {
 }
 
 fn decode_and_apply_commands<C: DeserializeOwned, R>(
-    batch: &Batch,
-    mut apply: impl FnMut(C) -> Result<R, TableError>,
+    batch: &CommandBatch,
+    mut apply_command: impl FnMut(C) -> Result<R, TableError>,
 ) -> Result<Vec<R>, TableError> {
     let corruption_error = |_| TableError::Corrupt(MalformedBatch.to_string());
     batch
         .envelopes()
         .map(|envelope| {
-            apply(
+            apply_command(
                 postcard::from_bytes(
                     &envelope.map_err(|error| TableError::Corrupt(error.to_string()))?,
                 )

@@ -21,7 +21,7 @@ use tenfour_types::limits::RAFT_ENTRY_BYTES_MAX;
 openraft::declare_raft_types!(
     /// The openraft type configuration, shared by all groups.
     pub TypeConfig:
-        D = Batch,
+        D = CommandBatch,
         R = Replies,
         NodeId = u64,
         Node = Replica,
@@ -63,9 +63,9 @@ pub(crate) const ENVELOPE_BYTES_MAX: usize =
 /// The payload of a Raft log entry: a format version byte, followed by length-prefixed encoded
 /// envelopes. Clones share the bytes.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Batch(Bytes);
+pub struct CommandBatch(Bytes);
 
-impl Batch {
+impl CommandBatch {
     /// Returns the encoded length.
     pub(crate) fn encoded_len(&self) -> usize {
         self.0.len()
@@ -110,7 +110,7 @@ fn take_envelope(remaining: &mut Bytes) -> Option<Bytes> {
 #[error("the Raft log entry is corrupt or has a format that this version does not support")]
 pub(crate) struct MalformedBatch;
 
-/// Builds a [`Batch`].
+/// Builds a [`CommandBatch`].
 pub(crate) struct BatchBuilder(BytesMut);
 
 impl BatchBuilder {
@@ -130,33 +130,33 @@ impl BatchBuilder {
         true
     }
 
-    pub(crate) fn build(self) -> Batch {
-        Batch(self.0.freeze())
+    pub(crate) fn build(self) -> CommandBatch {
+        CommandBatch(self.0.freeze())
     }
 }
 
-impl fmt::Debug for Batch {
+impl fmt::Debug for CommandBatch {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Batch of {} bytes", self.0.len())
     }
 }
 
-impl Serialize for Batch {
+impl Serialize for CommandBatch {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.serialize_bytes(&self.0)
     }
 }
 
-impl<'de> Deserialize<'de> for Batch {
+impl<'de> Deserialize<'de> for CommandBatch {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         struct BatchVisitor;
         impl Visitor<'_> for BatchVisitor {
-            type Value = Batch;
+            type Value = CommandBatch;
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("the bytes of a batch of metadata commands")
             }
-            fn visit_bytes<E>(self, bytes: &[u8]) -> Result<Batch, E> {
-                Ok(Batch(Bytes::copy_from_slice(bytes)))
+            fn visit_bytes<E>(self, bytes: &[u8]) -> Result<CommandBatch, E> {
+                Ok(CommandBatch(Bytes::copy_from_slice(bytes)))
             }
         }
         deserializer.deserialize_bytes(BatchVisitor)
@@ -191,14 +191,14 @@ mod tests {
             }
             let batch = builder.build();
             let bytes = postcard::to_stdvec(&batch).unwrap();
-            let decoded_batch: Batch = postcard::from_bytes(&bytes).unwrap();
+            let decoded_batch: CommandBatch = postcard::from_bytes(&bytes).unwrap();
             let decoded_envelopes: Result<Vec<Bytes>, _> = decoded_batch.envelopes().collect();
             prop_assert_eq!(decoded_envelopes.unwrap(), envelopes);
         }
 
         #[test]
         fn batch_parser_never_panics_on_arbitrary_bytes(bytes in proptest::collection::vec(any::<u8>(), 0..64)) {
-            let _ = Batch(Bytes::from(bytes)).envelopes().count();
+            let _ = CommandBatch(Bytes::from(bytes)).envelopes().count();
         }
     }
 

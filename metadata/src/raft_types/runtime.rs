@@ -22,7 +22,7 @@ pub(crate) struct Supervisor(Arc<OnceLock<String>>);
 impl Supervisor {
     /// Runs a future. A panic in it, or in any task that openraft spawns from it, is recorded and
     /// then propagates as usual.
-    pub(crate) async fn run<F: Future>(self, future: F) -> F::Output {
+    pub(crate) async fn supervise<F: Future>(self, future: F) -> F::Output {
         let unwind_result = SUPERVISOR
             .scope(self.clone(), AssertUnwindSafe(future).catch_unwind())
             .await;
@@ -42,7 +42,7 @@ impl Supervisor {
         let _ = self.0.set(reason);
     }
 
-    pub(crate) fn failure(&self) -> Option<&str> {
+    pub(crate) fn first_failure(&self) -> Option<&str> {
         self.0.get().map(String::as_str)
     }
 }
@@ -70,7 +70,7 @@ impl AsyncRuntime for SupervisedRuntime {
     {
         let supervisor = SUPERVISOR.try_with(Supervisor::clone).unwrap_or_default();
         // Boxed, because openraft's futures are large and each wrapper would hold another copy.
-        tokio::spawn(supervisor.run(Box::pin(future)))
+        tokio::spawn(supervisor.supervise(Box::pin(future)))
     }
 
     fn sleep(duration: Duration) -> Self::Sleep {

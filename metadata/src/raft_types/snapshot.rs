@@ -34,7 +34,7 @@ enum StreamState {
     /// Chunks arrive on this channel, from a blocking thread or from the network.
     Streaming(mpsc::Receiver<io::Result<Bytes>>),
     /// An incoming snapshot, partly or fully written to this file.
-    File(File),
+    InFile(File),
     Empty,
 }
 
@@ -51,8 +51,8 @@ impl SnapshotStream {
     }
 
     /// Wraps a channel of incoming chunks, so that they can be installed without a temporary file.
-    pub(crate) fn from_chunks(chunks: mpsc::Receiver<io::Result<Bytes>>) -> Self {
-        Self(StreamState::Streaming(chunks))
+    pub(crate) fn from_chunks(chunk_receiver: mpsc::Receiver<io::Result<Bytes>>) -> Self {
+        Self(StreamState::Streaming(chunk_receiver))
     }
 
     /// Creates a file for an incoming snapshot. The file is unlinked as soon as it is open, so that
@@ -65,13 +65,13 @@ impl SnapshotStream {
             .create_new(true)
             .open(path)?;
         remove_if_exists(path)?;
-        Ok(Self(StreamState::File(file)))
+        Ok(Self(StreamState::InFile(file)))
     }
 
     /// Adds received bytes. Blocks.
     pub(crate) fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
         match &mut self.0 {
-            StreamState::File(file) => file.write_all(bytes),
+            StreamState::InFile(file) => file.write_all(bytes),
             _ => Err(io::ErrorKind::Unsupported.into()),
         }
     }
@@ -81,7 +81,7 @@ impl SnapshotStream {
     pub(crate) async fn next_chunk(&mut self) -> io::Result<Option<Bytes>> {
         self.start_streaming();
         match &mut self.0 {
-            StreamState::Streaming(chunks) => chunks.recv().await.transpose(),
+            StreamState::Streaming(chunk_receiver) => chunk_receiver.recv().await.transpose(),
             _ => Ok(None),
         }
     }
@@ -90,11 +90,11 @@ impl SnapshotStream {
     pub(crate) fn into_reader(mut self) -> io::Result<Box<dyn Read + Send>> {
         self.start_streaming();
         Ok(match self.0 {
-            StreamState::Streaming(chunks) => Box::new(ChunkReader {
-                chunks,
+            StreamState::Streaming(chunk_receiver) => Box::new(ChunkReader {
+                chunk_receiver,
                 current_chunk: Bytes::new(),
             }),
-            StreamState::File(mut file) => {
+            StreamState::InFile(mut file) => {
                 file.rewind()?;
                 Box::new(io::BufReader::with_capacity(CHUNK_BYTES, file))
             }
@@ -163,14 +163,14 @@ impl Write for ChunkWriter {
 }
 
 struct ChunkReader {
-    chunks: mpsc::Receiver<io::Result<Bytes>>,
+    chunk_receiver: mpsc::Receiver<io::Result<Bytes>>,
     current_chunk: Bytes,
 }
 
 impl Read for ChunkReader {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
         if self.current_chunk.is_empty() {
-            match self.chunks.blocking_recv() {
+            match self.chunk_receiver.blocking_recv() {
                 Some(chunk) => self.current_chunk = chunk?,
                 None => return Ok(0),
             }
@@ -224,14 +224,14 @@ mod tests {
         let path = dir.path().join("incoming");
         let mut first_snapshot = SnapshotStream::create_incoming_file(&path).unwrap();
         first_snapshot.append(b"whole").unwrap();
-        let mut reader = first_snapshot.into_reader().unwrap();
+        let mut first_reader = first_snapshot.into_reader().unwrap();
         let mut second_snapshot = SnapshotStream::create_incoming_file(&path).unwrap();
         second_snapshot.append(b"no").unwrap();
-        for (reader, expected_contents) in [
-            (&mut reader, "whole"),
+        for (first_reader, expected_contents) in [
+            (&mut first_reader, "whole"),
             (&mut second_snapshot.into_reader().unwrap(), "no"),
         ] {
-            assert_eq!(io::read_to_string(reader).unwrap(), expected_contents);
+            assert_eq!(io::read_to_string(first_reader).unwrap(), expected_contents);
         }
         assert!(!path.exists());
     }

@@ -7,7 +7,7 @@
 //! modified.
 
 use super::{RestoreError, backup_error};
-use crate::raft::Tables;
+use crate::raft::GroupTables;
 use crate::state::{is_garbage, may_hold_stripes_of, replace_overrides};
 use crate::table::{Overlay, ScanControl, Space, TableError};
 use std::collections::VecDeque;
@@ -17,10 +17,10 @@ use tenfour_metadata_client::api::Config;
 use tenfour_metadata_client::backup::StoredShard;
 use tenfour_placement::ClusterMap;
 use tenfour_types::limits::{DATA_SHARDS, SHARD_BYTES_MAX};
-use tenfour_types::{DiskId, MetaGroupId, Override, StripeId, StripeRow, Wire};
+use tenfour_types::{DiskId, MetaGroupId, PlacementOverride, StripeId, StripeRow, Wire};
 
 /// Number of stripe rows that are read and corrected at a time.
-const BATCH_ROWS: usize = 1024;
+const ROWS_PER_PAGE: usize = 1024;
 
 /// The result of comparing the disks with the restored stripe table.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -28,20 +28,20 @@ pub struct ComparisonTotals {
     /// Number of stripes in the table.
     pub stripe_count: u64,
     /// Number of stripes that cannot be read from these disks.
-    pub unreadable_stripes: u64,
+    pub unreadable_stripe_count: u64,
     /// Number of shards found at a location other than the one recorded in the table.
-    pub moved_shards: u64,
+    pub moved_shard_count: u64,
     /// Number of stripes that are on the disks but not in the table, because they were written
     /// during or after the backup.
-    pub newer_stripes: u64,
-    /// Upper bound on the readable data in the stripes counted by `newer_stripes`, in bytes.
+    pub newer_stripe_count: u64,
+    /// Upper bound on the readable data in the stripes counted by `newer_stripe_count`, in bytes.
     pub newer_bytes: u64,
     /// The restored buckets and users.
     pub config: Arc<Config>,
 }
 
 /// A stripe whose restored metadata does not match the shards on the disks.
-pub enum Mismatch {
+pub enum StripeMismatch {
     /// The stripe is in the table, but too few of its shards were found.
     Unreadable(StripeId),
     /// The stripe is on the disks, but not in the table.
@@ -54,12 +54,12 @@ pub type ShardsOnDisks<'a> = Peekable<&'a mut dyn Iterator<Item = StoredShard>>;
 /// Iterates over a metadata group's stripe rows, page by page.
 struct RowCursor<'a> {
     group: MetaGroupId,
-    tables: &'a Tables,
+    tables: &'a GroupTables,
     buffered_rows: VecDeque<StripeRow>,
     last_read_stripe_id: Option<StripeId>,
     is_exhausted: bool,
     /// Rows of the current page whose shard locations are wrong, each with its corrected overrides.
-    corrections: Vec<(StripeRow, Vec<Override>)>,
+    corrections: Vec<(StripeRow, Vec<PlacementOverride>)>,
 }
 
 impl RowCursor<'_> {
@@ -93,11 +93,11 @@ impl RowCursor<'_> {
 /// Compares the disks with the stripe tables of all metadata groups but group 0, and corrects the
 /// rows' overrides. The groups are merged in one pass, because after a split a stripe can have rows
 /// in several of them.
-pub(super) fn compare(
-    tables_by_group: &[Tables],
+pub(super) fn reconcile_with_disks(
+    tables_by_group: &[GroupTables],
     map: &ClusterMap,
-    inventory: &mut ShardsOnDisks<'_>,
-    on_mismatch: &mut dyn FnMut(Mismatch),
+    shards_on_disks: &mut ShardsOnDisks<'_>,
+    on_mismatch: &mut dyn FnMut(StripeMismatch),
     totals: &mut ComparisonTotals,
 ) -> Result<(), RestoreError> {
     let new_cursor = |(group, tables)| RowCursor {
@@ -124,7 +124,7 @@ pub(super) fn compare(
         report_unknown_stripes(
             tables_by_group,
             next_stripe_id,
-            inventory,
+            shards_on_disks,
             on_mismatch,
             totals,
         )?;
@@ -132,7 +132,7 @@ pub(super) fn compare(
             return Ok(());
         };
         let mut shards = Vec::new();
-        while let Some(shard) = inventory.next_if(|shard| shard.stripe == stripe_id) {
+        while let Some(shard) = shards_on_disks.next_if(|shard| shard.stripe == stripe_id) {
             shards.push(shard);
         }
         let mut is_stripe_counted = false;
@@ -150,8 +150,8 @@ pub(super) fn compare(
                 locate_shards(map, &row, &shards, stripe_totals);
             stripe_totals.stripe_count += 1;
             if readable_shard_count < row.shape().data_shards() && !is_stripe_counted {
-                stripe_totals.unreadable_stripes += 1;
-                on_mismatch(Mismatch::Unreadable(stripe_id));
+                stripe_totals.unreadable_stripe_count += 1;
+                on_mismatch(StripeMismatch::Unreadable(stripe_id));
             }
             is_stripe_counted = true;
             if overrides != row.overrides {
@@ -168,13 +168,13 @@ fn locate_shards(
     row: &StripeRow,
     shards: &[StoredShard],
     totals: &mut ComparisonTotals,
-) -> (Vec<Override>, usize) {
+) -> (Vec<PlacementOverride>, usize) {
     let (mut overrides, mut readable_shard_count) = (Vec::new(), 0);
-    for index in row.shards() {
+    for shard_index in row.shards() {
         let holds_shard = |disk: DiskId| {
-            let digest = row.digests.get(index.get());
+            let digest = row.digests.get(shard_index.get());
             shards.iter().any(|shard| {
-                (shard.index, shard.disk) == (index, disk) && Some(&shard.digest) == digest
+                (shard.index, shard.disk) == (shard_index, disk) && Some(&shard.digest) == digest
             })
         };
         let found_disk = shards
@@ -182,45 +182,50 @@ fn locate_shards(
             .map(|shard| shard.disk)
             .find(|disk| holds_shard(*disk));
         readable_shard_count += usize::from(found_disk.is_some());
-        let current_override_disk = row.override_for(index);
+        let current_override_disk = row.override_for(shard_index);
         let new_override_disk = match found_disk {
             None => current_override_disk,
-            Some(_) if map.shard_locations(row, index).any(holds_shard) => current_override_disk,
+            Some(_) if map.shard_locations(row, shard_index).any(holds_shard) => {
+                current_override_disk
+            }
             Some(found_disk) => {
-                totals.moved_shards += 1;
-                let default_disk_with_shard = map
-                    .home_disk_of(row, index)
+                totals.moved_shard_count += 1;
+                let home_disk_with_shard = map
+                    .home_disk_of(row, shard_index)
                     .filter(|home| holds_shard(*home));
-                if default_disk_with_shard.is_some() {
+                if home_disk_with_shard.is_some() {
                     None
                 } else {
                     Some(found_disk)
                 }
             }
         };
-        overrides.extend(new_override_disk.map(|new_override_disk| Override {
-            index,
-            disk: new_override_disk,
-        }));
+        overrides.extend(
+            new_override_disk.map(|new_override_disk| PlacementOverride {
+                index: shard_index,
+                disk: new_override_disk,
+            }),
+        );
     }
     (overrides, readable_shard_count)
 }
 
 /// Reports the stripes that are on the disks but have no stripe row, unless the tables show that
-/// they are garbage. Stops before `end_stripe`, or at the end of `inventory` if `end_stripe` is
+/// they are garbage. Stops before `end_stripe_id`, or at the end of `shards_on_disks` if `end_stripe_id` is
 /// `None`.
 fn report_unknown_stripes(
-    tables_by_group: &[Tables],
-    end_stripe: Option<StripeId>,
-    inventory: &mut ShardsOnDisks<'_>,
-    on_mismatch: &mut dyn FnMut(Mismatch),
+    tables_by_group: &[GroupTables],
+    end_stripe_id: Option<StripeId>,
+    shards_on_disks: &mut ShardsOnDisks<'_>,
+    on_mismatch: &mut dyn FnMut(StripeMismatch),
     totals: &mut ComparisonTotals,
 ) -> Result<(), RestoreError> {
-    while let Some(first_shard) =
-        inventory.next_if(|shard| end_stripe.is_none_or(|end_stripe| shard.stripe < end_stripe))
+    while let Some(first_shard) = shards_on_disks
+        .next_if(|shard| end_stripe_id.is_none_or(|end_stripe_id| shard.stripe < end_stripe_id))
     {
         let mut found_shard_mask = 1u16 << first_shard.index.get();
-        while let Some(shard) = inventory.next_if(|shard| shard.stripe == first_shard.stripe) {
+        while let Some(shard) = shards_on_disks.next_if(|shard| shard.stripe == first_shard.stripe)
+        {
             found_shard_mask |= 1 << shard.index.get();
         }
         let origin_group = first_shard.stripe.meta_group;
@@ -240,13 +245,13 @@ fn report_unknown_stripes(
             is_known_garbage &= result.map_err(|error| backup_error(group, error))?;
         }
         if !is_known_garbage {
-            totals.newer_stripes += 1;
+            totals.newer_stripe_count += 1;
             // Without its row, the stripe's number of data shards is unknown. If the stripe is
             // readable, the number of shards found is an upper bound on it.
-            let data_shards = u64::from(found_shard_mask.count_ones()).min(DATA_SHARDS as u64);
+            let data_shards_max = u64::from(found_shard_mask.count_ones()).min(DATA_SHARDS as u64);
             totals.newer_bytes +=
-                data_shards * u64::from(first_shard.bytes.min(SHARD_BYTES_MAX as u32));
-            on_mismatch(Mismatch::NewerThanBackup(first_shard.stripe));
+                data_shards_max * u64::from(first_shard.bytes.min(SHARD_BYTES_MAX as u32));
+            on_mismatch(StripeMismatch::NewerThanBackup(first_shard.stripe));
         }
     }
     Ok(())
@@ -267,7 +272,7 @@ fn read_page(
         rows.push(
             StripeRow::from_bytes(value).map_err(|error| TableError::Corrupt(error.to_string()))?,
         );
-        Ok(if rows.len() == BATCH_ROWS {
+        Ok(if rows.len() == ROWS_PER_PAGE {
             ScanControl::Stop
         } else {
             ScanControl::Continue
@@ -297,7 +302,7 @@ mod tests {
             ..ClusterMap::default()
         };
         let shard_index = |index| ShardIndex::new(index).unwrap();
-        let override_at = |index, disk| Override {
+        let override_at = |index, disk| PlacementOverride {
             index: shard_index(index),
             disk: DiskId(disk),
         };
@@ -343,7 +348,7 @@ mod tests {
             [override_at(1, 91), override_at(4, 40), override_at(6, 60)]
         );
         assert_eq!(
-            (readable_shard_count, totals.moved_shards),
+            (readable_shard_count, totals.moved_shard_count),
             (TOTAL_SHARDS - 3, 2)
         );
     }

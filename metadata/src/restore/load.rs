@@ -3,10 +3,10 @@
 
 use super::RestoreError;
 use super::backup_error;
-use crate::raft::{Tables, last_applied_id};
+use crate::raft::{GroupTables, last_applied_id};
 use crate::table::{TableError, read_increment};
 use std::io::{self, Read};
-use tenfour_metadata_client::backup::{Chain, GroupSnapshot};
+use tenfour_metadata_client::backup::{BackupChain, GroupSnapshot};
 use tenfour_types::MetaGroupId;
 
 /// Opens a group's snapshot stream, given the backup's number and the snapshot's catalogue entry.
@@ -16,12 +16,12 @@ pub type OpenSnapshot<'a> = dyn FnMut(u64, &GroupSnapshot) -> io::Result<Box<dyn
 /// read.
 pub(super) fn load_tables(
     group: MetaGroupId,
-    tables: &Tables,
-    chain: &Chain,
+    tables: &GroupTables,
+    chain: &BackupChain,
     open_snapshot: &mut OpenSnapshot<'_>,
 ) -> Result<(), RestoreError> {
     let to_error = |error| backup_error(group.0, error);
-    let mut snapshots = Vec::new();
+    let mut snapshots_newest_first = Vec::new();
     for backup in chain.backups().rev() {
         let group_snapshot = backup
             .catalogue
@@ -32,22 +32,24 @@ pub(super) fn load_tables(
             continue;
         };
         let increment_base_index = backup.base_log_index(group);
-        snapshots.push((backup.catalogue.number, snapshot, increment_base_index));
+        snapshots_newest_first.push((backup.catalogue.number, snapshot, increment_base_index));
         if increment_base_index.is_none() {
             break;
         }
     }
-    for (backup_number, snapshot, base_index) in snapshots.into_iter().rev() {
+    for (backup_number, snapshot, base_index) in snapshots_newest_first.into_iter().rev() {
         let applied_index = || {
             tables
                 .read(|table| last_applied_id(table))
-                .map(|log_id| log_id.map_or(0, |applied| applied.index))
+                .map(|log_id| log_id.map_or(0, |applied_log_id| applied_log_id.index))
         };
         let result = open_snapshot(backup_number, snapshot)
             .map_err(TableError::Io)
             .and_then(|mut stream| match base_index {
                 None => tables.install(&mut *stream).map(drop),
-                Some(base_index) if (base_index..=snapshot.applied).contains(&applied_index()?) => {
+                Some(base_index)
+                    if (base_index..=snapshot.applied_index).contains(&applied_index()?) =>
+                {
                     read_increment(&mut *stream, &mut |changes| tables.commit(changes)).map(drop)
                 }
                 Some(_) => Err(TableError::Corrupt(format!(
@@ -56,7 +58,7 @@ pub(super) fn load_tables(
                 ))),
             });
         result.map_err(to_error)?;
-        if applied_index().map_err(to_error)? != snapshot.applied {
+        if applied_index().map_err(to_error)? != snapshot.applied_index {
             let reason = format!(
                 "backup {backup_number} is inconsistent: the restored metadata does not reach the \
                  Raft log index recorded in the backup's catalogue"

@@ -9,7 +9,7 @@
 //! service during the installation changes nothing.
 
 use super::{RestoreError, dir_error};
-use crate::store::Identity;
+use crate::store::ReplicaIdentity;
 use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
 use std::ffi::OsString;
 use std::fs::{self, File};
@@ -52,7 +52,7 @@ impl<'a> ReplicaDir<'a> {
     }
 
     /// Lists the directory. In a mount point, omits `lost+found` and the restore's own directories.
-    fn entries(&self) -> Result<Vec<OsString>, RestoreError> {
+    fn list_replica_entries(&self) -> Result<Vec<OsString>, RestoreError> {
         let mut names = list_names(self.dir)?;
         if self.is_mount_point {
             let is_restore_dir = |name: &OsString| {
@@ -66,12 +66,12 @@ impl<'a> ReplicaDir<'a> {
     /// Whether the directory is missing or empty. In a mount point, `lost+found` and the restore's
     /// own directories are ignored.
     pub(super) fn is_vacant(&self) -> Result<bool, RestoreError> {
-        Ok(self.entries()?.is_empty())
+        Ok(self.list_replica_entries()?.is_empty())
     }
 
     /// Whether existing contents must be moved away before the staged replica can be installed.
-    pub(super) fn is_occupied(&self) -> Result<bool, RestoreError> {
-        let entries = self.entries()?;
+    pub(super) fn has_conflicting_entries(&self) -> Result<bool, RestoreError> {
+        let entries = self.list_replica_entries()?;
         if !self.is_mount_point {
             return Ok(!entries.is_empty());
         }
@@ -92,18 +92,18 @@ impl<'a> ReplicaDir<'a> {
         }
         let aside_path = self.dir.join(name);
         fs::create_dir_all(&aside_path).map_err(|error| dir_error(&aside_path, error))?;
-        move_all(self.entries()?, self.dir, &aside_path)?;
+        move_entries(self.list_replica_entries()?, self.dir, &aside_path)?;
         Ok(aside_path)
     }
 
     /// Moves the staged replica into the replica's directory.
     pub(super) fn install(&self) -> Result<(), RestoreError> {
-        if self.is_occupied()? {
+        if self.has_conflicting_entries()? {
             return Err(RestoreError::DestinationOccupied(self.dir.to_owned()));
         }
         let staging_dir = self.staging_dir();
         if self.is_mount_point {
-            move_all(list_names(&staging_dir)?, &staging_dir, self.dir)?;
+            move_entries(list_names(&staging_dir)?, &staging_dir, self.dir)?;
             fs::remove_dir(&staging_dir).map_err(|error| dir_error(&staging_dir, error))?;
             return sync_dir(self.dir);
         }
@@ -113,7 +113,7 @@ impl<'a> ReplicaDir<'a> {
 }
 
 /// Lists a directory; empty if it does not exist. The identity file and then the marker file come
-/// last, so that `move_all` moves them last.
+/// last, so that `move_entries` moves them last.
 fn list_names(dir: &Path) -> Result<Vec<OsString>, RestoreError> {
     let entries = match fs::read_dir(dir) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
@@ -123,11 +123,11 @@ fn list_names(dir: &Path) -> Result<Vec<OsString>, RestoreError> {
         .map(|entry| Ok(entry?.file_name()))
         .collect::<io::Result<Vec<_>>>();
     let mut names = names.map_err(|error| dir_error(dir, error))?;
-    names.sort_by_key(|name| (name == MARKER_FILE, Identity::is_identity_file(name)));
+    names.sort_by_key(|name| (name == MARKER_FILE, ReplicaIdentity::is_identity_file(name)));
     Ok(names)
 }
 
-fn move_all(
+fn move_entries(
     names: Vec<OsString>,
     source_dir: &Path,
     destination_dir: &Path,
@@ -140,9 +140,9 @@ fn move_all(
     sync_dir(source_dir)
 }
 
-pub(super) fn write_marker(dir: &Path, marker: &str) -> Result<(), RestoreError> {
+pub(super) fn write_marker(dir: &Path, marker_text: &str) -> Result<(), RestoreError> {
     let result = File::create(dir.join(MARKER_FILE)).and_then(|mut file| {
-        file.write_all(marker.as_bytes())?;
+        file.write_all(marker_text.as_bytes())?;
         file.sync_all()
     });
     result.map_err(|error| dir_error(dir, error))?;
@@ -151,7 +151,7 @@ pub(super) fn write_marker(dir: &Path, marker: &str) -> Result<(), RestoreError>
 
 pub(super) fn read_marker(dir: &Path) -> Result<Option<String>, RestoreError> {
     match fs::read_to_string(dir.join(MARKER_FILE)) {
-        Ok(marker) => Ok(Some(marker)),
+        Ok(marker_text) => Ok(Some(marker_text)),
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {
             Ok(None)
         }
@@ -160,8 +160,9 @@ pub(super) fn read_marker(dir: &Path) -> Result<Option<String>, RestoreError> {
 }
 
 /// Returns the marker's modification time, in milliseconds since the Unix epoch.
-pub(super) fn marker_time_ms(dir: &Path) -> Result<u64, RestoreError> {
-    let modified_result = fs::metadata(dir.join(MARKER_FILE)).and_then(|marker| marker.modified());
+pub(super) fn marker_modified_ms(dir: &Path) -> Result<u64, RestoreError> {
+    let modified_result =
+        fs::metadata(dir.join(MARKER_FILE)).and_then(|metadata| metadata.modified());
     let modified_at = modified_result.map_err(|error| dir_error(dir, error))?;
     Ok(modified_at
         .duration_since(UNIX_EPOCH)
@@ -188,22 +189,22 @@ mod tests {
 
     #[test]
     fn directories_that_differ_only_in_extension_are_staged_and_moved_separately() {
-        let parent = tempfile::tempdir().unwrap();
+        let parent_dir = tempfile::tempdir().unwrap();
         for name in ["meta.1", "meta.2"] {
-            let dir = parent.path().join(name);
+            let dir = parent_dir.path().join(name);
             create_replica_files(&dir, name);
             let replica_dir = ReplicaDir::new(&dir);
-            let sibling = |suffix: &str| parent.path().join(format!("{name}.{suffix}"));
-            assert_eq!(replica_dir.staging_dir(), sibling("restoring"));
-            assert_eq!(replica_dir.move_aside(7).unwrap(), sibling("before-7"));
+            let sibling_path = |suffix: &str| parent_dir.path().join(format!("{name}.{suffix}"));
+            assert_eq!(replica_dir.staging_dir(), sibling_path("restoring"));
+            assert_eq!(replica_dir.move_aside(7).unwrap(), sibling_path("before-7"));
         }
     }
 
     #[test]
-    fn replica_is_installed_into_mount_point() {
+    fn replica_is_installed_into_directory_or_mount_point() {
         for is_mount_point in [false, true] {
-            let parent = tempfile::tempdir().unwrap();
-            let dir = parent.path().join("meta");
+            let parent_dir = tempfile::tempdir().unwrap();
+            let dir = parent_dir.path().join("meta");
             let replica_dir = ReplicaDir {
                 dir: &dir,
                 is_mount_point,
@@ -215,7 +216,9 @@ mod tests {
             }
             create_replica_files(&replica_dir.staging_dir(), "new");
             write_marker(&replica_dir.staging_dir(), "test marker").unwrap();
-            assert!(!replica_dir.is_vacant().unwrap() && replica_dir.is_occupied().unwrap());
+            assert!(
+                !replica_dir.is_vacant().unwrap() && replica_dir.has_conflicting_entries().unwrap()
+            );
             assert!(matches!(
                 replica_dir.install(),
                 Err(RestoreError::DestinationOccupied(_))
@@ -236,7 +239,8 @@ mod tests {
             }
             assert_eq!(read_marker(&dir).unwrap().unwrap(), "test marker");
             assert!(
-                UNIX_EPOCH.elapsed().unwrap().as_millis() as u64 - marker_time_ms(&dir).unwrap()
+                UNIX_EPOCH.elapsed().unwrap().as_millis() as u64
+                    - marker_modified_ms(&dir).unwrap()
                     < 60_000
             );
             assert!(!replica_dir.staging_dir().exists());

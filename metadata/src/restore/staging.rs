@@ -8,15 +8,18 @@
 //! parent has applied the split (`metadata/src/server/splits/follow.rs`).
 
 use super::survivor::copy_tables;
-use super::{ComparisonTotals, Mismatch, ReplicaLocation, RestoreError, RestoreSource, Survivor};
+use super::{
+    ComparisonTotals, ReplicaLocation, RestoreError, RestoreSource, StripeMismatch,
+    SurvivingReplica,
+};
 use super::{backup_error, compare, dir_error, load};
-use crate::raft::{Tables, last_applied_id, replace_membership};
+use crate::raft::{GroupTables, last_applied_id, replace_membership};
 use crate::raft_types::{Replica, Vote};
 use crate::state::{
     cluster_config, cluster_map, cluster_overview, last_fence, pending_fences,
     prepare_restored_state, reset_series_after_restore, resume_fences,
 };
-use crate::store::{Database, Identity};
+use crate::store::{Database, ReplicaIdentity};
 use crate::table::{Overlay, TableError, TableMut};
 use std::collections::BTreeMap;
 use std::fs;
@@ -31,7 +34,7 @@ use tenfour_types::MetaGroupId;
 pub(super) struct StagedReplica {
     dir: PathBuf,
     database: Arc<Database>,
-    tables_by_group_id: Vec<Tables>,
+    tables_by_group_id: Vec<GroupTables>,
     /// Maps each child group that has not started yet to its parent.
     unstarted_child_groups: BTreeMap<u16, MetaGroupId>,
 }
@@ -45,7 +48,7 @@ impl StagedReplica {
     ) -> Result<Self, RestoreError> {
         fs::create_dir_all(dir).map_err(|error| dir_error(dir, error))?;
         let database = Arc::new(Database::open(&dir.join("log"))?);
-        let identity = Identity {
+        let identity = ReplicaIdentity {
             cluster: source.cluster(),
             replica: replica_id,
             incarnation: members
@@ -54,37 +57,38 @@ impl StagedReplica {
             index_groups: source.object_metadata_group_count(),
         };
         identity.create(dir, &database)?;
-        let (dir, tables_by_group, pending_splits) = (dir.to_owned(), Vec::new(), BTreeMap::new());
+        let (dir, tables_by_group_id, unstarted_child_groups) =
+            (dir.to_owned(), Vec::new(), BTreeMap::new());
         let mut staged_replica = Self {
             dir,
             database,
-            tables_by_group_id: tables_by_group,
-            unstarted_child_groups: pending_splits,
+            tables_by_group_id,
+            unstarted_child_groups,
         };
         staged_replica.open_groups_up_to(identity.index_groups)?;
         Ok(staged_replica)
     }
 
-    fn open_groups_up_to(&mut self, last_group: u16) -> Result<(), RestoreError> {
-        for group in self.tables_by_group_id.len() as u16..=last_group {
-            let tables = Tables::open(group, &self.database, &self.dir);
+    fn open_groups_up_to(&mut self, last_group_id: u16) -> Result<(), RestoreError> {
+        for group_id in self.tables_by_group_id.len() as u16..=last_group_id {
+            let tables = GroupTables::open(group_id, &self.database, &self.dir);
             self.tables_by_group_id
-                .push(tables.map_err(|error| backup_error(group, error))?);
+                .push(tables.map_err(|error| backup_error(group_id, error))?);
         }
         Ok(())
     }
 
     /// Loads the tables from a backup or from a surviving replica.
     pub(super) fn load(&mut self, source: &mut RestoreSource<'_>) -> Result<(), RestoreError> {
-        for (group, tables) in (0..).zip(&self.tables_by_group_id) {
+        for (group_id, tables) in (0..).zip(&self.tables_by_group_id) {
             match source {
                 RestoreSource::Backup {
                     chain,
                     open_snapshot,
                 } => {
-                    load::load_tables(MetaGroupId(group), tables, chain, &mut **open_snapshot)?;
+                    load::load_tables(MetaGroupId(group_id), tables, chain, &mut **open_snapshot)?;
                 }
-                RestoreSource::Replica(survivor) => survivor.copy_to(group, tables)?,
+                RestoreSource::Replica(survivor) => survivor.copy_to(group_id, tables)?,
             }
         }
         match source {
@@ -94,7 +98,7 @@ impl StagedReplica {
     }
 
     /// Loads the groups created by splits, as listed in the restored group 0.
-    fn load_split_groups(&mut self, survivor: &Survivor) -> Result<(), RestoreError> {
+    fn load_split_groups(&mut self, survivor: &SurvivingReplica) -> Result<(), RestoreError> {
         let Some(cluster_tables) = self.tables_by_group_id.first() else {
             return Ok(());
         };
@@ -119,21 +123,21 @@ impl StagedReplica {
     }
 
     /// Copies the tables from another staged replica.
-    pub(super) fn copy_from(&mut self, source: &Self) -> Result<(), RestoreError> {
-        self.open_groups_up_to(source.tables_by_group_id.len().saturating_sub(1) as u16)?;
+    pub(super) fn copy_from(&mut self, source_replica: &Self) -> Result<(), RestoreError> {
+        self.open_groups_up_to(source_replica.tables_by_group_id.len().saturating_sub(1) as u16)?;
         self.unstarted_child_groups
-            .clone_from(&source.unstarted_child_groups);
-        for ((group, tables), source_tables) in (0..)
+            .clone_from(&source_replica.unstarted_child_groups);
+        for ((group_id, tables), source_tables) in (0..)
             .zip(&self.tables_by_group_id)
-            .zip(&source.tables_by_group_id)
+            .zip(&source_replica.tables_by_group_id)
         {
-            copy_tables(source_tables, tables).map_err(|error| backup_error(group, error))?;
+            copy_tables(source_tables, tables).map_err(|error| backup_error(group_id, error))?;
         }
         Ok(())
     }
 
     /// Prepares the loaded tables for restart, with the rebuilt replicas as voters.
-    pub(super) fn prepare_state(
+    pub(super) fn prepare_for_restart(
         &self,
         source: &RestoreSource<'_>,
         used_ids: &UsedIds,
@@ -155,27 +159,27 @@ impl StagedReplica {
         let started_groups = (0..)
             .zip(&self.tables_by_group_id)
             .skip(1)
-            .filter(|(group, _)| !self.unstarted_child_groups.contains_key(group));
-        for (group, tables) in started_groups.filter(|_| restored_backup.is_none()) {
+            .filter(|(group_id, _)| !self.unstarted_child_groups.contains_key(group_id));
+        for (group_id, tables) in started_groups.filter(|_| restored_backup.is_none()) {
             let fence_number = tables
                 .read(|table| last_fence(table))
-                .map_err(|error| backup_error(group, error))?;
-            last_fences.push((MetaGroupId(group), fence_number));
+                .map_err(|error| backup_error(group_id, error))?;
+            last_fences.push((MetaGroupId(group_id), fence_number));
         }
         let now_s = SystemTime::now()
             .duration_since(UNIX_EPOCH)
             .map_or(0, |since_epoch| since_epoch.as_secs());
         let mut lagging_group = None;
-        for (group, tables) in (0..).zip(&self.tables_by_group_id) {
-            let changes_result = tables.read(|table| {
+        for (group_id, tables) in (0..).zip(&self.tables_by_group_id) {
+            let table_changes = tables.read(|table| {
                 let mut overlay = Overlay::new(table);
                 replace_membership(
                     &mut overlay,
                     rebuilt_locations.keys().copied().collect(),
                     members,
                 )?;
-                if group == 0 {
-                    let object_groups = cluster_overview(&overlay)?.index_groups;
+                if group_id == 0 {
+                    let object_groups = cluster_overview(&overlay)?.object_groups;
                     if object_groups.len() + 1 != self.tables_by_group_id.len() {
                         lagging_group = object_groups.last().copied();
                         return Ok(overlay.into_changes());
@@ -189,13 +193,13 @@ impl StagedReplica {
                 }
                 Ok(overlay.into_changes())
             });
-            if let Some(group) = lagging_group {
-                return Err(RestoreError::SurvivorLagging(group));
+            if let Some(group_id) = lagging_group {
+                return Err(RestoreError::SurvivorLagging(group_id));
             }
-            let result = changes_result
+            let result = table_changes
                 .and_then(|changes| tables.commit(changes))
                 .and_then(|()| tables.checkpoint());
-            result.map_err(|error| backup_error(group, error))?;
+            result.map_err(|error| backup_error(group_id, error))?;
         }
         Ok(())
     }
@@ -231,17 +235,17 @@ impl StagedReplica {
 
     /// Compares the stripe rows with the shards on the disks, and corrects the recorded shard
     /// locations (placement overrides).
-    pub(super) fn compare(
+    pub(super) fn reconcile_with_disks(
         &self,
         shards: Option<&mut dyn Iterator<Item = StoredShard>>,
-        on_mismatch: &mut dyn FnMut(Mismatch),
+        on_mismatch: &mut dyn FnMut(StripeMismatch),
     ) -> Result<ComparisonTotals, RestoreError> {
         let mut totals = ComparisonTotals::default();
         let Some((cluster_tables, object_group_tables)) = self.tables_by_group_id.split_first()
         else {
             return Ok(totals);
         };
-        let map = cluster_tables
+        let current_map = cluster_tables
             .read(|table| cluster_map(table))
             .map_err(|error| backup_error(0, error))?;
         totals.config = cluster_tables
@@ -251,9 +255,9 @@ impl StagedReplica {
             return Ok(totals);
         };
         let mut shards = shards.peekable();
-        compare::compare(
+        compare::reconcile_with_disks(
             object_group_tables,
-            &map,
+            &current_map,
             &mut shards,
             on_mismatch,
             &mut totals,
@@ -265,23 +269,23 @@ impl StagedReplica {
     /// entry that the tables have applied. The stored vote has that entry's term. Unstarted child
     /// groups get no log, which marks them as not started.
     pub(super) fn init_logs(&self) -> Result<(), RestoreError> {
-        for (group, tables) in (0..).zip(&self.tables_by_group_id) {
+        for (group_id, tables) in (0..).zip(&self.tables_by_group_id) {
             tables
                 .checkpoint()
-                .map_err(|error| backup_error(group, error))?;
-            if self.unstarted_child_groups.contains_key(&group) {
+                .map_err(|error| backup_error(group_id, error))?;
+            if self.unstarted_child_groups.contains_key(&group_id) {
                 continue;
             }
             let last_applied = tables
                 .read(|table| last_applied_id(table))
-                .map_err(|error| backup_error(group, error))?;
+                .map_err(|error| backup_error(group_id, error))?;
             let no_applied_entry_error =
                 || TableError::Corrupt("the restored tables have no applied log entry".into());
             let applied_log_id =
-                last_applied.ok_or_else(|| backup_error(group, no_applied_entry_error()))?;
-            self.database.put_last_purged(group, &applied_log_id)?;
+                last_applied.ok_or_else(|| backup_error(group_id, no_applied_entry_error()))?;
+            self.database.put_last_purged(group_id, &applied_log_id)?;
             self.database.put_vote(
-                group,
+                group_id,
                 &Vote::new(
                     applied_log_id.leader_id.term,
                     applied_log_id.leader_id.node_id,
@@ -299,10 +303,10 @@ fn backup_info(backup: &Backup) -> BackupInfo {
         number: catalogue.number,
         taken_ms: catalogue.created_ms,
         bytes: catalogue.bytes(),
-        applied: catalogue
+        applied_indexes: catalogue
             .snapshots
             .iter()
-            .map(|snapshot| (snapshot.group, snapshot.applied))
+            .map(|snapshot| (snapshot.group, snapshot.applied_index))
             .collect(),
     }
 }

@@ -6,15 +6,15 @@
 //! normal start would.
 
 use super::RestoreError;
-use crate::raft::{Tables, last_applied_id, members, tables_dir};
+use crate::raft::{GroupTables, last_applied_id, members, tables_dir};
 use crate::raft_types::{Entry, LogId, SnapshotStream};
-use crate::state::{backups, convert_to_child_tables, group_of_tables, split_log_index};
-use crate::store::{Database, Identity, LoadedLog};
+use crate::state::{convert_to_child_tables, group_of_tables, load_backups, split_log_index};
+use crate::store::{Database, LoadedLog, ReplicaIdentity};
 use crate::table::{Overlay, TableError};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use tenfour_metadata_client::api::Backups;
+use tenfour_metadata_client::api::BackupCatalog;
 use tenfour_metadata_client::client::{Metadata, MetadataConfig, MetadataStatus};
 use tenfour_types::{ClusterId, HostPort, MetaGroupId};
 
@@ -28,8 +28,8 @@ pub async fn query_running_replicas(config: &MetadataConfig) -> Option<MetadataS
 }
 
 /// A stopped surviving replica.
-pub struct Survivor {
-    identity: Identity,
+pub struct SurvivingReplica {
+    identity: ReplicaIdentity,
     dir: PathBuf,
     database: Arc<Database>,
     /// The Raft groups that have started on this replica, by id.
@@ -37,42 +37,46 @@ pub struct Survivor {
 }
 
 struct SurvivingGroup {
-    tables: Tables,
+    tables: GroupTables,
     /// The id of the last entry in the group's log.
     last_log_id: LogId,
 }
 
-impl Survivor {
+impl SurvivingReplica {
     /// Opens the stopped replica of `cluster` in `dir`. Blocks.
     pub fn open(dir: &Path, cluster: ClusterId) -> Result<Self, RestoreError> {
         let log_dir = dir.join("log");
-        let identity = Identity::read_unchecked(dir).filter(|identity| identity.cluster == cluster);
+        let identity =
+            ReplicaIdentity::read_unchecked(dir).filter(|identity| identity.cluster == cluster);
         let identity = identity.filter(|_| log_dir.join("db").exists());
         let identity = identity.ok_or_else(|| RestoreError::NoReplica(dir.to_owned()))?;
         let database = Arc::new(Database::open(&log_dir)?);
-        identity.check_store(dir, &database)?;
-        let logs = database.load()?;
-        let has_vote = |group: &&u16| logs.get(*group).is_some_and(|log| log.vote.is_some());
-        let split_groups = logs
+        identity.check_log_store(dir, &database)?;
+        let logs = database.recover_logs()?;
+        let has_vote = |group_id: &&u16| logs.get(*group_id).is_some_and(|log| log.vote.is_some());
+        let split_group_ids = logs
             .keys()
-            .filter(|group| **group > identity.index_groups)
+            .filter(|group_id| **group_id > identity.index_groups)
             .filter(has_vote)
             .copied();
         let mut groups = BTreeMap::new();
-        for group in (0..=identity.index_groups).chain(split_groups) {
-            let to_error = |error| RestoreError::Survivor { group, error };
+        for group_id in (0..=identity.index_groups).chain(split_group_ids) {
+            let to_error = |error| RestoreError::Survivor {
+                group: group_id,
+                error,
+            };
             // The group may have been moved to other replicas, in which case it cannot be restored
             // from this one.
             let has_moved_away = |log: &LoadedLog| {
                 log.departure.is_some() && log.last_log_id.or(log.last_purged).is_none()
             };
-            if logs.get(&group).is_some_and(has_moved_away) {
+            if logs.get(&group_id).is_some_and(has_moved_away) {
                 return Err(to_error(TableError::Store(
                     "this replica does not host the group, which was moved to other replicas"
                         .to_owned(),
                 )));
             }
-            let tables = Tables::open(group, &database, dir).map_err(to_error)?;
+            let tables = GroupTables::open(group_id, &database, dir).map_err(to_error)?;
             if let Some(reason) = tables.repairable_damage() {
                 return Err(to_error(TableError::Damaged(reason)));
             }
@@ -80,7 +84,7 @@ impl Survivor {
                 .read(|table| last_applied_id(table))
                 .map_err(to_error)?;
             let (last_log_id, purged_log_id) = logs
-                .get(&group)
+                .get(&group_id)
                 .map_or((None, None), |log| (log.last_log_id, log.last_purged));
             if last_applied.map(|id| id.index) < purged_log_id.map(|id| id.index) {
                 return Err(to_error(TableError::Damaged(
@@ -89,15 +93,15 @@ impl Survivor {
             }
             match last_log_id.max(last_applied) {
                 Some(last_log_id) => drop(groups.insert(
-                    group,
+                    group_id,
                     SurvivingGroup {
                         tables,
                         last_log_id,
                     },
                 )),
                 // The survivor had not yet received this group's state from the other replicas.
-                None if group <= identity.index_groups => {
-                    return Err(RestoreError::SurvivorLagging(MetaGroupId(group)));
+                None if group_id <= identity.index_groups => {
+                    return Err(RestoreError::SurvivorLagging(MetaGroupId(group_id)));
                 }
                 None => {}
             }
@@ -112,17 +116,17 @@ impl Survivor {
 
     /// Returns the last log index of each group.
     pub fn last_log_indexes(&self) -> impl Iterator<Item = (MetaGroupId, u64)> + '_ {
-        self.groups.iter().map(|(group, surviving_group)| {
-            (MetaGroupId(*group), surviving_group.last_log_id.index)
+        self.groups.iter().map(|(group_id, surviving_group)| {
+            (MetaGroupId(*group_id), surviving_group.last_log_id.index)
         })
     }
 
     /// Returns the backups known to the replica. After a crash, the tables may lag behind the log,
     /// so the result includes backups recorded only in unapplied log entries. Blocks.
-    pub fn backups(&self) -> Result<Backups, RestoreError> {
+    pub fn backups(&self) -> Result<BackupCatalog, RestoreError> {
         let to_error = |error| RestoreError::Survivor { group: 0, error };
         let Some(tables) = self.tables(0) else {
-            return Ok(Backups::default());
+            return Ok(BackupCatalog::default());
         };
         let last_applied = tables
             .read(|table| last_applied_id(table))
@@ -133,12 +137,12 @@ impl Survivor {
             Ok(())
         })?;
         tables
-            .read_as_if_applied(&unapplied_entries, |table| backups(table))
+            .read_as_if_applied(&unapplied_entries, |table| load_backups(table))
             .map_err(to_error)
     }
 
     /// Returns the other members' last known addresses, by id. Blocks.
-    pub fn other_members(&self) -> Result<BTreeMap<u64, HostPort>, RestoreError> {
+    pub fn other_member_addresses(&self) -> Result<BTreeMap<u64, HostPort>, RestoreError> {
         let to_error = |error| RestoreError::Survivor { group: 0, error };
         let all_members = self
             .tables(0)
@@ -159,28 +163,30 @@ impl Survivor {
     }
 
     /// Returns the initial number of metadata groups, not counting group 0.
-    pub(super) fn index_groups(&self) -> u16 {
+    pub(super) fn initial_object_group_count(&self) -> u16 {
         self.identity.index_groups
     }
 
-    fn tables(&self, group: u16) -> Option<&Tables> {
+    fn tables(&self, group_id: u16) -> Option<&GroupTables> {
         self.groups
-            .get(&group)
+            .get(&group_id)
             .map(|surviving_group| &surviving_group.tables)
     }
 
     /// Copies a group into empty `destination_tables`, and replays the rest of its log. Blocks.
     pub(super) fn copy_to(
         &self,
-        group: u16,
-        destination_tables: &Tables,
+        group_id: u16,
+        destination_tables: &GroupTables,
     ) -> Result<(), RestoreError> {
-        let Some(source_tables) = self.tables(group) else {
+        let Some(source_tables) = self.tables(group_id) else {
             return Ok(());
         };
-        copy_tables(source_tables, destination_tables)
-            .map_err(|error| RestoreError::Survivor { group, error })?;
-        self.replay_log(group, destination_tables, u64::MAX)
+        copy_tables(source_tables, destination_tables).map_err(|error| RestoreError::Survivor {
+            group: group_id,
+            error,
+        })?;
+        self.replay_log(group_id, destination_tables, u64::MAX)
     }
 
     /// Like `copy_to`, for a child group: one created by splitting a parent group. Blocks.
@@ -194,8 +200,8 @@ impl Survivor {
     pub(super) fn copy_split_child_to(
         &self,
         child: MetaGroupId,
-        (parent, parent_tables): (MetaGroupId, &Tables),
-        child_tables: &Tables,
+        (parent, parent_tables): (MetaGroupId, &GroupTables),
+        child_tables: &GroupTables,
     ) -> Result<bool, RestoreError> {
         if self.groups.contains_key(&child.0) {
             return self.copy_to(child.0, child_tables).map(|()| true);
@@ -215,7 +221,7 @@ impl Survivor {
                 .map(|()| false)
                 .map_err(to_error);
         };
-        let has_applied_nothing_after_split = |source_tables: &&Tables| {
+        let has_applied_nothing_after_split = |source_tables: &&GroupTables| {
             let last_applied =
                 source_tables.read(|table| Ok((group_of_tables(table)?, last_applied_id(table)?)));
             last_applied.is_ok_and(|(group, last_applied)| {
@@ -253,11 +259,11 @@ impl Survivor {
 
     /// Opens the copy of the parent's tables that a split prepared for a child that has not
     /// started. Returns `None` if the copy is missing or damaged.
-    fn open_split_copy(&self, child: MetaGroupId) -> Result<Option<Tables>, TableError> {
+    fn open_split_copy(&self, child: MetaGroupId) -> Result<Option<GroupTables>, TableError> {
         if !tables_dir(&self.dir, child.0).exists() {
             return Ok(None);
         }
-        match Tables::open(child.0, &self.database, &self.dir) {
+        match GroupTables::open(child.0, &self.database, &self.dir) {
             Err(TableError::Damaged(_) | TableError::Corrupt(_)) => Ok(None),
             result => result
                 .map(|tables| Some(tables).filter(|tables| tables.repairable_damage().is_none())),
@@ -265,12 +271,20 @@ impl Survivor {
     }
 
     /// Applies the rest of a group's log, up to and including `last_index`.
-    fn replay_log(&self, group: u16, tables: &Tables, last_index: u64) -> Result<(), RestoreError> {
-        let to_error = |error| RestoreError::Survivor { group, error };
+    fn replay_log(
+        &self,
+        group_id: u16,
+        tables: &GroupTables,
+        last_index: u64,
+    ) -> Result<(), RestoreError> {
+        let to_error = |error| RestoreError::Survivor {
+            group: group_id,
+            error,
+        };
         let last_applied = tables
             .read(|table| last_applied_id(table))
             .map_err(to_error)?;
-        self.for_each_unapplied_batch(group, last_applied, last_index, &mut |entries| {
+        self.for_each_unapplied_batch(group_id, last_applied, last_index, &mut |entries| {
             tables.apply(entries).map(drop).map_err(to_error)
         })
     }
@@ -278,18 +292,18 @@ impl Survivor {
     /// Visits the entries after `last_applied`, up to and including `last_index`, in batches.
     fn for_each_unapplied_batch(
         &self,
-        group: u16,
+        group_id: u16,
         last_applied: Option<LogId>,
         last_index: u64,
         visit: &mut dyn FnMut(Vec<Entry>) -> Result<(), RestoreError>,
     ) -> Result<(), RestoreError> {
-        let mut next_index = last_applied.map_or(0, |log_id| log_id.index);
+        let mut next_log_index = last_applied.map_or(0, |log_id| log_id.index);
         // If the tables came from another replica's snapshot, the local log may have a different
         // entry at their last applied index. The log's later entries are then stale too, and must
         // not be applied.
-        let entries_at_applied = self
-            .database
-            .read_entries(group, next_index, next_index + 1)?;
+        let entries_at_applied =
+            self.database
+                .read_entries(group_id, next_log_index, next_log_index + 1)?;
         if entries_at_applied
             .first()
             .is_some_and(|(entry, _)| Some(entry.log_id) != last_applied)
@@ -297,22 +311,24 @@ impl Survivor {
         {
             return Ok(());
         }
-        next_index += u64::from(last_applied.is_some());
-        while next_index <= last_index {
-            let end_index = next_index
+        next_log_index += u64::from(last_applied.is_some());
+        while next_log_index <= last_index {
+            let end_index = next_log_index
                 .saturating_add(BATCH_ENTRIES)
                 .min(last_index.saturating_add(1));
-            let entries = self.database.read_entries(group, next_index, end_index)?;
+            let entries = self
+                .database
+                .read_entries(group_id, next_log_index, end_index)?;
             let (Some((first_entry, _)), Some((last_entry, _))) = (entries.first(), entries.last())
             else {
                 return Ok(());
             };
             // If the tables are older than the start of the retained log, the entries in between
             // are missing, so stop.
-            if last_applied.is_some() && first_entry.log_id.index != next_index {
+            if last_applied.is_some() && first_entry.log_id.index != next_log_index {
                 return Ok(());
             }
-            next_index = last_entry.log_id.index + 1;
+            next_log_index = last_entry.log_id.index + 1;
             visit(entries.into_iter().map(|(entry, _)| entry).collect())?;
         }
         Ok(())
@@ -320,7 +336,10 @@ impl Survivor {
 }
 
 /// Replaces the contents of `destination` with those of `source`. Blocks.
-pub(super) fn copy_tables(source: &Tables, destination: &Tables) -> Result<(), TableError> {
+pub(super) fn copy_tables(
+    source: &GroupTables,
+    destination: &GroupTables,
+) -> Result<(), TableError> {
     let mut snapshot = SnapshotStream::from_frozen_table(source.freeze()?).into_reader()?;
     destination.install(&mut *snapshot).map(drop)
 }

@@ -3,7 +3,7 @@
 //! group split whose child group has not started.
 
 use super::*;
-use crate::raft::{Tables, tables_dir};
+use crate::raft::{GroupTables, tables_dir};
 use crate::raft_types::{BatchBuilder, Entry, LogId};
 use crate::server::testing::{POLL_INTERVAL, TIMEOUT, free_address, start};
 use crate::state::pending_fences;
@@ -25,8 +25,8 @@ use tenfour_types::{
 };
 
 const CLUSTER: ClusterId = ClusterId([1; 16]);
-const PARENT: MetaGroupId = MetaGroupId(1);
-const CHILD: MetaGroupId = MetaGroupId(3);
+const PARENT_GROUP: MetaGroupId = MetaGroupId(1);
+const CHILD_GROUP: MetaGroupId = MetaGroupId(3);
 const KEY_COUNT: u8 = 60;
 
 /// How far the survivor has processed the split in the parent group.
@@ -55,7 +55,7 @@ async fn connect(address: SocketAddr) -> Metadata {
     }
 }
 
-fn key(number: u8) -> ObjectKey {
+fn numbered_key(number: u8) -> ObjectKey {
     ObjectKey::new(&format!("key-{number}")).unwrap()
 }
 
@@ -63,9 +63,9 @@ fn key(number: u8) -> ObjectKey {
 async fn write_objects(metadata: &Metadata, bucket: &Bucket) {
     let lease = metadata.acquire_lease("test").await.unwrap();
     for object_number in 0..KEY_COUNT {
-        let ticket = lease.allocate_command();
+        let command_ticket = lease.allocate_command();
         let manifest = Manifest {
-            version: ticket.id(),
+            version: command_ticket.id(),
             size: 0,
             etag: ETag {
                 md5: [object_number; 16],
@@ -76,7 +76,7 @@ async fn write_objects(metadata: &Metadata, bucket: &Bucket) {
             headers: Headers::default(),
             body: Body::Extents(Vec::new()),
         };
-        let (key, precondition) = (key(object_number), Precondition::None);
+        let (key, precondition) = (numbered_key(object_number), Precondition::None);
         let group = metadata.group_of(bucket.id, &key);
         let stripes = Vec::new();
         let command = IndexCommand::PutObject {
@@ -87,18 +87,18 @@ async fn write_objects(metadata: &Metadata, bucket: &Bucket) {
             stripes,
         };
         let envelope = Envelope {
-            id: ticket.id(),
+            id: command_ticket.id(),
             config: metadata.config().version,
             command,
         };
         metadata.commit(group, envelope).await.unwrap().unwrap();
-        ticket.mark_decided();
+        command_ticket.mark_decided();
     }
 }
 
 async fn verify_objects(metadata: &Metadata, bucket: &Bucket) {
     for object_number in 0..KEY_COUNT {
-        let key = key(object_number);
+        let key = numbered_key(object_number);
         let (group, bucket) = (metadata.group_of(bucket.id, &key), bucket.id);
         let response = metadata
             .query(
@@ -125,12 +125,21 @@ struct StoppedReplica {
 }
 
 impl StoppedReplica {
-    fn tables(&self, group: MetaGroupId) -> Tables {
-        Tables::open(group.0, &self.database, &self.dir).unwrap()
+    fn tables(&self, group: MetaGroupId) -> GroupTables {
+        GroupTables::open(group.0, &self.database, &self.dir).unwrap()
     }
 
-    fn append<T: serde::Serialize>(&self, group: MetaGroupId, envelopes: &[T]) -> Vec<Entry> {
-        let log = self.database.load().unwrap().remove(&group.0).unwrap();
+    fn append_to_log<T: serde::Serialize>(
+        &self,
+        group: MetaGroupId,
+        envelopes: &[T],
+    ) -> Vec<Entry> {
+        let log = self
+            .database
+            .recover_logs()
+            .unwrap()
+            .remove(&group.0)
+            .unwrap();
         let mut last_log_id = log.last_log_id.max(log.last_purged).unwrap();
         let append_entry = |envelope: &T| {
             last_log_id = LogId::new(last_log_id.leader_id, last_log_id.index + 1);
@@ -149,35 +158,40 @@ impl StoppedReplica {
         envelopes.iter().map(append_entry).collect()
     }
 
-    /// Simulates a split of `PARENT`, up to `progress`.
-    fn split(&self, progress: SplitProgress) {
+    /// Simulates a split of `PARENT_GROUP`, up to `progress`.
+    fn simulate_split(&self, progress: SplitProgress) {
         let voters = [1].into();
         let commands = [
-            ClusterCommand::SplitGroup { group: PARENT },
+            ClusterCommand::SplitGroup {
+                group: PARENT_GROUP,
+            },
             ClusterCommand::ReportSplitCopy {
-                group: CHILD,
-                replica: 1,
+                child_group: CHILD_GROUP,
+                replica_id: 1,
                 has_copy: true,
             },
-            ClusterCommand::DivideGroup {
-                group: CHILD,
+            ClusterCommand::TransferKeysToChild {
+                child_group: CHILD_GROUP,
                 voters,
             },
         ];
         let commands = commands.map(|command| ClusterEnvelope { id: None, command });
-        let entries = self.append(MetaGroupId(0), &commands);
+        let entries = self.append_to_log(MetaGroupId(0), &commands);
         let cluster_tables = self.tables(MetaGroupId(0));
         cluster_tables.apply(entries).unwrap();
         let fences = cluster_tables
-            .read(|table| pending_fences(table, PARENT, 100))
+            .read(|table| pending_fences(table, PARENT_GROUP, 100))
             .unwrap();
-        let to_envelope = |(number, fence)| Envelope {
+        let to_envelope = |(fence_number, fence)| Envelope {
             id: CommandId {
                 lease: LeaseId(0),
-                sequence: number,
+                sequence: fence_number,
             },
             config: ConfigVersion(u64::MAX),
-            command: IndexCommand::Fence { number, fence },
+            command: IndexCommand::Fence {
+                number: fence_number,
+                fence,
+            },
         };
         let fences: Vec<_> = fences.into_iter().map(to_envelope).collect();
         assert!(
@@ -187,9 +201,12 @@ impl StoppedReplica {
         if progress == SplitProgress::NotReceived {
             return self.database.flush_and_sync().unwrap();
         }
-        let (parent_tables, entries) = (self.tables(PARENT), self.append(PARENT, &fences));
+        let (parent_tables, entries) = (
+            self.tables(PARENT_GROUP),
+            self.append_to_log(PARENT_GROUP, &fences),
+        );
         if progress == SplitProgress::AppliedWithCopy {
-            let child_tables = self.tables(CHILD);
+            let child_tables = self.tables(CHILD_GROUP);
             copy_tables(&parent_tables, &child_tables).unwrap();
             child_tables.checkpoint().unwrap();
         }
@@ -207,7 +224,7 @@ fn restore_from_survivor(
     destination_dir: &Path,
     address: SocketAddr,
 ) -> Result<(), RestoreError> {
-    let survivor = Survivor::open(survivor_dir, CLUSTER)?;
+    let survivor = SurvivingReplica::open(survivor_dir, CLUSTER)?;
     let locations = BTreeMap::from([(
         1,
         ReplicaLocation {
@@ -237,12 +254,12 @@ async fn unstarted_split_group_is_restored_from_survivor() {
     ] {
         let dir = tempfile::tempdir().unwrap();
         let (old_dir, new_dir) = (dir.path().join("old"), dir.path().join("new"));
-        let peers = BTreeMap::from([(1, free_address())]);
-        let server = start(1, &peers, &old_dir).await;
-        let metadata = connect(peers[&1]).await;
-        let name = BucketName::new("bucket").unwrap();
+        let replica_addresses = BTreeMap::from([(1, free_address())]);
+        let server = start(1, &replica_addresses, &old_dir).await;
+        let metadata = connect(replica_addresses[&1]).await;
+        let bucket_name = BucketName::new("bucket").unwrap();
         let command = ClusterCommand::CreateBucket {
-            name,
+            name: bucket_name,
             owner: "root".to_owned(),
             created_ms: 1,
         };
@@ -252,11 +269,11 @@ async fn unstarted_split_group_is_restored_from_survivor() {
         };
         metadata.refresh_config().await.unwrap();
         write_objects(&metadata, &bucket).await;
-        assert_eq!(metadata.index_groups(), [PARENT, MetaGroupId(2)]);
+        assert_eq!(metadata.index_groups(), [PARENT_GROUP, MetaGroupId(2)]);
         drop(metadata);
         server.shutdown().await;
 
-        let address = peers[&1];
+        let address = replica_addresses[&1];
         let (survivor_dir, destination_dir) = (old_dir.join("1"), new_dir.join("1"));
         let restore_task = tokio::task::spawn_blocking(move || {
             let database = Arc::new(Database::open(&survivor_dir.join("log")).unwrap());
@@ -264,9 +281,9 @@ async fn unstarted_split_group_is_restored_from_survivor() {
                 dir: survivor_dir.clone(),
                 database,
             }
-            .split(progress);
+            .simulate_split(progress);
             assert_eq!(
-                tables_dir(&survivor_dir, CHILD.0).exists(),
+                tables_dir(&survivor_dir, CHILD_GROUP.0).exists(),
                 progress == SplitProgress::AppliedWithCopy
             );
             restore_from_survivor(&survivor_dir, &destination_dir, address)
@@ -274,14 +291,14 @@ async fn unstarted_split_group_is_restored_from_survivor() {
         let result = restore_task.await.unwrap();
         if progress == SplitProgress::AppliedWithoutCopy {
             assert!(
-                matches!(result, Err(RestoreError::SurvivorLagging(CHILD))),
+                matches!(result, Err(RestoreError::SurvivorLagging(CHILD_GROUP))),
                 "{result:?}"
             );
             continue;
         }
         result.unwrap_or_else(|error| panic!("{progress:?}: {error}"));
 
-        let server = start(1, &peers, &new_dir).await;
+        let server = start(1, &replica_addresses, &new_dir).await;
         let metadata = connect(address).await;
         let started_at = Instant::now();
         // Wait until the split has completed.
@@ -294,7 +311,10 @@ async fn unstarted_split_group_is_restored_from_survivor() {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
         metadata.refresh_config().await.unwrap();
-        assert_eq!(metadata.index_groups(), [PARENT, MetaGroupId(2), CHILD]);
+        assert_eq!(
+            metadata.index_groups(),
+            [PARENT_GROUP, MetaGroupId(2), CHILD_GROUP]
+        );
         verify_objects(&metadata, &bucket).await;
         write_objects(&metadata, &bucket).await;
         verify_objects(&metadata, &bucket).await;
@@ -306,9 +326,9 @@ async fn unstarted_split_group_is_restored_from_survivor() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn survivor_reports_backups_recorded_only_in_its_log() {
     let dir = tempfile::tempdir().unwrap();
-    let peers = BTreeMap::from([(1, free_address())]);
-    let server = start(1, &peers, dir.path()).await;
-    drop(connect(peers[&1]).await);
+    let replica_addresses = BTreeMap::from([(1, free_address())]);
+    let server = start(1, &replica_addresses, dir.path()).await;
+    drop(connect(replica_addresses[&1]).await);
     server.shutdown().await;
     let replica_dir = dir.path().join("1");
     let backups_task = tokio::task::spawn_blocking(move || {
@@ -321,21 +341,24 @@ async fn survivor_reports_backups_recorded_only_in_its_log() {
             id: None,
             command: ClusterCommand::StartBackup { last_known_number },
         };
-        replica.append(MetaGroupId(0), &[start_backup(0), start_backup(1)]);
+        replica.append_to_log(MetaGroupId(0), &[start_backup(0), start_backup(1)]);
         replica.database.flush_and_sync().unwrap();
         drop(replica);
-        Survivor::open(&replica_dir, CLUSTER)
+        SurvivingReplica::open(&replica_dir, CLUSTER)
             .unwrap()
             .backups()
             .unwrap()
     });
-    assert_eq!(backups_task.await.unwrap().last_started, 2);
+    assert_eq!(backups_task.await.unwrap().last_started_number, 2);
 }
 
 #[test]
 fn install_fails_if_staging_directory_is_missing() {
-    let parent = tempfile::tempdir().unwrap();
-    let (dir, hidden_dir) = (parent.path().join("meta"), parent.path().join("hidden"));
+    let parent_dir = tempfile::tempdir().unwrap();
+    let (dir, hidden_dir) = (
+        parent_dir.path().join("meta"),
+        parent_dir.path().join("hidden"),
+    );
     let location = ReplicaLocation {
         address: free_address().into(),
         dir: dir.clone(),

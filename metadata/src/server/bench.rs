@@ -6,7 +6,7 @@
 //! The state machines, tables and failure detector are the production code. There is no Raft, log
 //! or network, so millions of entries can be applied in minutes.
 
-use crate::raft::{StateMachine, Tables, tables_dir};
+use crate::raft::{GroupTables, StateMachine, tables_dir};
 use crate::raft_types::{BatchBuilder, Entry, LogId, Replies};
 use crate::server::cluster::{ClusterGroupState, LastHeartbeat};
 use crate::server::leader::detector::{HeartbeatTimeouts, detect};
@@ -50,7 +50,7 @@ impl<A: Serialize> MeasuredResponse<A> {
         table: &dyn Table,
         run_query: impl FnOnce(&dyn Table) -> Result<A, TableError>,
     ) -> Result<Self, TableError> {
-        let (started, counting_table) = (
+        let (started_at, counting_table) = (
             Instant::now(),
             CountingTable {
                 table,
@@ -61,7 +61,7 @@ impl<A: Serialize> MeasuredResponse<A> {
         let encoded_bytes = encode(&response)?.len() as u64;
         Ok(Self {
             response,
-            elapsed: started.elapsed(),
+            elapsed: started_at.elapsed(),
             rows: counting_table.rows.get(),
             bytes: encoded_bytes,
         })
@@ -105,7 +105,7 @@ impl ObjectGroup {
     pub fn open(dir: &Path) -> io::Result<Self> {
         let store =
             FjallStore::open(&tables_dir(dir, OBJECT_GROUP_ID.0)).map_err(io::Error::other)?;
-        GroupState::open(OBJECT_GROUP_ID, Tables::Index(store), dir).map(Self)
+        GroupState::open(OBJECT_GROUP_ID, GroupTables::Index(store), dir).map(Self)
     }
 
     /// Applies commands and returns the time taken. Fails if any is rejected.
@@ -147,12 +147,12 @@ impl ObjectGroup {
 
     /// Measures the cost of generating a backup snapshot. The output is discarded.
     pub fn measure_backup(&self) -> io::Result<MeasuredResponse<()>> {
-        let started = Instant::now();
+        let started_at = Instant::now();
         let (table, _) = self.0.state_machine.freeze().map_err(io::Error::other)?;
         let summary = write_snapshot(&*table, &mut io::sink()).map_err(io::Error::other)?;
         Ok(MeasuredResponse {
             response: (),
-            elapsed: started.elapsed(),
+            elapsed: started_at.elapsed(),
             rows: summary.rows,
             bytes: summary.bytes,
         })
@@ -162,8 +162,8 @@ impl ObjectGroup {
 /// The state machine and on-disk tables of the cluster configuration group (group 0), together with
 /// the node heartbeats that its leader keeps in memory.
 pub struct ClusterGroup {
-    group: GroupState,
-    cluster: ClusterGroupState,
+    group_state: GroupState,
+    leader_state: ClusterGroupState,
     /// Start of the simulated leadership.
     leadership_started_at: Instant,
 }
@@ -172,16 +172,16 @@ impl ClusterGroup {
     /// Opens the tables in `dir`, or creates empty ones.
     pub fn open(dir: &Path) -> io::Result<Self> {
         let log_database = Arc::new(Database::open(&dir.join("log")).map_err(StoreError::into_io)?);
-        let tables = Tables::open(0, &log_database, dir).map_err(io::Error::other)?;
-        let group = GroupState::open(MetaGroupId(0), tables, dir)?;
-        let cluster = ClusterGroupState::new(
-            group.state_machine.clone(),
+        let tables = GroupTables::open(0, &log_database, dir).map_err(io::Error::other)?;
+        let group_state = GroupState::open(MetaGroupId(0), tables, dir)?;
+        let leader_state = ClusterGroupState::new(
+            group_state.state_machine.clone(),
             Duration::from_millis(NODE_SUSPECT_AFTER_MS),
             None,
         );
         Ok(Self {
-            group,
-            cluster,
+            group_state,
+            leader_state,
             leadership_started_at: Instant::now(),
         })
     }
@@ -192,7 +192,7 @@ impl ClusterGroup {
             id: None,
             command: command.clone(),
         };
-        self.group
+        self.group_state
             .apply(&commands.iter().map(to_envelope).collect::<Vec<_>>())
     }
 
@@ -200,32 +200,35 @@ impl ClusterGroup {
     /// would. `object_group` must be the cluster's only other metadata group.
     pub fn apply_fences(&mut self, object_group: &mut ObjectGroup) -> io::Result<()> {
         let fences_result = self
-            .group
+            .group_state
             .state_machine
             .read(|table, _| pending_fences(table, OBJECT_GROUP_ID, usize::MAX));
         let fences = fences_result.map_err(io::Error::other)?;
-        let Some(&(last_fence, _)) = fences.last() else {
+        let Some(&(last_fence_number, _)) = fences.last() else {
             return Ok(());
         };
-        let to_envelope = |(number, fence)| Envelope {
+        let to_envelope = |(fence_number, fence)| Envelope {
             id: CommandId {
                 lease: LeaseId(0),
-                sequence: number,
+                sequence: fence_number,
             },
             config: ConfigVersion(u64::MAX),
-            command: IndexCommand::Fence { number, fence },
+            command: IndexCommand::Fence {
+                number: fence_number,
+                fence,
+            },
         };
         object_group.apply(&fences.into_iter().map(to_envelope).collect::<Vec<_>>())?;
         self.apply(&[ClusterCommand::FenceDone {
             group: OBJECT_GROUP_ID,
-            number: last_fence,
+            number: last_fence_number,
         }])
         .map(drop)
     }
 
     /// Makes all applied entries durable.
     pub fn checkpoint(&self) -> io::Result<()> {
-        self.group
+        self.group_state
             .state_machine
             .tables()
             .checkpoint()
@@ -235,19 +238,20 @@ impl ClusterGroup {
     /// Measures the time to refresh the in-memory cluster map and config from the tables, as each
     /// replica does after every entry of group 0.
     pub fn measure_view_refresh(&self) -> io::Result<Duration> {
-        let started = Instant::now();
-        self.cluster.local_view().map_err(io::Error::other)?;
-        Ok(started.elapsed())
+        let started_at = Instant::now();
+        self.leader_state.local_view().map_err(io::Error::other)?;
+        Ok(started_at.elapsed())
     }
 
     /// Runs a query as the leader would, and measures it.
     pub fn query(&self, query: ClusterQuery) -> io::Result<MeasuredResponse<ClusterResponse>> {
         let run_query = |table: &dyn Table, applied_index: u64| {
             MeasuredResponse::measure(table, |table| {
-                self.cluster.evaluate_query(table, applied_index, query)
+                self.leader_state
+                    .evaluate_query(table, applied_index, query)
             })
         };
-        self.group
+        self.group_state
             .state_machine
             .read(run_query)
             .map_err(io::Error::other)
@@ -269,12 +273,12 @@ impl ClusterGroup {
             repair: heartbeat.repair,
             gc: heartbeat.gc,
             scrub: heartbeat.scrub,
-            disks: heartbeat.disks,
+            disk_statuses: heartbeat.disks,
             offline_disks: heartbeat.offline_disks,
-            metrics: heartbeat.metrics,
+            disk_metrics: heartbeat.disk_metrics,
             clock_reading: Some((heartbeat.clock_ms, received_at)),
         };
-        self.cluster
+        self.leader_state
             .heartbeats
             .lock()
             .insert(heartbeat.node, last_heartbeat);
@@ -289,11 +293,11 @@ impl ClusterGroup {
     ) -> io::Result<(Vec<ClusterCommand>, Duration)> {
         let timeouts = HeartbeatTimeouts {
             down_timeout: Duration::from_millis(NODE_DOWN_AFTER_MS),
-            out_after: Some(Duration::from_millis(NODE_OUT_AFTER_MS)),
+            out_timeout: Some(Duration::from_millis(NODE_OUT_AFTER_MS)),
             lease_timeout: None,
         };
-        let view = self.cluster.local_view().map_err(io::Error::other)?;
-        let (started, heartbeats) = (Instant::now(), self.cluster.heartbeats.lock());
+        let view = self.leader_state.local_view().map_err(io::Error::other)?;
+        let (started_at, heartbeats) = (Instant::now(), self.leader_state.heartbeats.lock());
         let commands = detect(
             &view.map,
             &heartbeats,
@@ -303,7 +307,7 @@ impl ClusterGroup {
             ),
             timeouts,
         );
-        Ok((commands, started.elapsed()))
+        Ok((commands, started_at.elapsed()))
     }
 }
 
@@ -314,33 +318,33 @@ struct GroupState {
 }
 
 impl GroupState {
-    fn open(id: MetaGroupId, tables: Tables, dir: &Path) -> io::Result<Self> {
+    fn open(id: MetaGroupId, tables: GroupTables, dir: &Path) -> io::Result<Self> {
         let state_machine = StateMachine::open(id, tables, dir).map_err(io::Error::other)?;
-        let applied = state_machine.last_applied().map_err(io::Error::other)?;
+        let last_applied_log_id = state_machine.last_applied().map_err(io::Error::other)?;
         Ok(Self {
             state_machine,
-            last_applied_log_id: applied,
+            last_applied_log_id,
         })
     }
 
     /// Applies commands as log entries, and returns the time taken. The new entries continue from
     /// the last applied entry, in the same term.
     fn apply(&mut self, envelopes: &[impl Serialize]) -> io::Result<Duration> {
-        let entries = envelopes.chunks(COMMANDS_PER_ENTRY).map(|commands| {
+        let entries = envelopes.chunks(COMMANDS_PER_ENTRY).map(|entry_envelopes| {
             let mut batch_builder = BatchBuilder::new();
-            for envelope in commands {
+            for envelope in entry_envelopes {
                 if !batch_builder.push(&encode(envelope).map_err(io::Error::other)?) {
                     return Err(io::Error::other(
                         "the commands exceed the maximum log entry size",
                     ));
                 }
             }
-            let (leader, last_index) = self
+            let (leader_id, last_index) = self
                 .last_applied_log_id
                 .map_or((CommittedLeaderId::new(1, 1), 0), |last| {
                     (last.leader_id, last.index)
                 });
-            let log_id = LogId::new(leader, last_index + 1);
+            let log_id = LogId::new(leader_id, last_index + 1);
             self.last_applied_log_id = Some(log_id);
             Ok(Entry {
                 log_id,
@@ -348,13 +352,13 @@ impl GroupState {
             })
         });
         let entries = entries.collect::<io::Result<Vec<_>>>()?;
-        let started = Instant::now();
+        let started_at = Instant::now();
         let replies = self
             .state_machine
             .tables()
             .apply(entries)
             .map_err(io::Error::other)?;
-        let elapsed = started.elapsed();
+        let elapsed = started_at.elapsed();
         replies.into_iter().try_for_each(check_replies)?;
         Ok(elapsed)
     }

@@ -36,7 +36,8 @@ impl ChangedParts {
         current: &ClusterOverview,
         table: &dyn Table,
     ) -> Result<Self, TableError> {
-        let (previous_fence, current_fence) = (previous.last_fence, current.last_fence);
+        let (previous_fence, current_fence) =
+            (previous.last_fence_number, current.last_fence_number);
         // After a restore, the fence numbers do not show what has changed.
         if previous.state_mark != current.state_mark || previous_fence > current_fence {
             return Ok(Self::ALL);
@@ -50,11 +51,12 @@ impl ChangedParts {
             .committed_fences
             .iter()
             .filter(|(_, committed_fence)| *committed_fence <= previous_fence);
-        let Some((group, _)) = lagging_groups.max_by_key(|(_, committed_fence)| *committed_fence)
+        let Some((lagging_group, _)) =
+            lagging_groups.max_by_key(|(_, committed_fence)| *committed_fence)
         else {
             return Ok(Self::ALL);
         };
-        let fences = pending_fences(table, *group, EXAMINED_FENCES_MAX)?;
+        let fences = pending_fences(table, *lagging_group, EXAMINED_FENCES_MAX)?;
         if fences
             .last()
             .is_none_or(|(number, _)| *number < current_fence)
@@ -73,7 +75,7 @@ impl ChangedParts {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::{apply_cluster, cluster_config, cluster_map, cluster_overview};
+    use crate::state::{apply_cluster_command, cluster_config, cluster_map, cluster_overview};
     use crate::table::MemoryTable;
     use tenfour_metadata_client::api::ClusterCommand;
     use tenfour_metadata_client::api::cluster::User;
@@ -82,11 +84,11 @@ mod tests {
     #[test]
     fn only_changed_parts_are_decoded_again() {
         let mut table = MemoryTable::default();
-        let register_node = |node: u32| ClusterCommand::RegisterNode {
-            node: NodeId(node),
-            endpoints: vec![format!("tcp:127.0.0.1:{node}")],
+        let register_node = |node_id: u32| ClusterCommand::RegisterNode {
+            node: NodeId(node_id),
+            endpoints: vec![format!("tcp:127.0.0.1:{node_id}")],
             rack: "r".to_owned(),
-            disks: vec![(DiskId(node), 10)],
+            disks: vec![(DiskId(node_id), 10)],
         };
         let create_bucket = ClusterCommand::CreateBucket {
             name: BucketName::new("photos").unwrap(),
@@ -96,9 +98,9 @@ mod tests {
         let grant_lease = ClusterCommand::GrantLease {
             holder: "gateway".to_owned(),
         };
-        let fence_done = |number: u64| ClusterCommand::FenceDone {
+        let fence_done = |fence_number: u64| ClusterCommand::FenceDone {
             group: MetaGroupId(1),
-            number,
+            number: fence_number,
         };
         let [access_key, secret_key, display_name] = ["root", "secret", "root"].map(str::to_owned);
         let root_user = Some(User {
@@ -110,11 +112,11 @@ mod tests {
         });
         let bootstrap_command = ClusterCommand::Bootstrap {
             cluster: ClusterId([1; 16]),
-            index_groups: 1,
-            root: root_user,
+            metadata_group_count: 1,
+            root_user,
         };
         let (nothing_changed, all_changed) = (ChangedParts::NOTHING, ChangedParts::ALL);
-        let (map_changed, config_changed) = (
+        let (only_map_changed, only_config_changed) = (
             ChangedParts {
                 map: true,
                 ..nothing_changed
@@ -131,24 +133,27 @@ mod tests {
                 },
                 nothing_changed,
             ),
-            (bootstrap_command, config_changed),
-            (register_node(1), map_changed),
-            (create_bucket, config_changed),
+            (bootstrap_command, only_config_changed),
+            (register_node(1), only_map_changed),
+            (create_bucket, only_config_changed),
             (grant_lease.clone(), nothing_changed),
             (fence_done(2), nothing_changed),
-            (register_node(2), map_changed),
+            (register_node(2), only_map_changed),
             // Once the only other group has committed every fence, group 0 discards them all.
             (fence_done(u64::MAX), nothing_changed),
             (grant_lease, nothing_changed),
-            (ClusterCommand::BuildGroups { count: Some(4) }, map_changed),
+            (
+                ClusterCommand::BuildPlacementGroups { count: Some(4) },
+                only_map_changed,
+            ),
         ];
         for (command, expected) in steps {
-            let previous_state = (
+            let previous_map_and_config = (
                 cluster_map(&table).unwrap(),
                 cluster_config(&table).unwrap(),
             );
             let previous_overview = cluster_overview(&table).unwrap();
-            apply_cluster(&mut table, None, &command)
+            apply_cluster_command(&mut table, None, &command)
                 .unwrap()
                 .reply
                 .unwrap();
@@ -160,17 +165,18 @@ mod tests {
             .unwrap();
             assert_eq!(changed_parts, expected, "{command:?}");
             assert!(
-                changed_parts.map || previous_state.0 == cluster_map(&table).unwrap(),
+                changed_parts.map || previous_map_and_config.0 == cluster_map(&table).unwrap(),
                 "{command:?}"
             );
             assert!(
-                changed_parts.config || previous_state.1 == cluster_config(&table).unwrap(),
+                changed_parts.config
+                    || previous_map_and_config.1 == cluster_config(&table).unwrap(),
                 "{command:?}"
             );
         }
         let previous_overview = cluster_overview(&table).unwrap();
-        apply_cluster(&mut table, None, &register_node(3)).unwrap();
-        apply_cluster(&mut table, None, &fence_done(u64::MAX)).unwrap();
+        apply_cluster_command(&mut table, None, &register_node(3)).unwrap();
+        apply_cluster_command(&mut table, None, &fence_done(u64::MAX)).unwrap();
         let current_overview = cluster_overview(&table).unwrap();
         assert_eq!(
             ChangedParts::between(&previous_overview, &current_overview, &table).unwrap(),

@@ -11,9 +11,9 @@ use crate::server::history::DeltaHistory;
 use crate::server::levels::FeatureLevels;
 use crate::server::repair_rate::RepairRate;
 use crate::state::{
-    ClusterOverview, backup_series, backups, cluster_config, cluster_config_from_base, cluster_map,
-    cluster_overview, config_page, config_updates, key_slots_batch, last_backup_before_restore,
-    locations, rebalance_rate, removed_ids, splits, was_removed,
+    ClusterOverview, cluster_config, cluster_config_from_base, cluster_map, cluster_overview,
+    config_page, config_updates, key_slots_batch, last_backup_before_restore, load_backup_series,
+    load_backups, load_locations, load_splits, rebalance_rate, removed_ids, was_removed,
 };
 use crate::table::{Table, TableError};
 use parking_lot::Mutex;
@@ -21,8 +21,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tenfour_metadata_client::api::cluster::{
-    ClusterStatus, GcProgress, Locations, OfflineDisk, RebalanceRate, Rebalancing, RepairProgress,
-    ScrubProgress, Splits,
+    ClusterStatus, GcProgress, GroupLocations, OfflineDisk, RebalanceRate, RebalanceStatus,
+    RepairProgress, ScrubProgress, SplitStatus,
 };
 use tenfour_metadata_client::api::handles::HandleUsage;
 use tenfour_metadata_client::api::{ClusterQuery, ClusterResponse, Config};
@@ -44,16 +44,16 @@ pub(super) struct ClusterView {
     pub(super) config: Arc<Config>,
     pub(super) overview: ClusterOverview,
     pub(super) rebalance_rate: RebalanceRate,
-    pub(super) splits: Splits,
+    pub(super) splits: SplitStatus,
     /// The replicas that host each metadata group; `None` if every replica hosts all groups.
-    pub(super) locations: Option<Locations>,
+    pub(super) locations: Option<GroupLocations>,
 }
 
 /// The version numbers and counters of group 0's state that subscribers can watch (see
 /// `subscribe_versions`).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) struct WatchedVersions {
-    pub(super) epoch: Epoch,
+    pub(super) map_epoch: Epoch,
     pub(super) config: ConfigVersion,
     /// Group 0 forwards changes to the other metadata groups as numbered fences. This is the number
     /// of the last fence that all of them have committed.
@@ -73,9 +73,9 @@ pub(super) struct LastHeartbeat {
     pub(super) repair: RepairProgress,
     pub(super) gc: GcProgress,
     pub(super) scrub: ScrubProgress,
-    pub(super) disks: Vec<DiskStatus>,
+    pub(super) disk_statuses: Vec<DiskStatus>,
     pub(super) offline_disks: Vec<OfflineDisk>,
-    pub(super) metrics: Vec<DiskMetrics>,
+    pub(super) disk_metrics: Vec<DiskMetrics>,
     /// The node's clock in milliseconds since the Unix epoch, and the local time at which that
     /// reading arrived.
     pub(super) clock_reading: Option<(u64, Instant)>,
@@ -87,7 +87,7 @@ pub(super) struct ClusterGroupState {
     /// Recent changes to the map and the config, for clients that request only the deltas. Lock
     /// order: `delta_history` before `newest_view`.
     delta_history: Mutex<DeltaHistory>,
-    versions: watch::Sender<WatchedVersions>,
+    versions_tx: watch::Sender<WatchedVersions>,
     /// Each node's latest heartbeat. Only the leader receives heartbeats.
     pub(super) heartbeats: Mutex<BTreeMap<NodeId, LastHeartbeat>>,
     /// When the holder of each gateway lease last sent a heartbeat. Until the first heartbeat, this
@@ -109,19 +109,19 @@ pub(super) struct ClusterGroupState {
 
 impl ClusterGroupState {
     pub(super) fn new(
-        machine: StateMachine,
+        state_machine: StateMachine,
         suspect_after: Duration,
         out_after: Option<Duration>,
     ) -> Self {
-        let (versions, heartbeats) = (watch::Sender::default(), Mutex::default());
+        let (versions_tx, heartbeats) = (watch::Sender::default(), Mutex::default());
         let (lease_heartbeats, repair_rate, feature_levels) =
             (Mutex::default(), Mutex::default(), FeatureLevels::default());
-        let (view, history) = (Mutex::new(None), Mutex::default());
+        let (newest_view, delta_history) = (Mutex::new(None), Mutex::default());
         Self {
-            state_machine: machine,
-            newest_view: view,
-            delta_history: history,
-            versions,
+            state_machine,
+            newest_view,
+            delta_history,
+            versions_tx,
             heartbeats,
             lease_heartbeats,
             handle_reports: Mutex::default(),
@@ -141,7 +141,7 @@ impl ClusterGroupState {
         applied_index: u64,
         query: ClusterQuery,
     ) -> Result<ClusterResponse, TableError> {
-        let view = self.view_at(table, applied_index)?;
+        let view = self.get_or_decode_view(table, applied_index)?;
         Ok(match query {
             ClusterQuery::ConfigSince { known_version }
             | ClusterQuery::ConfigChangesSince { known_version }
@@ -152,7 +152,7 @@ impl ClusterGroupState {
             ClusterQuery::Config
             | ClusterQuery::ConfigSince { .. }
             | ClusterQuery::ConfigChangesSince { .. }
-                if view.overview.level >= CONFIG_ENTRIES_LEVEL =>
+                if view.overview.feature_level >= CONFIG_ENTRIES_LEVEL =>
             {
                 ClusterResponse::ConfigIsPaged
             }
@@ -194,15 +194,15 @@ impl ClusterGroupState {
                     .filter(|(node, _)| view.map.nodes.contains_key(node));
                 ClusterResponse::DiskStatuses(
                     member_heartbeats
-                        .flat_map(|(_, heartbeat)| heartbeat.disks.clone())
+                        .flat_map(|(_, heartbeat)| heartbeat.disk_statuses.clone())
                         .collect(),
                 )
             }
             ClusterQuery::Level => {
-                ClusterResponse::Level(self.feature_levels.status(view.overview.level))
+                ClusterResponse::Level(self.feature_levels.status(view.overview.feature_level))
             }
-            ClusterQuery::Backups => ClusterResponse::Backups(backups(table)?),
-            ClusterQuery::BackupSeries => ClusterResponse::BackupSeries(backup_series(table)?),
+            ClusterQuery::Backups => ClusterResponse::Backups(load_backups(table)?),
+            ClusterQuery::BackupSeries => ClusterResponse::BackupSeries(load_backup_series(table)?),
             ClusterQuery::BackupsBeforeRestore => {
                 ClusterResponse::BackupsBeforeRestore(last_backup_before_restore(table)?)
             }
@@ -221,7 +221,7 @@ impl ClusterGroupState {
             }
             ClusterQuery::Rebalancing => {
                 let bytes_per_second = self.repair_rate.lock().bytes_per_second();
-                ClusterResponse::Rebalancing(Rebalancing {
+                ClusterResponse::Rebalancing(RebalanceStatus {
                     limits: view.rebalance_rate,
                     bytes_per_second,
                 })
@@ -236,8 +236,8 @@ impl ClusterGroupState {
             ClusterQuery::ReportHandles { gateway, usage } => {
                 let mut reports = self.handle_reports.lock();
                 reports.insert(gateway, (Instant::now(), usage));
-                reports.retain(|_, (time, usage)| {
-                    usage.handles > 0 && time.elapsed() < HANDLE_REPORT_TTL
+                reports.retain(|_, (received_at, usage)| {
+                    usage.handles > 0 && received_at.elapsed() < HANDLE_REPORT_TTL
                 });
                 ClusterResponse::HandlesReported
             }
@@ -270,7 +270,7 @@ impl ClusterGroupState {
                     map: Arc::clone(&view.map),
                     leases: view.overview.leases.clone(),
                     fences_pending: view.overview.groups_with_pending_fences.clone(),
-                    silent_ms: silent_ms.collect(),
+                    node_silence_ms: silent_ms.collect(),
                     suspected_nodes: member_heartbeats()
                         .filter(is_suspect)
                         .map(|(node, _)| *node)
@@ -284,15 +284,15 @@ impl ClusterGroupState {
                     scrub: member_heartbeats()
                         .map(|(node, heartbeat)| (*node, heartbeat.scrub))
                         .collect(),
-                    holders_silent_ms: self.lease_silence_ms(),
+                    holder_silence_ms: self.lease_silence_ms(),
                     disks: member_heartbeats()
-                        .map(|(node, heartbeat)| (*node, heartbeat.disks.clone()))
+                        .map(|(node, heartbeat)| (*node, heartbeat.disk_statuses.clone()))
                         .collect(),
                     offline_disks: member_heartbeats()
                         .map(|(node, heartbeat)| (*node, heartbeat.offline_disks.clone()))
                         .collect(),
                     disk_metrics: member_heartbeats()
-                        .map(|(node, heartbeat)| (*node, heartbeat.metrics.clone()))
+                        .map(|(node, heartbeat)| (*node, heartbeat.disk_metrics.clone()))
                         .collect(),
                     node_out_after_ms: Some(self.out_after.unwrap_or_default().as_millis() as u64),
                     handles: self.recent_handle_reports(),
@@ -313,7 +313,7 @@ impl ClusterGroupState {
         let reports = self.handle_reports.lock();
         reports
             .iter()
-            .filter(|(_, (time, _))| time.elapsed() < HANDLE_REPORT_TTL)
+            .filter(|(_, (received_at, _))| received_at.elapsed() < HANDLE_REPORT_TTL)
             .map(|(gateway, (_, usage))| (gateway.clone(), usage.clone()))
             .collect()
     }
@@ -322,10 +322,10 @@ impl ClusterGroupState {
     /// not contact other replicas.
     pub(super) fn local_view(&self) -> Result<Arc<ClusterView>, TableError> {
         self.state_machine
-            .read(|table, applied_index| self.view_at(table, applied_index))
+            .read(|table, applied_index| self.get_or_decode_view(table, applied_index))
     }
 
-    fn view_at(
+    fn get_or_decode_view(
         &self,
         table: &dyn Table,
         applied_index: u64,
@@ -339,43 +339,46 @@ impl ClusterGroupState {
         }
         let overview: ClusterOverview = cluster_overview(table)?;
         let changed_parts = match &previous_view {
-            Some(previous_state) => {
-                ChangedParts::between(&previous_state.overview, &overview, table)?
+            Some(previous_view) => {
+                ChangedParts::between(&previous_view.overview, &overview, table)?
             }
             None => ChangedParts::ALL,
         };
         let map = match previous_view.as_ref().filter(|_| !changed_parts.map) {
-            Some(previous_state) => Arc::clone(&previous_state.map),
+            Some(previous_view) => Arc::clone(&previous_view.map),
             None => cluster_map(table)?,
         };
         let config = match &previous_view {
-            Some(previous_state) if !changed_parts.config => Arc::clone(&previous_state.config),
-            Some(previous_state) => cluster_config_from_base(table, &previous_state.config)?,
+            Some(previous_view) if !changed_parts.config => Arc::clone(&previous_view.config),
+            Some(previous_view) => cluster_config_from_base(table, &previous_view.config)?,
             None => cluster_config(table)?,
         };
-        let (rate_limits, splits, locations) =
-            (rebalance_rate(table)?, splits(table)?, locations(table)?);
+        let (rebalance_limits, splits, locations) = (
+            rebalance_rate(table)?,
+            load_splits(table)?,
+            load_locations(table)?,
+        );
         let view = Arc::new(ClusterView {
             applied_log_index: applied_index,
             map,
             config,
             overview,
-            rebalance_rate: rate_limits,
+            rebalance_rate: rebalance_limits,
             splits,
             locations,
         });
         // Update the history before publishing the view, since clients that learn of a new version
         // immediately request the deltas that lead to it.
-        let mut history = self.delta_history.lock();
+        let mut delta_history = self.delta_history.lock();
         let cached_view: Option<Arc<ClusterView>> = self.newest_view.lock().clone();
         if cached_view
             .as_ref()
             .is_none_or(|newest_cached| newest_cached.applied_log_index < applied_index)
         {
             if let Some(newest_cached) = cached_view {
-                history.add_map(&newest_cached.map, &view.map);
-                if view.overview.level < CONFIG_ENTRIES_LEVEL {
-                    history.add_config(&newest_cached.config, &view.config);
+                delta_history.record_map_change(&newest_cached.map, &view.map);
+                if view.overview.feature_level < CONFIG_ENTRIES_LEVEL {
+                    delta_history.record_config_change(&newest_cached.config, &view.config);
                 }
             }
             *self.newest_view.lock() = Some(Arc::clone(&view));
@@ -385,7 +388,7 @@ impl ClusterGroupState {
 
     /// Subscribes to locally applied changes of the map, config and fences.
     pub(super) fn subscribe_versions(&self) -> watch::Receiver<WatchedVersions> {
-        self.versions.subscribe()
+        self.versions_tx.subscribe()
     }
 
     /// Notifies the subscribers whenever an applied entry changes one of the [`WatchedVersions`].
@@ -393,12 +396,12 @@ impl ClusterGroupState {
     pub(super) async fn publish_applied_versions(self: Arc<Self>) {
         let mut applied_index_rx = self.state_machine.subscribe_applied();
         loop {
-            let cluster = Arc::clone(&self);
-            let view_result = match tokio::task::spawn_blocking(move || cluster.local_view()).await
-            {
-                Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
-                join_result => join_result,
-            };
+            let group_state = Arc::clone(&self);
+            let view_result =
+                match tokio::task::spawn_blocking(move || group_state.local_view()).await {
+                    Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
+                    join_result => join_result,
+                };
             if let Ok(Ok(view)) = view_result {
                 let min_committed_fence = view
                     .overview
@@ -407,12 +410,12 @@ impl ClusterGroupState {
                     .map(|(_, number)| *number)
                     .min();
                 let versions = WatchedVersions {
-                    epoch: view.map.epoch,
+                    map_epoch: view.map.epoch,
                     config: view.config.version,
                     last_completed_fence: min_committed_fence.unwrap_or(0),
                     last_scrub_request: view.overview.last_scrub_request,
                 };
-                self.versions.send_if_modified(|current_versions| {
+                self.versions_tx.send_if_modified(|current_versions| {
                     std::mem::replace(current_versions, versions) != versions
                 });
             }

@@ -5,13 +5,15 @@
 use crate::server::ReplicaCore;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
-use tenfour_metadata_client::net::{ExpectedPeer, Identity as LinkIdentity, Kind, Link, LinkError};
+use tenfour_metadata_client::net::{
+    ExpectedPeer, FrameKind, Identity as LinkIdentity, Link, LinkError,
+};
 use tenfour_types::{HostPort, Scaled};
 
 /// Timeout of a greeting request.
 pub(super) const GREET_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Delay before retrying an unresponsive replica.
-pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+pub(super) const GREET_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A replica's response to an `Identify` request.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -31,7 +33,7 @@ pub(super) fn local_greeting(core: &ReplicaCore) -> Greeting {
     let membership = metrics.membership_config.membership();
     Greeting {
         is_bootstrapped: metrics.last_log_index.is_some(),
-        index_group_count: core.index_groups().count() as u16,
+        index_group_count: core.startup_object_groups().count() as u16,
         members: membership
             .nodes()
             .map(|(id, replica)| (*id, replica.incarnation))
@@ -40,7 +42,7 @@ pub(super) fn local_greeting(core: &ReplicaCore) -> Greeting {
 }
 
 /// The id, incarnation and greeting of the replica that responded at an address.
-pub(super) struct GreetedPeer {
+pub(super) struct PeerGreeting {
     pub(super) id: u64,
     pub(super) incarnation: u128,
     pub(super) greeting: Greeting,
@@ -49,7 +51,7 @@ pub(super) struct GreetedPeer {
 pub(super) async fn fetch_greeting(
     identity: &LinkIdentity,
     address: &HostPort,
-) -> Result<GreetedPeer, LinkError> {
+) -> Result<PeerGreeting, LinkError> {
     fetch_greeting_on_link(&Link::new(
         address.clone(),
         identity.clone(),
@@ -58,10 +60,10 @@ pub(super) async fn fetch_greeting(
     .await
 }
 
-async fn fetch_greeting_on_link(link: &Link) -> Result<GreetedPeer, LinkError> {
+async fn fetch_greeting_on_link(link: &Link) -> Result<PeerGreeting, LinkError> {
     let connection = link.get_or_connect().await?;
     let response = connection
-        .request_with_timeout(GREET_TIMEOUT.scaled(), Kind::Identify, 0, |_| Ok(()))
+        .request_with_timeout(GREET_TIMEOUT.scaled(), FrameKind::Identify, 0, |_| Ok(()))
         .await?;
     let decode_error = || {
         LinkError::WrongPeer(
@@ -70,7 +72,7 @@ async fn fetch_greeting_on_link(link: &Link) -> Result<GreetedPeer, LinkError> {
         )
     };
     let greeting = response.decode().ok_or_else(decode_error)?;
-    Ok(GreetedPeer {
+    Ok(PeerGreeting {
         id: connection.replica_id,
         incarnation: connection.incarnation,
         greeting,
@@ -85,12 +87,12 @@ pub(super) async fn wait_for_greeting(identity: &LinkIdentity, address: &HostPor
     let link = Link::new(address.clone(), identity.clone(), ExpectedPeer::AnyReplica);
     loop {
         match fetch_greeting_on_link(&link).await {
-            Ok(GreetedPeer { greeting, .. })
+            Ok(PeerGreeting { greeting, .. })
                 if !greeting.is_bootstrapped || !greeting.members.is_empty() =>
             {
                 return greeting;
             }
-            _ => tokio::time::sleep(RETRY_INTERVAL).await,
+            _ => tokio::time::sleep(GREET_RETRY_INTERVAL).await,
         }
     }
 }

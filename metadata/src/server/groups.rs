@@ -2,7 +2,7 @@
 //! metadata groups that the replica hosts. Groups are added by splits, and added or removed when
 //! they move between replicas.
 
-use crate::raft::Group;
+use crate::raft::RaftGroup;
 use parking_lot::{Mutex, RwLock};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -10,9 +10,9 @@ use tenfour_metadata_client::api::cluster::METADATA_GROUPS_MAX;
 use tenfour_types::MetaGroupId;
 
 /// The running groups, by id.
-pub(crate) struct Groups {
-    cluster_group: Arc<Group>,
-    index_groups: RwLock<BTreeMap<u16, Arc<Group>>>,
+pub(crate) struct HostedGroups {
+    cluster_group: Arc<RaftGroup>,
+    object_metadata_groups: RwLock<BTreeMap<u16, Arc<RaftGroup>>>,
     absent_groups: Mutex<AbsentGroups>,
     /// Held while starting a group, so that no other task uses the group's directory.
     start_lock: tokio::sync::Mutex<()>,
@@ -30,10 +30,10 @@ struct AbsentGroups {
     groups_to_start: BTreeSet<u16>,
 }
 
-impl Groups {
+impl HostedGroups {
     pub(super) fn new(
-        cluster_group: Group,
-        object_metadata_groups: Vec<Group>,
+        cluster_group: RaftGroup,
+        object_metadata_groups: Vec<RaftGroup>,
         departed_groups: BTreeSet<u16>,
     ) -> Self {
         let object_metadata_groups = object_metadata_groups
@@ -46,7 +46,7 @@ impl Groups {
         };
         Self {
             cluster_group: Arc::new(cluster_group),
-            index_groups: RwLock::new(object_metadata_groups),
+            object_metadata_groups: RwLock::new(object_metadata_groups),
             absent_groups: Mutex::new(absent_groups),
             start_lock: tokio::sync::Mutex::default(),
         }
@@ -57,15 +57,15 @@ impl Groups {
         usize::from(METADATA_GROUPS_MAX) + 1
     }
 
-    pub(super) fn cluster_group(&self) -> &Group {
+    pub(super) fn cluster_group(&self) -> &RaftGroup {
         &self.cluster_group
     }
 
-    pub(super) fn get(&self, group_id: u16) -> Option<Arc<Group>> {
+    pub(super) fn get(&self, group_id: u16) -> Option<Arc<RaftGroup>> {
         if group_id == 0 {
             Some(Arc::clone(&self.cluster_group))
         } else {
-            self.index_groups.read().get(&group_id).cloned()
+            self.object_metadata_groups.read().get(&group_id).cloned()
         }
     }
 
@@ -85,12 +85,14 @@ impl Groups {
     }
 
     /// Registers a started group.
-    pub(super) fn add(&self, group: Group) {
+    pub(super) fn add(&self, group: RaftGroup) {
         let (group_id, mut absent_groups) = (group.id.0, self.absent_groups.lock());
         absent_groups.departed_groups.remove(&group_id);
         absent_groups.cleaned_up_groups.remove(&group_id);
         absent_groups.groups_to_start.remove(&group_id);
-        self.index_groups.write().insert(group_id, Arc::new(group));
+        self.object_metadata_groups
+            .write()
+            .insert(group_id, Arc::new(group));
     }
 
     /// Unregisters a group that has moved to other replicas, so that lookups no longer find it.
@@ -98,7 +100,7 @@ impl Groups {
         let mut absent_groups = self.absent_groups.lock();
         absent_groups.departed_groups.insert(group_id);
         absent_groups.groups_to_start.remove(&group_id);
-        self.index_groups.write().remove(&group_id);
+        self.object_metadata_groups.write().remove(&group_id);
     }
 
     /// Records that a departed group's data has been removed.
@@ -112,7 +114,7 @@ impl Groups {
         absent_groups
             .departed_groups
             .difference(&absent_groups.cleaned_up_groups)
-            .map(|group| MetaGroupId(*group))
+            .map(|group_id| MetaGroupId(*group_id))
             .collect()
     }
 
@@ -134,21 +136,25 @@ impl Groups {
     /// yet.
     pub(super) fn startable_groups(&self) -> Vec<MetaGroupId> {
         let absent_groups = self.absent_groups.lock();
-        let can_start = |group: &&u16| {
-            !absent_groups.departed_groups.contains(*group)
-                || absent_groups.cleaned_up_groups.contains(*group)
+        let can_start = |group_id: &&u16| {
+            !absent_groups.departed_groups.contains(*group_id)
+                || absent_groups.cleaned_up_groups.contains(*group_id)
         };
         absent_groups
             .groups_to_start
             .iter()
             .filter(can_start)
-            .map(|group| MetaGroupId(*group))
+            .map(|group_id| MetaGroupId(*group_id))
             .collect()
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = Arc<Group>> {
-        let object_metadata_groups: Vec<Arc<Group>> =
-            self.index_groups.read().values().cloned().collect();
+    pub(super) fn iter(&self) -> impl Iterator<Item = Arc<RaftGroup>> {
+        let object_metadata_groups: Vec<Arc<RaftGroup>> = self
+            .object_metadata_groups
+            .read()
+            .values()
+            .cloned()
+            .collect();
         std::iter::once(Arc::clone(&self.cluster_group)).chain(object_metadata_groups)
     }
 }

@@ -17,15 +17,15 @@ const DELTAS_MAX: usize = 256;
 /// Deltas between the versions that this replica has seen.
 #[derive(Default)]
 pub(super) struct DeltaHistory {
-    map: DeltaChain<MapDelta>,
-    config: DeltaChain<Delta>,
+    map_deltas: DeltaChain<MapDelta>,
+    config_deltas: DeltaChain<Delta>,
 }
 
 struct DeltaChain<T>(VecDeque<VersionDelta<T>>);
 
 struct VersionDelta<T> {
-    source_version: u64,
-    target_version: u64,
+    from_version: u64,
+    to_version: u64,
     encoded_len: usize,
     delta: Arc<T>,
 }
@@ -38,20 +38,23 @@ impl<T> Default for DeltaChain<T> {
 
 impl DeltaHistory {
     /// Records a map change. Does nothing if the epoch is unchanged.
-    pub(super) fn add_map(&mut self, old: &ClusterMap, new: &ClusterMap) {
-        if old.target_node_tolerance != new.target_node_tolerance {
+    pub(super) fn record_map_change(&mut self, old_map: &ClusterMap, new_map: &ClusterMap) {
+        if old_map.target_node_tolerance != new_map.target_node_tolerance {
             // A delta cannot express a change of `target_node_tolerance`, so clients fetch the
             // whole map.
-            self.map = DeltaChain::default();
-        } else if old.epoch != new.epoch {
-            let delta = MapDelta::between(old, new);
-            self.map
-                .add((old.epoch.0, new.epoch.0), delta, new.to_bytes().len());
+            self.map_deltas = DeltaChain::default();
+        } else if old_map.epoch != new_map.epoch {
+            let delta = MapDelta::between(old_map, new_map);
+            self.map_deltas.push_and_trim(
+                (old_map.epoch.0, new_map.epoch.0),
+                delta,
+                new_map.to_bytes().len(),
+            );
         }
     }
 
     /// Records a config change. Does nothing if the version is unchanged.
-    pub(super) fn add_config(&mut self, old_config: &Config, new_config: &Config) {
+    pub(super) fn record_config_change(&mut self, old_config: &Config, new_config: &Config) {
         if old_config.version != new_config.version
             && let (Ok(old_bytes), Ok(new_bytes)) = (
                 postcard::to_stdvec(old_config),
@@ -59,7 +62,7 @@ impl DeltaHistory {
             )
         {
             let delta = Delta::between(&old_bytes, &new_bytes);
-            self.config.add(
+            self.config_deltas.push_and_trim(
                 (old_config.version.0, new_config.version.0),
                 delta,
                 new_bytes.len(),
@@ -70,41 +73,46 @@ impl DeltaHistory {
     /// Returns the deltas from `epoch` to the newest epoch, or `None` if no retained delta starts
     /// at `epoch`.
     pub(super) fn map_deltas_since(&self, epoch: Epoch) -> Option<Vec<Arc<MapDelta>>> {
-        self.map.deltas_since(epoch.0)
+        self.map_deltas.deltas_since(epoch.0)
     }
 
     /// Like `map_deltas_since`, for the config.
     pub(super) fn config_deltas_since(&self, version: ConfigVersion) -> Option<Vec<Arc<Delta>>> {
-        self.config.deltas_since(version.0)
+        self.config_deltas.deltas_since(version.0)
     }
 }
 
 impl<T: Serialize> DeltaChain<T> {
     /// Appends a delta, and drops the oldest deltas as the limits require. `full_bytes` is the
     /// encoded size of the new map or config.
-    fn add(&mut self, (from_version, to_version): (u64, u64), delta: T, full_bytes: usize) {
-        let Self(steps) = self;
-        if steps
+    fn push_and_trim(
+        &mut self,
+        (from_version, to_version): (u64, u64),
+        delta: T,
+        full_bytes: usize,
+    ) {
+        let Self(deltas) = self;
+        if deltas
             .back()
-            .is_some_and(|last_step| last_step.target_version != from_version)
+            .is_some_and(|last_delta| last_delta.to_version != from_version)
         {
-            steps.clear();
+            deltas.clear();
         }
         let encoded_len: usize =
             postcard::to_stdvec(&delta).map_or(usize::MAX, |bytes| bytes.len());
-        steps.push_back(VersionDelta {
-            source_version: from_version,
-            target_version: to_version,
+        deltas.push_back(VersionDelta {
+            from_version,
+            to_version,
             encoded_len,
             delta: Arc::new(delta),
         });
-        let total_bytes = |steps: &VecDeque<VersionDelta<T>>| {
-            steps
+        let total_bytes = |deltas: &VecDeque<VersionDelta<T>>| {
+            deltas
                 .iter()
-                .fold(0, |sum: usize, step| sum.saturating_add(step.encoded_len))
+                .fold(0, |sum: usize, entry| sum.saturating_add(entry.encoded_len))
         };
-        while steps.len() > DELTAS_MAX || total_bytes(steps) > full_bytes / 2 {
-            steps.pop_front();
+        while deltas.len() > DELTAS_MAX || total_bytes(deltas) > full_bytes / 2 {
+            deltas.pop_front();
         }
     }
 
@@ -112,12 +120,12 @@ impl<T: Serialize> DeltaChain<T> {
         let first_index: usize = self
             .0
             .iter()
-            .position(|step| step.source_version == version)?;
+            .position(|entry| entry.from_version == version)?;
         Some(
             self.0
                 .iter()
                 .skip(first_index)
-                .map(|step| Arc::clone(&step.delta))
+                .map(|entry| Arc::clone(&entry.delta))
                 .collect(),
         )
     }
@@ -158,8 +166,8 @@ mod tests {
     fn history_returns_map_deltas_only_for_recent_epochs() {
         let mut history = DeltaHistory::default();
         for epoch in 1..=50 {
-            history.add_map(&map(epoch - 1), &map(epoch));
-            history.add_map(&map(epoch), &map(epoch));
+            history.record_map_change(&map(epoch - 1), &map(epoch));
+            history.record_map_change(&map(epoch), &map(epoch));
         }
         for epoch in [40, 45, 49] {
             let deltas = history
@@ -178,7 +186,7 @@ mod tests {
             None,
             "the deltas since epoch 0 exceed the history's size limit"
         );
-        history.add_map(&map(60), &map(61));
+        history.record_map_change(&map(60), &map(61));
         assert_eq!(
             history.map_deltas_since(Epoch(49)),
             None,
@@ -190,17 +198,17 @@ mod tests {
     #[test]
     fn new_bucket_delta_excludes_other_buckets() {
         let config_with_buckets = |bucket_count: u64| {
-            let make_bucket = |number: u64| {
-                let name = BucketName::new(&format!("bucket-{number:04}")).unwrap();
+            let make_bucket = |bucket_number: u64| {
+                let name = BucketName::new(&format!("bucket-{bucket_number:04}")).unwrap();
                 let (owner, state) = ("alice".to_owned(), BucketState::Open);
-                let id = BucketId(number);
+                let id = BucketId(bucket_number);
                 (
                     name.clone(),
                     Bucket {
                         id,
                         name,
                         owner,
-                        created_ms: 1_766_000_000_000 + number,
+                        created_ms: 1_766_000_000_000 + bucket_number,
                         state,
                     },
                 )
@@ -214,7 +222,7 @@ mod tests {
         };
         let mut history = DeltaHistory::default();
         for bucket_count in 500..510 {
-            history.add_config(
+            history.record_config_change(
                 &config_with_buckets(bucket_count),
                 &config_with_buckets(bucket_count + 1),
             );
@@ -227,14 +235,14 @@ mod tests {
             encoded_bytes < 5 * 200,
             "{encoded_bytes} bytes for five buckets"
         );
-        let mut bytes = postcard::to_stdvec(&config_with_buckets(505)).unwrap();
+        let mut config_bytes = postcard::to_stdvec(&config_with_buckets(505)).unwrap();
         for delta in deltas {
-            bytes = delta
-                .apply(&bytes)
+            config_bytes = delta
+                .apply(&config_bytes)
                 .expect("the delta must apply to the previous version");
         }
         assert_eq!(
-            postcard::from_bytes::<Config>(&bytes),
+            postcard::from_bytes::<Config>(&config_bytes),
             Ok(config_with_buckets(510))
         );
     }

@@ -39,11 +39,11 @@ pub(super) struct FeatureLevels {
     older_client_count: AtomicUsize,
     /// Descriptions of the processes that block an upgrade; `None` until this replica has become
     /// the leader and checked all processes.
-    blockers: Mutex<Option<Vec<String>>>,
+    blocker_descriptions: Mutex<Option<Vec<String>>>,
 }
 
 impl FeatureLevels {
-    pub(super) fn status(&self, level: Level) -> LevelStatus {
+    pub(super) fn status(&self, cluster_level: Level) -> LevelStatus {
         let max_supported = Level::process_max();
         let not_checked_yet_message = || {
             vec![
@@ -51,22 +51,22 @@ impl FeatureLevels {
                     .to_owned(),
             ]
         };
-        let blockers = if level >= max_supported {
+        let blockers = if cluster_level >= max_supported {
             Vec::new()
         } else {
-            self.blockers
+            self.blocker_descriptions
                 .lock()
                 .clone()
                 .unwrap_or_else(not_checked_yet_message)
         };
         LevelStatus {
-            level,
+            level: cluster_level,
             max_supported,
             lagging_processes: blockers,
         }
     }
 
-    pub(super) fn set_cluster_level(&self, level: Level) {
+    pub(super) fn advance_cluster_level(&self, level: Level) {
         self.cluster_level.fetch_max(level.0, Ordering::Relaxed);
     }
 
@@ -88,13 +88,13 @@ impl FeatureLevels {
 }
 
 /// Counts a connection in `older_client_count` until dropped, if the client runs an older release.
-pub(super) struct OldClientGuard(Option<Arc<ReplicaCore>>);
+pub(super) struct OlderClientGuard(Option<Arc<ReplicaCore>>);
 
-impl OldClientGuard {
+impl OlderClientGuard {
     pub(super) fn new(core: &Arc<ReplicaCore>, client_max_level: Level) -> Self {
         let guarded_core = (client_max_level < Level::process_max()).then(|| Arc::clone(core));
         if let Some(core) = &guarded_core {
-            core.cluster
+            core.cluster_state
                 .feature_levels
                 .older_client_count
                 .fetch_add(1, Ordering::Relaxed);
@@ -103,10 +103,10 @@ impl OldClientGuard {
     }
 }
 
-impl Drop for OldClientGuard {
+impl Drop for OlderClientGuard {
     fn drop(&mut self) {
         if let Some(core) = &self.0 {
-            core.cluster
+            core.cluster_state
                 .feature_levels
                 .older_client_count
                 .fetch_sub(1, Ordering::Relaxed);
@@ -114,25 +114,29 @@ impl Drop for OldClientGuard {
     }
 }
 
-pub(super) async fn run(core: Arc<ReplicaCore>) {
+pub(super) async fn monitor_feature_levels(core: Arc<ReplicaCore>) {
     let mut last_blocked_at = Instant::now();
     let mut ticks = tokio::time::interval(POLL_INTERVAL.scaled());
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
-        let Ok(view) = core.cluster.local_view() else {
+        let Ok(view) = core.cluster_state.local_view() else {
             continue;
         };
-        core.cluster
+        core.cluster_state
             .feature_levels
-            .set_cluster_level(view.overview.level);
+            .advance_cluster_level(view.overview.feature_level);
         if !core.is_leader(0) {
             last_blocked_at = Instant::now();
-            core.cluster.feature_levels.node_levels.lock().clear();
-            *core.cluster.feature_levels.blockers.lock() = None;
+            core.cluster_state.feature_levels.node_levels.lock().clear();
+            *core
+                .cluster_state
+                .feature_levels
+                .blocker_descriptions
+                .lock() = None;
             continue;
         }
-        if view.overview.cluster.is_none() || view.overview.level >= Level::process_max() {
+        if view.overview.cluster.is_none() || view.overview.feature_level >= Level::process_max() {
             continue;
         }
         let membership = core
@@ -143,22 +147,26 @@ pub(super) async fn run(core: Arc<ReplicaCore>) {
             .membership_config
             .membership()
             .clone();
-        let levels_by_replica = replica_levels(&core, membership.nodes()).await;
+        let levels_by_replica = fetch_replica_levels(&core, membership.nodes()).await;
         let older_client_count = core
-            .cluster
+            .cluster_state
             .feature_levels
             .older_client_count
             .load(Ordering::Relaxed);
         let blockers = upgrade_blockers(
             &view.map,
-            &core.cluster.feature_levels.node_levels.lock(),
+            &core.cluster_state.feature_levels.node_levels.lock(),
             &levels_by_replica,
             older_client_count,
         );
         if !blockers.is_empty() {
             last_blocked_at = Instant::now();
         }
-        *core.cluster.feature_levels.blockers.lock() = Some(blockers);
+        *core
+            .cluster_state
+            .feature_levels
+            .blocker_descriptions
+            .lock() = Some(blockers);
         if last_blocked_at.elapsed() >= AUTO_RAISE_DELAY.scaled() {
             raise_level(&core).await;
         }
@@ -168,12 +176,12 @@ pub(super) async fn run(core: Arc<ReplicaCore>) {
 async fn raise_level(core: &ReplicaCore) {
     let level = Level::process_max();
     let command = ClusterCommand::RaiseLevel { level };
-    let Ok(envelope) = postcard::to_stdvec(&ClusterEnvelope { id: None, command }) else {
+    let Ok(envelope_bytes) = postcard::to_stdvec(&ClusterEnvelope { id: None, command }) else {
         return;
     };
     if core
         .cluster_group()
-        .commit_and_wait(Bytes::from(envelope))
+        .commit_and_wait(Bytes::from(envelope_bytes))
         .await
         .is_ok()
     {
@@ -182,13 +190,13 @@ async fn raise_level(core: &ReplicaCore) {
 }
 
 /// Returns each replica's highest supported feature level, or `None` for those that do not respond.
-async fn replica_levels(
+async fn fetch_replica_levels(
     core: &ReplicaCore,
     members: impl Iterator<Item = (&u64, &Replica)>,
 ) -> BTreeMap<u64, Option<Level>> {
     let mut levels_by_replica = BTreeMap::from([(core.id, Some(Level::process_max()))]);
     for (id, replica) in members.filter(|(id, _)| **id != core.id) {
-        let max_level = match core.links.link(*id, replica) {
+        let max_level = match core.peer_links.control_link(*id, replica) {
             Ok(link) => link
                 .get_or_connect()
                 .await
@@ -203,12 +211,12 @@ async fn replica_levels(
 
 /// Returns the highest feature level that all replicas of a new cluster support, or `None` if one
 /// of them does not respond.
-pub(super) async fn highest_common_level(
+pub(super) async fn fetch_highest_common_level(
     core: &ReplicaCore,
     members: &BTreeMap<u64, Replica>,
 ) -> Option<Level> {
-    let max_levels = replica_levels(core, members.iter()).await;
-    let all_levels: Option<Vec<Level>> = max_levels.into_values().collect();
+    let levels_by_replica = fetch_replica_levels(core, members.iter()).await;
+    let all_levels: Option<Vec<Level>> = levels_by_replica.into_values().collect();
     all_levels.and_then(|levels| levels.into_iter().min())
 }
 
@@ -220,10 +228,12 @@ fn upgrade_blockers(
     older_client_count: usize,
 ) -> Vec<String> {
     let max_supported = Level::process_max();
-    let describe_blocker = |name: String, max_level: Option<Level>| match max_level {
+    let describe_blocker = |process_name: String, max_level: Option<Level>| match max_level {
         Some(level) if level >= max_supported => None,
-        Some(level) => Some(format!("{name} supports only feature level {level}")),
-        None => Some(format!("{name} has not reported its feature level")),
+        Some(level) => Some(format!(
+            "{process_name} supports only feature level {level}"
+        )),
+        None => Some(format!("{process_name} has not reported its feature level")),
     };
     let replica_blockers = levels_by_replica.iter().filter_map(|(id, max_level)| {
         describe_blocker(format!("metadata replica {id}"), *max_level)
@@ -265,9 +275,10 @@ mod tests {
             ..ClusterMap::default()
         };
         let (old_level, new_level) = (Level::FIRST, Level::NEWEST);
-        let replicas = BTreeMap::from([(1, Some(new_level)), (2, Some(old_level)), (4, None)]);
+        let levels_by_replica =
+            BTreeMap::from([(1, Some(new_level)), (2, Some(old_level)), (4, None)]);
         let node_levels = BTreeMap::from([(NodeId(1), old_level)]);
-        let blockers = upgrade_blockers(&map, &node_levels, &replicas, 2);
+        let blockers = upgrade_blockers(&map, &node_levels, &levels_by_replica, 2);
         assert_eq!(blockers.len(), 5, "{blockers:?}");
         assert_eq!(
             blockers[0],

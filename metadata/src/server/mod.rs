@@ -26,10 +26,10 @@ pub(crate) mod testing;
 pub use service::joining::{JoinDenied, JoinHandler, JoinRequest};
 pub use start::StartError;
 
-use crate::raft::{Group, PeerLinks, RaftTiming, Tables};
+use crate::raft::{GroupTables, PeerLinks, RaftGroup, RaftTiming};
 use crate::raft_types::Replica;
 use crate::server::cluster::{ClusterGroupState, ClusterView};
-use crate::server::groups::Groups;
+use crate::server::groups::HostedGroups;
 use crate::server::leader::detector::HeartbeatTimeouts;
 use crate::server::service::export::ActiveExports;
 use crate::server::service::peers::IncomingSnapshots;
@@ -43,7 +43,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 use tenfour_metadata_client::api::User;
-use tenfour_metadata_client::api::cluster::Locations;
+use tenfour_metadata_client::api::cluster::GroupLocations;
 use tenfour_metadata_client::net::{Hello, Identity as LinkIdentity};
 use tenfour_rdma::ClusterKey;
 use tenfour_types::Scaled;
@@ -71,7 +71,7 @@ pub struct MetadataServerConfig {
     pub cluster: ClusterId,
     /// The cluster's shared secret.
     pub cluster_key: ClusterKey,
-    pub listen: SocketAddr,
+    pub listen_address: SocketAddr,
     /// Advertised addresses of all known replicas, including this one.
     pub peers: BTreeMap<u64, HostPort>,
     /// Additional replica addresses to contact, discovered after `peers` was configured.
@@ -83,7 +83,7 @@ pub struct MetadataServerConfig {
     /// Allows this replica to bootstrap a new cluster, with all of `peers` as members. The replica
     /// bootstraps only if no peer reports an existing cluster and the data directory holds no
     /// cluster state.
-    pub bootstrap: bool,
+    pub may_bootstrap: bool,
     /// Paths of marker files outside `dir`. The replica creates these files once the cluster is
     /// bootstrapped, and never bootstraps again while one of them exists.
     pub bootstrap_markers: Vec<PathBuf>,
@@ -123,14 +123,14 @@ impl MetadataServerConfig {
         cluster: ClusterId,
         cluster_key: ClusterKey,
         peers: BTreeMap<u64, impl Into<HostPort>>,
-        listen: SocketAddr,
+        listen_address: SocketAddr,
         dir: PathBuf,
     ) -> Self {
         Self {
             id,
             cluster,
             cluster_key,
-            listen,
+            listen_address,
             peers: peers
                 .into_iter()
                 .map(|(id, address)| (id, address.into()))
@@ -138,7 +138,7 @@ impl MetadataServerConfig {
             discovered_peers: Vec::new(),
             dir,
             index_group_count: 2,
-            bootstrap: false,
+            may_bootstrap: false,
             bootstrap_markers: Vec::new(),
             replace_lost: false,
             root_user: None,
@@ -154,7 +154,7 @@ impl MetadataServerConfig {
     }
 
     /// Returns the configured and discovered addresses of the other replicas.
-    fn other_peers(&self) -> Vec<HostPort> {
+    fn other_peer_addresses(&self) -> Vec<HostPort> {
         let configured_peers = self
             .peers
             .iter()
@@ -176,22 +176,22 @@ pub(crate) struct ReplicaCore {
     incarnation: u128,
     peers: BTreeMap<u64, HostPort>,
     /// Configured and discovered addresses of the other replicas.
-    other_peers: Vec<HostPort>,
+    other_peer_addresses: Vec<HostPort>,
     heartbeat_timeouts: HeartbeatTimeouts,
     link_identity: LinkIdentity,
     hello: Hello,
-    links: Arc<PeerLinks>,
-    groups: Groups,
+    peer_links: Arc<PeerLinks>,
+    groups: HostedGroups,
     /// The metadata groups known at startup, except group 0.
-    startup_groups: Vec<MetaGroupId>,
-    cluster: Arc<ClusterGroupState>,
+    startup_group_ids: Vec<MetaGroupId>,
+    cluster_state: Arc<ClusterGroupState>,
     /// One lock per group, held during a membership change.
     membership_locks: Vec<Mutex<()>>,
     incoming_snapshots: IncomingSnapshots,
     exports: ActiveExports,
     split_log_pin: splits::SplitLogPin,
     join_handler: Option<JoinHandler>,
-    fatal_error: watch::Sender<Option<String>>,
+    fatal_error_tx: watch::Sender<Option<String>>,
 }
 
 /// Failure to initialize a group's membership.
@@ -205,18 +205,18 @@ enum InitialiseError {
 
 impl ReplicaCore {
     /// Returns the group if this replica hosts it.
-    fn group(&self, group: u16) -> Option<Arc<Group>> {
+    fn group_id(&self, group: u16) -> Option<Arc<RaftGroup>> {
         self.groups.get(group)
     }
 
-    fn cluster_group(&self) -> &Group {
+    fn cluster_group(&self) -> &RaftGroup {
         self.groups.cluster_group()
     }
 
     /// Returns the metadata groups other than group 0 that were known at startup, including those
     /// hosted on other replicas.
-    fn index_groups(&self) -> impl Iterator<Item = MetaGroupId> + '_ {
-        self.startup_groups.iter().copied()
+    fn startup_object_groups(&self) -> impl Iterator<Item = MetaGroupId> + '_ {
+        self.startup_group_ids.iter().copied()
     }
 
     /// Looks up a member of group 0, according to this replica's copy of the membership.
@@ -231,11 +231,11 @@ impl ReplicaCore {
     }
 
     /// Returns the id and address of a group's last known leader.
-    fn leader_of(&self, group: u16) -> Option<(u64, String)> {
-        let leader = self.group(group)?.leader()?;
+    fn leader_of(&self, group_id: u16) -> Option<(u64, String)> {
+        let leader_id = self.group_id(group_id)?.leader()?;
         Some((
-            leader,
-            self.member(leader)
+            leader_id,
+            self.member(leader_id)
                 .map(|replica| replica.address)
                 .unwrap_or_default(),
         ))
@@ -243,33 +243,37 @@ impl ReplicaCore {
 
     /// For a group that is not running on this replica, returns whether a split will create it here
     /// from the local copy of its parent. If not, the group can only be copied from other replicas.
-    fn will_be_created_by_split(&self, view: &ClusterView, group: MetaGroupId) -> bool {
-        let may_host = |locations: &Locations| locations.may_host(group, self.id);
-        !self.groups.has_departed(group.0) && view.locations.as_ref().is_none_or(may_host)
+    fn will_be_created_by_split(&self, view: &ClusterView, group_id: MetaGroupId) -> bool {
+        let may_host = |locations: &GroupLocations| locations.may_host(group_id, self.id);
+        !self.groups.has_departed(group_id.0) && view.locations.as_ref().is_none_or(may_host)
     }
 
     /// Initializes a group that has no log yet. Does nothing if it has one.
     async fn initialise_group(
         &self,
-        group: u16,
+        group_id: u16,
         members: BTreeMap<u64, Replica>,
     ) -> Result<(), InitialiseError> {
-        let Some(group) = self.group(group) else {
+        let Some(group_id) = self.group_id(group_id) else {
             return Err(InitialiseError::NoSuchGroup);
         };
-        match group.raft.initialize(members).await {
+        match group_id.raft.initialize(members).await {
             Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
             Err(error) => Err(InitialiseError::Raft(error.into())),
         }
     }
 
-    fn is_leader(&self, group: u16) -> bool {
-        self.group(group)
-            .is_some_and(|group| group.leader() == Some(self.id))
+    fn is_leader(&self, group_id: u16) -> bool {
+        self.group_id(group_id)
+            .is_some_and(|group_id| group_id.leader() == Some(self.id))
     }
 
     /// Runs `task` and treats a panic as fatal, since its work would otherwise stop unnoticed.
-    async fn supervise(self: Arc<Self>, task_name: &'static str, task: impl Future<Output = ()>) {
+    async fn run_with_panic_guard(
+        self: Arc<Self>,
+        task_name: &'static str,
+        task: impl Future<Output = ()>,
+    ) {
         let _guard = PanicGuard {
             core: self,
             task_name,
@@ -278,7 +282,7 @@ impl ReplicaCore {
     }
 
     fn report_fatal_error(&self, reason: String) {
-        self.fatal_error.send_if_modified(|fatal_error| {
+        self.fatal_error_tx.send_if_modified(|fatal_error| {
             let is_first_failure = fatal_error.is_none();
             fatal_error.get_or_insert(reason);
             is_first_failure
@@ -314,7 +318,7 @@ impl Drop for PanicGuard {
 pub struct MetadataServer {
     core: Arc<ReplicaCore>,
     database: Arc<Database>,
-    writer: Writer,
+    log_writer: Writer,
     local_addr: SocketAddr,
     tasks: JoinSet<()>,
 }
@@ -333,8 +337,8 @@ impl MetadataServer {
     /// Resolves with the reason when a Raft core, store or task has failed. The process must then
     /// exit, and may be restarted.
     pub async fn wait_for_fatal_error(&self) -> String {
-        let mut fatal_error = self.core.fatal_error.subscribe();
-        match fatal_error.wait_for(Option::is_some).await {
+        let mut fatal_error_rx = self.core.fatal_error_tx.subscribe();
+        match fatal_error_rx.wait_for(Option::is_some).await {
             Ok(reason) => reason.clone().unwrap_or_default(),
             Err(_) => "the metadata replica has stopped".to_owned(),
         }
@@ -343,10 +347,10 @@ impl MetadataServer {
     /// Waits until the list of replica addresses is non-empty and differs from
     /// `previous_addresses`, and returns it.
     pub async fn wait_for_replica_change(&self, previous_addresses: &[HostPort]) -> Vec<HostPort> {
-        let mut metrics = self.core.cluster_group().raft.metrics();
+        let mut metrics_rx = self.core.cluster_group().raft.metrics();
         let has_changed =
             |addresses: &Vec<HostPort>| !addresses.is_empty() && addresses != previous_addresses;
-        let result = metrics
+        let result = metrics_rx
             .wait_for(|current_metrics| has_changed(&member_addresses(current_metrics)))
             .await
             .map(|current_metrics| member_addresses(&current_metrics));
@@ -360,7 +364,7 @@ impl MetadataServer {
     /// Requests a checkpoint of every group, without waiting for it. A checkpoint flushes the
     /// tables, so that the log entries that they cover can be purged. Checkpoints also happen
     /// automatically.
-    pub async fn checkpoint(&self) {
+    pub async fn request_checkpoints(&self) {
         for group in self.core.groups.iter() {
             group.request_checkpoint().await;
         }
@@ -376,7 +380,7 @@ impl MetadataServer {
         let Self {
             core,
             database,
-            writer,
+            log_writer: writer,
             mut tasks,
             ..
         } = self;
@@ -384,7 +388,7 @@ impl MetadataServer {
         for group in core.groups.iter() {
             group.stop().await;
         }
-        core.links.close();
+        core.peer_links.close();
         let tables: Vec<_> = core
             .groups
             .iter()
@@ -394,7 +398,7 @@ impl MetadataServer {
         // A running blocking task cannot be cancelled, and keeps its store open until it finishes.
         // Wait until the stores are closed, since the caller may reopen the directory immediately.
         let close_stores = async {
-            while tables.iter().any(Tables::is_in_use) {
+            while tables.iter().any(GroupTables::is_in_use) {
                 tokio::time::sleep(STORE_CLOSE_POLL_INTERVAL).await;
             }
             let _ = tokio::task::spawn_blocking(move || (drop(tables), writer.stop())).await;
@@ -424,11 +428,13 @@ mod tests {
 
     /// Injects a failure into a group's leader, and asserts that another replica takes over. The
     /// failed replica is left running, because the election must not depend on its process exiting.
-    async fn assert_failed_leader_is_replaced(inject_failure: impl Fn(&Group)) {
+    async fn assert_failed_leader_is_replaced(inject_failure: impl Fn(&RaftGroup)) {
         let dir = tempfile::tempdir().unwrap();
-        let peers: BTreeMap<u64, SocketAddr> = (1..=3).map(|id| (id, free_address())).collect();
+        let replica_addresses: BTreeMap<u64, SocketAddr> =
+            (1..=3).map(|id| (id, free_address())).collect();
         let servers =
-            futures::future::join_all((1..=3).map(|id| start(id, &peers, dir.path()))).await;
+            futures::future::join_all((1..=3).map(|id| start(id, &replica_addresses, dir.path())))
+                .await;
         let wait_for_leader_except = async |excluded_id: u64| loop {
             match servers
                 .iter()
@@ -440,7 +446,7 @@ mod tests {
         };
         let scenario = async {
             let leader = wait_for_leader_except(0).await;
-            inject_failure(&leader.core.group(1).unwrap());
+            inject_failure(&leader.core.group_id(1).unwrap());
             let reason = leader.wait_for_fatal_error().await;
             assert!(reason.contains("Raft group 1: a task panicked"), "{reason}");
             wait_for_leader_except(leader.core.id).await;
@@ -451,7 +457,7 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn raft_core_panic_is_fatal() {
-        assert_failed_leader_is_replaced(Group::inject_panic).await;
+        assert_failed_leader_is_replaced(RaftGroup::inject_panic).await;
     }
 
     /// The injected task is spawned in the same way as the Raft core's replication tasks.

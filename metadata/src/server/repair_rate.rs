@@ -9,7 +9,7 @@ use tenfour_types::NodeId;
 
 const WINDOW: Duration = Duration::from_secs(60);
 /// No rate is reported if the samples span less time than this.
-const WINDOW_MIN: Duration = Duration::from_secs(3);
+const SAMPLE_SPAN_MIN: Duration = Duration::from_secs(3);
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
@@ -64,7 +64,7 @@ impl RepairRate {
             .find(|(_, sample_total)| *sample_total == total_at_window_start)?;
         let elapsed = last_sample.0.saturating_duration_since(start_sample.0);
         let repaired_bytes = last_sample.1 - start_sample.1;
-        (elapsed >= WINDOW_MIN)
+        (elapsed >= SAMPLE_SPAN_MIN)
             .then(|| repaired_bytes.saturating_mul(1000) / elapsed.as_millis().max(1) as u64)
             .filter(|rate| *rate > 0)
     }
@@ -79,28 +79,36 @@ mod tests {
 
     #[test]
     fn rate_needs_minimum_window_and_counts_only_observed_bytes() {
-        let (mut rate, started) = (RepairRate::default(), Instant::now());
-        let instant_at = |seconds| started + Duration::from_secs(seconds);
-        rate.record_sample(instant_at(0), bytes_by_node(&[5_000_000]));
-        rate.record_sample(instant_at(10), bytes_by_node(&[5_000_000, 7_000_000]));
-        assert_eq!(rate.bytes_per_second(), None, "nothing has been repaired yet");
-        rate.record_sample(instant_at(12), bytes_by_node(&[5_002_000, 7_000_000]));
-        assert_eq!(rate.bytes_per_second(), None, "the window is too short");
-        rate.record_sample(instant_at(14), bytes_by_node(&[5_002_000, 7_002_000]));
+        let (mut repair_rate, started_at) = (RepairRate::default(), Instant::now());
+        let instant_at = |seconds| started_at + Duration::from_secs(seconds);
+        repair_rate.record_sample(instant_at(0), bytes_by_node(&[5_000_000]));
+        repair_rate.record_sample(instant_at(10), bytes_by_node(&[5_000_000, 7_000_000]));
         assert_eq!(
-            rate.bytes_per_second(),
+            repair_rate.bytes_per_second(),
+            None,
+            "nothing has been repaired yet"
+        );
+        repair_rate.record_sample(instant_at(12), bytes_by_node(&[5_002_000, 7_000_000]));
+        assert_eq!(
+            repair_rate.bytes_per_second(),
+            None,
+            "the window is too short"
+        );
+        repair_rate.record_sample(instant_at(14), bytes_by_node(&[5_002_000, 7_002_000]));
+        assert_eq!(
+            repair_rate.bytes_per_second(),
             Some(1000),
             "initial idle time is excluded"
         );
-        rate.record_sample(instant_at(15), bytes_by_node(&[1000, 7_002_000]));
+        repair_rate.record_sample(instant_at(15), bytes_by_node(&[1000, 7_002_000]));
         assert_eq!(
-            rate.bytes_per_second(),
+            repair_rate.bytes_per_second(),
             Some(1000),
             "a restarted node counts from zero"
         );
-        rate.record_sample(instant_at(90), bytes_by_node(&[1000, 7_002_000]));
+        repair_rate.record_sample(instant_at(90), bytes_by_node(&[1000, 7_002_000]));
         assert_eq!(
-            rate.bytes_per_second(),
+            repair_rate.bytes_per_second(),
             None,
             "all progress is older than the window"
         );

@@ -13,31 +13,33 @@ const POLL_INTERVAL: Duration = Duration::from_secs(10);
 const FREE_BYTES_MIN: u64 = 1 << 30;
 
 /// Periodically compacts the tables of every local group. Runs until the replica stops.
-pub(super) async fn run(core: Arc<ReplicaCore>, database: Arc<Database>) {
+pub(super) async fn compact_periodically(core: Arc<ReplicaCore>, database: Arc<Database>) {
     loop {
         tokio::time::sleep(POLL_INTERVAL.scaled()).await;
-        let groups: Vec<MetaGroupId> = core.groups.iter().map(|group| group.id).collect();
-        for group in groups {
-            compact_group(&core, &database, group).await;
+        let group_ids: Vec<MetaGroupId> = core.groups.iter().map(|group| group.id).collect();
+        for group_id in group_ids {
+            compact_group(&core, &database, group_id).await;
         }
     }
 }
 
-/// Compacts a group's tables in steps, until `compact_deleted` reports no further work. No
+/// Compacts a group's tables in steps, until `compact_deleted_rows` reports no further work. No
 /// reference to the group is kept between steps, so that the group can move off this replica.
 async fn compact_group(core: &ReplicaCore, database: &Database, group_id: MetaGroupId) {
     while let Some(tables) = core
-        .group(group_id.0)
+        .group_id(group_id.0)
         .map(|group| group.state_machine.tables())
     {
         let usable_free_bytes = database
             .free_disk_bytes()
             .unwrap_or_default()
             .saturating_sub(FREE_BYTES_MIN);
-        let started = Instant::now();
-        match tokio::task::spawn_blocking(move || tables.compact_deleted(usable_free_bytes)).await {
+        let step_started_at = Instant::now();
+        match tokio::task::spawn_blocking(move || tables.compact_deleted_rows(usable_free_bytes))
+            .await
+        {
             // Pause for as long as the step took, so that compaction runs at most half of the time.
-            Ok(Ok(true)) => tokio::time::sleep(started.elapsed()).await,
+            Ok(Ok(true)) => tokio::time::sleep(step_started_at.elapsed()).await,
             Ok(Err(error)) => {
                 tracing::warn!(
                     group = %group_id,

@@ -19,14 +19,17 @@ static USED_PORTS: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
 /// address is derived from the process id, so that other test processes cannot take the port.
 pub(crate) fn free_address() -> SocketAddr {
     let [.., pid_high_byte, pid_middle_byte, pid_low_byte] = std::process::id().to_be_bytes();
-    let host = Ipv4Addr::new(
+    let loopback_ip = Ipv4Addr::new(
         127,
         1 + pid_high_byte % 250,
         pid_middle_byte,
         pid_low_byte.max(1),
     );
     loop {
-        let address = TcpListener::bind((host, 0)).unwrap().local_addr().unwrap();
+        let address = TcpListener::bind((loopback_ip, 0))
+            .unwrap()
+            .local_addr()
+            .unwrap();
         if USED_PORTS.lock().insert(address.port()) {
             return address;
         }
@@ -34,16 +37,22 @@ pub(crate) fn free_address() -> SocketAddr {
 }
 
 /// Starts a replica in a subdirectory of `dir`. Replica 1 bootstraps a cluster whose members are
-/// all of `peers`.
+/// all of `replica_addresses`.
 pub(crate) async fn start(
-    id: u64,
-    peers: &BTreeMap<u64, SocketAddr>,
+    replica_id: u64,
+    replica_addresses: &BTreeMap<u64, SocketAddr>,
     dir: &Path,
 ) -> MetadataServer {
-    let (cluster, key) = (ClusterId([1; 16]), ClusterKey::from_bytes([7; 32]));
-    let replica_dir = dir.join(format!("{id}"));
-    let config =
-        MetadataServerConfig::new(id, cluster, key, peers.clone(), peers[&id], replica_dir);
+    let (cluster_id, cluster_key) = (ClusterId([1; 16]), ClusterKey::from_bytes([7; 32]));
+    let replica_dir = dir.join(format!("{replica_id}"));
+    let config = MetadataServerConfig::new(
+        replica_id,
+        cluster_id,
+        cluster_key,
+        replica_addresses.clone(),
+        replica_addresses[&replica_id],
+        replica_dir,
+    );
     let root_user = User {
         access_key: "root".to_owned(),
         display_name: "root".to_owned(),
@@ -52,7 +61,7 @@ pub(crate) async fn start(
         root: true,
     };
     let config = MetadataServerConfig {
-        bootstrap: id == 1,
+        may_bootstrap: replica_id == 1,
         root_user: Some(root_user),
         ..config
     };

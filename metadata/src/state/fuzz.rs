@@ -13,9 +13,9 @@ use super::rows::{
     ManifestHead, PartHead, ReleaseQueueRow, ReplacedRow, UploadRow, VersionRow,
 };
 use super::{
-    apply_cluster, apply_object_group_command, cluster_config, cluster_map, cluster_overview,
-    init_object_group_tables, is_stripe_index_consistent, is_usage_consistent, keys,
-    pending_fences, query_object_group,
+    apply_cluster_command, apply_object_group_command, cluster_config, cluster_map,
+    cluster_overview, init_object_group_tables, is_stripe_index_consistent, is_usage_consistent,
+    keys, pending_fences, query_object_group,
 };
 use crate::table::{MemoryTable, Overlay};
 use serde::{Serialize, de::DeserializeOwned};
@@ -26,7 +26,7 @@ use tenfour_metadata_client::api::index::{
 use tenfour_metadata_client::api::{ClusterEnvelope, Envelope, User};
 use tenfour_types::{CommandId, ConfigVersion, LeaseId, Manifest, MetaGroupId, StripeRow};
 
-const GROUP: MetaGroupId = MetaGroupId(1);
+const OBJECT_GROUP_ID: MetaGroupId = MetaGroupId(1);
 /// Maximum number of steps (commands or queries) per input: enough for a scenario, and few enough
 /// to run many inputs per second.
 const STEPS_MAX: usize = 48;
@@ -37,19 +37,22 @@ const QUERY_TAG: u8 = 0;
 const COMMAND_TAG: u8 = 1;
 /// Above these limits, computing a cluster map is too slow for millions of fuzzing runs.
 const PLACEMENT_GROUPS_MAX: u32 = 8;
-const INDEX_GROUPS_MAX: u16 = 4;
+const OBJECT_GROUPS_MAX: u16 = 4;
 const NODES_OR_DISKS_MAX: usize = 24;
 
 /// Runs a sequence of commands and queries against an object metadata group in which gateway leases
 /// 1 and 2 have been granted.
 pub fn index_commands(mut bytes: &[u8]) -> bool {
-    let mut test_group = TestGroup::new();
+    let mut test_group = InMemoryObjectGroup::new();
     for (fence_number, lease) in [(1, LeaseId(1)), (2, LeaseId(2))] {
         test_group.apply_fence(fence_number, Fence::LeaseGranted(lease));
     }
-    let mut decoded_steps = 0;
-    while let Some((step_tag, rest)) = bytes.split_first().filter(|_| decoded_steps < STEPS_MAX) {
-        let remaining = match *step_tag {
+    let mut decoded_step_count = 0;
+    while let Some((step_tag, rest)) = bytes
+        .split_first()
+        .filter(|_| decoded_step_count < STEPS_MAX)
+    {
+        let remaining_bytes = match *step_tag {
             QUERY_TAG => decode_next::<IndexQuery>(rest).map(|(query, rest)| {
                 let response = query_object_group(&test_group.table, test_group.log_index, &query);
                 assert!(response.is_ok(), "{query:?} returned {response:?}");
@@ -61,32 +64,32 @@ pub fn index_commands(mut bytes: &[u8]) -> bool {
             }),
             _ => None,
         };
-        let Some(rest) = remaining else { break };
-        (bytes, decoded_steps) = (rest, decoded_steps + 1);
+        let Some(rest) = remaining_bytes else { break };
+        (bytes, decoded_step_count) = (rest, decoded_step_count + 1);
     }
     assert!(is_stripe_index_consistent(&test_group.table).is_ok_and(|is_consistent| is_consistent));
     assert!(is_usage_consistent(&test_group.table).is_ok_and(|is_consistent| is_consistent));
-    decoded_steps > 0
+    decoded_step_count > 0
 }
 
 /// Runs a sequence of commands against the cluster configuration group (group 0). Applies the
 /// resulting fences (numbered changes that group 0 forwards to the other groups) to group 1.
 pub fn cluster_commands(mut bytes: &[u8]) -> bool {
-    let (mut cluster_tables, mut test_group) = (MemoryTable::default(), TestGroup::new());
-    let mut decoded_steps = 0;
+    let (mut cluster_tables, mut test_group) = (MemoryTable::default(), InMemoryObjectGroup::new());
+    let mut decoded_step_count = 0;
     while let Some((ClusterEnvelope { id, command }, rest)) =
-        decode_next(bytes).filter(|_| decoded_steps < STEPS_MAX)
+        decode_next(bytes).filter(|_| decoded_step_count < STEPS_MAX)
     {
-        (bytes, decoded_steps) = (rest, decoded_steps + 1);
+        (bytes, decoded_step_count) = (rest, decoded_step_count + 1);
         if is_too_slow_to_fuzz(&command, &cluster_tables) {
             continue;
         }
-        let result = apply_cluster(&mut cluster_tables, id, &command);
+        let result = apply_cluster_command(&mut cluster_tables, id, &command);
         let Ok(outcome) = result else {
             panic!("{command:?} corrupted the table: {result:?}")
         };
         if id.is_some() {
-            let retry_outcome = apply_cluster(&mut cluster_tables, id, &command);
+            let retry_outcome = apply_cluster_command(&mut cluster_tables, id, &command);
             assert!(
                 retry_outcome.is_ok_and(|repeated_outcome| repeated_outcome == outcome),
                 "{command:?} got a different reply when repeated"
@@ -95,7 +98,7 @@ pub fn cluster_commands(mut bytes: &[u8]) -> bool {
         apply_pending_fences(&mut cluster_tables, &mut test_group);
     }
     assert!(cluster_overview(&cluster_tables).is_ok() && cluster_config(&cluster_tables).is_ok());
-    decoded_steps > 0
+    decoded_step_count > 0
 }
 
 fn decode_next<T: DeserializeOwned>(bytes: &[u8]) -> Option<(T, &[u8])> {
@@ -104,10 +107,13 @@ fn decode_next<T: DeserializeOwned>(bytes: &[u8]) -> Option<(T, &[u8])> {
 
 fn is_too_slow_to_fuzz(command: &ClusterCommand, cluster_tables: &MemoryTable) -> bool {
     match command {
-        ClusterCommand::BuildGroups { count } => {
+        ClusterCommand::BuildPlacementGroups { count } => {
             count.is_none_or(|count| count > PLACEMENT_GROUPS_MAX)
         }
-        ClusterCommand::Bootstrap { index_groups, .. } => *index_groups > INDEX_GROUPS_MAX,
+        ClusterCommand::Bootstrap {
+            metadata_group_count: index_groups,
+            ..
+        } => *index_groups > OBJECT_GROUPS_MAX,
         ClusterCommand::RegisterNode { disks, .. } => {
             let map = cluster_map(cluster_tables).unwrap_or_default();
             map.nodes.len() > NODES_OR_DISKS_MAX
@@ -118,33 +124,34 @@ fn is_too_slow_to_fuzz(command: &ClusterCommand, cluster_tables: &MemoryTable) -
 }
 
 /// Applies group 1's pending fences to its tables, as the leader of group 0 does.
-fn apply_pending_fences(cluster_tables: &mut MemoryTable, test_group: &mut TestGroup) {
-    let fences = pending_fences(cluster_tables, GROUP, usize::MAX).unwrap_or_default();
-    let Some(last_fence) = fences.last().map(|(number, _)| *number) else {
+fn apply_pending_fences(cluster_tables: &mut MemoryTable, test_group: &mut InMemoryObjectGroup) {
+    let fences = pending_fences(cluster_tables, OBJECT_GROUP_ID, usize::MAX).unwrap_or_default();
+    let Some(last_fence_number) = fences.last().map(|(number, _)| *number) else {
         return;
     };
-    for (number, fence) in fences {
-        test_group.apply_fence(number, fence);
+    for (fence_number, fence) in fences {
+        test_group.apply_fence(fence_number, fence);
     }
     let fence_done = ClusterCommand::FenceDone {
-        group: GROUP,
-        number: last_fence,
+        group: OBJECT_GROUP_ID,
+        number: last_fence_number,
     };
     assert!(
-        apply_cluster(cluster_tables, None, &fence_done).is_ok_and(|outcome| outcome.reply.is_ok())
+        apply_cluster_command(cluster_tables, None, &fence_done)
+            .is_ok_and(|outcome| outcome.reply.is_ok())
     );
 }
 
 /// Metadata group 1, in memory.
-struct TestGroup {
+struct InMemoryObjectGroup {
     table: MemoryTable,
     log_index: u64,
 }
 
-impl TestGroup {
+impl InMemoryObjectGroup {
     fn new() -> Self {
         let mut table = MemoryTable::default();
-        assert!(init_object_group_tables(&mut table, GROUP).is_ok());
+        assert!(init_object_group_tables(&mut table, OBJECT_GROUP_ID).is_ok());
         Self {
             table,
             log_index: 0,
@@ -181,15 +188,15 @@ impl TestGroup {
         let is_deduplicated = !matches!(
             envelope.command,
             IndexCommand::Fence { .. }
-                | IndexCommand::Watermark { .. }
+                | IndexCommand::AdvanceWatermark { .. }
                 | IndexCommand::BuildStripeIndex { .. }
                 | IndexCommand::CountUsage { .. }
                 | IndexCommand::CountShapes { .. }
                 | IndexCommand::ChangeReplicationQueue { .. }
                 | IndexCommand::ClearImport { .. }
-                | IndexCommand::RecordImport { .. }
+                | IndexCommand::RecordImportProgress { .. }
                 | IndexCommand::CountUsageMovingToChild { .. }
-                | IndexCommand::Trim { .. }
+                | IndexCommand::TrimAfterSplit { .. }
         );
         if is_deduplicated && first_reply.is_ok() {
             assert_eq!(
@@ -222,40 +229,41 @@ impl TestGroup {
 
 /// Checks that table rows and keys round-trip. The first byte selects the type.
 pub fn rows(bytes: &[u8]) -> bool {
-    let checks: [fn(&[u8]) -> bool; 18] = [
-        round_trips::<GroupHead>,
-        round_trips::<LeaseRow>,
-        round_trips::<BucketClosedState>,
-        round_trips::<UploadRow>,
-        round_trips::<CompletedUploadRow>,
-        round_trips::<ReplacedRow>,
-        round_trips::<ReleaseQueueRow>,
+    let checks_by_type: [fn(&[u8]) -> bool; 18] = [
+        check_round_trip::<GroupHead>,
+        check_round_trip::<LeaseRow>,
+        check_round_trip::<BucketClosedState>,
+        check_round_trip::<UploadRow>,
+        check_round_trip::<CompletedUploadRow>,
+        check_round_trip::<ReplacedRow>,
+        check_round_trip::<ReleaseQueueRow>,
         |bytes| {
-            round_trips::<Manifest>(bytes)
+            check_round_trip::<Manifest>(bytes)
                 && rows::decode_leading_fields::<ManifestHead>(bytes).is_ok()
         },
         |bytes| {
-            round_trips::<Part>(bytes) && rows::decode_leading_fields::<PartHead>(bytes).is_ok()
+            check_round_trip::<Part>(bytes)
+                && rows::decode_leading_fields::<PartHead>(bytes).is_ok()
         },
-        round_trips::<StripeRow>,
-        round_trips::<User>,
+        check_round_trip::<StripeRow>,
+        check_round_trip::<User>,
         check_move_key,
         check_upload_key,
         check_command_key,
         check_version_row,
-        round_trips::<CompletedVersionRow>,
-        round_trips::<Event>,
+        check_round_trip::<CompletedVersionRow>,
+        check_round_trip::<Event>,
         check_noncurrent_key,
     ];
     let Some((type_selector, body)) = bytes.split_first() else {
         return false;
     };
-    checks
+    checks_by_type
         .get(usize::from(*type_selector))
         .is_some_and(|check| check(body))
 }
 
-fn round_trips<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> bool {
+fn check_round_trip<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> bool {
     let Ok(row) = rows::decode::<T>(bytes) else {
         return false;
     };
@@ -270,23 +278,30 @@ fn round_trips<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> bool {
 }
 
 fn check_move_key(key: &[u8]) -> bool {
-    keys::parse_move(key).is_some_and(|(epoch, group, index)| {
-        assert!(key.starts_with(&keys::moves(epoch, Some(group), Some(index))));
+    keys::parse_placement_slot_move(key).is_some_and(|(epoch, placement_group_id, shard_index)| {
+        assert!(key.starts_with(&keys::placement_slot_moves(
+            epoch,
+            Some(placement_group_id),
+            Some(shard_index)
+        )));
         true
     })
 }
 
 fn check_upload_key(key: &[u8]) -> bool {
     let parsed_key = keys::parse_upload(key).zip(key.first_chunk::<9>());
-    parsed_key.is_some_and(|((object_key, upload), [tag, bucket @ ..])| {
-        let bucket = tenfour_types::BucketId(u64::from_be_bytes(*bucket));
-        let encoded_key = keys::upload(*tag, bucket, &object_key, upload);
-        assert_eq!(keys::parse_upload(&encoded_key), Some((object_key, upload)));
+    parsed_key.is_some_and(|((object_key, upload_id), [tag, bucket_id_bytes @ ..])| {
+        let bucket_id_bytes = tenfour_types::BucketId(u64::from_be_bytes(*bucket_id_bytes));
+        let encoded_key = keys::upload(*tag, bucket_id_bytes, &object_key, upload_id);
+        assert_eq!(
+            keys::parse_upload(&encoded_key),
+            Some((object_key, upload_id))
+        );
         true
     })
 }
 
-/// Checks that a version row round-trips. Unlike `round_trips`, does not check the encoded length,
+/// Checks that a version row round-trips. Unlike `check_round_trip`, does not check the encoded length,
 /// since a row that was stored with fewer attribute fields may grow when re-encoded.
 fn check_version_row(bytes: &[u8]) -> bool {
     let Ok(row) = VersionRow::decode(bytes) else {
@@ -304,10 +319,13 @@ fn check_version_row(bytes: &[u8]) -> bool {
 
 fn check_noncurrent_key(key: &[u8]) -> bool {
     let parsed_key = keys::parse_noncurrent(key).zip(key.first_chunk::<8>());
-    parsed_key.is_some_and(|(object_key, bucket)| {
-        let bucket = tenfour_types::BucketId(u64::from_be_bytes(*bucket));
-        let encoded_key =
-            keys::noncurrent(bucket, &object_key, tenfour_types::VersionId::default());
+    parsed_key.is_some_and(|(object_key, bucket_id_bytes)| {
+        let bucket_id_bytes = tenfour_types::BucketId(u64::from_be_bytes(*bucket_id_bytes));
+        let encoded_key = keys::noncurrent(
+            bucket_id_bytes,
+            &object_key,
+            tenfour_types::VersionId::default(),
+        );
         assert_eq!(keys::parse_noncurrent(&encoded_key), Some(object_key));
         true
     })
@@ -350,26 +368,26 @@ mod tests {
 
     /// Returns the parameters for a new object version in a versioned bucket, with an event
     /// notification.
-    fn new_version(attributes: Attributes, kind: EventKind) -> NewVersion {
+    fn new_version_params(attributes: Attributes, event_kind: EventKind) -> NewVersion {
         let [user, address, request_id, bucket, owner, rule, target] =
             ["root", "::1", "R1", "b", "root", "all", "queue"].map(str::to_owned);
         let notification = Some(EventNotification {
-            kind,
+            kind: event_kind,
             user,
             address,
             request_id,
             timestamp_ms: 9,
             bucket,
             owner,
-            rule,
-            target,
+            rule_id: rule,
+            target_name: target,
         });
         NewVersion {
             versioning: Versioning::Enabled,
             nonce: 1 << 40,
             attributes,
             notification,
-            is_retained_by_default: true,
+            has_default_retention: true,
         }
     }
 
@@ -399,7 +417,7 @@ mod tests {
             };
             let version_params = NewVersion {
                 versioning,
-                ..new_version(attributes, EventKind::Put)
+                ..new_version_params(attributes, EventKind::Put)
             };
             command_step(
                 sequence,
@@ -414,7 +432,7 @@ mod tests {
             )
         };
         let delete_step = |sequence, version: Option<VersionRef>, bypass_governance| {
-            let delete_marker = new_version(Attributes::default(), EventKind::Deleted);
+            let marker_params = new_version_params(Attributes::default(), EventKind::Deleted);
             let conditions = DeleteConditions {
                 size: version.map(|_| 5),
                 ..DeleteConditions::default()
@@ -425,7 +443,7 @@ mod tests {
                 key,
                 version,
                 conditions,
-                marker_params: delete_marker,
+                marker_params,
                 deleted_ms,
                 bypass_governance,
             };
@@ -521,12 +539,12 @@ mod tests {
                 bucket,
                 key: key("k"),
                 version: id(1, 2),
-                id: first_version,
+                version_id: first_version,
                 range: (0, 9),
             }),
             query_step(&IndexQuery::Time),
             query_step(&IndexQuery::Events {
-                target: "queue".into(),
+                notification_target: "queue".into(),
                 limit: 3,
             }),
             delete_step(10, Some(VersionRef::Id(first_version)), true),
@@ -534,9 +552,9 @@ mod tests {
                 11,
                 IndexCommand::RemoveEvents {
                     notification_target: "queue".into(),
-                    below: 3,
+                    below_event_number: 3,
                     error: "away".into(),
-                    dropped: vec![1],
+                    dropped_event_numbers: vec![1],
                 },
             ),
             query_step(&IndexQuery::IsEmpty { bucket }),
@@ -545,27 +563,27 @@ mod tests {
 
     /// Builds a seed input in which a multipart upload completes in a versioned bucket.
     fn completed_version_seed() -> Vec<u8> {
-        let upload = UploadId(id(1, 1));
+        let upload_id = UploadId(id(1, 1));
         let complete_step = |sequence| {
             let parts = [(1, id(1, 2), 5 * MIB), (7, id(1, 3), 1)];
-            let complete_upload = complete_command(id(1, sequence), "big", upload, &parts);
+            let complete_upload = complete_command(id(1, sequence), "big", upload_id, &parts);
             let IndexCommand::CompleteUpload {
                 bucket,
                 key,
-                upload,
+                upload: upload_id,
                 precondition,
                 manifest,
             } = complete_upload
             else {
                 unreachable!()
             };
-            let version_params = new_version(Attributes::default(), EventKind::Complete);
+            let version_params = new_version_params(Attributes::default(), EventKind::Complete);
             command_step(
                 sequence,
                 IndexCommand::CompleteVersionedUpload {
                     bucket,
                     key,
-                    upload,
+                    upload: upload_id,
                     precondition,
                     manifest,
                     new_version: version_params,
@@ -574,8 +592,8 @@ mod tests {
         };
         concat_steps(&[
             command_step(1, create_upload_command("big")),
-            command_step(2, part_command(id(1, 2), "big", upload, 1, 5 * MIB)),
-            command_step(3, part_command(id(1, 3), "big", upload, 7, 1)),
+            command_step(2, part_command(id(1, 2), "big", upload_id, 1, 5 * MIB)),
+            command_step(3, part_command(id(1, 3), "big", upload_id, 7, 1)),
             complete_step(4),
             complete_step(5),
         ])
@@ -593,9 +611,9 @@ mod tests {
         postcard::to_extend(query, vec![QUERY_TAG]).unwrap()
     }
 
-    fn put_step(sequence: u64, name: &str, size: u64) -> Vec<u8> {
+    fn put_step(sequence: u64, key_name: &str, size: u64) -> Vec<u8> {
         postcard::to_extend(
-            &put_envelope(id(1, sequence), name, size, etag(sequence)),
+            &put_envelope(id(1, sequence), key_name, size, etag(sequence)),
             vec![COMMAND_TAG],
         )
         .unwrap()
@@ -635,16 +653,16 @@ mod tests {
                 limit: 9,
             }),
         ]);
-        let upload = UploadId(id(1, 1));
+        let upload_id = UploadId(id(1, 1));
         let parts = [(1, id(1, 2), 5 * MIB), (7, id(1, 3), 1)];
         let uploads_seed = concat_steps(&[
             command_step(1, create_upload_command("big")),
-            command_step(2, part_command(id(1, 2), "big", upload, 1, 5 * MIB)),
-            command_step(3, part_command(id(1, 3), "big", upload, 7, 1)),
+            command_step(2, part_command(id(1, 2), "big", upload_id, 1, 5 * MIB)),
+            command_step(3, part_command(id(1, 3), "big", upload_id, 7, 1)),
             query_step(&IndexQuery::Parts {
                 bucket: BUCKET,
                 key: key("big"),
-                upload,
+                upload: upload_id,
                 after: 0,
                 limit: 5,
             }),
@@ -654,7 +672,7 @@ mod tests {
                 after: Some(("b".into(), None)),
                 limit: 5,
             }),
-            command_step(4, complete_command(id(1, 4), "big", upload, &parts)),
+            command_step(4, complete_command(id(1, 4), "big", upload_id, &parts)),
             query_step(&IndexQuery::ObjectPart {
                 bucket: BUCKET,
                 key: key("big"),
@@ -678,10 +696,10 @@ mod tests {
             reads_below: 4,
         };
         let slot_move = SlotMove {
-            group: PlacementGroupId(0),
+            placement_group: PlacementGroupId(0),
             index: ShardIndex::new(3).unwrap(),
             from: DiskId(4),
-            to: DiskId(5),
+            destination_disk: DiskId(5),
         };
         let fence_step = |number, fence| command_step(0, IndexCommand::Fence { number, fence });
         let fences_seed = concat_steps(&[
@@ -697,7 +715,7 @@ mod tests {
             put_step(2, "k", 6),
             command_step(
                 0,
-                IndexCommand::Watermark {
+                IndexCommand::AdvanceWatermark {
                     lease: LeaseId(1),
                     watermark,
                 },
@@ -712,7 +730,7 @@ mod tests {
         ]);
         let displaced_shard = DisplacedShard {
             stripe: StripeId {
-                meta_group: GROUP,
+                meta_group: OBJECT_GROUP_ID,
                 lease: LeaseId(1),
                 counter: 1000,
             },
@@ -824,7 +842,7 @@ mod tests {
                 Fence::QuotaShares {
                     bucket: BUCKET,
                     revision: 1,
-                    shares: vec![(GROUP, share)],
+                    shares: vec![(OBJECT_GROUP_ID, share)],
                 },
             ),
             command_step(0, IndexCommand::CountUsage { limit: 9 }),
@@ -834,7 +852,7 @@ mod tests {
             put_step(5, "b", 1),
             command_step(6, delete_command("k")),
         ]);
-        let (stripe_row, extent) = stripe(id(1, 2), 0, 5);
+        let (stripe_row, new_extent) = stripe(id(1, 2), 0, 5);
         let old_extents = vec![stripe(id(1, 1), 0, 5).1];
         let repack_seed = concat_steps(&[
             put_step(1, "k", 5),
@@ -850,7 +868,7 @@ mod tests {
                     key: key("k"),
                     version: VersionRef::Null,
                     from: old_extents,
-                    to: vec![extent],
+                    new_extents: vec![new_extent],
                     stripes: vec![stripe_row],
                 },
             ),
@@ -858,7 +876,7 @@ mod tests {
         // Regression test: a client can send any fence. A `Fence::KeySlotOwners` with too few key slots
         // used to stop every replica.
         let too_few_key_slots_seed = concat_steps(&[
-            fence_step(3, Fence::KeySlotOwners(vec![GROUP])),
+            fence_step(3, Fence::KeySlotOwners(vec![OBJECT_GROUP_ID])),
             put_step(1, "k", 5),
         ]);
         let preconditions = [
@@ -896,7 +914,7 @@ mod tests {
     #[test]
     fn cluster_group_handles_any_input_and_object_group_accepts_its_fences() {
         let mut sequence = 0;
-        let mut encode = |command: ClusterCommand| {
+        let mut encode_with_next_id = |command: ClusterCommand| {
             sequence += 1;
             postcard::to_stdvec(&ClusterEnvelope {
                 id: Some(id(1 << 40, sequence)),
@@ -913,8 +931,8 @@ mod tests {
         };
         let bootstrap = ClusterCommand::Bootstrap {
             cluster: ClusterId([1; 16]),
-            index_groups: 2,
-            root: Some(make_user("root")),
+            metadata_group_count: 2,
+            root_user: Some(make_user("root")),
         };
         let register_node = |node: u32| ClusterCommand::RegisterNode {
             node: NodeId(node),
@@ -924,54 +942,54 @@ mod tests {
         };
         let name = BucketName::new("photos").unwrap();
         let buckets_seed = concat_steps(&[
-            encode(bootstrap.clone()),
-            encode(ClusterCommand::CreateBucket {
+            encode_with_next_id(bootstrap.clone()),
+            encode_with_next_id(ClusterCommand::CreateBucket {
                 name,
                 owner: "root".into(),
                 created_ms: 5,
             }),
-            encode(ClusterCommand::CloseBucket {
+            encode_with_next_id(ClusterCommand::CloseBucket {
                 bucket: BucketId(1),
             }),
-            encode(ClusterCommand::FinishCloseBucket {
+            encode_with_next_id(ClusterCommand::FinishCloseBucket {
                 bucket: BucketId(1),
-                round: 1,
+                deletion_attempt: 1,
                 is_empty: true,
             }),
-            encode(ClusterCommand::PutUser {
+            encode_with_next_id(ClusterCommand::PutUser {
                 user: make_user("eve"),
             }),
-            encode(ClusterCommand::RemoveUser {
+            encode_with_next_id(ClusterCommand::RemoveUser {
                 access_key: "eve".into(),
             }),
-            encode(ClusterCommand::GrantLease {
+            encode_with_next_id(ClusterCommand::GrantLease {
                 holder: "gateway".into(),
             }),
-            encode(ClusterCommand::GrantLease {
+            encode_with_next_id(ClusterCommand::GrantLease {
                 holder: "gateway".into(),
             }),
-            encode(ClusterCommand::EndLease { lease: LeaseId(2) }),
-            encode(ClusterCommand::FenceDone {
+            encode_with_next_id(ClusterCommand::EndLease { lease: LeaseId(2) }),
+            encode_with_next_id(ClusterCommand::FenceDone {
                 group: MetaGroupId(2),
                 number: 3,
             }),
         ]);
         let nodes_seed = concat_steps(&[
-            encode(bootstrap.clone()),
-            encode(register_node(1)),
-            encode(register_node(2)),
-            encode(ClusterCommand::BuildGroups { count: Some(2) }),
-            encode(register_node(3)),
-            encode(ClusterCommand::PoisonDisk { disk: DiskId(1) }),
-            encode(ClusterCommand::SetNodeState {
+            encode_with_next_id(bootstrap.clone()),
+            encode_with_next_id(register_node(1)),
+            encode_with_next_id(register_node(2)),
+            encode_with_next_id(ClusterCommand::BuildPlacementGroups { count: Some(2) }),
+            encode_with_next_id(register_node(3)),
+            encode_with_next_id(ClusterCommand::PoisonDisk { disk: DiskId(1) }),
+            encode_with_next_id(ClusterCommand::SetNodeState {
                 node: NodeId(2),
                 state: NodeState::Out,
             }),
-            encode(ClusterCommand::SetNodeState {
+            encode_with_next_id(ClusterCommand::SetNodeState {
                 node: NodeId(3),
                 state: NodeState::Down,
             }),
-            encode(register_node(3)),
+            encode_with_next_id(register_node(3)),
         ]);
         let replacement_disk = DiskId(1_000_000);
         let register_replacement = ClusterCommand::RegisterNode {
@@ -980,7 +998,7 @@ mod tests {
             rack: "r".into(),
             disks: vec![(replacement_disk, 10)],
         };
-        let slots = [0, 1]
+        let repaired_slots = [0, 1]
             .map(PlacementGroupId)
             .into_iter()
             .flat_map(|group| ShardIndex::all().map(move |index| (group, index)));
@@ -990,73 +1008,73 @@ mod tests {
             bootstrap_for_quotas,
         ] = [&bootstrap, &bootstrap, &bootstrap].map(Clone::clone);
         let repair_seed = concat_steps(&[
-            encode(bootstrap),
-            encode(register_node(1)),
-            encode(register_node(2)),
-            encode(ClusterCommand::BuildGroups { count: Some(2) }),
-            encode(ClusterCommand::ReplaceDisk {
+            encode_with_next_id(bootstrap),
+            encode_with_next_id(register_node(1)),
+            encode_with_next_id(register_node(2)),
+            encode_with_next_id(ClusterCommand::BuildPlacementGroups { count: Some(2) }),
+            encode_with_next_id(ClusterCommand::ReplaceDisk {
                 node: NodeId(2),
                 disk: DiskId(2),
             }),
-            encode(register_replacement),
-            encode(ClusterCommand::SlotsRepaired {
+            encode_with_next_id(register_replacement),
+            encode_with_next_id(ClusterCommand::SlotsRepaired {
                 disk: replacement_disk,
                 epoch: Epoch(4),
-                slots: slots.collect(),
+                slots: repaired_slots.collect(),
             }),
         ]);
         let state_mark = StateMark {
-            mark: 1 << 100,
-            adopts_all: false,
+            id: 1 << 100,
+            adopts_all_shards: false,
         };
         let state_mark_seed = concat_steps(&[
-            encode(ClusterCommand::SetStateMark {
+            encode_with_next_id(ClusterCommand::SetStateMark {
                 expected_mark: None,
                 state_mark,
             }),
-            encode(ClusterCommand::SetStateMark {
+            encode_with_next_id(ClusterCommand::SetStateMark {
                 expected_mark: Some(1 << 100),
                 state_mark: StateMark {
-                    adopts_all: true,
+                    adopts_all_shards: true,
                     ..state_mark
                 },
             }),
         ]);
         let slot_move = |index| SlotMove {
-            group: PlacementGroupId(0),
+            placement_group: PlacementGroupId(0),
             index: ShardIndex::new(index).unwrap(),
             from: DiskId(1),
-            to: DiskId(3),
+            destination_disk: DiskId(3),
         };
         let moves = (0..14).map(slot_move).collect();
         let growth_seed = concat_steps(&[
-            encode(bootstrap_for_growth),
-            encode(ClusterCommand::RaiseLevel { level: Level(3) }),
-            encode(register_node(1)),
-            encode(register_node(2)),
-            encode(ClusterCommand::BuildGroups { count: Some(1) }),
-            encode(register_node(3)),
-            encode(register_node(4)),
-            encode(ClusterCommand::AdmitNodes {
+            encode_with_next_id(bootstrap_for_growth),
+            encode_with_next_id(ClusterCommand::RaiseLevel { level: Level(3) }),
+            encode_with_next_id(register_node(1)),
+            encode_with_next_id(register_node(2)),
+            encode_with_next_id(ClusterCommand::BuildPlacementGroups { count: Some(1) }),
+            encode_with_next_id(register_node(3)),
+            encode_with_next_id(register_node(4)),
+            encode_with_next_id(ClusterCommand::AdmitNodes {
                 nodes: vec![NodeId(3)],
             }),
-            encode(ClusterCommand::SetRebalanceRate {
+            encode_with_next_id(ClusterCommand::SetRebalanceRate {
                 rate: RebalanceRate {
-                    slots: Some(9),
-                    bytes_per_second: None,
+                    max_moving_slots: Some(9),
+                    max_bytes_per_second: None,
                 },
             }),
-            encode(ClusterCommand::MoveSlots {
+            encode_with_next_id(ClusterCommand::MoveSlots {
                 epoch: Epoch(6),
                 moves,
             }),
-            encode(ClusterCommand::ReplaceNode {
+            encode_with_next_id(ClusterCommand::ReplaceNode {
                 from: NodeId(2),
                 to: NodeId(4),
             }),
-            encode(ClusterCommand::DrainNode { node: NodeId(1) }),
-            encode(ClusterCommand::CloseNodeToWrites { node: NodeId(2) }),
-            encode(ClusterCommand::RemoveNode { node: NodeId(2) }),
+            encode_with_next_id(ClusterCommand::DrainNode { node: NodeId(1) }),
+            encode_with_next_id(ClusterCommand::CloseNodeToWrites { node: NodeId(2) }),
+            encode_with_next_id(ClusterCommand::RemoveNode { node: NodeId(2) }),
         ]);
         let name = BucketName::new("vault").unwrap();
         let object_lock = ObjectLock::default();
@@ -1070,43 +1088,43 @@ mod tests {
         };
         let (document_name, text) = ("lifecycle".to_owned(), Some("<rules/>".to_owned()));
         let settings_seed = concat_steps(&[
-            encode(bootstrap_for_settings),
-            encode(ClusterCommand::CreateBucketWithSettings {
+            encode_with_next_id(bootstrap_for_settings),
+            encode_with_next_id(ClusterCommand::CreateBucketWithSettings {
                 name,
                 owner: "root".into(),
                 created_ms: 5,
                 settings,
             }),
-            encode(change_bucket(BucketChange::ObjectLock(object_lock))),
-            encode(change_bucket(BucketChange::Versioning(
+            encode_with_next_id(change_bucket(BucketChange::ObjectLock(object_lock))),
+            encode_with_next_id(change_bucket(BucketChange::Versioning(
                 Versioning::Suspended,
             ))),
-            encode(change_bucket(BucketChange::Document {
+            encode_with_next_id(change_bucket(BucketChange::Document {
                 name: document_name.clone(),
                 text,
             })),
-            encode(ClusterCommand::SetTime { now_ms: 1 << 40 }),
-            encode(change_bucket(BucketChange::Document {
+            encode_with_next_id(ClusterCommand::SetTime { now_ms: 1 << 40 }),
+            encode_with_next_id(change_bucket(BucketChange::Document {
                 name: document_name,
                 text: None,
             })),
-            encode(ClusterCommand::CloseBucket {
+            encode_with_next_id(ClusterCommand::CloseBucket {
                 bucket: BucketId(1),
             }),
-            encode(ClusterCommand::FinishCloseBucket {
+            encode_with_next_id(ClusterCommand::FinishCloseBucket {
                 bucket: BucketId(1),
-                round: 1,
+                deletion_attempt: 1,
                 is_empty: true,
             }),
         ]);
-        let quota = Some(
+        let quota_text = Some(
             Quota {
-                buckets: Some(1),
+                max_buckets: Some(1),
                 ..Quota::default()
             }
             .to_string(),
         );
-        let documents = vec![(Quota::user_document_name("root"), quota)];
+        let documents = vec![(Quota::user_document_name("root"), quota_text)];
         let create_bucket = |name| {
             let name = BucketName::new(name).unwrap();
             ClusterCommand::CreateBucket {
@@ -1120,27 +1138,27 @@ mod tests {
                 objects: None,
                 bytes: Some(7),
             };
-            let (bucket, quota) = (BucketId(1), Quota::default());
+            let (bucket, quota_text) = (BucketId(1), Quota::default());
             ClusterCommand::DistributeQuota {
                 bucket,
-                quota,
+                quota: quota_text,
                 revision,
                 shares: vec![(MetaGroupId(1), share)],
             }
         };
         let quotas_seed = concat_steps(&[
-            encode(bootstrap_for_quotas),
-            encode(ClusterCommand::ChangeIdentities {
+            encode_with_next_id(bootstrap_for_quotas),
+            encode_with_next_id(ClusterCommand::ChangeIdentities {
                 change: IdentityChange {
                     documents,
                     ..IdentityChange::default()
                 },
             }),
-            encode(create_bucket("one")),
-            encode(create_bucket("two")),
-            encode(distribute_quota(0)),
-            encode(distribute_quota(0)),
-            encode(distribute_quota(1)),
+            encode_with_next_id(create_bucket("one")),
+            encode_with_next_id(create_bucket("two")),
+            encode_with_next_id(distribute_quota(0)),
+            encode_with_next_id(distribute_quota(0)),
+            encode_with_next_id(distribute_quota(1)),
         ]);
         let seeds = [
             ("quotas", quotas_seed),
@@ -1184,7 +1202,7 @@ mod tests {
         };
         let released_parts = rows::ReleaseItem::Parts {
             upload: UploadId(command_id),
-            numbers: vec![1, 300],
+            part_numbers: vec![1, 300],
         };
         let lease_row = LeaseRow {
             ended_by_fence: Some(3),
@@ -1218,7 +1236,7 @@ mod tests {
             version: attributes.id,
             size: 5,
             etag: Some(etag(7)),
-            notification: new_version(Attributes::default(), EventKind::Put)
+            notification: new_version_params(Attributes::default(), EventKind::Put)
                 .notification
                 .unwrap(),
         };
@@ -1232,7 +1250,7 @@ mod tests {
                 encode_with_selector(
                     0,
                     &GroupHead {
-                        group: GROUP,
+                        group: OBJECT_GROUP_ID,
                         release_floor: 300,
                         ..GroupHead::default()
                     },
@@ -1263,7 +1281,11 @@ mod tests {
                 "move-key",
                 prefix_with_selector(
                     11,
-                    keys::moves(Epoch(4), Some(PlacementGroupId(5)), ShardIndex::new(13)),
+                    keys::placement_slot_moves(
+                        Epoch(4),
+                        Some(PlacementGroupId(5)),
+                        ShardIndex::new(13),
+                    ),
                 ),
             ),
             (

@@ -27,14 +27,14 @@ pub(super) mod tag {
     /// Groups 1..n: lease → `LeaseRow`.
     pub(in crate::state) const LEASE: u8 = 3;
     /// Groups 1..n: bucket → `BucketClosedState`.
-    pub(in crate::state) const BUCKET_FENCE: u8 = 4;
+    pub(in crate::state) const CLOSED_BUCKET: u8 = 4;
     /// Groups 1..n: epoch, placement group, shard index → the shard's old and new disk, if that
     /// epoch's cluster map reassigned it.
     pub(in crate::state) const PLACEMENT_SLOT_MOVE: u8 = 5;
     /// Groups 1..n: the epochs whose `PLACEMENT_SLOT_MOVE` rows are still stored.
     pub(in crate::state) const MOVE_EPOCHS: u8 = 6;
     /// Groups 1..n: a stripe that has overrides (shards stored outside their assigned disks).
-    pub(in crate::state) const OVERRIDDEN: u8 = 7;
+    pub(in crate::state) const STRIPE_WITH_OVERRIDES: u8 = 7;
     /// Groups 1..n: a disk that no longer accepts shards.
     pub(in crate::state) const CLOSED_DISK: u8 = 8;
     /// Groups 1..n: `StripeSelector`, stripe id. An entry of the stripe table's secondary index.
@@ -42,13 +42,13 @@ pub(super) mod tag {
     /// Groups 1..n: backfill progress of the stripe table's secondary index.
     pub(in crate::state) const STRIPE_INDEX_PROGRESS: u8 = 10;
     /// Groups 1..n: cluster time, in milliseconds since the Unix epoch.
-    pub(in crate::state) const TIME: u8 = 11;
+    pub(in crate::state) const OBJECT_GROUP_TIME: u8 = 11;
     /// Groups 1..n: notification target, event number → undelivered `Event`.
     pub(in crate::state) const EVENT: u8 = 12;
     /// Groups 1..n: the `EventOutbox` (event counter and per-target backlogs).
     pub(in crate::state) const EVENT_OUTBOX: u8 = 13;
     /// Groups 1..n: the `LifecycleScanProgress`.
-    pub(in crate::state) const LIFECYCLE: u8 = 14;
+    pub(in crate::state) const LIFECYCLE_PROGRESS: u8 = 14;
     /// Groups 1..n: bucket → `BucketUsage`.
     pub(in crate::state) const USAGE: u8 = 15;
     /// Groups 1..n: the `UsageBackfillProgress` of the usage backfill.
@@ -58,35 +58,35 @@ pub(super) mod tag {
     /// Groups 1..n: bucket → `BucketUsage` of the keys that a split moves or has moved.
     pub(in crate::state) const LEAVING_USAGE: u8 = 18;
     /// Groups 1..n: the `UsageBackfillProgress` of the keys that a pending split will move.
-    pub(in crate::state) const LEAVING_COUNT_PROGRESS: u8 = 19;
+    pub(in crate::state) const LEAVING_BACKFILL_PROGRESS: u8 = 19;
     /// Groups 1..n: the config version at which the last split reassigned key slots; absent before
     /// the first split.
     pub(in crate::state) const LAST_SPLIT_VERSION: u8 = 20;
     /// Groups 1..n: the groups that this group was split from. This group may reference their
     /// stripes.
-    pub(in crate::state) const ANCESTORS: u8 = 21;
+    pub(in crate::state) const ANCESTOR_GROUPS: u8 = 21;
     /// Groups 1..n: the `TrimProgress`, while the rows that a split gave to another group are being
     /// deleted.
-    pub(in crate::state) const TRIM: u8 = 22;
+    pub(in crate::state) const TRIM_PROGRESS: u8 = 22;
     /// Groups 1..n: child group → log index of the split.
     pub(in crate::state) const SPLIT_LOG_INDEX: u8 = 23;
     /// Groups 1..n: the `ShapeCounter`, which counts stripes by their number of data and parity
     /// shards.
-    pub(in crate::state) const SHAPES: u8 = 24;
+    pub(in crate::state) const SHAPE_COUNTS: u8 = 24;
     /// Groups 1..n: manifest version, pin id → (empty). A pin keeps an overwritten or deleted
     /// version readable.
     pub(in crate::state) const PIN: u8 = 27;
     /// Groups 1..n: row kind, bucket, … → a row of the replication queue.
     pub(in crate::state) const REPLICATION: u8 = 29;
     /// Group 1: bucket → `ImportProgress`.
-    pub(in crate::state) const IMPORT: u8 = 30;
+    pub(in crate::state) const IMPORT_PROGRESS: u8 = 30;
 
     /// Group 0: the `ClusterIdentity`.
     pub(in crate::state) const CLUSTER_IDENTITY: u8 = 32;
     /// Group 0: `Counters`.
     pub(in crate::state) const COUNTERS: u8 = 33;
     /// Group 0: the `ClusterMap`.
-    pub(in crate::state) const MAP: u8 = 34;
+    pub(in crate::state) const CLUSTER_MAP: u8 = 34;
     /// Group 0: bucket name → `BucketRow`.
     pub(in crate::state) const BUCKET_NAME: u8 = 35;
     /// Group 0: access key → `User`.
@@ -108,7 +108,7 @@ pub(super) mod tag {
     /// Group 0: the `StateMark`.
     pub(in crate::state) const STATE_MARK: u8 = 43;
     /// Group 0: the cluster feature level; absent at the lowest level.
-    pub(in crate::state) const LEVEL: u8 = 48;
+    pub(in crate::state) const FEATURE_LEVEL: u8 = 48;
     /// Group 0: the `Backups`.
     pub(in crate::state) const BACKUPS: u8 = 52;
     /// Group 0: the highest backup number at the time of the last restore.
@@ -120,9 +120,9 @@ pub(super) mod tag {
     /// Group 0: the `RebalanceRate`.
     pub(in crate::state) const REBALANCE_RATE: u8 = 46;
     /// Group 0: the number of the last scrub request.
-    pub(in crate::state) const SCRUB: u8 = 49;
+    pub(in crate::state) const LAST_SCRUB_REQUEST: u8 = 49;
     /// Group 0: bucket → its `BucketSettings`.
-    pub(in crate::state) const SETTINGS: u8 = 50;
+    pub(in crate::state) const BUCKET_SETTINGS: u8 = 50;
     /// Group 0: cluster time, in milliseconds since the Unix epoch.
     pub(in crate::state) const CLUSTER_TIME: u8 = 51;
     /// Group 0: IAM document name → the document's name and text.
@@ -132,16 +132,16 @@ pub(super) mod tag {
     /// Group 0: bucket → the revision of its quota shares, if it has had a quota.
     pub(in crate::state) const QUOTA_SHARES_REVISION: u8 = 56;
     /// Group 0: the `KeySlotAssignment`, after the first split.
-    pub(in crate::state) const SLOT_ASSIGNMENT: u8 = 57;
+    pub(in crate::state) const KEY_SLOT_ASSIGNMENT: u8 = 57;
     /// Group 0: the split in progress.
-    pub(in crate::state) const SPLIT: u8 = 58;
+    pub(in crate::state) const PENDING_SPLIT: u8 = 58;
     /// Group 0: the object count above which a metadata group is split.
     pub(in crate::state) const SPLIT_THRESHOLD: u8 = 59;
     /// Group 0: the `FullBackups`.
     pub(in crate::state) const FULL_BACKUPS: u8 = 60;
     /// Group 0: the `Locations` (which replicas host each group); absent while all replicas host
     /// every group.
-    pub(in crate::state) const LOCATIONS: u8 = 61;
+    pub(in crate::state) const GROUP_LOCATIONS: u8 = 61;
     /// Group 0: config version → the `ConfigKey`s that changed in that version.
     pub(in crate::state) const CONFIG_LOG: u8 = 70;
     /// Group 0: the number of entries in the cluster configuration.
@@ -164,30 +164,30 @@ pub(super) fn state(tag: u8) -> Vec<u8> {
     vec![tag]
 }
 
-pub(super) fn state_number(tag: u8, number: u64) -> Vec<u8> {
+pub(super) fn state_with_number(tag: u8, number: u64) -> Vec<u8> {
     tagged_key(tag, &number.to_be_bytes())
 }
 
-pub(super) fn state_text(tag: u8, text: &str) -> Vec<u8> {
+pub(super) fn state_with_text(tag: u8, text: &str) -> Vec<u8> {
     tagged_key(tag, text.as_bytes())
 }
 
 /// Key of an event queued for a notification target. If `number` is `None`, returns the prefix of
 /// all of that target's events.
-pub(super) fn event(target: &str, number: Option<u64>) -> Vec<u8> {
+pub(super) fn event(target_name: &str, number: Option<u64>) -> Vec<u8> {
     let mut key = state(tag::EVENT);
-    append_escaped(&mut key, target);
+    append_escaped(&mut key, target_name);
     key.extend([0, 0]);
     key.extend(number.into_iter().flat_map(u64::to_be_bytes));
     key
 }
 
 pub(super) fn lease(lease: LeaseId) -> Vec<u8> {
-    state_number(tag::LEASE, lease.0)
+    state_with_number(tag::LEASE, lease.0)
 }
 
-pub(super) fn bucket_fence(bucket: BucketId) -> Vec<u8> {
-    state_number(tag::BUCKET_FENCE, bucket.0)
+pub(super) fn closed_bucket(bucket: BucketId) -> Vec<u8> {
+    state_with_number(tag::CLOSED_BUCKET, bucket.0)
 }
 
 /// Key of the log index at which `child` was split off.
@@ -203,7 +203,7 @@ pub(super) fn replaced_disk(disk: DiskId) -> Vec<u8> {
     tagged_key(tag::REPLACED_DISK, &disk.0.to_be_bytes())
 }
 
-pub(super) fn slot_moved(group: PlacementGroupId, shard_index: ShardIndex) -> Vec<u8> {
+pub(super) fn slot_move_epoch(group: PlacementGroupId, shard_index: ShardIndex) -> Vec<u8> {
     let mut key = tagged_key(tag::SLOT_MOVE_EPOCH, &group.0.to_be_bytes());
     key.push(u8::from(shard_index));
     key
@@ -223,12 +223,12 @@ pub(super) fn removed_disk(disk: DiskId) -> Vec<u8> {
 
 /// Key that marks a stripe as having overrides.
 pub(super) fn overridden(stripe: StripeId) -> Vec<u8> {
-    tagged_key(tag::OVERRIDDEN, &stripe.to_bytes())
+    tagged_key(tag::STRIPE_WITH_OVERRIDES, &stripe.to_bytes())
 }
 
 /// The inverse of [`overridden`].
 pub(super) fn parse_overridden(key: &[u8]) -> Option<StripeId> {
-    let (&tag::OVERRIDDEN, id_bytes) = key.split_first()? else {
+    let (&tag::STRIPE_WITH_OVERRIDES, id_bytes) = key.split_first()? else {
         return None;
     };
     Some(StripeId::from_bytes(id_bytes.try_into().ok()?))
@@ -285,19 +285,21 @@ pub(super) fn parse_stripe_index(key: &[u8]) -> Option<(StripeSelector, StripeId
 
 /// Key prefix of the placement group slot moves of an epoch, optionally narrowed to one placement
 /// group, and further to one shard index.
-pub(super) fn moves(
+pub(super) fn placement_slot_moves(
     epoch: Epoch,
     group: Option<PlacementGroupId>,
     shard_index: Option<ShardIndex>,
 ) -> Vec<u8> {
-    let mut key = state_number(tag::PLACEMENT_SLOT_MOVE, epoch.0);
+    let mut key = state_with_number(tag::PLACEMENT_SLOT_MOVE, epoch.0);
     key.extend(group.into_iter().flat_map(|group| group.0.to_be_bytes()));
     key.extend(shard_index.map(u8::from));
     key
 }
 
-/// The inverse of [`moves`], for a complete key.
-pub(super) fn parse_move(key: &[u8]) -> Option<(Epoch, PlacementGroupId, ShardIndex)> {
+/// The inverse of [`placement_slot_moves`], for a complete key.
+pub(super) fn parse_placement_slot_move(
+    key: &[u8],
+) -> Option<(Epoch, PlacementGroupId, ShardIndex)> {
     let (&tag::PLACEMENT_SLOT_MOVE, rest) = key.split_first()? else {
         return None;
     };
@@ -320,27 +322,27 @@ pub(super) fn command(id: CommandId) -> Vec<u8> {
 
 /// The inverse of [`command`].
 pub(super) fn parse_command(key: &[u8]) -> Option<CommandId> {
-    let (&lease_bytes, sequence) = key.split_first_chunk::<8>()?;
-    let sequence = u64::from_be_bytes(sequence.try_into().ok()?);
+    let (&lease_bytes, sequence_bytes) = key.split_first_chunk::<8>()?;
+    let sequence_bytes = u64::from_be_bytes(sequence_bytes.try_into().ok()?);
     Some(CommandId {
         lease: LeaseId(u64::from_be_bytes(lease_bytes)),
-        sequence,
+        sequence: sequence_bytes,
     })
 }
 
 /// The prefix of all [`pin`] keys of a version.
-pub(super) fn pins_of(version: CommandId) -> Vec<u8> {
-    tagged_key(tag::PIN, &command(version))
+pub(super) fn pins_of(manifest_version: CommandId) -> Vec<u8> {
+    tagged_key(tag::PIN, &command(manifest_version))
 }
 
-pub(super) fn pin(version: CommandId, pin_id: CommandId) -> Vec<u8> {
-    [pins_of(version), command(pin_id)].concat()
+pub(super) fn pin(manifest_version: CommandId, pin_id: CommandId) -> Vec<u8> {
+    [pins_of(manifest_version), command(pin_id)].concat()
 }
 
 /// The inverse of [`pin`].
 pub(super) fn parse_pin(key: &[u8]) -> Option<(CommandId, CommandId)> {
-    let (version, pin_id) = key.get(1..)?.split_at_checked(16)?;
-    parse_command(version).zip(parse_command(pin_id))
+    let (version_bytes, pin_id_bytes) = key.get(1..)?.split_at_checked(16)?;
+    parse_command(version_bytes).zip(parse_command(pin_id_bytes))
 }
 
 /// Row key of a current object. An empty or partial `key` gives a prefix for scans.
@@ -369,14 +371,14 @@ pub(super) fn is_valid_bucket_id(bucket: BucketId) -> bool {
 /// Row key of a noncurrent version. Versions of one object key sort newest first.
 pub(super) fn noncurrent(bucket: BucketId, key: &str, id: VersionId) -> Vec<u8> {
     let mut row_key = noncurrent_of_key(bucket, key);
-    if id.foreign.is_some() {
+    if id.foreign_id.is_some() {
         // Imported versions count as the oldest. These bytes sort them after every locally created
         // version.
         row_key.extend_from_slice(&[u8::MAX; 16]);
     }
-    row_key.extend_from_slice(&(!id.order).to_be_bytes());
+    row_key.extend_from_slice(&(!id.sequence).to_be_bytes());
     row_key.extend_from_slice(&id.nonce.to_be_bytes());
-    if let Some(foreign) = id.foreign {
+    if let Some(foreign) = id.foreign_id {
         row_key.extend_from_slice(foreign.as_str().as_bytes());
     }
     row_key
@@ -537,19 +539,19 @@ fn unescape(mut rest: &[u8]) -> Option<(String, &[u8])> {
 }
 
 /// Key of a part. Part number 0 gives a key that sorts before all parts of the upload.
-pub(super) fn part(upload: UploadId, number: u32) -> Vec<u8> {
+pub(super) fn part(upload: UploadId, part_number: u32) -> Vec<u8> {
     let mut row_key = command(upload.0);
-    row_key.extend_from_slice(&number.to_be_bytes());
+    row_key.extend_from_slice(&part_number.to_be_bytes());
     row_key
 }
 
 /// Key of an item in the release queue (data waiting to be freed), added by command `id` at
-/// `log_index`. `ordinal` distinguishes several items of one command.
-pub(super) fn release_queue_item(log_index: u64, id: CommandId, ordinal: u8) -> Vec<u8> {
+/// `log_index`. `item_number` distinguishes several items of one command.
+pub(super) fn release_queue_item(log_index: u64, id: CommandId, item_number: u8) -> Vec<u8> {
     let mut row_key = Vec::with_capacity(25);
     row_key.extend_from_slice(&log_index.to_be_bytes());
     row_key.extend_from_slice(&command(id));
-    row_key.push(ordinal);
+    row_key.push(item_number);
     row_key
 }
 

@@ -120,13 +120,16 @@ pub(super) enum ReleaseItem {
     /// All parts of an aborted upload.
     Upload(UploadId),
     /// Uploaded parts that CompleteMultipartUpload did not list.
-    Parts { upload: UploadId, numbers: Vec<u32> },
+    Parts {
+        upload: UploadId,
+        part_numbers: Vec<u32>,
+    },
     /// The row and recorded replies of an ended lease. Only the most recently ended leases are
     /// retained.
     Lease(LeaseId),
     /// The placement group slot moves of an old epoch. They are no longer needed, because commits
     /// based on earlier cluster maps are rejected.
-    Moves(Epoch),
+    PlacementSlotMoves(Epoch),
     /// The pins of ended leases, and those of object keys that a split has moved to another group.
     /// `start` is the row key of the next pin to examine.
     StalePins { start: Vec<u8> },
@@ -307,15 +310,15 @@ pub(super) fn put<T: Serialize>(
     Ok(())
 }
 
-/// Visits the rows whose key begins with `prefix`, from `start` on.
+/// Visits the rows whose key begins with `prefix`, from `start_key` on.
 pub(super) fn scan_prefix(
     table: &dyn Table,
     space: Space,
     prefix: &[u8],
-    start: &[u8],
+    start_key: &[u8],
     visit: &mut RowVisitor<'_>,
 ) -> Result<(), TableError> {
-    table.scan(space, start, &mut |key, value| {
+    table.scan(space, start_key, &mut |key, value| {
         if key.starts_with(prefix) {
             visit(key, value)
         } else {
@@ -339,7 +342,9 @@ impl GroupHead {
 }
 
 /// Returns all lease rows of a metadata group.
-pub(super) fn leases(table: &dyn Table) -> Result<BTreeMap<LeaseId, LeaseRow>, TableError> {
+pub(super) fn load_lease_rows(
+    table: &dyn Table,
+) -> Result<BTreeMap<LeaseId, LeaseRow>, TableError> {
     let prefix = keys::state(keys::tag::LEASE);
     let mut lease_rows = BTreeMap::new();
     scan_prefix(table, Space::State, &prefix, &prefix, &mut |key, value| {
@@ -365,13 +370,13 @@ pub(super) fn stripes(
     start_after: Option<StripeId>,
     limit: u32,
 ) -> Result<Vec<StripeRow>, TableError> {
-    let mut start = start_after.map_or(Vec::new(), |id| id.to_bytes().to_vec());
+    let mut start_key = start_after.map_or(Vec::new(), |id| id.to_bytes().to_vec());
     if start_after.is_some() {
-        start.push(0);
+        start_key.push(0);
     }
     let limit = (limit as usize).min(STRIPES_MAX);
     let mut stripe_rows = Vec::new();
-    table.scan(Space::Stripes, &start, &mut |_, value| {
+    table.scan(Space::Stripes, &start_key, &mut |_, value| {
         if stripe_rows.len() == limit {
             return Ok(ScanControl::Stop);
         }

@@ -2,13 +2,13 @@
 //! checks that make acknowledged writes durable.
 //!
 //! On-disk layout: the tree "log" maps (group id, log index, chunk number) to a chunk of an entry.
-//! The tree "notes" (the `records` field) maps (group id, one-byte record type) to a small record,
+//! The tree "notes" (the `records_tree` field) maps (group id, one-byte record type) to a small record,
 //! such as a vote. Numbers in keys are big-endian. Each value starts with a CRC-32C that covers the
 //! key and the rest of the value. In an entry's first chunk, the chunk count follows the CRC.
 
 use crate::raft_types::{Entry, LogId, Vote};
 use crate::store::StoreError;
-use crate::store::archive::Segments;
+use crate::store::archive::SegmentFiles;
 use crate::store::checksum::{CRC_BYTES, checksum};
 use crate::store::loaded::{Departure, LoadedLog};
 use crate::store::lock::wait_until_unlocked;
@@ -22,7 +22,7 @@ use std::sync::Arc;
 use tenfour_types::limits::SLED_VALUE_BYTES_MAX;
 
 const SLED_SEGMENT_BYTES: usize = 16 << 20;
-const CACHE_BYTES: u64 = 16 << 20;
+const SLED_CACHE_BYTES: u64 = 16 << 20;
 /// Maximum number of an entry's bytes stored in one sled value. Leaves space for the key, the CRC
 /// and sled's own headers.
 pub(crate) const CHUNK_BYTES: usize = SLED_VALUE_BYTES_MAX - 64;
@@ -39,12 +39,12 @@ pub(crate) const PROCESS_GROUP_ID: u16 = u16::MAX;
 
 pub(crate) struct Database {
     db: sled::Db,
-    log: sled::Tree,
-    records: sled::Tree,
+    log_tree: sled::Tree,
+    records_tree: sled::Tree,
     /// Synced after each sled flush.
-    file: File,
+    data_file: File,
     dir: PathBuf,
-    archive: Arc<Segments>,
+    archive_segments: Arc<SegmentFiles>,
 }
 
 impl Database {
@@ -66,7 +66,7 @@ impl Database {
         let config = sled::Config::default()
             .path(dir)
             .segment_size(SLED_SEGMENT_BYTES)
-            .cache_capacity(CACHE_BYTES)
+            .cache_capacity(SLED_CACHE_BYTES)
             .flush_every_ms(None)
             .print_profile_on_drop(false);
         let open_result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
@@ -74,7 +74,7 @@ impl Database {
             let trees = (db.open_tree("log")?, db.open_tree("notes")?);
             sled::Result::Ok((db, trees))
         }));
-        let (db, (log, records)) = match open_result {
+        let (db, (log_tree, records_tree)) = match open_result {
             Ok(Ok(handles)) => handles,
             Ok(Err(sled::Error::Io(error))) => return Err(io_error(error.to_string())),
             Ok(Err(error)) => return Err(corruption_error(error.to_string())),
@@ -85,24 +85,24 @@ impl Database {
                 ));
             }
         };
-        let file = File::open(dir.join("db")).map_err(|error| io_error(error.to_string()))?;
-        let archive = Arc::new(Segments::open(dir));
+        let data_file = File::open(dir.join("db")).map_err(|error| io_error(error.to_string()))?;
+        let archive_segments = Arc::new(SegmentFiles::open(dir));
         let database = Self {
             db,
-            log,
-            records,
-            file,
+            log_tree,
+            records_tree,
+            data_file,
             dir: dir.to_owned(),
-            archive,
+            archive_segments,
         };
         database.flush_and_sync()?;
         database.check_no_blobs()?;
         // sled does not sync its configuration file. Without that file, the database would be
         // unreadable after a power failure.
-        let config_file = dir.join("conf");
-        for path in [config_file.as_path(), dir] {
+        let config_path = dir.join("conf");
+        for path in [config_path.as_path(), dir] {
             File::open(path)
-                .and_then(|file| file.sync_all())
+                .and_then(|data_file| data_file.sync_all())
                 .map_err(|error| io_error(error.to_string()))?;
         }
         Ok(database)
@@ -112,7 +112,7 @@ impl Database {
     /// call.
     pub(crate) fn flush_and_sync(&self) -> Result<(), StoreError> {
         self.db.flush().map_err(|error| self.sled_error(&error))?;
-        self.file
+        self.data_file
             .sync_data()
             .map_err(|error| self.io_error(&error))?;
         self.check_dir_exists()
@@ -120,7 +120,7 @@ impl Database {
 
     /// Fails if the database directory has been removed.
     pub(crate) fn check_dir_exists(&self) -> Result<(), StoreError> {
-        match self.file.metadata() {
+        match self.data_file.metadata() {
             Ok(metadata) if metadata.nlink() == 0 => Err(self
                 .io_error(&"the metadata database file or its directory was removed while in use")),
             Ok(_) => Ok(()),
@@ -129,7 +129,7 @@ impl Database {
     }
 
     pub(crate) fn free_disk_bytes(&self) -> io::Result<u64> {
-        let stats = rustix::fs::fstatvfs(&self.file)?;
+        let stats = rustix::fs::fstatvfs(&self.data_file)?;
         Ok(stats.f_bavail.saturating_mul(stats.f_frsize))
     }
 
@@ -140,16 +140,19 @@ impl Database {
         self: &Arc<Self>,
     ) -> (sled::Db, Arc<dyn Fn() -> io::Result<()> + Send + Sync>) {
         let database = Arc::clone(self);
-        (self.db.clone(), Arc::new(move || database.file.sync_data()))
+        (
+            self.db.clone(),
+            Arc::new(move || database.data_file.sync_data()),
+        )
     }
 
     /// Returns the files of the log archive, which keeps all groups' recently applied entries for
     /// lagging replicas.
-    pub(super) fn archive(&self) -> &Arc<Segments> {
-        &self.archive
+    pub(super) fn archive_segments(&self) -> &Arc<SegmentFiles> {
+        &self.archive_segments
     }
 
-    pub(super) fn open_marks(&self) -> io::Result<MarksFile> {
+    pub(super) fn open_durability_marks(&self) -> io::Result<MarksFile> {
         MarksFile::open(&self.dir)
     }
 
@@ -172,17 +175,22 @@ impl Database {
     }
 
     /// Writes an entry. It is not durable until [`Database::flush_and_sync`] returns.
-    pub(crate) fn put_entry(&self, group: u16, index: u64, bytes: &[u8]) -> Result<(), StoreError> {
-        let chunk_count = bytes.len().div_ceil(CHUNK_BYTES).max(1);
-        let mut chunks = bytes.chunks(CHUNK_BYTES);
+    pub(crate) fn put_entry(
+        &self,
+        group_id: u16,
+        index: u64,
+        encoded_entry: &[u8],
+    ) -> Result<(), StoreError> {
+        let chunk_count = encoded_entry.len().div_ceil(CHUNK_BYTES).max(1);
+        let mut chunks = encoded_entry.chunks(CHUNK_BYTES);
         for chunk_number in 0..chunk_count {
-            let key = entry_key(group, index, chunk_number as u16);
-            let mut payload = Vec::with_capacity(CHUNK_BYTES.min(bytes.len()) + 2);
+            let key = entry_key(group_id, index, chunk_number as u16);
+            let mut payload = Vec::with_capacity(CHUNK_BYTES.min(encoded_entry.len()) + 2);
             if chunk_number == 0 {
                 payload.extend_from_slice(&(chunk_count as u16).to_le_bytes());
             }
             payload.extend_from_slice(chunks.next().unwrap_or_default());
-            self.log
+            self.log_tree
                 .insert(key, prepend_checksum(&key, &payload))
                 .map_err(|error| self.sled_error(&error))?;
         }
@@ -192,20 +200,20 @@ impl Database {
     /// Removes a group's entries in `start_index..end_index`, in one batch.
     pub(crate) fn remove_entries(
         &self,
-        group: u16,
+        group_id: u16,
         start_index: u64,
         end_index: u64,
     ) -> Result<(), StoreError> {
         let mut batch = sled::Batch::default();
         for item in self
-            .log
-            .range(entry_key(group, start_index, 0)..entry_key(group, end_index, 0))
+            .log_tree
+            .range(entry_key(group_id, start_index, 0)..entry_key(group_id, end_index, 0))
             .rev()
         {
             let (key, _) = item.map_err(|error| self.sled_error(&error))?;
             batch.remove(key);
         }
-        self.log
+        self.log_tree
             .apply_batch(batch)
             .map_err(|error| self.sled_error(&error))
     }
@@ -214,20 +222,20 @@ impl Database {
     /// first. Returns whether any chunks remain in that range.
     pub(crate) fn purge_batch(
         &self,
-        group: u16,
+        group_id: u16,
         start_index: u64,
         end_index: u64,
         max_chunks: usize,
     ) -> Result<bool, StoreError> {
         let chunks = self
-            .log
-            .range(entry_key(group, start_index, 0)..entry_key(group, end_index, 0));
+            .log_tree
+            .range(entry_key(group_id, start_index, 0)..entry_key(group_id, end_index, 0));
         for (removed_count, item) in chunks.enumerate() {
             let (key, _) = item.map_err(|error| self.sled_error(&error))?;
             if removed_count == max_chunks {
                 return Ok(true);
             }
-            self.log
+            self.log_tree
                 .remove(key)
                 .map_err(|error| self.sled_error(&error))?;
         }
@@ -238,12 +246,12 @@ impl Database {
     /// final entry if it was only partly written, that is, if its last chunks are missing.
     pub(crate) fn read_entries(
         &self,
-        group: u16,
+        group_id: u16,
         start_index: u64,
         end_index: u64,
     ) -> Result<Vec<(Entry, usize)>, StoreError> {
         let mut entries = Vec::new();
-        self.for_each_entry(group, start_index, end_index, |entry, encoded_len| {
+        self.for_each_entry(group_id, start_index, end_index, |entry, encoded_len| {
             entries.push((entry, encoded_len));
         })?;
         Ok(entries)
@@ -252,14 +260,14 @@ impl Database {
     /// Streaming version of [`Database::read_entries`].
     fn for_each_entry(
         &self,
-        group: u16,
+        group_id: u16,
         start_index: u64,
         end_index: u64,
         mut visit: impl FnMut(Entry, usize),
     ) -> Result<(), StoreError> {
         let mut chunks = self
-            .log
-            .range(entry_key(group, start_index, 0)..entry_key(group, end_index, 0));
+            .log_tree
+            .range(entry_key(group_id, start_index, 0)..entry_key(group_id, end_index, 0));
         let mut expected_index = None;
         while let Some(item) = chunks.next() {
             let (key, value) = item.map_err(|error| self.sled_error(&error))?;
@@ -268,70 +276,70 @@ impl Database {
                 || expected_index.is_some_and(|expected_index| expected_index != index)
             {
                 return Err(self.corruption_error(format!(
-                    "metadata group {group}: data is missing at or before log entry {index}"
+                    "metadata group {group_id}: data is missing at or before log entry {index}"
                 )));
             }
             let payload = self.verify_checksum(&key, &value)?;
             let Some((chunk_count, first_chunk)) = payload.split_first_chunk::<2>() else {
                 return Err(self.corruption_error(format!(
-                    "metadata group {group}: log entry {index} is truncated"
+                    "metadata group {group_id}: log entry {index} is truncated"
                 )));
             };
-            let mut bytes = first_chunk.to_vec();
+            let mut encoded_entry = first_chunk.to_vec();
             for chunk_number in 1..u16::from_le_bytes(*chunk_count) {
                 let Some(item) = chunks.next() else {
                     return Ok(());
                 };
                 let (key, value) = item.map_err(|error| self.sled_error(&error))?;
-                if self.parse_entry_key(&key)? != (group, index, chunk_number) {
+                if self.parse_entry_key(&key)? != (group_id, index, chunk_number) {
                     return Err(self.corruption_error(format!(
-                        "metadata group {group}: chunk {chunk_number} of log entry {index} is missing"
+                        "metadata group {group_id}: chunk {chunk_number} of log entry {index} is missing"
                     )));
                 }
-                bytes.extend_from_slice(self.verify_checksum(&key, &value)?);
+                encoded_entry.extend_from_slice(self.verify_checksum(&key, &value)?);
             }
-            let entry: Entry = postcard::from_bytes(&bytes).map_err(|_| {
+            let entry: Entry = postcard::from_bytes(&encoded_entry).map_err(|_| {
                 self.corruption_error(format!(
-                    "metadata group {group}: failed to decode log entry {index}"
+                    "metadata group {group_id}: failed to decode log entry {index}"
                 ))
             })?;
             if entry.log_id.index != index {
                 return Err(self.corruption_error(format!(
-                    "metadata group {group}: the entry stored at index {index} has log index {}",
+                    "metadata group {group_id}: the entry stored at index {index} has log index {}",
                     entry.log_id.index
                 )));
             }
             expected_index = Some(index + 1);
-            visit(entry, bytes.len());
+            visit(entry, encoded_entry.len());
         }
         Ok(())
     }
 
     /// Loads and verifies the logs of all groups. Removes entries that a power failure left partly
     /// written; these were never acknowledged.
-    pub(crate) fn load(&self) -> Result<BTreeMap<u16, LoadedLog>, StoreError> {
-        let mut groups: BTreeMap<u16, LoadedLog> = BTreeMap::new();
-        for item in &self.records {
+    pub(crate) fn recover_logs(&self) -> Result<BTreeMap<u16, LoadedLog>, StoreError> {
+        let mut logs_by_group: BTreeMap<u16, LoadedLog> = BTreeMap::new();
+        for item in &self.records_tree {
             let (key, value) = item.map_err(|error| self.sled_error(&error))?;
             let payload = self.verify_checksum(&key, &value)?;
-            let Some((group, [record_type])) = key.split_first_chunk::<2>() else {
+            let Some((group_id_bytes, [record_type])) = key.split_first_chunk::<2>() else {
                 return Err(self.corruption_error(
                     "invalid key length in a Raft state record (vote, last purged entry or group \
                      departure)"
                         .to_owned(),
                 ));
             };
-            let group = u16::from_be_bytes(*group);
-            if group == PROCESS_GROUP_ID {
+            let group_id_bytes = u16::from_be_bytes(*group_id_bytes);
+            if group_id_bytes == PROCESS_GROUP_ID {
                 continue;
             }
             let decode_error = || {
                 self.corruption_error(format!(
-                    "metadata group {group}: failed to decode a Raft state record (vote, last \
+                    "metadata group {group_id_bytes}: failed to decode a Raft state record (vote, last \
                      purged entry or group departure)"
                 ))
             };
-            let log = groups.entry(group).or_default();
+            let log = logs_by_group.entry(group_id_bytes).or_default();
             match *record_type {
                 VOTE_RECORD => {
                     log.vote = Some(postcard::from_bytes(payload).map_err(|_| decode_error())?);
@@ -348,23 +356,23 @@ impl Database {
             }
         }
         let mut previous_group = None;
-        while let Some(group) = self.next_group_with_entries(previous_group)? {
-            groups.entry(group).or_default();
-            previous_group = Some(group);
+        while let Some(group_id) = self.next_group_with_entries(previous_group)? {
+            logs_by_group.entry(group_id).or_default();
+            previous_group = Some(group_id);
         }
-        for (&group, log) in &mut groups {
+        for (&group_id, log) in &mut logs_by_group {
             let first_unpurged_index = log.last_purged.map_or(0, |purged_id| purged_id.index + 1);
-            self.remove_entries(group, 0, first_unpurged_index)?;
+            self.remove_entries(group_id, 0, first_unpurged_index)?;
             let (mut first_index, mut last_log_id) = (None, None);
             self.for_each_entry(
-                group,
+                group_id,
                 first_unpurged_index,
                 u64::MAX,
                 |entry, encoded_len| {
                     first_index.get_or_insert(entry.log_id.index);
                     last_log_id = Some(entry.log_id);
                     log.recent_entries.push(entry, encoded_len);
-                    log.recent_entries.shrink();
+                    log.recent_entries.evict_to_limit();
                 },
             )?;
             log.last_log_id = last_log_id;
@@ -372,17 +380,17 @@ impl Database {
                 && first_index != purged_id.index + 1
             {
                 return Err(self.corruption_error(format!(
-                    "metadata group {group}: log entries are missing after the last purged entry {purged_id}"
+                    "metadata group {group_id}: log entries are missing after the last purged entry {purged_id}"
                 )));
             }
             let end_index = last_log_id.map_or(first_unpurged_index, |log_id| log_id.index + 1);
-            self.remove_entries(group, end_index, u64::MAX)?;
+            self.remove_entries(group_id, end_index, u64::MAX)?;
         }
         MarksFile::open(&self.dir)
             .map_err(|error| self.io_error(&error))?
-            .check(&self.dir, &groups)?;
+            .check_no_data_lost(&self.dir, &logs_by_group)?;
         self.flush_and_sync()?;
-        Ok(groups)
+        Ok(logs_by_group)
     }
 
     fn next_group_with_entries(
@@ -394,38 +402,38 @@ impl Database {
             Some(u16::MAX) => return Ok(None),
             Some(group) => group + 1,
         };
-        let Some(item) = self.log.range(entry_key(first_group, 0, 0)..).next() else {
+        let Some(item) = self.log_tree.range(entry_key(first_group, 0, 0)..).next() else {
             return Ok(None);
         };
         let (key, _) = item.map_err(|error| self.sled_error(&error))?;
         Ok(Some(self.parse_entry_key(&key)?.0))
     }
 
-    pub(crate) fn put_vote(&self, group: u16, vote: &Vote) -> Result<(), StoreError> {
-        self.put_record(group, VOTE_RECORD, vote)
+    pub(crate) fn put_vote(&self, group_id: u16, vote: &Vote) -> Result<(), StoreError> {
+        self.put_record(group_id, VOTE_RECORD, vote)
     }
 
     pub(crate) fn put_last_purged(
         &self,
-        group: u16,
+        group_id: u16,
         last_purged: &LogId,
     ) -> Result<(), StoreError> {
-        self.put_record(group, PURGED_RECORD, last_purged)
+        self.put_record(group_id, PURGED_RECORD, last_purged)
     }
 
     pub(crate) fn put_departure(
         &self,
-        group: u16,
+        group_id: u16,
         departure: &Departure,
     ) -> Result<(), StoreError> {
-        self.put_record(group, DEPARTURE_RECORD, departure)
+        self.put_record(group_id, DEPARTURE_RECORD, departure)
     }
 
     /// Loads what remains of a group that the replica has left: its vote and departure record.
-    pub(crate) fn load_departed(&self, group: u16) -> Result<LoadedLog, StoreError> {
+    pub(crate) fn load_departed(&self, group_id: u16) -> Result<LoadedLog, StoreError> {
         let (vote, departure) = (
-            self.get_record(group, VOTE_RECORD)?,
-            self.get_record(group, DEPARTURE_RECORD)?,
+            self.get_record(group_id, VOTE_RECORD)?,
+            self.get_record(group_id, DEPARTURE_RECORD)?,
         );
         Ok(LoadedLog {
             vote,
@@ -435,22 +443,22 @@ impl Database {
     }
 
     /// Removes a group's log but keeps its vote.
-    pub(crate) fn remove_log(&self, group: u16) -> Result<(), StoreError> {
-        self.records
-            .remove(record_key(group, PURGED_RECORD))
+    pub(crate) fn remove_log(&self, group_id: u16) -> Result<(), StoreError> {
+        self.records_tree
+            .remove(record_key(group_id, PURGED_RECORD))
             .map_err(|error| self.sled_error(&error))?;
-        self.remove_entries(group, 0, u64::MAX)
+        self.remove_entries(group_id, 0, u64::MAX)
     }
 
     pub(crate) fn put_record<T: serde::Serialize>(
         &self,
-        group: u16,
+        group_id: u16,
         record_type: u8,
         value: &T,
     ) -> Result<(), StoreError> {
-        let key = record_key(group, record_type);
+        let key = record_key(group_id, record_type);
         let payload = postcard::to_stdvec(value).map_err(|error| self.io_error(&error))?;
-        self.records
+        self.records_tree
             .insert(key, prepend_checksum(&key, &payload))
             .map(drop)
             .map_err(|error| self.sled_error(&error))
@@ -458,12 +466,12 @@ impl Database {
 
     pub(crate) fn get_record<T: serde::de::DeserializeOwned>(
         &self,
-        group: u16,
+        group_id: u16,
         record_type: u8,
     ) -> Result<Option<T>, StoreError> {
-        let key = record_key(group, record_type);
+        let key = record_key(group_id, record_type);
         let Some(value) = self
-            .records
+            .records_tree
             .get(key)
             .map_err(|error| self.sled_error(&error))?
         else {
@@ -478,11 +486,11 @@ impl Database {
     /// Returns `true` if no group has a log entry or a record such as a vote. Process-wide records
     /// do not count.
     pub(crate) fn is_unused(&self) -> Result<bool, StoreError> {
-        let group_keys = self.records.iter().keys().filter(
+        let group_keys = self.records_tree.iter().keys().filter(
             |key| !matches!(key, Ok(key) if key.starts_with(&PROCESS_GROUP_ID.to_be_bytes())),
         );
         let first_key = group_keys
-            .chain(self.log.iter().keys())
+            .chain(self.log_tree.iter().keys())
             .next()
             .transpose()
             .map_err(|error| self.sled_error(&error))?;
@@ -546,16 +554,16 @@ impl Database {
     }
 }
 
-fn entry_key(group: u16, index: u64, chunk_number: u16) -> [u8; ENTRY_KEY_BYTES] {
+fn entry_key(group_id: u16, index: u64, chunk_number: u16) -> [u8; ENTRY_KEY_BYTES] {
     let mut key = [0; ENTRY_KEY_BYTES];
     let packed_key =
-        (u128::from(group) << 80) | (u128::from(index) << 16) | u128::from(chunk_number);
+        (u128::from(group_id) << 80) | (u128::from(index) << 16) | u128::from(chunk_number);
     key.copy_from_slice(&packed_key.to_be_bytes()[16 - ENTRY_KEY_BYTES..]);
     key
 }
 
-fn record_key(group: u16, record_type: u8) -> [u8; 3] {
-    let [group_high, group_low] = group.to_be_bytes();
+fn record_key(group_id: u16, record_type: u8) -> [u8; 3] {
+    let [group_high, group_low] = group_id.to_be_bytes();
     [group_high, group_low, record_type]
 }
 

@@ -19,7 +19,7 @@ const IDENTITY_FILE_NAME: &str = "identity";
 const IDENTITY_RECORD: u8 = b'i';
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) struct Identity {
+pub(crate) struct ReplicaIdentity {
     pub(crate) cluster: ClusterId,
     pub(crate) replica: u64,
     /// Random value chosen each time the log store is created. It distinguishes a wiped replica
@@ -29,7 +29,7 @@ pub(crate) struct Identity {
     pub(crate) index_groups: u16,
 }
 
-impl Wire for Identity {
+impl Wire for ReplicaIdentity {
     const NAME: &'static str = "replica identity";
 }
 
@@ -75,7 +75,7 @@ pub enum IdentityError {
     Store(#[from] StoreError),
 }
 
-impl Identity {
+impl ReplicaIdentity {
     /// Reads the identity in `dir` without checking it against the configuration.
     pub(crate) fn read_unchecked(dir: &Path) -> Option<Self> {
         Self::from_bytes(&fs::read(dir.join(IDENTITY_FILE_NAME)).ok()?).ok()
@@ -151,7 +151,7 @@ impl Identity {
         database.put_record(PROCESS_GROUP_ID, IDENTITY_RECORD, &identity)?;
         database.flush_and_sync()?;
         // Remove any leftover archive of applied entries, because they belong to a different log.
-        database.archive().set_limit(0);
+        database.archive_segments().set_limit(0);
         let temp_path = dir.join("identity.new");
         let mut file = File::create(&temp_path).map_err(io_error)?;
         file.write_all(&identity.to_bytes())
@@ -165,7 +165,11 @@ impl Identity {
     }
 
     /// Checks that the log store holds a copy of this identity.
-    pub(crate) fn check_store(self, dir: &Path, database: &Database) -> Result<(), IdentityError> {
+    pub(crate) fn check_log_store(
+        self,
+        dir: &Path,
+        database: &Database,
+    ) -> Result<(), IdentityError> {
         match database.get_record::<Self>(PROCESS_GROUP_ID, IDENTITY_RECORD)? {
             Some(stored_identity) if stored_identity == self => Ok(()),
             _ => Err(IdentityError::LogStoreMissing {
@@ -179,8 +183,8 @@ impl Identity {
 mod tests {
     use super::*;
 
-    fn identity(incarnation: u128) -> Identity {
-        Identity {
+    fn identity(incarnation: u128) -> ReplicaIdentity {
+        ReplicaIdentity {
             cluster: ClusterId([1; 16]),
             replica: 2,
             incarnation,
@@ -194,27 +198,30 @@ mod tests {
         let database = Database::open(&dir.path().join("log")).unwrap();
         identity(7).create(dir.path(), &database).unwrap();
         fs::remove_file(dir.path().join(IDENTITY_FILE_NAME)).unwrap();
-        assert_eq!(Identity::read(dir.path(), &identity(8)).unwrap(), None);
+        assert_eq!(
+            ReplicaIdentity::read(dir.path(), &identity(8)).unwrap(),
+            None
+        );
         assert_eq!(
             identity(8).create(dir.path(), &database).unwrap(),
             identity(7)
         );
         assert_eq!(
-            Identity::read(dir.path(), &identity(9)).unwrap(),
+            ReplicaIdentity::read(dir.path(), &identity(9)).unwrap(),
             Some(identity(7))
         );
-        identity(7).check_store(dir.path(), &database).unwrap();
+        identity(7).check_log_store(dir.path(), &database).unwrap();
     }
 
     #[test]
     fn new_incarnation_discards_old_archive() {
         let dir = tempfile::tempdir().unwrap();
-        let old_segment = dir.path().join("log/archive/1-5.entries");
-        fs::create_dir_all(old_segment.parent().unwrap()).unwrap();
-        fs::write(&old_segment, "entries").unwrap();
+        let old_segment_path = dir.path().join("log/archive/1-5.entries");
+        fs::create_dir_all(old_segment_path.parent().unwrap()).unwrap();
+        fs::write(&old_segment_path, "entries").unwrap();
         let database = Database::open(&dir.path().join("log")).unwrap();
         identity(7).create(dir.path(), &database).unwrap();
-        assert!(!old_segment.exists());
+        assert!(!old_segment_path.exists());
     }
 
     #[test]
@@ -232,24 +239,24 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let database = Database::open(&dir.path().join("log")).unwrap();
         identity(7).create(dir.path(), &database).unwrap();
-        let other_identity = Identity {
+        let other_identity = ReplicaIdentity {
             replica: 3,
             ..identity(8)
         };
         assert!(matches!(
-            Identity::read(dir.path(), &other_identity),
+            ReplicaIdentity::read(dir.path(), &other_identity),
             Err(IdentityError::WrongReplicaOrCluster { .. })
         ));
-        let identity_with_more_groups = Identity {
+        let identity_with_more_groups = ReplicaIdentity {
             index_groups: 4,
             ..identity(8)
         };
         assert!(matches!(
-            Identity::read(dir.path(), &identity_with_more_groups),
+            ReplicaIdentity::read(dir.path(), &identity_with_more_groups),
             Err(IdentityError::GroupCountMismatch { .. })
         ));
         assert!(matches!(
-            identity(8).check_store(dir.path(), &database),
+            identity(8).check_log_store(dir.path(), &database),
             Err(IdentityError::LogStoreMissing { .. })
         ));
     }

@@ -38,10 +38,10 @@ const ENTRY_OVERHEAD_BYTES: usize = 96;
 /// send the new entries as if they continued the old leader's log.
 #[derive(Clone)]
 pub(crate) struct LogStore {
-    group: u16,
+    group_id: u16,
     database: Arc<Database>,
     writer: Writer,
-    log: Arc<Mutex<LogTail>>,
+    log: Arc<Mutex<InMemoryLogState>>,
     appended_bytes: Arc<AtomicU64>,
     /// The log's truncation count when this handle was created, or when it last truncated the log.
     /// Reads return nothing if the log's count differs.
@@ -53,7 +53,7 @@ pub(crate) struct LogStore {
     departure: Option<Departure>,
 }
 
-struct LogTail {
+struct InMemoryLogState {
     /// Index of the first entry in the log, whether or not it is cached.
     first_index: u64,
     last_purged: Option<LogId>,
@@ -65,11 +65,11 @@ struct LogTail {
     truncation_count: u64,
 }
 
-impl LogTail {
+impl InMemoryLogState {
     /// Returns whether the log has entry `index`, and has not been truncated since the reader
-    /// recorded its `truncation_count`.
-    fn is_available(&self, index: u64, truncation_count: u64) -> bool {
-        truncation_count == self.truncation_count
+    /// recorded its `seen_truncation_count`.
+    fn is_available(&self, index: u64, seen_truncation_count: u64) -> bool {
+        seen_truncation_count == self.truncation_count
             && index >= self.first_index
             && self
                 .last_log_id
@@ -93,7 +93,7 @@ impl LogStore {
     /// would continue in the old term, and would treat only the already applied entries as
     /// committed. Linearizable reads would then miss acknowledged writes that are later in the log.
     pub(crate) fn new(
-        group: u16,
+        group_id: u16,
         database: Arc<Database>,
         writer: Writer,
         loaded_log: LoadedLog,
@@ -109,7 +109,7 @@ impl LogStore {
             committed: false,
             ..vote
         });
-        let log = LogTail {
+        let log = InMemoryLogState {
             first_index: last_purged.map_or(0, |purged_id| purged_id.index + 1),
             last_purged,
             pending_purge: None,
@@ -118,7 +118,7 @@ impl LogStore {
             truncation_count: 0,
         };
         Self {
-            group,
+            group_id,
             database,
             writer,
             log: Arc::new(Mutex::new(log)),
@@ -176,7 +176,7 @@ impl LogStore {
     }
 
     /// Returns a shared handle to the last persisted vote.
-    pub(crate) fn vote(&self) -> Arc<Mutex<Option<Vote>>> {
+    pub(crate) fn shared_vote(&self) -> Arc<Mutex<Option<Vote>>> {
         Arc::clone(&self.vote)
     }
 
@@ -204,9 +204,9 @@ impl LogStore {
 
     /// Creates this group's archive of applied entries. Also sets the archive size limit, which all
     /// groups of the process share, to `bytes_max`.
-    pub(crate) fn archive(&self, bytes_max: u64) -> GroupArchive {
-        self.database.archive().set_limit(bytes_max);
-        GroupArchive::new(self.group, Arc::clone(self.database.archive()))
+    pub(crate) fn open_archive(&self, bytes_max: u64) -> GroupArchive {
+        self.database.archive_segments().set_limit(bytes_max);
+        GroupArchive::new(self.group_id, Arc::clone(self.database.archive_segments()))
     }
 
     /// Returns a reader that is valid until the next truncation.
@@ -240,9 +240,9 @@ impl LogStore {
                     .end
                     .min(uncached_range.start + READ_BATCH_ENTRIES),
             );
-            let (database, group) = (Arc::clone(&self.database), self.group);
-            let batch = tokio::task::spawn_blocking(move || {
-                database.read_entries(group, batch_start, batch_end)
+            let (database, group_id) = (Arc::clone(&self.database), self.group_id);
+            let join_result = tokio::task::spawn_blocking(move || {
+                database.read_entries(group_id, batch_start, batch_end)
             })
             .await;
             // A concurrent purge or truncation may have caused a partial read.
@@ -253,10 +253,11 @@ impl LogStore {
             {
                 break;
             }
-            let batch =
-                batch.map_err(|error| self.storage_error(ErrorVerb::Read, error.to_string()))?;
+            let join_result = join_result
+                .map_err(|error| self.storage_error(ErrorVerb::Read, error.to_string()))?;
             collector.extend(
-                batch.map_err(|error| self.storage_error(ErrorVerb::Read, error.to_string()))?,
+                join_result
+                    .map_err(|error| self.storage_error(ErrorVerb::Read, error.to_string()))?,
             );
             if collector.next_index == batch_start {
                 break;
@@ -265,14 +266,16 @@ impl LogStore {
         Ok(collector.entries)
     }
 
-    /// Adds cached entries to `run`. If the next entries that it needs are only on disk, returns
+    /// Adds cached entries to `collector`. If the next entries that it needs are only on disk, returns
     /// their range instead. Holds the lock throughout, because appends evict cached entries.
-    fn extend_from_cache(&self, run: &mut EntryCollector) -> Option<Range<u64>> {
+    fn extend_from_cache(&self, collector: &mut EntryCollector) -> Option<Range<u64>> {
         let log = self.log.lock();
-        if run.is_complete() || !log.is_available(run.next_index, self.seen_truncation_count) {
+        if collector.is_complete()
+            || !log.is_available(collector.next_index, self.seen_truncation_count)
+        {
             None
         } else {
-            log.cache.copy_into_collector(run)
+            log.cache.copy_into_collector(collector)
         }
     }
 
@@ -284,12 +287,12 @@ impl LogStore {
     /// log. If the crash comes after the installation but before the next write, openraft repeats
     /// the purge at startup.
     async fn persist_pending_purge(&self) -> Result<(), StorageError> {
-        let group = self.group;
+        let group_id = self.group_id;
         let Some(last_purged) = self.log.lock().pending_purge.take() else {
             return Ok(());
         };
         self.write(|completion| WriteRequest::Purge {
-            group,
+            group_id,
             last_purged,
             completion,
         })
@@ -308,7 +311,7 @@ impl LogStore {
     }
 
     fn storage_error(&self, verb: ErrorVerb, reason: String) -> StorageError {
-        let error = AnyError::error(format!("metadata group {}: {reason}", self.group));
+        let error = AnyError::error(format!("metadata group {}: {reason}", self.group_id));
         StorageIOError::new(ErrorSubject::Store, verb, error).into()
     }
 
@@ -366,9 +369,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), StorageError> {
         self.persist_pending_purge().await?;
-        let (group, vote) = (self.group, *vote);
+        let (group_id, vote) = (self.group_id, *vote);
         self.write(|completion| WriteRequest::Vote {
-            group,
+            group_id,
             vote,
             completion,
         })
@@ -402,18 +405,18 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             let mut log = self.log.lock();
             // Eviction is safe here: openraft waits for each append before it issues the next, so
             // all cached entries are already on disk.
-            log.cache.shrink();
+            log.cache.evict_to_limit();
             for entry in &entries {
-                let bytes = entry_bytes(entry);
+                let bytes = estimate_entry_bytes(entry);
                 total_bytes += bytes as u64;
                 log.push(entry.clone(), bytes);
             }
         }
         self.appended_bytes
             .fetch_add(total_bytes, Ordering::Relaxed);
-        let (group, stall_guard) = (self.group, self.stall_tracker.start_operation());
+        let (group_id, stall_guard) = (self.group_id, self.stall_tracker.start_operation());
         if self.writer.queue(WriteRequest::Append {
-            group,
+            group_id,
             entries,
             completion: callback,
             stall_guard,
@@ -426,7 +429,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn truncate(&mut self, log_id: LogId) -> Result<(), StorageError> {
         self.persist_pending_purge().await?;
-        let (group, first_removed_index) = (self.group, log_id.index);
+        let (group_id, first_removed_index) = (self.group_id, log_id.index);
         {
             let mut log = self.log.lock();
             log.cache.drop_from(first_removed_index);
@@ -434,7 +437,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             self.seen_truncation_count = log.truncation_count;
         }
         self.write(|completion| WriteRequest::Truncate {
-            group,
+            group_id,
             first_removed_index,
             completion,
         })
@@ -470,7 +473,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 }
 
 /// Estimates an entry's size in bytes. The estimate serves for both memory use and encoded size.
-pub(crate) fn entry_bytes(entry: &Entry) -> usize {
+pub(crate) fn estimate_entry_bytes(entry: &Entry) -> usize {
     ENTRY_OVERHEAD_BYTES
         + match &entry.payload {
             EntryPayload::Normal(batch) => batch.encoded_len(),

@@ -62,7 +62,7 @@ impl MarksFile {
         // Older releases write the marks of all groups to the first block. If a group appears both
         // there and in a later block, such a release was the last to write the file. The first
         // block then takes precedence.
-        let groups = blocks
+        let marks_by_group = blocks
             .iter()
             .rev()
             .filter_map(|block| decode_block(block))
@@ -70,7 +70,7 @@ impl MarksFile {
             .collect();
         Ok(Self {
             file,
-            marks_by_group: groups,
+            marks_by_group,
         })
     }
 
@@ -84,13 +84,14 @@ impl MarksFile {
             .map_or(0, |last_group| last_group / GROUPS_PER_BLOCK);
         for block_number in 0..=last_block_number {
             let first_group = block_number * GROUPS_PER_BLOCK;
-            let groups = self
+            let marks_in_block = self
                 .marks_by_group
                 .range(first_group..=first_group + (GROUPS_PER_BLOCK - 1));
-            let groups: BTreeMap<u16, DurabilityMark> =
-                groups.map(|(group, mark)| (*group, *mark)).collect();
-            let mut block =
-                postcard::to_extend(&groups, vec![0; CRC_BYTES]).map_err(io::Error::other)?;
+            let marks_in_block: BTreeMap<u16, DurabilityMark> = marks_in_block
+                .map(|(group, mark)| (*group, *mark))
+                .collect();
+            let mut block = postcard::to_extend(&marks_in_block, vec![0; CRC_BYTES])
+                .map_err(io::Error::other)?;
             if block.len() > BLOCK_BYTES {
                 return Err(io::Error::other(
                     "the log store's durability marks do not fit in one block of their file",
@@ -107,8 +108,8 @@ impl MarksFile {
 
     /// Durably lowers a group's mark. Must be called before removing the entries at and after
     /// `first_removed_index`.
-    pub(super) fn lower_mark(&mut self, group: u16, first_removed_index: u64) -> io::Result<()> {
-        let mark = self.marks_by_group.entry(group).or_default();
+    pub(super) fn lower_mark(&mut self, group_id: u16, first_removed_index: u64) -> io::Result<()> {
+        let mark = self.marks_by_group.entry(group_id).or_default();
         mark.last_durable_index = mark
             .last_durable_index
             .min(first_removed_index.checked_sub(1));
@@ -118,7 +119,7 @@ impl MarksFile {
 
     /// Fails if any group's loaded log or vote is behind its mark, which means that sled has lost
     /// data.
-    pub(super) fn check(
+    pub(super) fn check_no_data_lost(
         &self,
         dir: &Path,
         loaded_logs: &BTreeMap<u16, LoadedLog>,
@@ -163,15 +164,18 @@ pub(crate) fn decode_block(block: &[u8]) -> Option<BTreeMap<u16, DurabilityMark>
     }
     postcard::take_from_bytes(payload)
         .ok()
-        .map(|(groups, _)| groups)
+        .map(|(marks_by_group, _)| marks_by_group)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn marks(groups: impl Iterator<Item = u16>, last_index: u64) -> BTreeMap<u16, DurabilityMark> {
-        groups
+    fn build_marks(
+        group_ids: impl Iterator<Item = u16>,
+        last_index: u64,
+    ) -> BTreeMap<u16, DurabilityMark> {
+        group_ids
             .map(|group| {
                 (
                     group,
@@ -189,7 +193,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let mut written_marks = MarksFile::open(dir.path()).unwrap();
         assert!(written_marks.marks_by_group.is_empty());
-        written_marks.marks_by_group = marks(0..1000, u64::MAX);
+        written_marks.marks_by_group = build_marks(0..1000, u64::MAX);
         written_marks.write().unwrap();
         assert_eq!(
             MarksFile::open(dir.path()).unwrap().marks_by_group,
@@ -197,7 +201,7 @@ mod tests {
         );
 
         // Simulate an older release that rewrote the first block with all its groups.
-        let mut block = postcard::to_extend(&marks(0..70, 7), vec![0; CRC_BYTES]).unwrap();
+        let mut block = postcard::to_extend(&build_marks(0..70, 7), vec![0; CRC_BYTES]).unwrap();
         block.resize(BLOCK_BYTES, 0);
         written_marks
             .file

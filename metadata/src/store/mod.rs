@@ -30,9 +30,9 @@ mod tests;
 
 pub(crate) use archive::{ArchiveReader, GroupArchive};
 pub(crate) use database::Database;
-pub(crate) use identity::{Identity, IdentityError};
+pub(crate) use identity::{IdentityError, ReplicaIdentity};
 pub(crate) use loaded::{Departure, LoadedLog};
-pub(crate) use log::{LogStore, entry_bytes};
+pub(crate) use log::{LogStore, estimate_entry_bytes};
 pub(crate) use writer::Writer;
 
 use std::io;

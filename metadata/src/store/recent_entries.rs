@@ -1,6 +1,6 @@
 //! In-memory cache of the newest entries of a group's log.
 //!
-//! Invariant: the entries are contiguous. [`RecentEntries::shrink`] evicts the oldest entries until
+//! Invariant: the entries are contiguous. [`RecentEntries::evict_to_limit`] evicts the oldest entries until
 //! the rest fit the size limit, but always keeps the newest.
 
 use crate::raft_types::Entry;
@@ -14,7 +14,7 @@ const CACHE_BYTES_MAX: usize = 8 << 20;
 #[derive(Default)]
 pub(crate) struct RecentEntries {
     entries: VecDeque<(Entry, usize)>,
-    bytes: usize,
+    total_bytes: usize,
 }
 
 impl RecentEntries {
@@ -23,25 +23,25 @@ impl RecentEntries {
         self.entries.front().map(|(entry, _)| entry.log_id.index)
     }
 
-    /// Extends `run` from the cache. If the next entries that it needs are only on disk, adds
+    /// Extends `collector` from the cache. If the next entries that it needs are only on disk, adds
     /// nothing and returns their range.
-    pub(super) fn copy_into_collector(&self, run: &mut EntryCollector) -> Option<Range<u64>> {
+    pub(super) fn copy_into_collector(&self, collector: &mut EntryCollector) -> Option<Range<u64>> {
         let first_cached_index = self.first_index().unwrap_or(u64::MAX);
-        let Some(offset) = run.next_index.checked_sub(first_cached_index) else {
-            return Some(run.next_index..run.end_index.min(first_cached_index));
+        let Some(offset) = collector.next_index.checked_sub(first_cached_index) else {
+            return Some(collector.next_index..collector.end_index.min(first_cached_index));
         };
-        run.extend(self.entries.iter().skip(offset as usize).cloned());
+        collector.extend(self.entries.iter().skip(offset as usize).cloned());
         None
     }
 
     pub(super) fn push(&mut self, entry: Entry, bytes: usize) {
-        self.bytes += bytes;
+        self.total_bytes += bytes;
         self.entries.push_back((entry, bytes));
     }
 
-    pub(super) fn shrink(&mut self) {
-        while self.bytes > CACHE_BYTES_MAX && self.entries.len() > 1 {
-            self.bytes -= self.entries.pop_front().map_or(0, |(_, bytes)| bytes);
+    pub(super) fn evict_to_limit(&mut self) {
+        while self.total_bytes > CACHE_BYTES_MAX && self.entries.len() > 1 {
+            self.total_bytes -= self.entries.pop_front().map_or(0, |(_, bytes)| bytes);
         }
     }
 
@@ -50,7 +50,7 @@ impl RecentEntries {
             .first_index()
             .is_some_and(|first_index| first_index < index)
         {
-            self.bytes -= self.entries.pop_front().map_or(0, |(_, bytes)| bytes);
+            self.total_bytes -= self.entries.pop_front().map_or(0, |(_, bytes)| bytes);
         }
     }
 
@@ -60,7 +60,7 @@ impl RecentEntries {
             .back()
             .is_some_and(|(entry, _)| entry.log_id.index >= index)
         {
-            self.bytes -= self.entries.pop_back().map_or(0, |(_, bytes)| bytes);
+            self.total_bytes -= self.entries.pop_back().map_or(0, |(_, bytes)| bytes);
         }
     }
 }
@@ -126,14 +126,21 @@ mod tests {
         (5..10)
             .map(entry)
             .for_each(|(entry, bytes)| cache.push(entry, bytes));
-        let mut run = EntryCollector::new(3, 9, usize::MAX);
-        assert_eq!(cache.copy_into_collector(&mut run), Some(3..5));
-        assert!(run.entries.is_empty());
-        run.extend([entry(4)]);
-        assert!(run.entries.is_empty(), "an entry after a gap is ignored");
-        run.extend([entry(3), entry(4), entry(6)]);
-        assert_eq!(cache.copy_into_collector(&mut run), None);
-        let indexes: Vec<u64> = run.entries.iter().map(|entry| entry.log_id.index).collect();
+        let mut collector = EntryCollector::new(3, 9, usize::MAX);
+        assert_eq!(cache.copy_into_collector(&mut collector), Some(3..5));
+        assert!(collector.entries.is_empty());
+        collector.extend([entry(4)]);
+        assert!(
+            collector.entries.is_empty(),
+            "an entry after a gap is ignored"
+        );
+        collector.extend([entry(3), entry(4), entry(6)]);
+        assert_eq!(cache.copy_into_collector(&mut collector), None);
+        let indexes: Vec<u64> = collector
+            .entries
+            .iter()
+            .map(|entry| entry.log_id.index)
+            .collect();
         assert_eq!(indexes, [3, 4, 5, 6, 7, 8]);
     }
 }

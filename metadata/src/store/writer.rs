@@ -34,30 +34,30 @@ pub(super) type CompletionSender = oneshot::Sender<Result<(), StoreError>>;
 
 pub(crate) enum WriteRequest {
     Append {
-        group: u16,
+        group_id: u16,
         entries: Vec<Entry>,
         completion: LogFlushed<TypeConfig>,
         stall_guard: StallGuard,
     },
     Vote {
-        group: u16,
+        group_id: u16,
         vote: Vote,
         completion: CompletionSender,
     },
     Truncate {
-        group: u16,
+        group_id: u16,
         first_removed_index: u64,
         completion: CompletionSender,
     },
     Purge {
-        group: u16,
+        group_id: u16,
         last_purged: LogId,
         completion: CompletionSender,
     },
     /// Records that this replica has left the metadata group. If `departure.is_cleaned_up` is set,
     /// also removes the group's log, but keeps its vote.
     RecordDeparture {
-        group: u16,
+        group_id: u16,
         departure: Departure,
         completion: CompletionSender,
     },
@@ -67,7 +67,7 @@ pub(crate) enum WriteRequest {
 /// requests and exits.
 #[derive(Clone)]
 pub(crate) struct Writer {
-    requests: mpsc::Sender<WriteRequest>,
+    request_sender: mpsc::Sender<WriteRequest>,
     failure: Arc<WriterFailure>,
     /// Time to write and flush a batch.
     pub(super) flush_latency: Arc<Histogram>,
@@ -95,13 +95,13 @@ impl WriterFailure {
 
 impl Writer {
     pub(crate) fn start(database: Arc<Database>) -> std::io::Result<Self> {
-        let (requests, receiver) = mpsc::channel();
+        let (request_sender, receiver) = mpsc::channel();
         let failure = Arc::new(WriterFailure::default());
-        let marks = database.open_marks()?;
+        let durability_marks = database.open_durability_marks()?;
         let flush_latency = Arc::<Histogram>::default();
         let writer_thread = WriterThread {
             database,
-            marks,
+            durability_marks,
             failure: Arc::clone(&failure),
             pending_deletions: VecDeque::new(),
             flush_count: 0,
@@ -111,7 +111,7 @@ impl Writer {
             .name("raft-log".to_owned())
             .spawn(move || writer_thread.run(&receiver))?;
         Ok(Self {
-            requests,
+            request_sender,
             failure,
             flush_latency,
             thread: Arc::new(OnceLock::from(thread)),
@@ -125,7 +125,7 @@ impl Writer {
     /// Queues a request. Returns `false` if the writer thread has exited; the request's completion
     /// sender is then dropped.
     pub(crate) fn queue(&self, request: WriteRequest) -> bool {
-        self.requests.send(request).is_ok()
+        self.request_sender.send(request).is_ok()
     }
 
     /// Queues a request and waits until it is durable.
@@ -145,11 +145,11 @@ impl Writer {
     /// also removes the group's log, but keeps its vote.
     pub(crate) async fn record_departure(
         &self,
-        group: u16,
+        group_id: u16,
         departure: Departure,
     ) -> Result<(), StoreError> {
         self.write(|completion| WriteRequest::RecordDeparture {
-            group,
+            group_id,
             departure,
             completion,
         })
@@ -170,7 +170,9 @@ impl Writer {
     /// Drops this handle and, if it was the last, blocks until the thread exits.
     pub(crate) fn stop(self) {
         let Self {
-            requests, thread, ..
+            request_sender: requests,
+            thread,
+            ..
         } = self;
         drop(requests);
         if let Some(thread) = Arc::into_inner(thread).and_then(OnceLock::into_inner) {
@@ -181,7 +183,7 @@ impl Writer {
 
 struct WriterThread {
     database: Arc<Database>,
-    marks: MarksFile,
+    durability_marks: MarksFile,
     failure: Arc<WriterFailure>,
     /// Purges whose entries have not all been deleted yet. Each is a group id and an exclusive end
     /// index: the group's entries below that index must be deleted.
@@ -224,7 +226,7 @@ impl WriterThread {
                 let _ = self.failure.error.set(error.clone());
             }
             for request in batch.drain(..) {
-                acknowledge(request, &result);
+                complete_request(request, &result);
             }
             if result.is_err() {
                 self.failure.notifier.notify_waiters();
@@ -236,56 +238,64 @@ impl WriterThread {
     fn write_batch(&mut self, batch: &[WriteRequest]) -> Result<(), StoreError> {
         for request in batch {
             match request {
-                WriteRequest::Append { group, entries, .. } => {
+                WriteRequest::Append {
+                    group_id, entries, ..
+                } => {
                     for entry in entries {
                         let bytes =
                             postcard::to_stdvec(entry).map_err(|error| StoreError::Writer {
                                 reason: format!("failed to encode a log entry: {error}"),
                             })?;
                         self.database
-                            .put_entry(*group, entry.log_id.index, &bytes)?;
+                            .put_entry(*group_id, entry.log_id.index, &bytes)?;
                     }
                 }
-                WriteRequest::Vote { group, vote, .. } => self.database.put_vote(*group, vote)?,
+                WriteRequest::Vote { group_id, vote, .. } => {
+                    self.database.put_vote(*group_id, vote)?;
+                }
                 WriteRequest::Truncate {
-                    group,
-                    first_removed_index: first_removed,
+                    group_id,
+                    first_removed_index,
                     ..
                 } => {
-                    self.marks
-                        .lower_mark(*group, *first_removed)
+                    self.durability_marks
+                        .lower_mark(*group_id, *first_removed_index)
                         .map_err(io_to_store_error)?;
                     self.database
-                        .remove_entries(*group, *first_removed, u64::MAX)?;
+                        .remove_entries(*group_id, *first_removed_index, u64::MAX)?;
                 }
                 WriteRequest::Purge {
-                    group, last_purged, ..
+                    group_id,
+                    last_purged,
+                    ..
                 } => {
-                    self.database.put_last_purged(*group, last_purged)?;
+                    self.database.put_last_purged(*group_id, last_purged)?;
                     self.pending_deletions
-                        .push_back((*group, last_purged.index + 1));
+                        .push_back((*group_id, last_purged.index + 1));
                 }
                 WriteRequest::RecordDeparture {
-                    group, departure, ..
+                    group_id,
+                    departure,
+                    ..
                 } => {
                     if departure.is_cleaned_up {
-                        self.marks
-                            .lower_mark(*group, 0)
+                        self.durability_marks
+                            .lower_mark(*group_id, 0)
                             .map_err(io_to_store_error)?;
                         // Cancel the group's pending purges: if the replica rejoins, its new log
                         // may start below the purged index.
                         self.pending_deletions
-                            .retain(|(purge_group, _)| purge_group != group);
-                        self.database.remove_log(*group)?;
+                            .retain(|(purge_group_id, _)| purge_group_id != group_id);
+                        self.database.remove_log(*group_id)?;
                     }
-                    self.database.put_departure(*group, departure)?;
+                    self.database.put_departure(*group_id, departure)?;
                 }
             }
         }
-        if let Some((group, end_index)) = self.pending_deletions.front().copied()
+        if let Some((group_id, end_index)) = self.pending_deletions.front().copied()
             && !self
                 .database
-                .purge_batch(group, 0, end_index, PURGE_BATCH_CHUNKS)?
+                .purge_batch(group_id, 0, end_index, PURGE_BATCH_CHUNKS)?
         {
             self.pending_deletions.pop_front();
         }
@@ -293,7 +303,8 @@ impl WriterThread {
             return Ok(());
         }
         self.database.flush_and_sync()?;
-        self.update_marks(batch).map_err(io_to_store_error)?;
+        self.update_durability_marks(batch)
+            .map_err(io_to_store_error)?;
         self.flush_count += 1;
         if self.flush_count.is_multiple_of(FLUSHES_PER_BLOB_CHECK) {
             self.database.check_no_blobs()?;
@@ -306,47 +317,70 @@ impl WriterThread {
     /// Records each group's last durable log index and vote (its durability mark) in a file outside
     /// sled. At startup, the marks reveal whether sled has lost data. `batch` must already be
     /// synced.
-    fn update_marks(&mut self, batch: &[WriteRequest]) -> std::io::Result<()> {
+    fn update_durability_marks(&mut self, batch: &[WriteRequest]) -> std::io::Result<()> {
         for request in batch {
             match request {
-                WriteRequest::Append { group, entries, .. } => {
+                WriteRequest::Append {
+                    group_id, entries, ..
+                } => {
                     let last_index = entries.last().map(|entry| entry.log_id.index);
-                    let mark = self.marks.marks_by_group.entry(*group).or_default();
+                    let mark = self
+                        .durability_marks
+                        .marks_by_group
+                        .entry(*group_id)
+                        .or_default();
                     mark.last_durable_index = last_index.or(mark.last_durable_index);
                 }
-                WriteRequest::Vote { group, vote, .. } => {
-                    self.marks.marks_by_group.entry(*group).or_default().vote = Some(*vote);
+                WriteRequest::Vote { group_id, vote, .. } => {
+                    self.durability_marks
+                        .marks_by_group
+                        .entry(*group_id)
+                        .or_default()
+                        .vote = Some(*vote);
                 }
                 WriteRequest::Truncate {
-                    group,
-                    first_removed_index: first_removed,
+                    group_id,
+                    first_removed_index,
                     ..
                 } => {
-                    let mark = self.marks.marks_by_group.entry(*group).or_default();
-                    mark.last_durable_index =
-                        mark.last_durable_index.min(first_removed.checked_sub(1));
+                    let mark = self
+                        .durability_marks
+                        .marks_by_group
+                        .entry(*group_id)
+                        .or_default();
+                    mark.last_durable_index = mark
+                        .last_durable_index
+                        .min(first_removed_index.checked_sub(1));
                 }
                 WriteRequest::Purge {
-                    group, last_purged, ..
+                    group_id,
+                    last_purged,
+                    ..
                 } => {
-                    let mark = self.marks.marks_by_group.entry(*group).or_default();
+                    let mark = self
+                        .durability_marks
+                        .marks_by_group
+                        .entry(*group_id)
+                        .or_default();
                     mark.last_durable_index = mark.last_durable_index.max(Some(last_purged.index));
                 }
                 // The group's log has been removed. Reset its mark again, because an append earlier
                 // in this batch may have just raised the mark.
                 WriteRequest::RecordDeparture {
-                    group, departure, ..
+                    group_id,
+                    departure,
+                    ..
                 } if departure.is_cleaned_up => {
-                    self.marks
+                    self.durability_marks
                         .marks_by_group
-                        .entry(*group)
+                        .entry(*group_id)
                         .or_default()
                         .last_durable_index = None;
                 }
                 WriteRequest::RecordDeparture { .. } => {}
             }
         }
-        self.marks.write()
+        self.durability_marks.write()
     }
 }
 
@@ -356,7 +390,7 @@ fn io_to_store_error(error: std::io::Error) -> StoreError {
     }
 }
 
-fn acknowledge(request: WriteRequest, result: &Result<(), StoreError>) {
+fn complete_request(request: WriteRequest, result: &Result<(), StoreError>) {
     match request {
         WriteRequest::Append {
             completion,

@@ -231,9 +231,8 @@ fn encode_record(log_indexes: &RangeInclusive<u64>, changes: &Changes) -> io::Re
             .take_while(|(left, right)| left == right)
             .count();
         let suffix = key.get(prefix_len..).unwrap_or_default();
-        let to_u16 = |bytes: usize| {
-            u16::try_from(bytes).map_err(|_| io::Error::from(ErrorKind::InvalidInput))
-        };
+        let to_u16 =
+            |len: usize| u16::try_from(len).map_err(|_| io::Error::from(ErrorKind::InvalidInput));
         record.push(space as u8);
         record.extend_from_slice(&to_u16(prefix_len)?.to_le_bytes());
         record.extend_from_slice(&to_u16(suffix.len())?.to_le_bytes());
@@ -250,22 +249,22 @@ fn encode_record(log_indexes: &RangeInclusive<u64>, changes: &Changes) -> io::Re
     Ok(record)
 }
 
-fn record_hash(header: &[u8], keys: &[u8]) -> [u8; HASH_BYTES] {
+fn record_hash(header: &[u8], encoded_keys: &[u8]) -> [u8; HASH_BYTES] {
     let mut hash = [0; HASH_BYTES];
     blake3::Hasher::new()
         .update(header)
-        .update(keys)
+        .update(encoded_keys)
         .finalize_xof()
         .fill(&mut hash);
     hash
 }
 
-struct Record {
+struct ChangeRecord {
     log_indexes: RangeInclusive<u64>,
     encoded_keys: Vec<u8>,
 }
 
-impl Record {
+impl ChangeRecord {
     /// Passes each key to `visitor`. Returns `None` if the record is malformed, which can only
     /// result from a bug: the record's hash has already been verified.
     fn visit_keys(&self, visitor: &mut KeyVisitor<'_>) -> Option<Result<(), TableError>> {
@@ -320,7 +319,7 @@ impl<R: Read> RecordReader<R> {
         Ok(Self(is_header_valid.then_some(input)))
     }
 
-    fn next(&mut self) -> io::Result<Option<Record>> {
+    fn next(&mut self) -> io::Result<Option<ChangeRecord>> {
         let Some(input) = &mut self.0 else {
             return Ok(None);
         };
@@ -332,13 +331,13 @@ impl<R: Read> RecordReader<R> {
             |offset: usize| u64::from_le_bytes(std::array::from_fn(|byte| header[offset + byte]));
         let keys_len = u64::from(read_u64(0) as u32);
         // Allocate only as data arrives, because the length is not verified yet.
-        let mut keys = Vec::new();
-        input.take(keys_len).read_to_end(&mut keys)?;
-        let is_intact =
-            keys.len() as u64 == keys_len && record_hash(&header[..20], &keys)[..] == header[20..];
-        Ok(is_intact.then_some(Record {
+        let mut encoded_keys = Vec::new();
+        input.take(keys_len).read_to_end(&mut encoded_keys)?;
+        let is_intact = encoded_keys.len() as u64 == keys_len
+            && record_hash(&header[..20], &encoded_keys)[..] == header[20..];
+        Ok(is_intact.then_some(ChangeRecord {
             log_indexes: read_u64(4)..=read_u64(12),
-            encoded_keys: keys,
+            encoded_keys,
         }))
     }
 }
@@ -365,7 +364,7 @@ pub struct ChangedKeys {
 impl ChangedKeys {
     /// Visits the keys in no particular order. A key that changed several times is visited several
     /// times.
-    pub(super) fn visit(&self, visitor: &mut KeyVisitor<'_>) -> Result<(), TableError> {
+    pub(super) fn visit_keys(&self, visitor: &mut KeyVisitor<'_>) -> Result<(), TableError> {
         for file in &self.files {
             let mut records = RecordReader::from_file(file)?;
             while let Some(record) = records.next()? {
@@ -409,7 +408,7 @@ mod tests {
     use super::*;
     use std::collections::BTreeSet;
 
-    fn changes(keys: &[&str]) -> Changes {
+    fn changes_for_keys(keys: &[&str]) -> Changes {
         let mut changes = Changes::default();
         for key in keys {
             changes.set(Space::Objects, key.as_bytes().to_vec(), None);
@@ -417,14 +416,18 @@ mod tests {
         changes
     }
 
-    fn keys_since(log: &ChangeLog, base_index: u64, last_index: u64) -> Option<BTreeSet<String>> {
+    fn changed_keys_in_range(
+        log: &ChangeLog,
+        base_index: u64,
+        last_index: u64,
+    ) -> Option<BTreeSet<String>> {
         let changed_keys = log.changed_since(base_index, last_index).unwrap()?;
         let mut keys = BTreeSet::new();
         let visitor = &mut |_: Space, key: &[u8]| {
             keys.insert(String::from_utf8_lossy(key).into_owned());
             Ok(())
         };
-        changed_keys.visit(visitor).unwrap();
+        changed_keys.visit_keys(visitor).unwrap();
         Some(keys)
     }
 
@@ -440,33 +443,36 @@ mod tests {
             ..ChangeLog::new(dir.path().join("changed"))
         };
         assert_eq!(
-            keys_since(&log, 4, 4),
+            changed_keys_in_range(&log, 4, 4),
             key_set(&[]),
             "an empty range of entries should have no changed keys"
         );
-        assert_eq!(keys_since(&log, 4, 5), None);
-        log.record_changes(&(5..=6), &changes(&["a", "photos/1", "photos/2"]));
-        log.record_changes(&(7..=7), &changes(&["a", "b"]));
-        log.record_changes(&(8..=12), &changes(&["c"]));
+        assert_eq!(changed_keys_in_range(&log, 4, 5), None);
+        log.record_changes(&(5..=6), &changes_for_keys(&["a", "photos/1", "photos/2"]));
+        log.record_changes(&(7..=7), &changes_for_keys(&["a", "b"]));
+        log.record_changes(&(8..=12), &changes_for_keys(&["c"]));
         assert_eq!(
-            keys_since(&log, 4, 12),
+            changed_keys_in_range(&log, 4, 12),
             key_set(&["a", "b", "c", "photos/1", "photos/2"])
         );
         assert_eq!(
-            keys_since(&log, 3, 12),
+            changed_keys_in_range(&log, 3, 12),
             None,
             "the changed keys should be unknown, because entry 4 was never recorded"
         );
-        assert_eq!(keys_since(&log, 6, 7), key_set(&["a", "b"]));
-        assert_eq!(keys_since(&log, 9, 12), key_set(&["c"]));
-        assert_eq!(keys_since(&log, 9, 13), None);
+        assert_eq!(changed_keys_in_range(&log, 6, 7), key_set(&["a", "b"]));
+        assert_eq!(changed_keys_in_range(&log, 9, 12), key_set(&["c"]));
+        assert_eq!(changed_keys_in_range(&log, 9, 13), None);
         // Skip entries 13 to 19, as happens when the tables are copied from another replica.
-        log.record_changes(&(20..=20), &changes(&["d"]));
-        assert_eq!(keys_since(&log, 12, 20), None);
-        assert_eq!(keys_since(&log, 19, 20), key_set(&["d"]));
+        log.record_changes(&(20..=20), &changes_for_keys(&["d"]));
+        assert_eq!(changed_keys_in_range(&log, 12, 20), None);
+        assert_eq!(changed_keys_in_range(&log, 19, 20), key_set(&["d"]));
         log.trim(19).unwrap();
         assert_eq!(
-            (keys_since(&log, 9, 12), keys_since(&log, 19, 20)),
+            (
+                changed_keys_in_range(&log, 9, 12),
+                changed_keys_in_range(&log, 19, 20)
+            ),
             (None, key_set(&["d"]))
         );
     }
@@ -475,8 +481,8 @@ mod tests {
     fn entries_of_torn_record_are_covered_only_if_they_are_replayed() {
         let dir = tempfile::tempdir().unwrap();
         let log = ChangeLog::new(dir.path().to_owned());
-        log.record_changes(&(1..=3), &changes(&["a"]));
-        log.record_changes(&(4..=6), &changes(&["b"]));
+        log.record_changes(&(1..=3), &changes_for_keys(&["a"]));
+        log.record_changes(&(4..=6), &changes_for_keys(&["b"]));
         let file_path = dir.path().join(format!("{:016x}", 1));
         let intact_bytes = fs::read(&file_path).unwrap();
         // Simulate a power cut that tears the second record. The loop tries 3, 5 and 6 as the last
@@ -484,15 +490,18 @@ mod tests {
         fs::write(&file_path, &intact_bytes[..intact_bytes.len() - 1]).unwrap();
         for (applied_index, is_covered) in [(3, true), (5, false), (6, false)] {
             let log = ChangeLog::new(dir.path().to_owned());
-            log.record_changes(&(applied_index + 1..=applied_index + 1), &changes(&["c"]));
-            let keys = keys_since(&log, 2, applied_index + 1);
+            log.record_changes(
+                &(applied_index + 1..=applied_index + 1),
+                &changes_for_keys(&["c"]),
+            );
+            let keys = changed_keys_in_range(&log, 2, applied_index + 1);
             assert_eq!(
                 keys,
                 key_set(&["a", "c"]).filter(|_| is_covered),
                 "wrong changed keys after a restart with entry {applied_index} as the last one applied"
             );
             assert_eq!(
-                keys_since(&log, applied_index, applied_index + 1),
+                changed_keys_in_range(&log, applied_index, applied_index + 1),
                 key_set(&["c"])
             );
         }
@@ -516,15 +525,15 @@ mod tests {
         };
         let last_index = 3 * FILES_MAX as u64;
         for log_index in 1..=last_index {
-            log.record_changes(&(log_index..=log_index), &changes(&["a"]));
+            log.record_changes(&(log_index..=log_index), &changes_for_keys(&["a"]));
         }
         assert_eq!(log.list_files().unwrap().len(), FILES_MAX);
         assert_eq!(
-            keys_since(&log, last_index - FILES_MAX as u64, last_index),
+            changed_keys_in_range(&log, last_index - FILES_MAX as u64, last_index),
             key_set(&["a"])
         );
         assert_eq!(
-            keys_since(&log, last_index - FILES_MAX as u64 - 1, last_index),
+            changed_keys_in_range(&log, last_index - FILES_MAX as u64 - 1, last_index),
             None
         );
     }

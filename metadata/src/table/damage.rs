@@ -18,10 +18,10 @@ use std::sync::OnceLock;
 /// group's tables.
 pub(super) struct DamageTracker {
     /// Marker file that describes the damage.
-    damage_marker: PathBuf,
+    damage_marker_path: PathBuf,
     /// Marker file that exists if fjall's workers stopped for an unknown reason.
-    suspect_marker: PathBuf,
-    reason: OnceLock<String>,
+    suspect_marker_path: PathBuf,
+    damage_reason: OnceLock<String>,
 }
 
 impl DamageTracker {
@@ -29,19 +29,19 @@ impl DamageTracker {
     /// next to that directory.
     pub(super) fn for_generation(generation_dir: &Path) -> Self {
         let tracker = Self {
-            damage_marker: generation_dir.with_extension("damaged"),
-            suspect_marker: generation_dir.with_extension("doubted"),
-            reason: OnceLock::new(),
+            damage_marker_path: generation_dir.with_extension("damaged"),
+            suspect_marker_path: generation_dir.with_extension("doubted"),
+            damage_reason: OnceLock::new(),
         };
-        if let Ok(reason) = fs::read_to_string(&tracker.damage_marker) {
-            let _ = tracker.reason.set(reason);
+        if let Ok(reason) = fs::read_to_string(&tracker.damage_marker_path) {
+            let _ = tracker.damage_reason.set(reason);
         }
         tracker
     }
 
     /// Returns a description of the first damage that was found.
     pub(super) fn reason(&self) -> Option<&str> {
-        self.reason.get().map(String::as_str)
+        self.damage_reason.get().map(String::as_str)
     }
 
     /// Runs `read`, and records any damage that it reveals. A panic counts as damage: fjall panics
@@ -62,8 +62,8 @@ impl DamageTracker {
 
     /// Records damage. Only the first reason is kept.
     pub(super) fn record_damage(&self, reason: &str) {
-        self.reason.get_or_init(|| {
-            write_marker(&self.damage_marker, reason);
+        self.damage_reason.get_or_init(|| {
+            write_marker(&self.damage_marker_path, reason);
             reason.to_owned()
         });
     }
@@ -72,7 +72,7 @@ impl DamageTracker {
     /// hides the original cause, which may be corruption.
     pub(super) fn on_write_error(&self, error: fjall::Error) -> TableError {
         if matches!(error, fjall::Error::Poisoned) {
-            write_marker(&self.suspect_marker, "");
+            write_marker(&self.suspect_marker_path, "");
         }
         store_error(error)
     }
@@ -88,18 +88,18 @@ impl DamageTracker {
 
     /// Whether the tables must be read in full before they are trusted.
     pub(super) fn is_suspect(&self) -> bool {
-        self.suspect_marker.exists()
+        self.suspect_marker_path.exists()
     }
 
     /// Removes the suspect marker, after the tables have been read in full.
     pub(super) fn clear_suspect(&self) {
-        remove_marker(&self.suspect_marker);
+        remove_marker(&self.suspect_marker_path);
     }
 
     /// Called when the tables are removed.
     pub(super) fn clear(&self) {
-        remove_marker(&self.suspect_marker);
-        remove_marker(&self.damage_marker);
+        remove_marker(&self.suspect_marker_path);
+        remove_marker(&self.damage_marker_path);
     }
 }
 

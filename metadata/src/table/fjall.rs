@@ -72,7 +72,7 @@ pub struct FjallStore {
     current_generation: ArcSwap<Generation>,
     /// Held during a commit, and while a snapshot is installed.
     write_lock: Mutex<()>,
-    flush_monitor: Mutex<FlushStallMonitor>,
+    flush_stall_monitor: Mutex<FlushStallMonitor>,
     tombstone_compactor: Mutex<TombstoneCompactor>,
     change_log: ChangeLog,
 }
@@ -97,7 +97,7 @@ impl FjallStore {
             dir: dir.to_owned(),
             current_generation: ArcSwap::from_pointee(generation),
             write_lock: Mutex::default(),
-            flush_monitor: Mutex::default(),
+            flush_stall_monitor: Mutex::default(),
             tombstone_compactor: Mutex::default(),
             change_log: ChangeLog::new(dir.join(CHANGE_LOG_DIR)),
         })
@@ -131,7 +131,10 @@ impl FjallStore {
 
     /// Replaces the tables in `dir`, which may be unreadable, with a snapshot. The old tables stay
     /// until the new ones are complete.
-    pub fn replace(dir: &Path, snapshot: &mut dyn Read) -> Result<SnapshotSummary, TableError> {
+    pub fn replace_from_snapshot(
+        dir: &Path,
+        snapshot: &mut dyn Read,
+    ) -> Result<SnapshotSummary, TableError> {
         tenfour_metadata_client::dir::create_durably(dir)?;
         let newest_generation_number = generations::list(dir)?.into_iter().max().unwrap_or(0);
         let new_generation = Generation::open(dir, newest_generation_number + 1)?;
@@ -141,7 +144,7 @@ impl FjallStore {
     }
 
     /// Returns a description of the damage, if any has been detected.
-    pub fn damage(&self) -> Option<String> {
+    pub fn damage_reason(&self) -> Option<String> {
         self.current_generation
             .load()
             .damage_tracker
@@ -153,12 +156,15 @@ impl FjallStore {
     /// is about zero unless flushing has stalled. Call this regularly, because a wait is timed from
     /// the first call that observes it.
     pub fn flush_stall_duration(&self, now: Instant) -> Duration {
-        let (generation, mut monitor) = (self.current_generation.load(), self.flush_monitor.lock());
+        let (generation, mut monitor) = (
+            self.current_generation.load(),
+            self.flush_stall_monitor.lock(),
+        );
         let stall_durations = Space::ALL.map(|space| {
             let tree = &generation.keyspace(space).tree;
             let flushed_seqno =
                 (tree.sealed_memtable_count() > 0).then(|| tree.get_highest_persisted_seqno());
-            monitor.observe(space, flushed_seqno, now)
+            monitor.update_stall_duration(space, flushed_seqno, now)
         });
         stall_durations.into_iter().max().unwrap_or_default()
     }
@@ -175,7 +181,7 @@ impl FjallStore {
             false,
         );
         for space in Space::ALL {
-            let compaction_result = compactor.compact(
+            let compaction_result = compactor.compact_step_if_needed(
                 &generation.database,
                 space,
                 generation.keyspace(space),
@@ -208,7 +214,7 @@ impl FjallStore {
         self.current_generation.load().database.write_buffer_size()
     }
 
-    fn view(&self) -> SnapshotView {
+    fn consistent_view(&self) -> SnapshotView {
         let generation = self.current_generation.load_full();
         // The order of the next two lines matters. If a commit is in progress at the second line,
         // the view uses `pre_commit_snapshot`, which hides the whole commit. If a commit ends
@@ -228,7 +234,7 @@ impl Store for FjallStore {
         &self,
         read: impl FnOnce(&dyn Table) -> Result<R, TableError>,
     ) -> Result<R, TableError> {
-        read(&self.view())
+        read(&self.consistent_view())
     }
 
     fn commit(&self, changes: Changes) -> Result<(), TableError> {
@@ -261,7 +267,7 @@ impl Store for FjallStore {
     fn freeze(&self) -> Result<Box<dyn Table + Send>, TableError> {
         // Wait for a commit or install in progress, so that the view includes it.
         let _write_guard = self.write_lock.lock();
-        Ok(Box::new(self.view()))
+        Ok(Box::new(self.consistent_view()))
     }
 
     fn install(&self, snapshot: &mut dyn Read) -> Result<SnapshotSummary, TableError> {
@@ -303,9 +309,9 @@ struct Generation {
 impl Generation {
     /// Opens or creates the generation. Damaged tables can make fjall panic, so a panic is reported
     /// as damage.
-    fn open(dir: &Path, generation_number: u64) -> Result<Self, TableError> {
+    fn open(store_dir: &Path, generation_number: u64) -> Result<Self, TableError> {
         catch_unwind(AssertUnwindSafe(|| {
-            Self::open_and_verify(dir, generation_number)
+            Self::open_and_verify(store_dir, generation_number)
         }))
         .unwrap_or_else(|_| {
             Err(TableError::Damaged(
@@ -319,38 +325,38 @@ impl Generation {
     /// `CURRENT` may already name it.
     fn load_and_make_current(
         &self,
-        dir: &Path,
+        store_dir: &Path,
         snapshot: &mut dyn Read,
     ) -> Result<SnapshotSummary, TableError> {
         let summary = self
             .load_snapshot(snapshot)
             .inspect_err(|_| self.is_obsolete.store(true, Ordering::Release))?;
-        generations::set_current(dir, self.number)?;
+        generations::set_current(store_dir, self.number)?;
         Ok(summary)
     }
 
-    fn open_and_verify(dir: &Path, generation_number: u64) -> Result<Self, TableError> {
+    fn open_and_verify(store_dir: &Path, generation_number: u64) -> Result<Self, TableError> {
         let to_table_error = |error: fjall::Error| match is_damage(&error) {
             true => TableError::Damaged(error.to_string()),
             false => store_error(error),
         };
-        let path = generations::generation_path(dir, generation_number);
+        let generation_dir = generations::generation_path(store_dir, generation_number);
         let mut first_missing_seqno = None;
-        if path.try_exists()? {
+        if generation_dir.try_exists()? {
             // Check the LSM tree's table files (SSTables) before opening the database. If fjall's
             // list of these files is damaged, opening deletes every file that the list omits.
-            check_tables(&path).map_err(|error| to_table_error(error.into()))?;
-            first_missing_seqno = journal::first_missing_sequence(&path)?;
+            check_tables(&generation_dir).map_err(|error| to_table_error(error.into()))?;
+            first_missing_seqno = journal::first_missing_sequence(&generation_dir)?;
         }
-        let database = match open_database(&path) {
+        let database = match open_database(&generation_dir) {
             Err(fjall::Error::JournalRecovery(_)) => {
-                let torn_bytes = journal::truncate_torn_tail(&path)?;
+                let torn_bytes = journal::truncate_torn_tail(&generation_dir)?;
                 tracing::warn!(
-                    path = %path.display(),
+                    path = %generation_dir.display(),
                     torn_bytes,
                     "truncated an incomplete write at the end of the metadata journal; its changes will be replayed from the Raft log"
                 );
-                open_database(&path)
+                open_database(&generation_dir)
             }
             result => result,
         }
@@ -364,8 +370,8 @@ impl Generation {
             .into_iter()
             .map(open_keyspace)
             .collect::<Result<Vec<_>, _>>()?;
-        tenfour_metadata_client::dir::sync_keyspaces(&path)?;
-        let damage_tracker = Arc::new(DamageTracker::for_generation(&path));
+        tenfour_metadata_client::dir::sync_keyspaces(&generation_dir)?;
+        let damage_tracker = Arc::new(DamageTracker::for_generation(&generation_dir));
         let highest_flushed_seqno = keyspaces
             .iter()
             .filter_map(|keyspace| keyspace.tree.get_highest_persisted_seqno())
@@ -378,7 +384,7 @@ impl Generation {
             );
         }
         let dir_remover = DirRemover {
-            path,
+            path: generation_dir,
             damage_tracker: Arc::clone(&damage_tracker),
             should_remove: AtomicBool::new(false),
         };
@@ -457,8 +463,8 @@ impl Generation {
                 writer.write(key, value).map_err(store_error)
             })
         })?;
-        if let Some((_, previous_ingestion)) = ingestion.take() {
-            previous_ingestion.finish().map_err(store_error)?;
+        if let Some((_, last_ingestion)) = ingestion.take() {
+            last_ingestion.finish().map_err(store_error)?;
         }
         self.database
             .persist(PersistMode::SyncAll)

@@ -18,7 +18,7 @@ impl FlushStallMonitor {
     /// - `None`: no memtable awaits a flush.
     /// - `Some(None)`: memtables are waiting, and the keyspace has never been flushed.
     /// - `Some(Some(n))`: memtables are waiting, and `n` is the highest flushed sequence number.
-    pub(super) fn observe(
+    pub(super) fn update_stall_duration(
         &mut self,
         space: Space,
         flushed_seqno: Option<Option<SeqNo>>,
@@ -46,7 +46,7 @@ mod tests {
         let mut stall_secs = |flushed_seqno, elapsed_secs| {
             let now = start + Duration::from_secs(elapsed_secs);
             monitor
-                .observe(Space::Objects, flushed_seqno, now)
+                .update_stall_duration(Space::Objects, flushed_seqno, now)
                 .as_secs()
         };
         assert_eq!(stall_secs(None, 0), 0);

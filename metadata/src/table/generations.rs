@@ -12,13 +12,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 const CURRENT_FILE: &str = "CURRENT";
 const GENERATION_PREFIX: &str = "gen-";
 
-pub(super) fn generation_path(dir: &Path, number: u64) -> PathBuf {
-    dir.join(format!("{GENERATION_PREFIX}{number}"))
+pub(super) fn generation_path(store_dir: &Path, number: u64) -> PathBuf {
+    store_dir.join(format!("{GENERATION_PREFIX}{number}"))
 }
 
 /// Returns the current generation's number, or `None` for a new store.
-pub(super) fn read_current(dir: &Path) -> Result<Option<u64>, TableError> {
-    match fs::read_to_string(dir.join(CURRENT_FILE)) {
+pub(super) fn read_current(store_dir: &Path) -> Result<Option<u64>, TableError> {
+    match fs::read_to_string(store_dir.join(CURRENT_FILE)) {
         Ok(text) => text.trim().parse().map(Some).map_err(|_| {
             TableError::Corrupt(format!(
                 "the file {CURRENT_FILE} holds {text:?}, but must hold the generation number of \
@@ -31,44 +31,44 @@ pub(super) fn read_current(dir: &Path) -> Result<Option<u64>, TableError> {
 }
 
 /// Makes a generation the current one, durably.
-pub(super) fn set_current(dir: &Path, number: u64) -> Result<(), TableError> {
-    let temp_path = dir.join("CURRENT.new");
+pub(super) fn set_current(store_dir: &Path, number: u64) -> Result<(), TableError> {
+    let temp_path = store_dir.join("CURRENT.new");
     let mut file = File::create(&temp_path)?;
     writeln!(file, "{number}")?;
     file.sync_all()?;
-    fs::rename(&temp_path, dir.join(CURRENT_FILE))?;
-    // The generation's directory is also an entry of `dir`, so syncing `dir` makes both its
+    fs::rename(&temp_path, store_dir.join(CURRENT_FILE))?;
+    // The generation's directory is also an entry of `store_dir`, so syncing `store_dir` makes both its
     // creation and the rename durable.
-    File::open(dir)?.sync_all()?;
+    File::open(store_dir)?.sync_all()?;
     Ok(())
 }
 
 /// Returns the numbers of the generations on disk.
-pub(super) fn list(dir: &Path) -> io::Result<Vec<u64>> {
-    let names = fs::read_dir(dir)?.map(|entry| Ok(entry?.file_name()));
+pub(super) fn list(store_dir: &Path) -> io::Result<Vec<u64>> {
+    let names = fs::read_dir(store_dir)?.map(|entry| Ok(entry?.file_name()));
     let names = names.collect::<io::Result<Vec<_>>>()?;
     let parse_number =
         |name: &std::ffi::OsString| name.to_str()?.strip_prefix(GENERATION_PREFIX)?.parse().ok();
     Ok(names.iter().filter_map(parse_number).collect())
 }
 
-/// Removes all generations except `generation_to_keep`. The removed ones must have no readers.
+/// Removes all generations except `number_to_keep`. The removed ones must have no readers.
 pub(super) fn remove_all_except(
-    dir: &Path,
-    generation_to_keep: Option<u64>,
+    store_dir: &Path,
+    number_to_keep: Option<u64>,
 ) -> Result<(), TableError> {
-    for number in list(dir)?
+    for number in list(store_dir)?
         .into_iter()
-        .filter(|number| Some(*number) != generation_to_keep)
+        .filter(|number| Some(*number) != number_to_keep)
     {
-        remove(dir, number)?;
+        remove(store_dir, number)?;
     }
     Ok(())
 }
 
 /// Removes a generation's directory and its damage marker files, if they exist.
-pub(super) fn remove(dir: &Path, number: u64) -> Result<(), TableError> {
-    let path = generation_path(dir, number);
+pub(super) fn remove(store_dir: &Path, number: u64) -> Result<(), TableError> {
+    let path = generation_path(store_dir, number);
     DamageTracker::for_generation(&path).clear();
     match fs::remove_dir_all(path) {
         Err(error) if error.kind() != ErrorKind::NotFound => Err(error.into()),

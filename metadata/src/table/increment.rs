@@ -28,10 +28,10 @@ pub fn write_increment(
     changed_keys: &ChangedKeys,
     out: &mut dyn Write,
 ) -> Result<SnapshotSummary, TableError> {
-    write_runs(table, changed_keys, out, SORTED_RUN_BYTES_MAX)
+    write_increment_in_runs(table, changed_keys, out, SORTED_RUN_BYTES_MAX)
 }
 
-fn write_runs(
+fn write_increment_in_runs(
     table: &(impl Table + ?Sized),
     changed_keys: &ChangedKeys,
     out: &mut dyn Write,
@@ -47,7 +47,7 @@ fn write_runs(
                 writer.write_row(space, &key, value.as_deref())
             })
     };
-    changed_keys.visit(&mut |space, key| {
+    changed_keys.visit_keys(&mut |space, key| {
         if run.insert((space, key.to_vec())) {
             run_bytes += key.len() + KEY_OVERHEAD_BYTES;
         }
@@ -130,7 +130,7 @@ mod tests {
                         }
                         Some(base_index) => {
                             let changed_keys = store.changed_keys(base_index, entry).unwrap().expect("all entries are recorded");
-                            let write_summary = write_runs(&*store.freeze().unwrap(), &changed_keys, &mut stream, run_bytes).unwrap();
+                            let write_summary = write_increment_in_runs(&*store.freeze().unwrap(), &changed_keys, &mut stream, run_bytes).unwrap();
                             let read_summary = read_increment(&mut &*stream, &mut |changes| restored_store.commit(changes)).unwrap();
                             prop_assert_eq!(write_summary, read_summary);
                         }

@@ -52,7 +52,7 @@ impl IntoIterator for Changes {
 
 /// A table with uncommitted changes on top.
 pub struct Overlay<'a, T: Table + ?Sized> {
-    base: &'a T,
+    base_table: &'a T,
     changes: Changes,
     /// Cache of the base table's [`Space::State`] rows, since every command of a batch reads the
     /// same few rows.
@@ -60,9 +60,9 @@ pub struct Overlay<'a, T: Table + ?Sized> {
 }
 
 impl<'a, T: Table + ?Sized> Overlay<'a, T> {
-    pub fn new(base: &'a T) -> Self {
+    pub fn new(base_table: &'a T) -> Self {
         Self {
-            base,
+            base_table,
             changes: Changes::default(),
             state_cache: RefCell::default(),
         }
@@ -87,12 +87,12 @@ impl<T: Table + ?Sized> Table for Overlay<'_, T> {
             return Ok(value.clone());
         }
         if space != Space::State {
-            return self.base.get(space, key);
+            return self.base_table.get(space, key);
         }
         if let Some(value) = self.state_cache.borrow().get(key) {
             return Ok(value.clone());
         }
-        let value = self.base.get(space, key)?;
+        let value = self.base_table.get(space, key)?;
         self.state_cache
             .borrow_mut()
             .insert(key.to_vec(), value.clone());
@@ -111,7 +111,7 @@ impl<T: Table + ?Sized> Table for Overlay<'_, T> {
             .range::<[u8], _>((Bound::Included(start), Bound::Unbounded))
             .peekable();
         let mut is_stopped = false;
-        self.base.scan(space, start, &mut |key, value| {
+        self.base_table.scan(space, start, &mut |key, value| {
             while let Some((changed_key, new_value)) =
                 changed_rows.next_if(|(changed_key, _)| changed_key.as_slice() < key)
             {

@@ -33,7 +33,7 @@ pub type SyncFn = Arc<dyn Fn() -> std::io::Result<()> + Send + std::marker::Sync
 /// The tables of group 0.
 pub struct SledStore {
     database: sled::Db,
-    name: String,
+    store_name: String,
     sync_fn: SyncFn,
     current_tree: Mutex<CurrentTree>,
     mirror: RwLock<Arc<MemoryTable>>,
@@ -47,15 +47,15 @@ struct CurrentTree {
 }
 
 impl SledStore {
-    /// Opens the store called `name` in the sled database, or creates an empty one.
-    pub fn open(database: sled::Db, name: &str, sync_fn: SyncFn) -> Result<Self, TableError> {
+    /// Opens the store called `store_name` in the sled database, or creates an empty one.
+    pub fn open(database: sled::Db, store_name: &str, sync_fn: SyncFn) -> Result<Self, TableError> {
         // The first time that a process applies a sled batch, sled spins until no other sled
         // operation is running. Apply an empty batch now, while nothing else runs.
         database
             .apply_batch(sled::Batch::default())
             .map_err(store_error)?;
         let tree_number = match database
-            .get(current_tree_key(name))
+            .get(current_tree_key(store_name))
             .map_err(store_error)?
             .as_deref()
         {
@@ -63,21 +63,21 @@ impl SledStore {
             Some(&[number @ 0..=1]) => number,
             Some(_) => {
                 return Err(TableError::Corrupt(format!(
-                    "metadata table {name} is corrupt: the stored id of its active sled tree is \
+                    "metadata table {store_name} is corrupt: the stored id of its active sled tree is \
                      invalid"
                 )));
             }
         };
         let tree = database
-            .open_tree(tree_name(name, tree_number))
+            .open_tree(tree_name(store_name, tree_number))
             .map_err(store_error)?;
         database
-            .drop_tree(tree_name(name, 1 - tree_number))
+            .drop_tree(tree_name(store_name, 1 - tree_number))
             .map_err(store_error)?;
         let mirror = RwLock::new(Arc::new(load_tree(&tree)?));
         Ok(Self {
             database,
-            name: name.to_owned(),
+            store_name: store_name.to_owned(),
             sync_fn,
             current_tree: Mutex::new(CurrentTree {
                 number: tree_number,
@@ -87,7 +87,7 @@ impl SledStore {
         })
     }
 
-    fn flush(&self) -> Result<(), TableError> {
+    fn flush_and_sync(&self) -> Result<(), TableError> {
         self.database.flush().map_err(store_error)?;
         Ok((self.sync_fn)()?)
     }
@@ -125,7 +125,7 @@ impl Store for SledStore {
     }
 
     fn checkpoint(&self) -> Result<(), TableError> {
-        self.flush()
+        self.flush_and_sync()
     }
 
     fn freeze(&self) -> Result<Box<dyn Table + Send>, TableError> {
@@ -136,11 +136,11 @@ impl Store for SledStore {
         let mut current_tree = self.current_tree.lock();
         let tree_number = 1 - current_tree.number;
         self.database
-            .drop_tree(tree_name(&self.name, tree_number))
+            .drop_tree(tree_name(&self.store_name, tree_number))
             .map_err(store_error)?;
         let tree = self
             .database
-            .open_tree(tree_name(&self.name, tree_number))
+            .open_tree(tree_name(&self.store_name, tree_number))
             .map_err(store_error)?;
         let mut mirror = MemoryTable::default();
         let (mut batch, mut batch_chunk_count) = (sled::Batch::default(), 0);
@@ -158,18 +158,18 @@ impl Store for SledStore {
             Ok(())
         })?;
         tree.apply_batch(batch).map_err(store_error)?;
-        self.flush()?;
+        self.flush_and_sync()?;
         self.database
-            .insert(current_tree_key(&self.name), &[tree_number])
+            .insert(current_tree_key(&self.store_name), &[tree_number])
             .map_err(store_error)?;
-        self.flush()?;
+        self.flush_and_sync()?;
         *self.mirror.write() = Arc::new(mirror);
         *current_tree = CurrentTree {
             number: tree_number,
             tree,
         };
         self.database
-            .drop_tree(tree_name(&self.name, 1 - tree_number))
+            .drop_tree(tree_name(&self.store_name, 1 - tree_number))
             .map_err(store_error)?;
         Ok(summary)
     }
@@ -189,16 +189,16 @@ impl Table for Arc<MemoryTable> {
     }
 }
 
-fn current_tree_key(name: &str) -> String {
-    format!("{name}.current")
+fn current_tree_key(store_name: &str) -> String {
+    format!("{store_name}.current")
 }
 
-fn tree_name(name: &str, number: u8) -> String {
-    format!("{name}.{number}")
+fn tree_name(store_name: &str, tree_number: u8) -> String {
+    format!("{store_name}.{tree_number}")
 }
 
-fn chunk_count(value_bytes: usize) -> usize {
-    value_bytes.div_ceil(CHUNK_BYTES_MAX).max(1)
+fn chunk_count(value_len: usize) -> usize {
+    value_len.div_ceil(CHUNK_BYTES_MAX).max(1)
 }
 
 fn chunk_key(space: Space, key: &[u8], chunk_number: usize) -> Vec<u8> {
@@ -223,37 +223,38 @@ fn split_into_chunks(value: &[u8]) -> impl Iterator<Item = Vec<u8>> {
 
 /// Loads all rows of a tree. A row with missing chunks means that the tree is corrupt.
 fn load_tree(tree: &sled::Tree) -> Result<MemoryTable, TableError> {
-    let mut rows: BTreeMap<(Space, Vec<u8>), BTreeMap<u16, Vec<u8>>> = BTreeMap::new();
+    let mut chunks_by_row: BTreeMap<(Space, Vec<u8>), BTreeMap<u16, Vec<u8>>> = BTreeMap::new();
     let mut chunk_counts: BTreeMap<(Space, Vec<u8>), usize> = BTreeMap::new();
-    for row in tree {
-        let (key, chunk) = row.map_err(store_error)?;
+    for tree_entry in tree {
+        let (tree_key, chunk) = tree_entry.map_err(store_error)?;
         let corruption_error = || {
             TableError::Corrupt(format!(
                 "the tables of metadata group 0 have a malformed row (key length {} bytes)",
-                key.len()
+                tree_key.len()
             ))
         };
-        let (&space, rest) = key.split_first().ok_or_else(corruption_error)?;
+        let (&space, rest) = tree_key.split_first().ok_or_else(corruption_error)?;
         let space = *Space::ALL
             .get(usize::from(space))
             .ok_or_else(corruption_error)?;
-        let (key, &chunk_number) = rest
+        let (tree_key, &chunk_number) = rest
             .split_last_chunk::<CHUNK_NUMBER_BYTES>()
             .ok_or_else(corruption_error)?;
         let (&chunk_count_bytes, chunk) = chunk
             .split_first_chunk::<CHUNK_NUMBER_BYTES>()
             .ok_or_else(corruption_error)?;
-        let row_key = (space, key.to_vec());
+        let row_key = (space, tree_key.to_vec());
         chunk_counts.insert(
             row_key.clone(),
             usize::from(u16::from_be_bytes(chunk_count_bytes)),
         );
-        rows.entry(row_key)
+        chunks_by_row
+            .entry(row_key)
             .or_default()
             .insert(u16::from_be_bytes(chunk_number), chunk.to_vec());
     }
     let mut table = MemoryTable::default();
-    for ((space, key), chunks) in rows {
+    for ((space, key), chunks) in chunks_by_row {
         let has_contiguous_chunks = chunks.keys().copied().map(usize::from).eq(0..chunks.len());
         let row_key = (space, key);
         if !has_contiguous_chunks || chunk_counts.get(&row_key) != Some(&chunks.len()) {

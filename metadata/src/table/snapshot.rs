@@ -81,7 +81,7 @@ pub(super) struct RowStreamWriter<'a> {
     hasher: blake3::Hasher,
     chunk: Vec<u8>,
     rows: u64,
-    bytes: u64,
+    written_bytes: u64,
 }
 
 impl<'a> RowStreamWriter<'a> {
@@ -92,9 +92,9 @@ impl<'a> RowStreamWriter<'a> {
             hasher: blake3::Hasher::new(),
             chunk: Vec::new(),
             rows: 0,
-            bytes: 0,
+            written_bytes: 0,
         };
-        writer.write_hashed(&header(magic))?;
+        writer.write_hashed(&encode_header(magic))?;
         Ok(writer)
     }
 
@@ -143,26 +143,26 @@ impl<'a> RowStreamWriter<'a> {
         self.out.flush()?;
         Ok(SnapshotSummary {
             rows: self.rows,
-            bytes: self.bytes,
+            bytes: self.written_bytes,
             digest,
         })
     }
 
     fn write_hashed(&mut self, bytes: &[u8]) -> Result<(), TableError> {
         self.hasher.update(bytes);
-        self.bytes += bytes.len() as u64;
+        self.written_bytes += bytes.len() as u64;
         Ok(self.out.write_all(bytes)?)
     }
 
     fn write_running_hash(&mut self) -> Result<[u8; HASH_BYTES], TableError> {
         let hash = running_hash(&self.hasher);
-        self.bytes += HASH_BYTES as u64;
+        self.written_bytes += HASH_BYTES as u64;
         self.out.write_all(&hash)?;
         Ok(hash)
     }
 }
 
-fn header(magic: &[u8; 8]) -> [u8; HEADER_BYTES] {
+fn encode_header(magic: &[u8; 8]) -> [u8; HEADER_BYTES] {
     let mut header = [0; HEADER_BYTES];
     header[..8].copy_from_slice(magic);
     header[8..10].copy_from_slice(&FORMAT_VERSION.to_le_bytes());
@@ -202,37 +202,37 @@ pub(super) fn read_chunks(
     let mut reader = RowStreamReader {
         input,
         hasher: blake3::Hasher::new(),
-        bytes: 0,
+        consumed_bytes: 0,
     };
     let mut actual_header = [0; HEADER_BYTES];
     reader.read_hashed(&mut actual_header)?;
-    if actual_header[..10] != header(magic)[..10] {
+    if actual_header[..10] != encode_header(magic)[..10] {
         return Err(SnapshotError::UnknownFormat.into());
     }
     let (mut chunk, mut row_count) = (Vec::new(), 0);
     loop {
-        let mut length = [0; 4];
-        reader.read_hashed(&mut length)?;
-        let length = u32::from_le_bytes(length) as usize;
-        if length == 0 {
+        let mut chunk_len_bytes = [0; 4];
+        reader.read_hashed(&mut chunk_len_bytes)?;
+        let chunk_len_bytes = u32::from_le_bytes(chunk_len_bytes) as usize;
+        if chunk_len_bytes == 0 {
             break;
         }
-        if length > CHUNK_BYTES_MAX {
+        if chunk_len_bytes > CHUNK_BYTES_MAX {
             return Err(SnapshotError::Corrupt.into());
         }
-        reader.read_chunk(length, &mut chunk)?;
-        reader.check_hash()?;
+        reader.read_chunk(chunk_len_bytes, &mut chunk)?;
+        reader.read_and_verify_hash()?;
         row_count += visit(&chunk)?;
     }
     let mut stored_row_count = [0; 8];
     reader.read_hashed(&mut stored_row_count)?;
-    let digest = reader.check_hash()?;
+    let digest = reader.read_and_verify_hash()?;
     if u64::from_le_bytes(stored_row_count) != row_count {
         return Err(SnapshotError::Corrupt.into());
     }
     Ok(SnapshotSummary {
         rows: row_count,
-        bytes: reader.bytes,
+        bytes: reader.consumed_bytes,
         digest,
     })
 }
@@ -240,7 +240,7 @@ pub(super) fn read_chunks(
 struct RowStreamReader<'a> {
     input: &'a mut dyn Read,
     hasher: blake3::Hasher,
-    bytes: u64,
+    consumed_bytes: u64,
 }
 
 impl RowStreamReader<'_> {
@@ -250,21 +250,21 @@ impl RowStreamReader<'_> {
         Ok(())
     }
 
-    /// Reads `length` bytes into `chunk`. Allocates only as data arrives, because no hash has
+    /// Reads `chunk_len` bytes into `chunk`. Allocates only as data arrives, because no hash has
     /// verified that length yet.
-    fn read_chunk(&mut self, length: usize, chunk: &mut Vec<u8>) -> Result<(), TableError> {
+    fn read_chunk(&mut self, chunk_len: usize, chunk: &mut Vec<u8>) -> Result<(), TableError> {
         chunk.clear();
-        let bytes_read = Read::take(&mut self.input, length as u64).read_to_end(chunk)?;
-        if bytes_read < length {
+        let bytes_read = Read::take(&mut self.input, chunk_len as u64).read_to_end(chunk)?;
+        if bytes_read < chunk_len {
             return Err(SnapshotError::Corrupt.into());
         }
-        self.bytes += length as u64;
+        self.consumed_bytes += chunk_len as u64;
         self.hasher.update(chunk);
         Ok(())
     }
 
     fn read_unhashed(&mut self, bytes: &mut [u8]) -> Result<(), TableError> {
-        self.bytes += bytes.len() as u64;
+        self.consumed_bytes += bytes.len() as u64;
         self.input
             .read_exact(bytes)
             .map_err(|error| match error.kind() {
@@ -273,7 +273,7 @@ impl RowStreamReader<'_> {
             })
     }
 
-    fn check_hash(&mut self) -> Result<[u8; HASH_BYTES], TableError> {
+    fn read_and_verify_hash(&mut self) -> Result<[u8; HASH_BYTES], TableError> {
         let mut stored_hash = [0; HASH_BYTES];
         self.read_unhashed(&mut stored_hash)?;
         if stored_hash == running_hash(&self.hasher) {
@@ -323,8 +323,8 @@ pub(super) fn split_first_row(chunk: &[u8]) -> Option<(Row<'_>, &[u8])> {
     }
     let (value, rest) = match u32::from_le_bytes([v0, v1, v2, v3]) {
         TOMBSTONE_VALUE_LEN => (None, rest),
-        length => rest
-            .split_at_checked(length as usize)
+        value_len => rest
+            .split_at_checked(value_len as usize)
             .map(|(value, rest)| (Some(value), rest))?,
     };
     Some((Row { space, key, value }, rest))

@@ -82,29 +82,29 @@ fn sample_table() -> MemoryTable {
 
 #[test]
 fn truncated_or_altered_snapshot_is_rejected_and_leaves_store_unchanged() {
-    let bytes = snapshot_bytes(&sample_table());
+    let snapshot = snapshot_bytes(&sample_table());
     let store = MemoryStore::new();
-    let is_rejected_without_changes = |bytes: &[u8]| {
-        let error = store.install(&mut &*bytes).unwrap_err();
+    let is_rejected_without_changes = |snapshot: &[u8]| {
+        let error = store.install(&mut &*snapshot).unwrap_err();
         assert!(matches!(error, TableError::Snapshot(_)), "{error}");
         store
             .read(|table| Ok(scan_rows(table, Space::Raft, &[]).is_empty()))
             .unwrap()
     };
-    for length in (0..bytes.len())
+    for length in (0..snapshot.len())
         .step_by(4099)
-        .chain(bytes.len() - 40..bytes.len())
+        .chain(snapshot.len() - 40..snapshot.len())
     {
         assert!(
-            is_rejected_without_changes(&bytes[..length]),
+            is_rejected_without_changes(&snapshot[..length]),
             "a snapshot truncated to {length} bytes changed the store"
         );
     }
-    let mut altered_bytes = bytes.clone();
-    for offset in (0..bytes.len())
+    let mut altered_bytes = snapshot.clone();
+    for offset in (0..snapshot.len())
         .step_by(5003)
         .chain(0..16)
-        .chain(bytes.len() - 40..bytes.len())
+        .chain(snapshot.len() - 40..snapshot.len())
     {
         altered_bytes[offset] ^= 0x10;
         assert!(
@@ -113,11 +113,11 @@ fn truncated_or_altered_snapshot_is_rejected_and_leaves_store_unchanged() {
         );
         altered_bytes[offset] ^= 0x10;
     }
-    let summary = store.install(&mut bytes.as_slice()).unwrap();
-    assert_eq!(summary.bytes, bytes.len() as u64);
+    let summary = store.install(&mut snapshot.as_slice()).unwrap();
+    assert_eq!(summary.bytes, snapshot.len() as u64);
     assert_eq!(
         store.read(|table| Ok(snapshot_bytes(table))).unwrap(),
-        bytes
+        snapshot
     );
 }
 
@@ -139,19 +139,21 @@ proptest! {
 fn rejected_snapshot_leaves_fjall_unchanged() {
     let dir = tempfile::tempdir().unwrap();
     let store = FjallStore::open(dir.path()).unwrap();
-    let bytes = snapshot_bytes(&sample_table());
-    store.install(&mut bytes.as_slice()).unwrap();
+    let snapshot = snapshot_bytes(&sample_table());
+    store.install(&mut snapshot.as_slice()).unwrap();
     let old_view = store.freeze().unwrap();
-    store.install(&mut &bytes[..bytes.len() / 2]).unwrap_err();
+    store
+        .install(&mut &snapshot[..snapshot.len() / 2])
+        .unwrap_err();
     assert_eq!(
         store.read(|table| Ok(snapshot_bytes(table))).unwrap(),
-        bytes
+        snapshot
     );
     // A view taken before an install keeps its contents.
     store
         .install(&mut snapshot_bytes(&MemoryTable::default()).as_slice())
         .unwrap();
-    assert_eq!(snapshot_bytes(&*old_view), bytes);
+    assert_eq!(snapshot_bytes(&*old_view), snapshot);
     assert!(
         store
             .read(|table| Ok(scan_rows(table, Space::Objects, &[]).is_empty()))
@@ -169,18 +171,18 @@ fn rejected_snapshot_leaves_fjall_unchanged() {
 fn view_stays_readable_across_snapshot_installs() {
     let dir = tempfile::tempdir().unwrap();
     let store = FjallStore::open(dir.path()).unwrap();
-    let (bytes, empty_snapshot) = (
+    let (sample_snapshot, empty_snapshot) = (
         snapshot_bytes(&sample_table()),
         snapshot_bytes(&MemoryTable::default()),
     );
-    store.install(&mut bytes.as_slice()).unwrap();
+    store.install(&mut sample_snapshot.as_slice()).unwrap();
     // Simulate a snapshot export that has taken its view but not yet read a row.
     let view = store.freeze().unwrap();
     for _ in 0..2 {
         store.install(&mut empty_snapshot.as_slice()).unwrap();
     }
     assert!(dir.path().join("gen-2").exists());
-    assert!(snapshot_bytes(&*view) == bytes);
+    assert!(snapshot_bytes(&*view) == sample_snapshot);
     drop(view);
     assert_eq!(
         std::fs::read_dir(dir.path()).unwrap().count(),
@@ -202,25 +204,29 @@ fn copy_dir(source_dir: &Path, destination_dir: &Path) {
     }
 }
 
-/// Builds the changes of commit `number`. They insert, replace and remove rows in several key
-/// spaces, and store `number` as the last applied commit.
-fn changes_for_commit(number: u64) -> Changes {
-    let base = MemoryTable::default();
-    let mut overlay = Overlay::new(&base);
-    let key = |number: u64| number.to_be_bytes().to_vec();
+/// Builds the changes of commit `commit_number`. They insert, replace and remove rows in several key
+/// spaces, and store `commit_number` as the last applied commit.
+fn changes_for_commit(commit_number: u64) -> Changes {
+    let empty_table = MemoryTable::default();
+    let mut overlay = Overlay::new(&empty_table);
+    let encode_key = |commit_number: u64| commit_number.to_be_bytes().to_vec();
     for (position, space) in (0u64..).zip([
         Space::Objects,
         Space::Stripes,
         Space::Replies,
         Space::ReplacedVersions,
     ]) {
-        overlay.put(space, key(number), vec![position as u8; 300]);
-        overlay.put(space, key(number % 7), key(number));
-        if let Some(old_number) = number.checked_sub(9) {
-            overlay.remove(space, &key(old_number));
+        overlay.put(space, encode_key(commit_number), vec![position as u8; 300]);
+        overlay.put(
+            space,
+            encode_key(commit_number % 7),
+            encode_key(commit_number),
+        );
+        if let Some(old_number) = commit_number.checked_sub(9) {
+            overlay.remove(space, &encode_key(old_number));
         }
     }
-    overlay.put(Space::Raft, b"applied".to_vec(), key(number));
+    overlay.put(Space::Raft, b"applied".to_vec(), encode_key(commit_number));
     overlay.into_changes()
 }
 
@@ -322,7 +328,10 @@ fn hole_in_unsynced_journal_loses_only_commits_since_checkpoint() {
             .unwrap()
             .unwrap();
         let last_applied = u64::from_be_bytes(last_applied.try_into().unwrap());
-        assert!((40..60).contains(&last_applied), "recovered to commit {last_applied}, but expected one of commits 40 to 59");
+        assert!(
+            (40..60).contains(&last_applied),
+            "recovered to commit {last_applied}, but expected one of commits 40 to 59"
+        );
         assert!(
             reopened_store
                 .read(|table| Ok(snapshot_bytes(table)))
@@ -352,7 +361,7 @@ fn hole_in_unsynced_journal_loses_only_commits_since_checkpoint() {
 #[test]
 fn sled_store_round_trips_large_values_that_grow_and_shrink() {
     let dir = tempfile::tempdir().unwrap();
-    let open = || {
+    let open_store = || {
         let database = ::sled::Config::default()
             .path(dir.path())
             .segment_size(16 << 20)
@@ -360,10 +369,10 @@ fn sled_store_round_trips_large_values_that_grow_and_shrink() {
             .unwrap();
         SledStore::open(database, "cluster", std::sync::Arc::new(|| Ok(()))).unwrap()
     };
-    let store = open();
-    let put = |store: &SledStore, value_len: usize| {
-        let base = MemoryTable::default();
-        let mut overlay = Overlay::new(&base);
+    let store = open_store();
+    let commit_value_of_len = |store: &SledStore, value_len: usize| {
+        let empty_table = MemoryTable::default();
+        let mut overlay = Overlay::new(&empty_table);
         overlay.put(
             Space::State,
             vec![1],
@@ -373,7 +382,7 @@ fn sled_store_round_trips_large_values_that_grow_and_shrink() {
         store.commit(overlay.into_changes()).unwrap();
     };
     for value_len in [1_000_000, 14_336, 14_337, 0, 40_000] {
-        put(&store, value_len);
+        commit_value_of_len(&store, value_len);
         let value = store.read(|table| table.get(Space::State, &[1])).unwrap();
         assert_eq!(value.map(|value| value.len()), Some(value_len));
     }
@@ -381,15 +390,17 @@ fn sled_store_round_trips_large_values_that_grow_and_shrink() {
     let expected_snapshot = store.read(|table| Ok(snapshot_bytes(table))).unwrap();
     drop(store);
     assert_eq!(
-        open().read(|table| Ok(snapshot_bytes(table))).unwrap(),
+        open_store()
+            .read(|table| Ok(snapshot_bytes(table)))
+            .unwrap(),
         expected_snapshot
     );
 }
 
 /// Builds changes that write one row of `value_bytes` random bytes to each of `spaces`.
 fn one_row_per_space(spaces: &[Space], key: u64, value_bytes: usize) -> Changes {
-    let base = MemoryTable::default();
-    let mut overlay = Overlay::new(&base);
+    let empty_table = MemoryTable::default();
+    let mut overlay = Overlay::new(&empty_table);
     for space in spaces {
         let mut value = vec![0; value_bytes];
         rand::fill(&mut value[..]);
@@ -421,9 +432,9 @@ fn memtables_are_flushed_despite_busy_worker() {
             store
                 .commit(one_row_per_space(other_spaces, 1, 600_000))
                 .unwrap();
-            for number in 2..5_000 {
+            for key in 2..5_000 {
                 store
-                    .commit(one_row_per_space(other_spaces, number, 1))
+                    .commit(one_row_per_space(other_spaces, key, 1))
                     .unwrap();
             }
             let _ = done_sender.send(());
@@ -450,19 +461,19 @@ fn commits_are_atomic_to_readers_during_flush() {
     let store = FjallStore::open(dir.path()).unwrap();
     let (first_space, last_space) = (Space::Raft, Space::ReleaseQueue);
     let write_commits = || {
-        for number in 0..25u8 {
-            let base = MemoryTable::default();
-            let mut overlay = Overlay::new(&base);
-            overlay.put(first_space, vec![0], vec![number]);
+        for commit_number in 0..25u8 {
+            let empty_table = MemoryTable::default();
+            let mut overlay = Overlay::new(&empty_table);
+            overlay.put(first_space, vec![0], vec![commit_number]);
             // Write more than a memtable holds, so that a flush overlaps the next commits.
             for row_number in 0..10_000u64 {
                 overlay.put(
                     Space::Objects,
                     row_number.to_be_bytes().to_vec(),
-                    vec![number; 1000],
+                    vec![commit_number; 1000],
                 );
             }
-            overlay.put(last_space, vec![0], vec![number]);
+            overlay.put(last_space, vec![0], vec![commit_number]);
             store.commit(overlay.into_changes()).unwrap();
         }
     };
@@ -478,12 +489,12 @@ fn commits_are_atomic_to_readers_during_flush() {
 }
 
 /// Inverts eight bytes in the first block of each of a key space's SSTable files.
-fn corrupt_table_files(store_dir: &Path, space: Space) {
+fn corrupt_sstable_files(store_dir: &Path, space: Space) {
     // fjall numbers keyspaces from 1, in order of creation.
     let tables_dir = store_dir.join(format!("gen-2/keyspaces/{}/tables", space as usize + 1));
     let mut damaged_file_count = 0;
-    for table in std::fs::read_dir(tables_dir).unwrap() {
-        let path = table.unwrap().path();
+    for sstable_entry in std::fs::read_dir(tables_dir).unwrap() {
+        let path = sstable_entry.unwrap().path();
         let mut bytes = std::fs::read(&path).unwrap();
         bytes[60..68].iter_mut().for_each(|byte| *byte ^= 0xff);
         std::fs::write(path, bytes).unwrap();
@@ -495,14 +506,14 @@ fn corrupt_table_files(store_dir: &Path, space: Space) {
 #[test]
 fn damaged_table_is_detected_recorded_and_replaced() {
     let dir = tempfile::tempdir().unwrap();
-    let bytes = snapshot_bytes(&sample_table());
+    let snapshot = snapshot_bytes(&sample_table());
     let store = FjallStore::open(dir.path()).unwrap();
-    store.install(&mut bytes.as_slice()).unwrap();
+    store.install(&mut snapshot.as_slice()).unwrap();
     drop(store);
-    corrupt_table_files(dir.path(), Space::Stripes);
+    corrupt_sstable_files(dir.path(), Space::Stripes);
     let store = FjallStore::open(dir.path()).unwrap();
     assert_eq!(
-        store.damage(),
+        store.damage_reason(),
         None,
         "no damage should be reported before the damaged table is read"
     );
@@ -519,23 +530,27 @@ fn damaged_table_is_detected_recorded_and_replaced() {
         "{:?}",
         read_stripe_row(&store)
     );
-    let reason = store.damage().unwrap();
+    let reason = store.damage_reason().unwrap();
     drop(store);
     assert_eq!(
-        FjallStore::open(dir.path()).unwrap().damage(),
+        FjallStore::open(dir.path()).unwrap().damage_reason(),
         Some(reason),
         "the damage should still be reported after a restart"
     );
 
-    FjallStore::replace(dir.path(), &mut &bytes[..bytes.len() / 2]).unwrap_err();
+    FjallStore::replace_from_snapshot(dir.path(), &mut &snapshot[..snapshot.len() / 2])
+        .unwrap_err();
     assert!(
-        FjallStore::open(dir.path()).unwrap().damage().is_some(),
+        FjallStore::open(dir.path())
+            .unwrap()
+            .damage_reason()
+            .is_some(),
         "a truncated snapshot should not replace the damaged tables"
     );
-    FjallStore::replace(dir.path(), &mut bytes.as_slice()).unwrap();
+    FjallStore::replace_from_snapshot(dir.path(), &mut snapshot.as_slice()).unwrap();
     let store = FjallStore::open(dir.path()).unwrap();
-    assert_eq!(store.damage(), None);
-    assert!(store.read(|table| Ok(snapshot_bytes(table))).unwrap() == bytes);
+    assert_eq!(store.damage_reason(), None);
+    assert!(store.read(|table| Ok(snapshot_bytes(table))).unwrap() == snapshot);
     assert_eq!(
         std::fs::read_dir(dir.path()).unwrap().count(),
         2,
@@ -544,43 +559,43 @@ fn damaged_table_is_detected_recorded_and_replaced() {
 }
 
 #[test]
-fn damaged_table_file_list_does_not_cause_table_files_to_be_deleted() {
+fn sstables_survive_damaged_manifest() {
     let dir = tempfile::tempdir().unwrap();
-    let bytes = snapshot_bytes(&sample_table());
+    let snapshot = snapshot_bytes(&sample_table());
     FjallStore::open(dir.path())
         .unwrap()
-        .install(&mut bytes.as_slice())
+        .install(&mut snapshot.as_slice())
         .unwrap();
     let keyspace_dir = dir
         .path()
         .join(format!("gen-2/keyspaces/{}", Space::Objects as usize + 1));
-    let table_count = || {
+    let count_sstables = || {
         std::fs::read_dir(keyspace_dir.join("tables"))
             .unwrap()
             .count()
     };
     let current_file_bytes = std::fs::read(keyspace_dir.join("current")).unwrap();
-    let file_list_path = keyspace_dir.join(format!("v{}", current_file_bytes[0]));
-    let (intact_list, original_table_count) =
-        (std::fs::read(&file_list_path).unwrap(), table_count());
-    for offset in (0..intact_list.len()).step_by(41) {
-        let mut corrupted_list = intact_list.clone();
-        corrupted_list[offset] ^= 1;
-        std::fs::write(&file_list_path, corrupted_list).unwrap();
+    let manifest_path = keyspace_dir.join(format!("v{}", current_file_bytes[0]));
+    let (intact_manifest, original_sstable_count) =
+        (std::fs::read(&manifest_path).unwrap(), count_sstables());
+    for offset in (0..intact_manifest.len()).step_by(41) {
+        let mut corrupted_manifest = intact_manifest.clone();
+        corrupted_manifest[offset] ^= 1;
+        std::fs::write(&manifest_path, corrupted_manifest).unwrap();
         let result = FjallStore::open(dir.path()).map(drop);
         assert!(
             matches!(result, Err(TableError::Damaged(_))),
             "manifest corruption at offset {offset} was not reported as damage: {result:?}"
         );
-        assert_eq!(table_count(), original_table_count);
+        assert_eq!(count_sstables(), original_sstable_count);
     }
-    std::fs::write(&file_list_path, intact_list).unwrap();
+    std::fs::write(&manifest_path, intact_manifest).unwrap();
     assert!(
         FjallStore::open(dir.path())
             .unwrap()
             .read(|table| Ok(snapshot_bytes(table)))
             .unwrap()
-            == bytes
+            == snapshot
     );
 }
 
@@ -588,9 +603,9 @@ fn damaged_table_file_list_does_not_cause_table_files_to_be_deleted() {
 fn journal_damage_older_than_flushed_data_is_not_mistaken_for_a_torn_write() {
     let dir = tempfile::tempdir().unwrap();
     let store = FjallStore::open(dir.path()).unwrap();
-    for number in 0..9 {
+    for key in 0..9 {
         store
-            .commit(one_row_per_space(&Space::ALL, number, 100))
+            .commit(one_row_per_space(&Space::ALL, key, 100))
             .unwrap();
     }
     store
@@ -606,7 +621,7 @@ fn journal_damage_older_than_flushed_data_is_not_mistaken_for_a_torn_write() {
     }
     drop(store);
     let store = FjallStore::open(dir.path()).unwrap();
-    assert_eq!(store.damage(), None);
+    assert_eq!(store.damage_reason(), None);
     drop(store);
     let journal_path = dir.path().join("gen-1/0.jnl");
     let intact_journal = std::fs::read(&journal_path).unwrap();
@@ -620,7 +635,7 @@ fn journal_damage_older_than_flushed_data_is_not_mistaken_for_a_torn_write() {
         let mut corrupted_journal = intact_journal.clone();
         corrupted_journal[offset] ^= 0x40;
         std::fs::write(crash_image_dir.join("gen-1/0.jnl"), corrupted_journal).unwrap();
-        let reason = FjallStore::open(&crash_image_dir).unwrap().damage();
+        let reason = FjallStore::open(&crash_image_dir).unwrap().damage_reason();
         assert!(
             reason.is_some_and(|reason| reason.contains("rows are missing")),
             "journal corruption at offset {offset} was not detected"
@@ -628,7 +643,7 @@ fn journal_damage_older_than_flushed_data_is_not_mistaken_for_a_torn_write() {
         assert!(
             FjallStore::open(&crash_image_dir)
                 .unwrap()
-                .damage()
+                .damage_reason()
                 .is_some(),
             "the damage should still be reported after a restart"
         );
@@ -645,11 +660,16 @@ fn suspect_marker_makes_open_verify_all_rows() {
     drop(store);
     let suspect_marker = dir.path().join("gen-2.doubted");
     std::fs::write(&suspect_marker, "").unwrap();
-    assert_eq!(FjallStore::open(dir.path()).unwrap().damage(), None);
+    assert_eq!(FjallStore::open(dir.path()).unwrap().damage_reason(), None);
     assert!(!suspect_marker.exists());
-    corrupt_table_files(dir.path(), Space::ReleaseQueue);
+    corrupt_sstable_files(dir.path(), Space::ReleaseQueue);
     std::fs::write(&suspect_marker, "").unwrap();
-    assert!(FjallStore::open(dir.path()).unwrap().damage().is_some());
+    assert!(
+        FjallStore::open(dir.path())
+            .unwrap()
+            .damage_reason()
+            .is_some()
+    );
     assert!(!suspect_marker.exists());
 }
 
@@ -672,8 +692,8 @@ fn table_shrinks_after_half_its_rows_are_deleted() {
     let should_remove = |key: u64| key.is_multiple_of(2);
     for is_removal_pass in [false, true] {
         for first_key in (0..30 * rows_per_commit).step_by(rows_per_commit as usize) {
-            let base = MemoryTable::default();
-            let mut overlay = Overlay::new(&base);
+            let empty_table = MemoryTable::default();
+            let mut overlay = Overlay::new(&empty_table);
             for key in first_key..first_key + rows_per_commit {
                 let mut value = vec![0; 1000];
                 rand::fill(&mut value[..]);
@@ -744,12 +764,12 @@ fn table_shrinks_after_half_its_rows_are_deleted() {
         "gen-1/keyspaces/{}/tables",
         Space::Objects as usize + 1
     ));
-    let bytes: u64 = std::fs::read_dir(tables_dir)
+    let sstable_bytes: u64 = std::fs::read_dir(tables_dir)
         .unwrap()
         .map(|table| table.unwrap().metadata().unwrap().len())
         .sum();
     assert!(
-        bytes < 30_000_000,
-        "the table files use {bytes} bytes, too much for 15 MB of small rows and one 9 MB row"
+        sstable_bytes < 30_000_000,
+        "the table files use {sstable_bytes} bytes, too much for 15 MB of small rows and one 9 MB row"
     );
 }

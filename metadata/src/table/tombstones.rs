@@ -15,7 +15,7 @@ use std::sync::Arc;
 /// rows.
 const TOMBSTONE_RATIO_DIVISOR: u64 = 8;
 /// Maximum number of SSTables of one level that fjall merges at once.
-const MERGE_TABLES_MAX: u64 = 50;
+const MERGE_SSTABLES_MAX: u64 = 50;
 /// Size ratio of each LSM level to the one above it. It is far below 1, so that every level is over
 /// its target size and all data moves down to the last level.
 const LEVEL_RATIO: f32 = 0.01;
@@ -27,7 +27,7 @@ pub(crate) struct CompactionThresholds {
     /// not remove are not counted.
     pub(super) min_tombstones: u64,
     /// Maximum size of each LSM level above the last, and the target size of an SSTable. One merge
-    /// processes up to [`MERGE_TABLES_MAX`] times this size, so a small value keeps merges short.
+    /// processes up to [`MERGE_SSTABLES_MAX`] times this size, so a small value keeps merges short.
     /// During a long merge, flushed SSTables would pile up in level 0, and commits stall once that
     /// level has 20 of them.
     pub(super) level_bytes_max: u64,
@@ -51,7 +51,7 @@ impl CompactionThresholds {
 pub(super) struct TombstoneCompactor {
     /// For each keyspace, the number of tombstones left when compaction last failed or made no
     /// progress.
-    unremovable_tombstones: [u64; Space::COUNT],
+    unremovable_tombstone_counts: [u64; Space::COUNT],
     /// Whether a merge has left obsolete files.
     has_obsolete_files: bool,
 }
@@ -65,7 +65,7 @@ impl TombstoneCompactor {
 
     /// Compacts part of a keyspace, if it has many tombstones. Returns whether anything was merged,
     /// in which case there may be more to do. Blocks during the merge.
-    pub(super) fn compact(
+    pub(super) fn compact_step_if_needed(
         &mut self,
         database: &Database,
         space: Space,
@@ -73,12 +73,12 @@ impl TombstoneCompactor {
         thresholds: &CompactionThresholds,
     ) -> fjall::Result<bool> {
         let (tree, tombstone_count) = (&keyspace.tree, keyspace.tree.tombstone_count());
-        let Some(unremovable_tombstones) = self.unremovable_tombstones.get_mut(space as usize)
+        let Some(unremovable_count) = self.unremovable_tombstone_counts.get_mut(space as usize)
         else {
             return Ok(false);
         };
-        *unremovable_tombstones = tombstone_count.min(*unremovable_tombstones);
-        if tombstone_count < *unremovable_tombstones + thresholds.min_tombstones
+        *unremovable_count = tombstone_count.min(*unremovable_count);
+        if tombstone_count < *unremovable_count + thresholds.min_tombstones
             || tombstone_count * TOMBSTONE_RATIO_DIVISOR < keyspace.approximate_len() as u64
         {
             return Ok(false);
@@ -86,7 +86,7 @@ impl TombstoneCompactor {
         if thresholds.free_bytes
             < tree
                 .disk_space()
-                .min(MERGE_TABLES_MAX * thresholds.level_bytes_max)
+                .min(MERGE_SSTABLES_MAX * thresholds.level_bytes_max)
         {
             return Ok(false);
         }
@@ -109,7 +109,7 @@ impl TombstoneCompactor {
         //   that they merge, so they can block this merge for a while.
         let overlapped_fjall_compaction = was_fjall_compacting || database.active_compactions() > 0;
         if result.is_err() || (!has_merged && !overlapped_fjall_compaction) {
-            *unremovable_tombstones = tombstone_count;
+            *unremovable_count = tombstone_count;
         }
         self.has_obsolete_files |= has_merged;
         result?;

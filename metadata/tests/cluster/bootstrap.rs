@@ -3,7 +3,7 @@
 //! After a bootstrap, each replica writes *bootstrap marker* files outside its data directory. It
 //! never bootstraps again while one of them exists.
 
-use crate::harness::{CLUSTER, Cluster, ObjectWriter, ROOT, TIMEOUT, free_address};
+use crate::harness::{CLUSTER_ID, Cluster, ObjectWriter, ROOT_ACCESS_KEY, TIMEOUT, free_address};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 use tenfour_metadata::{MetadataServer, MetadataServerConfig, StartError};
@@ -13,22 +13,25 @@ async fn replica_with_lost_store_cannot_reuse_its_id() {
     let mut cluster = Cluster::start().await;
     let writer = ObjectWriter::new(cluster.connect().await).await;
     writer.write("key", 1).await;
-    cluster.stop(3).await;
+    cluster.stop_replica(3).await;
 
     // If only the log is lost, the replica detects the loss from its own directory.
-    let (log_dir, renamed_log_dir) = (cluster.dir(3).join("log"), cluster.dir(3).join("aside"));
+    let (log_dir, renamed_log_dir) = (
+        cluster.replica_dir(3).join("log"),
+        cluster.replica_dir(3).join("aside"),
+    );
     std::fs::rename(&log_dir, &renamed_log_dir).unwrap();
     let error = cluster.start_replica(3).await.unwrap_err();
     assert!(matches!(error, StartError::Identity(_)), "{error}");
     assert!(error.to_string().contains("replace_lost = true"), "{error}");
 
     // If the whole directory is lost, the replica learns of the loss from its peers.
-    std::fs::remove_dir_all(cluster.dir(3)).unwrap();
+    std::fs::remove_dir_all(cluster.replica_dir(3)).unwrap();
     let error = cluster.start_replica(3).await.unwrap_err();
     assert!(matches!(error, StartError::LostStore { id: 3 }), "{error}");
     assert!(error.to_string().contains("replace_lost = true"), "{error}");
     let bootstrap_config = MetadataServerConfig {
-        bootstrap: true,
+        may_bootstrap: true,
         ..cluster.config(3)
     };
     let error = MetadataServer::start(bootstrap_config).await.err().unwrap();
@@ -49,13 +52,13 @@ async fn start_fails_on_existing_cluster_other_replicas_directory_or_used_port()
     cluster.connect().await;
     let new_replica_config = |cluster: &Cluster, id| {
         let mut config = MetadataServerConfig {
-            bootstrap: true,
+            may_bootstrap: true,
             id,
-            dir: cluster.dir(id),
+            dir: cluster.replica_dir(id),
             ..cluster.config(1)
         };
-        config.listen = free_address();
-        config.peers.insert(id, config.listen.into());
+        config.listen_address = free_address();
+        config.peers.insert(id, config.listen_address.into());
         config
     };
     let error = MetadataServer::start(new_replica_config(&cluster, 4))
@@ -64,9 +67,9 @@ async fn start_fails_on_existing_cluster_other_replicas_directory_or_used_port()
         .unwrap();
     assert!(matches!(error, StartError::ClusterExists { .. }), "{error}");
 
-    cluster.stop(2).await;
+    cluster.stop_replica(2).await;
     let config_with_replica_2_dir = MetadataServerConfig {
-        dir: cluster.dir(2),
+        dir: cluster.replica_dir(2),
         ..new_replica_config(&cluster, 5)
     };
     let error = MetadataServer::start(config_with_replica_2_dir)
@@ -78,7 +81,7 @@ async fn start_fails_on_existing_cluster_other_replicas_directory_or_used_port()
         "{error}"
     );
     let port_in_use_config = MetadataServerConfig {
-        listen: cluster.addresses[&1],
+        listen_address: cluster.addresses[&1],
         ..cluster.config(2)
     };
     let error = MetadataServer::start(port_in_use_config)
@@ -92,13 +95,13 @@ async fn start_fails_on_existing_cluster_other_replicas_directory_or_used_port()
 async fn lost_cluster_is_not_bootstrapped_again_automatically() {
     let mut cluster = Cluster::start().await;
     cluster.connect().await;
-    let (markers, start_time) = (
-        [1, 2, 3].map(|id| cluster.bootstrap_markers(id)),
+    let (marker_paths, start_time) = (
+        [1, 2, 3].map(|id| cluster.bootstrap_marker_paths(id)),
         Instant::now(),
     );
     let is_marker_complete =
         |marker| std::fs::read_to_string(marker).is_ok_and(|text| text.ends_with('\n'));
-    while !markers.iter().flatten().all(is_marker_complete) {
+    while !marker_paths.iter().flatten().all(is_marker_complete) {
         assert!(
             start_time.elapsed() < TIMEOUT,
             "not all bootstrap markers were written"
@@ -108,7 +111,7 @@ async fn lost_cluster_is_not_bootstrapped_again_automatically() {
     cluster.stop_all().await;
     // Simulate unmounted data disks by removing the replicas' directories.
     for id in 1..=3 {
-        std::fs::remove_dir_all(cluster.dir(id)).unwrap();
+        std::fs::remove_dir_all(cluster.replica_dir(id)).unwrap();
     }
     // Without `bootstrap`, every replica reports the loss, and none becomes ready.
     let start_futures = [1, 2, 3].map(|id| MetadataServer::start(cluster.config(id)));
@@ -126,28 +129,31 @@ async fn lost_cluster_is_not_bootstrapped_again_automatically() {
     // fail to start until all its bootstrap marker files are removed.
     let start_tasks = [1, 3].map(|id| tokio::spawn(start_with_retries(cluster.config(id))));
     let config = MetadataServerConfig {
-        bootstrap: true,
+        may_bootstrap: true,
         ..cluster.config(2)
     };
-    let markers = cluster.bootstrap_markers(2);
-    let assert_rejected = async |expected_markers: &[PathBuf]| {
+    let marker_paths = cluster.bootstrap_marker_paths(2);
+    let assert_bootstrap_rejected = async |expected_markers: &[PathBuf]| {
         let error = MetadataServer::start(config.clone()).await.err().unwrap();
         assert!(
             !error.is_retryable() && error.to_string().contains("restore-metadata"),
             "{error}"
         );
-        let StartError::AlreadyBootstrapped { markers } = error else {
+        let StartError::AlreadyBootstrapped {
+            markers: marker_paths,
+        } = error
+        else {
             panic!("{error}")
         };
-        assert_eq!(markers, expected_markers);
+        assert_eq!(marker_paths, expected_markers);
     };
-    assert_rejected(&markers).await;
-    std::fs::remove_file(&markers[0]).unwrap();
+    assert_bootstrap_rejected(&marker_paths).await;
+    std::fs::remove_file(&marker_paths[0]).unwrap();
     // An unreadable marker file, here a directory in its place, counts as present.
-    std::fs::remove_file(&markers[1]).unwrap();
-    std::fs::create_dir(&markers[1]).unwrap();
-    assert_rejected(&markers[1..]).await;
-    std::fs::remove_dir(&markers[1]).unwrap();
+    std::fs::remove_file(&marker_paths[1]).unwrap();
+    std::fs::create_dir(&marker_paths[1]).unwrap();
+    assert_bootstrap_rejected(&marker_paths[1..]).await;
+    std::fs::remove_dir(&marker_paths[1]).unwrap();
     cluster
         .servers
         .insert(2, MetadataServer::start(config).await.unwrap());
@@ -175,12 +181,12 @@ async fn root_user_is_required_only_until_bootstrap_completes() {
     let mut cluster = Cluster::new_unstarted(2_000).await;
     cluster.start_together(&[2, 3], false).await;
     let config_without_root = MetadataServerConfig {
-        bootstrap: true,
+        may_bootstrap: true,
         root_user: None,
         ..cluster.config(1)
     };
-    let marker = &config_without_root.bootstrap_markers[0];
-    std::fs::write(marker, "another cluster\n").unwrap();
+    let marker_path = &config_without_root.bootstrap_markers[0];
+    std::fs::write(marker_path, "another cluster\n").unwrap();
     let error = MetadataServer::start(config_without_root.clone())
         .await
         .err()
@@ -190,23 +196,30 @@ async fn root_user_is_required_only_until_bootstrap_completes() {
     // Start the bootstrap and stop it, usually before it completes. Resuming an interrupted
     // bootstrap also requires the root user.
     cluster.start_replica(1).await.unwrap();
-    cluster.stop(1).await;
+    cluster.stop_replica(1).await;
     match MetadataServer::start(config_without_root.clone()).await {
         Ok(server) => drop(cluster.servers.insert(1, server)),
         Err(StartError::NoRootUser) => cluster.start_replica(1).await.unwrap(),
         Err(error) => panic!("{error}"),
     }
-    assert!(cluster.connect().await.config().users.contains_key(ROOT));
+    assert!(
+        cluster
+            .connect()
+            .await
+            .config()
+            .users
+            .contains_key(ROOT_ACCESS_KEY)
+    );
 
     let start_time = Instant::now();
-    while std::fs::read_to_string(marker).unwrap() != format!("{CLUSTER}\n") {
+    while std::fs::read_to_string(marker_path).unwrap() != format!("{CLUSTER_ID}\n") {
         assert!(
             start_time.elapsed() < TIMEOUT,
             "replica 1 did not write the cluster id to its bootstrap marker"
         );
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    cluster.stop(1).await;
+    cluster.stop_replica(1).await;
     // Without bootstrap markers, the replica's store is enough to show that the cluster exists.
     let config_without_markers = MetadataServerConfig {
         bootstrap_markers: Vec::new(),
@@ -225,8 +238,8 @@ async fn flipped_bit_in_log_is_detected() {
     for number in 0..50 {
         writer.write(&format!("key-{number}"), number).await;
     }
-    cluster.stop(2).await;
-    let db_path = cluster.dir(2).join("log/db");
+    cluster.stop_replica(2).await;
+    let db_path = cluster.replica_dir(2).join("log/db");
     let mut db_contents = std::fs::read(&db_path).unwrap();
     let key_offset = db_contents
         .windows(6)

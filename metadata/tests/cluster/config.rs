@@ -52,30 +52,30 @@ async fn config_loaded_in_pages_is_consistent_despite_concurrent_changes() {
     );
 
     // Documents `a` and `z` are on the first and the last page, and always change together.
-    let write_both_documents = async |number: u32| {
+    let write_a_and_z = async |value: u32| {
         set_iam_documents(
             &metadata,
-            &[("a", &number.to_string()), ("z", &number.to_string())],
+            &[("a", &value.to_string()), ("z", &value.to_string())],
         )
         .await
         .unwrap()
     };
-    write_both_documents(0).await;
-    let (last_acknowledged_number, is_done) = (Cell::new(0), Cell::new(false));
+    write_a_and_z(0).await;
+    let (last_acknowledged_value, is_done) = (Cell::new(0), Cell::new(false));
     let writer_loop = async {
         while !is_done.get() {
-            write_both_documents(last_acknowledged_number.get() + 1).await;
-            last_acknowledged_number.set(last_acknowledged_number.get() + 1);
+            write_a_and_z(last_acknowledged_value.get() + 1).await;
+            last_acknowledged_value.set(last_acknowledged_value.get() + 1);
         }
     };
     let loader_loop = async {
-        while last_acknowledged_number.get() < 10 {
-            let min_expected_number = last_acknowledged_number.get();
+        while last_acknowledged_value.get() < 10 {
+            let min_expected_value = last_acknowledged_value.get();
             let config = cluster.connect().await.config();
             let documents = &config.identities.documents;
             assert_eq!((documents.len(), &documents["a"]), (27, &documents["z"]));
             assert!(
-                documents["a"].parse::<u32>().unwrap() >= min_expected_number,
+                documents["a"].parse::<u32>().unwrap() >= min_expected_value,
                 "an acknowledged change is missing"
             );
         }
@@ -101,16 +101,16 @@ async fn returning_replica_catches_up_and_unchanged_config_entries_are_not_resen
     let mut cluster = Cluster::new_unstarted(1).await;
     cluster.start_all(true).await;
     let metadata = cluster.connect().await;
-    cluster.stop(3).await;
+    cluster.stop_replica(3).await;
     write_large_config(&metadata).await;
     for server in cluster.servers.values() {
-        server.checkpoint().await;
+        server.request_checkpoints().await;
     }
     cluster.start_replica(3).await.unwrap();
     wait_until_caught_up(&metadata, 3).await;
     let old_config = retry_until_outcome_known(async || metadata.refresh_config().await).await;
 
-    cluster.stop(1).await;
+    cluster.stop_replica(1).await;
     set_iam_documents(&metadata, &[("a", "new")]).await.unwrap();
     let new_config = retry_until_outcome_known(async || metadata.refresh_config().await).await;
     assert!(

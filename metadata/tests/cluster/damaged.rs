@@ -2,7 +2,7 @@
 
 use crate::harness::{Cluster, ObjectWriter, TIMEOUT, fetch_status, wait_for_leader};
 use crate::members::{purge_logs, wait_until_caught_up};
-use crate::splits::{fetch_splits, start_split, wait_for_split};
+use crate::splits::{fetch_split_status, start_split, wait_until_split_finishes};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use tenfour_metadata_client::{Metadata, MetadataConfig};
@@ -14,7 +14,7 @@ const OBJECTS_KEYSPACE: &str = "4";
 
 /// Returns a cluster with data, and the client that wrote it. Replica 3 is stopped. Its rows are in
 /// SSTable files rather than in fjall's journal, because it caught up by installing snapshots.
-async fn cluster_with_table_files() -> (Cluster, ObjectWriter) {
+async fn start_cluster_with_sstables() -> (Cluster, ObjectWriter) {
     let mut cluster = Cluster::new_unstarted(5).await;
     cluster.start_all(true).await;
     cluster.connect().await;
@@ -23,20 +23,20 @@ async fn cluster_with_table_files() -> (Cluster, ObjectWriter) {
         ..cluster.client_config()
     };
     let writer = ObjectWriter::new(Metadata::connect(config).await.unwrap()).await;
-    cluster.stop(3).await;
+    cluster.stop_replica(3).await;
     for number in 0..60u8 {
         writer.write(&format!("key-{number}"), number).await;
     }
     purge_logs(&cluster, &writer.metadata).await;
     cluster.start_replica(3).await.unwrap();
     wait_until_caught_up(&writer.metadata, 3).await;
-    cluster.stop(3).await;
+    cluster.stop_replica(3).await;
     (cluster, writer)
 }
 
 /// Inverts eight bytes in each SSTable file of one of a metadata group's fjall keyspaces, or of all
-/// its keyspaces if `keyspace` is `None`.
-fn corrupt_table_files(replica_dir: &Path, group: MetaGroupId, keyspace: Option<&str>) {
+/// its keyspaces if `keyspace_dir_name` is `None`.
+fn corrupt_sstable_files(replica_dir: &Path, group: MetaGroupId, keyspace_dir_name: Option<&str>) {
     let list_dir = |dir: PathBuf| {
         std::fs::read_dir(dir)
             .unwrap()
@@ -46,15 +46,18 @@ fn corrupt_table_files(replica_dir: &Path, group: MetaGroupId, keyspace: Option<
     let generation_dir = list_dir(store_dir)
         .find(|path| path.join("keyspaces").is_dir())
         .unwrap();
-    let keyspace_dirs = list_dir(generation_dir.join("keyspaces"))
-        .filter(|path| keyspace.is_none_or(|name| path.ends_with(name)) && !path.ends_with("0"));
+    let keyspace_dirs = list_dir(generation_dir.join("keyspaces")).filter(|path| {
+        keyspace_dir_name.is_none_or(|name| path.ends_with(name)) && !path.ends_with("0")
+    });
     let mut damaged_file_count = 0;
-    for table_path in keyspace_dirs.flat_map(|keyspace| list_dir(keyspace.join("tables"))) {
-        let mut file_contents = std::fs::read(&table_path).unwrap();
+    for sstable_path in
+        keyspace_dirs.flat_map(|keyspace_dir_name| list_dir(keyspace_dir_name.join("tables")))
+    {
+        let mut file_contents = std::fs::read(&sstable_path).unwrap();
         file_contents[60..68]
             .iter_mut()
             .for_each(|byte| *byte ^= 0xff);
-        std::fs::write(table_path, file_contents).unwrap();
+        std::fs::write(sstable_path, file_contents).unwrap();
         damaged_file_count += 1;
     }
     assert!(damaged_file_count > 0);
@@ -69,13 +72,13 @@ async fn wait_until_replicas_match(cluster: &mut Cluster, metadata: &Metadata) {
             cluster.restart_failed_replicas().await;
             // Look up the digests by the replicas' direct addresses. Each replica is also listed
             // under the addresses of the test proxies in front of it.
-            let digests = metadata.digests(group).await;
+            let digests = metadata.table_digests(group).await;
             let digest_at = |address: &std::net::SocketAddr| {
                 let host_port = tenfour_types::HostPort::from(*address);
                 digests
                     .iter()
                     .find(|(replica_address, ..)| *replica_address == host_port)
-                    .map(|(_, index, digest)| (index, digest))
+                    .map(|(_, log_index, digest)| (log_index, digest))
             };
             let replica_digests: Vec<_> = cluster.addresses.values().map(digest_at).collect();
             if replica_digests
@@ -91,7 +94,11 @@ async fn wait_until_replicas_match(cluster: &mut Cluster, metadata: &Metadata) {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
         assert_eq!(
-            fetch_status(metadata).await.group(group).unwrap().voters,
+            fetch_status(metadata)
+                .await
+                .group_status(group)
+                .unwrap()
+                .voters,
             [1, 2, 3]
         );
     }
@@ -99,26 +106,26 @@ async fn wait_until_replicas_match(cluster: &mut Cluster, metadata: &Metadata) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn damaged_tables_are_replaced_with_a_peers_copy_after_apply_fails() {
-    let (mut cluster, writer) = cluster_with_table_files().await;
-    corrupt_table_files(
-        &cluster.dir(3),
-        writer.group("key-7"),
+    let (mut cluster, writer) = start_cluster_with_sstables().await;
+    corrupt_sstable_files(
+        &cluster.replica_dir(3),
+        writer.group_of("key-7"),
         Some(OBJECTS_KEYSPACE),
     );
     cluster.start_replica(3).await.unwrap();
     writer.write("key-7", 99).await;
     wait_until_replicas_match(&mut cluster, &writer.metadata).await;
     // If all keyspaces are corrupt, the damage is already detected at startup.
-    cluster.stop(3).await;
+    cluster.stop_replica(3).await;
     writer
         .metadata
         .index_groups()
         .into_iter()
-        .for_each(|group| corrupt_table_files(&cluster.dir(3), group, None));
+        .for_each(|group| corrupt_sstable_files(&cluster.replica_dir(3), group, None));
     writer.write("key-8", 98).await;
     cluster.start_replica(3).await.unwrap();
     wait_until_replicas_match(&mut cluster, &writer.metadata).await;
-    cluster.stop(1).await;
+    cluster.stop_replica(1).await;
     for (key, etag_byte) in [("key-7", 99), ("key-8", 98), ("key-9", 9)] {
         assert_eq!(writer.read_etag_byte(key).await, Some(etag_byte));
     }
@@ -126,9 +133,9 @@ async fn damaged_tables_are_replaced_with_a_peers_copy_after_apply_fails() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leader_with_damaged_table_steps_down() {
-    let (mut cluster, writer) = cluster_with_table_files().await;
-    let group = writer.group("key-7");
-    corrupt_table_files(&cluster.dir(3), group, Some(OBJECTS_KEYSPACE));
+    let (mut cluster, writer) = start_cluster_with_sstables().await;
+    let group = writer.group_of("key-7");
+    corrupt_sstable_files(&cluster.replica_dir(3), group, Some(OBJECTS_KEYSPACE));
     cluster.start_replica(3).await.unwrap();
     let deadline = Instant::now() + TIMEOUT;
     loop {
@@ -141,7 +148,7 @@ async fn leader_with_damaged_table_steps_down() {
             Instant::now() < deadline,
             "replica 3 did not become the leader"
         );
-        cluster.stop(leader).await;
+        cluster.stop_replica(leader).await;
         while wait_for_leader(&writer.metadata, group).await == leader {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
@@ -172,10 +179,10 @@ async fn replica_joins_child_group_even_if_its_copy_for_the_split_is_damaged() {
     }
     // Stop replica 3 to keep the split pending. A split cannot finish until every replica has
     // copied the parent group's tables for the child group.
-    cluster.stop(3).await;
+    cluster.stop_replica(3).await;
     let (metadata, deadline) = (&writer.metadata, Instant::now() + TIMEOUT);
-    let child_group = start_split(metadata, writer.group("key-7")).await;
-    while fetch_splits(metadata)
+    let child_group = start_split(metadata, writer.group_of("key-7")).await;
+    while fetch_split_status(metadata)
         .await
         .current
         .unwrap()
@@ -188,15 +195,15 @@ async fn replica_joins_child_group_even_if_its_copy_for_the_split_is_damaged() {
         );
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    cluster.stop(1).await;
-    corrupt_table_files(&cluster.dir(1), child_group, Some(OBJECTS_KEYSPACE));
+    cluster.stop_replica(1).await;
+    corrupt_sstable_files(&cluster.replica_dir(1), child_group, Some(OBJECTS_KEYSPACE));
     cluster.start_replica(1).await.unwrap();
     // Replica 1 cannot apply this write to its damaged copy.
     writer.write("key-7", 99).await;
     cluster.start_replica(3).await.unwrap();
-    wait_for_split(&mut cluster, metadata).await;
+    wait_until_split_finishes(&mut cluster, metadata).await;
     // With replica 2 stopped, a majority requires replica 1.
-    cluster.stop(2).await;
+    cluster.stop_replica(2).await;
     for number in 0..60u8 {
         let etag_byte = if number == 7 { 99 } else { number };
         assert_eq!(

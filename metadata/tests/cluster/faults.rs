@@ -18,7 +18,7 @@ use tenfour_metadata_client::{Metadata, MetadataConfig, MetadataError, MetadataS
 async fn failover_takes_under_3_seconds_and_loses_nothing() {
     let mut cluster = Cluster::start().await;
     let writer = Arc::new(ObjectWriter::new(cluster.connect().await).await);
-    let group = writer.group("0/0");
+    let group = writer.group_of("0/0");
     let should_stop = Arc::new(AtomicBool::new(false));
     // The number of writes completed by each task, and the highest write latency of any task, in
     // milliseconds.
@@ -49,13 +49,13 @@ async fn failover_takes_under_3_seconds_and_loses_nothing() {
         })
         .collect();
     // Commit a command before the leader is stopped, so that it can be resent after the failover.
-    let ticket = writer.lease.allocate_command();
-    let envelope = writer.put_command(ticket.id(), "twice", 1, Precondition::Absent);
-    let resend_group = writer.group("twice");
+    let command_ticket = writer.lease.allocate_command();
+    let put_to_resend = writer.put_command(command_ticket.id(), "twice", 1, Precondition::Absent);
+    let resend_group = writer.group_of("twice");
     assert_eq!(
         writer
             .metadata
-            .commit(resend_group, envelope.clone())
+            .commit(resend_group, put_to_resend.clone())
             .await
             .unwrap(),
         Ok(IndexSuccess::Done)
@@ -67,8 +67,8 @@ async fn failover_takes_under_3_seconds_and_loses_nothing() {
     let mut fast_failover_count = 0;
     for attempt in 1.. {
         max_latency_ms.store(0, Ordering::Relaxed);
-        let stopped_leader = wait_for_leader(&writer.metadata, group).await;
-        cluster.stop(stopped_leader).await;
+        let stopped_leader_id = wait_for_leader(&writer.metadata, group).await;
+        cluster.stop_replica(stopped_leader_id).await;
         let initial_counts = write_counts
             .each_ref()
             .map(|write_count| write_count.load(Ordering::Relaxed));
@@ -96,7 +96,7 @@ async fn failover_takes_under_3_seconds_and_loses_nothing() {
             "no two consecutive failovers were fast enough; in the last one, a write took \
              {slowest_write_ms} ms"
         );
-        cluster.start_replica(stopped_leader).await.unwrap();
+        cluster.start_replica(stopped_leader_id).await.unwrap();
     }
     should_stop.store(true, Ordering::Relaxed);
     for (task_index, result) in futures::future::join_all(writer_tasks)
@@ -114,7 +114,7 @@ async fn failover_takes_under_3_seconds_and_loses_nothing() {
     assert_eq!(
         writer
             .metadata
-            .commit(resend_group, envelope)
+            .commit(resend_group, put_to_resend)
             .await
             .unwrap(),
         Ok(IndexSuccess::Done)
@@ -128,7 +128,7 @@ async fn failover_takes_under_3_seconds_and_loses_nothing() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn partitioned_leader_serves_no_reads_or_writes() {
-    let (cluster, writer, group, old_leader) = loop {
+    let (cluster, writer, group, old_leader_id) = loop {
         let mut cluster = Cluster::start().await;
         let writer = ObjectWriter::new(cluster.connect().await).await;
         if let Some((group, old_leader)) = group_sharing_leader_with_group_0(&writer.metadata).await
@@ -141,13 +141,13 @@ async fn partitioned_leader_serves_no_reads_or_writes() {
     };
     let key = (0..)
         .map(|number| format!("key-{number}"))
-        .find(|key| writer.group(key) == group)
+        .find(|key| writer.group_of(key) == group)
         .unwrap();
     let key = key.as_str();
     writer.write(key, 1).await;
     // A client that knows only the old leader.
     let old_leader_config = MetadataConfig {
-        peers: vec![cluster.addresses[&old_leader].into()],
+        replica_addresses: vec![cluster.addresses[&old_leader_id].into()],
         ..cluster.client_config()
     };
     let old_leader_client = Metadata::connect(MetadataConfig {
@@ -157,9 +157,9 @@ async fn partitioned_leader_serves_no_reads_or_writes() {
     .await
     .unwrap();
 
-    cluster.set_partitioned(old_leader, true);
-    let ticket = writer.lease.allocate_command();
-    let unacknowledged_put = writer.put_command(ticket.id(), key, 66, Precondition::None);
+    cluster.set_partitioned(old_leader_id, true);
+    let command_ticket = writer.lease.allocate_command();
+    let unacknowledged_put = writer.put_command(command_ticket.id(), key, 66, Precondition::None);
     let commit_task = tokio::spawn({
         let (old_leader_client, unacknowledged_put) =
             (old_leader_client.clone(), unacknowledged_put.clone());
@@ -168,10 +168,10 @@ async fn partitioned_leader_serves_no_reads_or_writes() {
     let other_addresses = cluster
         .addresses
         .iter()
-        .filter(|(id, _)| **id != old_leader)
+        .filter(|(id, _)| **id != old_leader_id)
         .map(|(_, address)| (*address).into());
     let majority_config = MetadataConfig {
-        peers: other_addresses.collect(),
+        replica_addresses: other_addresses.collect(),
         ..cluster.client_config()
     };
     let deadline = Instant::now() + TIMEOUT;
@@ -202,7 +202,7 @@ async fn partitioned_leader_serves_no_reads_or_writes() {
     // The old leader must stop accepting heartbeats. Otherwise the new leader would miss them and
     // mark the sending nodes down.
     while old_leader_client
-        .heartbeat(Heartbeat::default())
+        .send_heartbeat(Heartbeat::default())
         .await
         .is_ok()
     {
@@ -213,7 +213,7 @@ async fn partitioned_leader_serves_no_reads_or_writes() {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 
-    cluster.set_partitioned(old_leader, false);
+    cluster.set_partitioned(old_leader_id, false);
     // An unacknowledged command can be resent, and then takes effect exactly once.
     assert_eq!(
         majority_writer
@@ -224,7 +224,7 @@ async fn partitioned_leader_serves_no_reads_or_writes() {
         Ok(IndexSuccess::Done)
     );
     assert_eq!(majority_writer.read_etag_byte(key).await, Some(66));
-    ticket.mark_decided();
+    command_ticket.mark_decided();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -237,22 +237,26 @@ async fn partitioned_leader_can_lead_again_after_its_peers_purge_their_logs() {
         ..cluster.client_config()
     };
     let writer = ObjectWriter::new(Metadata::connect(config).await.unwrap()).await;
-    let group = writer.group("0");
+    let group = writer.group_of("0");
     let mut keys = (0..)
         .map(|number: u32| number.to_string())
-        .filter(|key| writer.group(key) == group);
+        .filter(|key| writer.group_of(key) == group);
     let mut write_next_key = async |etag_byte| writer.write(&keys.next().unwrap(), etag_byte).await;
     write_next_key(1).await;
-    let old_leader = wait_for_leader(&writer.metadata, group).await;
+    let old_leader_id = wait_for_leader(&writer.metadata, group).await;
 
     // The first of these writes is still in flight at the old leader when the other replicas elect
     // a new leader.
-    cluster.set_partitioned(old_leader, true);
+    cluster.set_partitioned(old_leader_id, true);
     for _ in 0..40 {
         write_next_key(2).await;
     }
-    for (_, server) in cluster.servers.iter().filter(|(id, _)| **id != old_leader) {
-        server.checkpoint().await;
+    for (_, server) in cluster
+        .servers
+        .iter()
+        .filter(|(id, _)| **id != old_leader_id)
+    {
+        server.request_checkpoints().await;
     }
     let deadline = Instant::now() + TIMEOUT;
     loop {
@@ -261,18 +265,18 @@ async fn partitioned_leader_can_lead_again_after_its_peers_purge_their_logs() {
             replica
                 .groups
                 .iter()
-                .filter(|view| view.group == group)
-                .map(|view| (replica.replica, view))
+                .filter(|group_status| group_status.group == group)
+                .map(|group_status| (replica.replica_id, group_status))
         });
         let (old_leader_statuses, other_statuses): (Vec<_>, Vec<_>) =
-            group_statuses.partition(|(id, _)| *id == old_leader);
+            group_statuses.partition(|(id, _)| *id == old_leader_id);
         let old_leader_last_index = old_leader_statuses
             .first()
-            .map_or(u64::MAX, |(_, view)| view.last_log_index);
+            .map_or(u64::MAX, |(_, group_status)| group_status.last_log_index);
         if other_statuses.len() == 2
             && other_statuses
                 .iter()
-                .all(|(_, view)| view.purged_index > old_leader_last_index)
+                .all(|(_, group_status)| group_status.purged_index > old_leader_last_index)
         {
             break;
         }
@@ -282,19 +286,19 @@ async fn partitioned_leader_can_lead_again_after_its_peers_purge_their_logs() {
         );
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    cluster.break_connections(old_leader);
-    cluster.set_partitioned(old_leader, false);
-    wait_until_caught_up(&writer.metadata, old_leader).await;
+    cluster.break_connections(old_leader_id);
+    cluster.set_partitioned(old_leader_id, false);
+    wait_until_caught_up(&writer.metadata, old_leader_id).await;
 
-    let new_leader = wait_for_leader(&writer.metadata, group).await;
-    if new_leader != old_leader {
+    let new_leader_id = wait_for_leader(&writer.metadata, group).await;
+    if new_leader_id != old_leader_id {
         // Partition the third replica during a write, so that only the old and the new leader have
         // the last entry. When the new leader stops, only the old leader can then win the election.
-        let third_replica = 6 - old_leader - new_leader;
-        cluster.set_partitioned(third_replica, true);
+        let third_replica_id = 6 - old_leader_id - new_leader_id;
+        cluster.set_partitioned(third_replica_id, true);
         write_next_key(3).await;
-        cluster.stop(new_leader).await;
-        cluster.set_partitioned(third_replica, false);
+        cluster.stop_replica(new_leader_id).await;
+        cluster.set_partitioned(third_replica_id, false);
     }
     write_next_key(4).await;
 }
@@ -310,30 +314,36 @@ async fn returning_replica_catches_up_from_log_archive() {
         writer.write(&key_for(number), 1).await;
     }
     wait_until_caught_up(&writer.metadata, 3).await;
-    cluster.stop(3).await;
+    cluster.stop_replica(3).await;
     for number in 0..90 {
         writer.write(&key_for(number), 2).await;
     }
     // Purge the Raft logs beyond replica 3's position. It can then avoid a snapshot only by using
     // the log archive, which keeps purged entries.
     let last_log_indexes = |status: &MetadataStatus| -> Vec<u64> {
-        let groups = status.groups().filter(|view| view.group.0 > 0);
-        groups.map(|view| view.last_log_index).collect()
+        let group_statuses = status
+            .group_statuses()
+            .filter(|group_status| group_status.group.0 > 0);
+        group_statuses
+            .map(|group_status| group_status.last_log_index)
+            .collect()
     };
     let last_indexes_before_purge = last_log_indexes(&fetch_status(&writer.metadata).await);
     for server in cluster.servers.values() {
-        server.checkpoint().await;
+        server.request_checkpoints().await;
     }
     let deadline = Instant::now() + TIMEOUT;
     loop {
         let status = fetch_status(&writer.metadata).await;
-        let views = status
+        let all_group_statuses = status
             .replicas
             .iter()
             .flat_map(|(_, replica)| &replica.groups);
-        let mut group_views = views.filter(|view| view.group.0 > 0);
-        if group_views.all(|view| {
-            view.purged_index + 10 > last_indexes_before_purge[usize::from(view.group.0) - 1]
+        let mut index_group_statuses =
+            all_group_statuses.filter(|group_status| group_status.group.0 > 0);
+        if index_group_statuses.all(|group_status| {
+            group_status.purged_index + 10
+                > last_indexes_before_purge[usize::from(group_status.group.0) - 1]
         }) {
             break;
         }
@@ -353,7 +363,7 @@ async fn returning_replica_catches_up_from_log_archive() {
 
     // Replica 3 has caught up. Once replica 1 is stopped, every write needs replica 3, which may
     // also become the leader.
-    cluster.stop(1).await;
+    cluster.stop_replica(1).await;
     for number in 0..90 {
         assert_eq!(writer.read_etag_byte(&key_for(number)).await, Some(2));
         writer.write(&key_for(number), 3).await;
@@ -368,7 +378,7 @@ async fn data_survives_full_restart() {
         writer.write(&format!("key-{number}"), number).await;
     }
     let config = writer.metadata.refresh_config().await.unwrap();
-    cluster.servers[&1].checkpoint().await;
+    cluster.servers[&1].request_checkpoints().await;
     cluster.stop_all().await;
     cluster.start_all(false).await;
     let restarted_writer = ObjectWriter {
@@ -395,7 +405,7 @@ async fn removing_log_directory_stops_only_that_replica() {
     let cluster = Cluster::start().await;
     let writer = ObjectWriter::new(cluster.connect().await).await;
     writer.write("key", 1).await;
-    while std::fs::remove_dir_all(cluster.dir(3).join("log")).is_err() {}
+    while std::fs::remove_dir_all(cluster.replica_dir(3).join("log")).is_err() {}
     writer.write("key", 2).await;
     let reason = tokio::time::timeout(TIMEOUT, cluster.servers[&3].wait_for_fatal_error())
         .await

@@ -24,8 +24,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Notify, watch};
 
-pub const CLUSTER: ClusterId = ClusterId(*b"a test's cluster");
-pub const ROOT: &str = "root";
+pub const CLUSTER_ID: ClusterId = ClusterId(*b"a test's cluster");
+pub const ROOT_ACCESS_KEY: &str = "root";
 
 pub fn cluster_key() -> ClusterKey {
     ClusterKey::from_bytes([7; 32])
@@ -60,7 +60,7 @@ pub fn free_address() -> SocketAddr {
 }
 
 pub struct Cluster {
-    dir: TempDir,
+    temp_dir: TempDir,
     pub addresses: BTreeMap<u64, SocketAddr>,
     /// The proxy through which one replica reaches another, keyed by their ids: `(from, to)`.
     proxies: BTreeMap<(u64, u64), Proxy>,
@@ -101,7 +101,7 @@ impl Cluster {
                 );
             }
         }
-        let dir = tempfile::tempdir().unwrap();
+        let temp_dir = tempfile::tempdir().unwrap();
         let (servers, replace_lost) = (BTreeMap::new(), false);
         let log_archive_bytes = if log_retained_entries < 2_000 {
             0
@@ -109,7 +109,7 @@ impl Cluster {
             1 << 30
         };
         Self {
-            dir,
+            temp_dir,
             addresses,
             proxies,
             servers,
@@ -120,32 +120,36 @@ impl Cluster {
         }
     }
 
-    pub fn dir(&self, id: u64) -> PathBuf {
-        self.dir.path().join(format!("replica-{id}"))
+    pub fn replica_dir(&self, replica_id: u64) -> PathBuf {
+        self.temp_dir.path().join(format!("replica-{replica_id}"))
     }
 
-    pub fn bootstrap_markers(&self, id: u64) -> Vec<PathBuf> {
+    pub fn bootstrap_marker_paths(&self, replica_id: u64) -> Vec<PathBuf> {
         ["one", "other"]
-            .map(|name| self.dir.path().join(format!("founded-{id}-{name}")))
+            .map(|name| {
+                self.temp_dir
+                    .path()
+                    .join(format!("founded-{replica_id}-{name}"))
+            })
             .into()
     }
 
-    pub fn config(&self, id: u64) -> MetadataServerConfig {
-        let peers = (self.addresses.iter()).map(|(&peer, &address)| {
+    pub fn config(&self, replica_id: u64) -> MetadataServerConfig {
+        let peers = (self.addresses.iter()).map(|(&peer_id, &address)| {
             (
-                peer,
+                peer_id,
                 self.proxies
-                    .get(&(id, peer))
+                    .get(&(replica_id, peer_id))
                     .map_or(address, |proxy| proxy.address),
             )
         });
         let mut config = MetadataServerConfig::new(
-            id,
-            CLUSTER,
+            replica_id,
+            CLUSTER_ID,
             cluster_key(),
             peers.collect(),
-            self.addresses[&id],
-            self.dir(id),
+            self.addresses[&replica_id],
+            self.replica_dir(replica_id),
         );
         config.node_suspect_after = Duration::from_millis(500);
         config.node_down_after = NODE_DOWN_AFTER;
@@ -153,9 +157,9 @@ impl Cluster {
         config.log_archive_bytes = self.log_archive_bytes;
         config.index_group_count = 3;
         config.replace_lost = self.replace_lost;
-        config.bootstrap_markers = self.bootstrap_markers(id);
+        config.bootstrap_markers = self.bootstrap_marker_paths(replica_id);
         config.root_user = Some(User {
-            access_key: ROOT.to_owned(),
+            access_key: ROOT_ACCESS_KEY.to_owned(),
             secret_key: "secret".to_owned(),
             display_name: "the administrator".to_owned(),
             enabled: true,
@@ -164,15 +168,15 @@ impl Cluster {
         config
     }
 
-    pub async fn start_all(&mut self, bootstrap: bool) {
-        let ids: Vec<u64> = self.addresses.keys().copied().collect();
-        self.start_together(&ids, bootstrap).await;
+    pub async fn start_all(&mut self, should_bootstrap: bool) {
+        let replica_ids: Vec<u64> = self.addresses.keys().copied().collect();
+        self.start_together(&replica_ids, should_bootstrap).await;
     }
 
-    pub async fn start_together(&mut self, ids: &[u64], bootstrap: bool) {
-        let start_futures = futures::future::join_all(ids.iter().map(|&id| {
+    pub async fn start_together(&mut self, replica_ids: &[u64], should_bootstrap: bool) {
+        let start_futures = futures::future::join_all(replica_ids.iter().map(|&id| {
             let config = MetadataServerConfig {
-                bootstrap: bootstrap && id == 1,
+                may_bootstrap: should_bootstrap && id == 1,
                 ..self.config(id)
             };
             async move { (id, MetadataServer::start(config).await.unwrap()) }
@@ -182,18 +186,18 @@ impl Cluster {
 
     /// Starts a replica with its usual configuration, in which replica 1 always has `bootstrap`
     /// set.
-    pub async fn start_replica(&mut self, id: u64) -> Result<(), StartError> {
+    pub async fn start_replica(&mut self, replica_id: u64) -> Result<(), StartError> {
         let config = MetadataServerConfig {
-            bootstrap: id == 1,
-            ..self.config(id)
+            may_bootstrap: replica_id == 1,
+            ..self.config(replica_id)
         };
         let server = MetadataServer::start(config).await?;
-        self.servers.insert(id, server);
+        self.servers.insert(replica_id, server);
         Ok(())
     }
 
-    pub async fn stop(&mut self, id: u64) {
-        self.servers.remove(&id).unwrap().shutdown().await;
+    pub async fn stop_replica(&mut self, replica_id: u64) {
+        self.servers.remove(&replica_id).unwrap().shutdown().await;
     }
 
     /// Restarts replicas that have reported a fatal error, as a supervisor would. Tests call this
@@ -208,7 +212,7 @@ impl Cluster {
             .map(|(id, _)| *id)
             .collect();
         for id in failed_ids {
-            self.stop(id).await;
+            self.stop_replica(id).await;
             while let Err(error) = self.start_replica(id).await {
                 assert!(error.is_retryable(), "{error}");
             }
@@ -217,49 +221,50 @@ impl Cluster {
 
     pub async fn stop_all(&mut self) {
         while let Some(id) = self.servers.keys().next().copied() {
-            self.stop(id).await;
+            self.stop_replica(id).await;
         }
     }
 
     /// Partitions a replica from its peers, or heals the partition. Data sent during the partition
     /// is buffered, and delivered when the partition heals. Clients can always reach the replica.
-    pub fn set_partitioned(&self, id: u64, is_partitioned: bool) {
+    pub fn set_partitioned(&self, replica_id: u64, is_partitioned: bool) {
         for ((from_id, to_id), proxy) in &self.proxies {
-            if *from_id == id || *to_id == id {
+            if *from_id == replica_id || *to_id == replica_id {
                 proxy.partition_flag.send_replace(is_partitioned);
             }
         }
     }
 
     /// Resets a replica's connections with its peers, and drops any buffered data.
-    pub fn break_connections(&self, id: u64) {
+    pub fn break_connections(&self, replica_id: u64) {
         let proxies = self
             .proxies
             .iter()
-            .filter(|((from_id, to_id), _)| *from_id == id || *to_id == id);
+            .filter(|((from_id, to_id), _)| *from_id == replica_id || *to_id == replica_id);
         proxies.for_each(|(_, proxy)| proxy.reset_signal.notify_waiters());
     }
 
     /// Limits the rate at which each peer sends to a replica. All connections of one peer share the
     /// limit.
-    pub fn throttle(&self, id: u64, bytes_per_second: u64) {
-        self.shapers_towards(id).for_each(|link| {
-            link.bytes_per_second
+    pub fn throttle_traffic_to(&self, replica_id: u64, bytes_per_second: u64) {
+        self.shapers_towards(replica_id).for_each(|shaper| {
+            shaper
+                .bytes_per_second
                 .store(bytes_per_second, Ordering::Relaxed);
         });
     }
 
     /// Returns the total bytes that a replica's peers have sent to it.
-    pub fn bytes_sent_to(&self, id: u64) -> u64 {
-        self.shapers_towards(id)
-            .map(|link| link.bytes_sent.load(Ordering::Relaxed))
+    pub fn bytes_sent_to(&self, replica_id: u64) -> u64 {
+        self.shapers_towards(replica_id)
+            .map(|shaper| shaper.bytes_sent.load(Ordering::Relaxed))
             .sum()
     }
 
-    fn shapers_towards(&self, id: u64) -> impl Iterator<Item = &TrafficShaper> {
+    fn shapers_towards(&self, replica_id: u64) -> impl Iterator<Item = &TrafficShaper> {
         self.proxies
             .iter()
-            .filter(move |((_, to_id), _)| *to_id == id)
+            .filter(move |((_, to_id), _)| *to_id == replica_id)
             .map(|(_, proxy)| &*proxy.upstream_shaper)
     }
 
@@ -273,7 +278,7 @@ impl Cluster {
 
     pub fn client_config(&self) -> MetadataConfig {
         MetadataConfig::new(
-            CLUSTER,
+            CLUSTER_ID,
             cluster_key(),
             self.addresses.values().copied().collect(),
         )
@@ -293,10 +298,10 @@ impl Cluster {
 
 /// Returns a metadata group that has the same leader as group 0, and that leader's replica id.
 pub async fn group_sharing_leader_with_group_0(metadata: &Metadata) -> Option<(MetaGroupId, u64)> {
-    let leader = wait_for_leader(metadata, MetaGroupId(0)).await;
+    let leader_id = wait_for_leader(metadata, MetaGroupId(0)).await;
     for group in metadata.index_groups() {
-        if wait_for_leader(metadata, group).await == leader {
-            return Some((group, leader));
+        if wait_for_leader(metadata, group).await == leader_id {
+            return Some((group, leader_id));
         }
     }
     None
@@ -316,12 +321,12 @@ pub async fn fetch_status(metadata: &Metadata) -> MetadataStatus {
 pub async fn wait_for_leader(metadata: &Metadata, group: MetaGroupId) -> u64 {
     let deadline = Instant::now() + TIMEOUT;
     while Instant::now() < deadline {
-        if let Some(leader) = fetch_status(metadata)
+        if let Some(leader_id) = fetch_status(metadata)
             .await
-            .group(group)
-            .and_then(|view| view.leader)
+            .group_status(group)
+            .and_then(|group_status| group_status.leader_id)
         {
-            return leader;
+            return leader_id;
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
@@ -346,7 +351,7 @@ impl ObjectWriter {
         let name = BucketName::new(&name).unwrap();
         let command = ClusterCommand::CreateBucket {
             name,
-            owner: ROOT.to_owned(),
+            owner: ROOT_ACCESS_KEY.to_owned(),
             created_ms: 1,
         };
         let bucket = match metadata.cluster_command(command).await.unwrap().unwrap() {
@@ -365,7 +370,7 @@ impl ObjectWriter {
         }
     }
 
-    pub fn group(&self, key: &str) -> MetaGroupId {
+    pub fn group_of(&self, key: &str) -> MetaGroupId {
         self.metadata
             .group_of(self.bucket.id, &ObjectKey::new(key).unwrap())
     }
@@ -374,13 +379,13 @@ impl ObjectWriter {
     /// `etag_byte`, which tests use as the object's value.
     pub fn put_command(
         &self,
-        id: CommandId,
+        command_id: CommandId,
         key: &str,
         etag_byte: u8,
         precondition: Precondition,
     ) -> Envelope<IndexCommand> {
         let manifest = Manifest {
-            version: id,
+            version: command_id,
             size: 0,
             etag: ETag {
                 md5: [etag_byte; 16],
@@ -400,21 +405,21 @@ impl ObjectWriter {
             stripes: Vec::new(),
         };
         Envelope {
-            id,
+            id: command_id,
             config: self.metadata.config().version,
             command,
         }
     }
 
     pub async fn write(&self, key: &str, etag_byte: u8) {
-        let ticket = self.lease.allocate_command();
-        let envelope = self.put_command(ticket.id(), key, etag_byte, Precondition::None);
+        let command_ticket = self.lease.allocate_command();
+        let envelope = self.put_command(command_ticket.id(), key, etag_byte, Precondition::None);
         self.metadata
-            .commit(self.group(key), envelope)
+            .commit(self.group_of(key), envelope)
             .await
             .unwrap()
             .unwrap();
-        ticket.mark_decided();
+        command_ticket.mark_decided();
     }
 
     pub async fn read(&self, key: &str) -> Option<ObjectView> {
@@ -422,7 +427,9 @@ impl ObjectWriter {
     }
 
     pub async fn read_etag_byte(&self, key: &str) -> Option<u8> {
-        self.read(key).await.map(|view| view.manifest.etag.md5[0])
+        self.read(key)
+            .await
+            .map(|object| object.manifest.etag.md5[0])
     }
 }
 
@@ -435,7 +442,7 @@ pub async fn read(metadata: &Metadata, bucket: &Bucket, key: &str) -> Option<Obj
         range: None,
     };
     match metadata.query(group, query).await.unwrap().response {
-        IndexResponse::Object(view) => view,
+        IndexResponse::Object(object) => object,
         other => panic!("{other:?}"),
     }
 }
@@ -513,11 +520,11 @@ impl Proxy {
         let address = listener.local_addr().unwrap();
         let shared_partition_flag = Arc::new(watch::Sender::new(false));
         let shared_reset_signal = Arc::new(Notify::new());
-        let link = Arc::<TrafficShaper>::default();
-        let (partition_flag, reset_signal, outbound_link) = (
+        let upstream_shaper = Arc::<TrafficShaper>::default();
+        let (partition_flag, reset_signal, outbound_shaper) = (
             Arc::clone(&shared_partition_flag),
             Arc::clone(&shared_reset_signal),
-            Arc::clone(&link),
+            Arc::clone(&upstream_shaper),
         );
         tokio::spawn(async move {
             while let Ok((client, _)) = listener.accept().await {
@@ -526,8 +533,8 @@ impl Proxy {
                     Arc::clone(&reset_signal),
                     Arc::clone(&snapshot_gate),
                 );
-                let (outbound_link, inbound_link) =
-                    (Arc::clone(&outbound_link), TrafficShaper::default());
+                let (outbound_shaper, inbound_shaper) =
+                    (Arc::clone(&outbound_shaper), TrafficShaper::default());
                 tokio::spawn(async move {
                     let Ok(upstream) = TcpStream::connect(upstream_address).await else {
                         return;
@@ -535,8 +542,8 @@ impl Proxy {
                     let ((client_reader, client_writer), (upstream_reader, upstream_writer)) =
                         (client.into_split(), upstream.into_split());
                     tokio::select! {
-                        () = forward(client_reader, upstream_writer, partition_flag.clone(), &snapshot_gate, &outbound_link) => {}
-                        () = forward(upstream_reader, client_writer, partition_flag, &snapshot_gate, &inbound_link) => {}
+                        () = forward_bytes(client_reader, upstream_writer, partition_flag.clone(), &snapshot_gate, &outbound_shaper) => {}
+                        () = forward_bytes(upstream_reader, client_writer, partition_flag, &snapshot_gate, &inbound_shaper) => {}
                         () = reset_signal.notified() => {}
                     }
                 });
@@ -546,24 +553,24 @@ impl Proxy {
             address,
             partition_flag: shared_partition_flag,
             reset_signal: shared_reset_signal,
-            upstream_shaper: link,
+            upstream_shaper,
         }
     }
 }
 
-async fn forward(
+async fn forward_bytes(
     mut reader: tokio::net::tcp::OwnedReadHalf,
     mut writer: tokio::net::tcp::OwnedWriteHalf,
     mut partition_flag: watch::Receiver<bool>,
     snapshot_gate: &SnapshotGate,
-    link: &TrafficShaper,
+    shaper: &TrafficShaper,
 ) {
     let mut buffer = vec![0; 64 << 10];
     while let Ok(read_len @ 1..) = reader.read(&mut buffer).await {
         snapshot_gate.wait_for_turn(&buffer[..read_len]).await;
         // Forward in small packets, so that connections that share a rate limit take turns fairly.
         for packet in buffer[..read_len].chunks(8 << 10) {
-            link.count_and_throttle(packet.len()).await;
+            shaper.count_and_throttle(packet.len()).await;
             if partition_flag
                 .wait_for(|is_partitioned| !is_partitioned)
                 .await

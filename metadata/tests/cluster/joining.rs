@@ -20,7 +20,7 @@ async fn valid_token_receives_join_handler_payload() {
         }
     });
     let config = MetadataServerConfig {
-        bootstrap: true,
+        may_bootstrap: true,
         join_handler: Some(handler),
         ..cluster.config(1)
     };
@@ -30,20 +30,20 @@ async fn valid_token_receives_join_handler_payload() {
     cluster.connect().await;
 
     let address = HostPort::from(cluster.addresses[&1]);
-    let join = async |key: ClusterKey, token_id| {
+    let try_join = async |key: ClusterKey, token_id| {
         request_join(&address, &JoinToken::new(&key, token_id), b"node").await
     };
-    let join_response = join(cluster_key(), 7)
+    let join_response = try_join(cluster_key(), 7)
         .await
         .expect("joining should be allowed");
     assert!(join_response.payload == expected_payload && join_response.local_address.is_loopback());
     assert_eq!(
-        join(cluster_key(), 8).await.err(),
+        try_join(cluster_key(), 8).await.err(),
         Some(JoinError::Rejected("it was revoked".to_owned()))
     );
     let other_clusters_key = ClusterKey::from_bytes([8; 32]);
     assert_eq!(
-        join(other_clusters_key, 7).await.err(),
+        try_join(other_clusters_key, 7).await.err(),
         Some(JoinError::UnknownToken(address.clone()))
     );
 }

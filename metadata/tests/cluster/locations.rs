@@ -3,7 +3,9 @@
 
 use crate::harness::{Cluster, ObjectWriter, TIMEOUT, fetch_status, wait_for_leader};
 use crate::members::{purge_logs, start_new_replica};
-use crate::splits::{WriteLoad, fetch_splits, list_keys, start_split, wait_for_split};
+use crate::splits::{
+    WriteLoad, fetch_split_status, list_keys, start_split, wait_until_split_finishes,
+};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -27,56 +29,64 @@ async fn start_with_fourth_replica() -> (Cluster, MetadataServer, Arc<ObjectWrit
         .unwrap();
     writer
         .metadata
-        .cluster_command(ClusterCommand::SpreadGroups { is_enabled: false })
+        .cluster_command(ClusterCommand::SetAutoSpread { is_enabled: false })
         .await
         .unwrap()
         .unwrap();
     (cluster, fourth_replica, writer)
 }
 
-fn move_command(group: MetaGroupId, from_replica: u64, to_replica: u64) -> ClusterCommand {
+fn move_command(group: MetaGroupId, from_replica_id: u64, to_replica_id: u64) -> ClusterCommand {
     ClusterCommand::MoveGroup {
         group,
-        from: from_replica,
-        to: to_replica,
+        from: from_replica_id,
+        destination_replica: to_replica_id,
     }
 }
 
 async fn wait_until_no_group_is_moving(metadata: &Metadata) {
     let start_time = Instant::now();
-    while let Some(current_move) = metadata.locations().await.unwrap().unwrap().current_move {
+    while let Some(current_move) = metadata
+        .group_locations()
+        .await
+        .unwrap()
+        .unwrap()
+        .current_move
+    {
         assert!(start_time.elapsed() < TIMEOUT, "{current_move:?}");
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Waits until exactly `replicas` host the metadata group, and all of them are its voters.
-async fn wait_until_hosted_on(metadata: &Metadata, group: MetaGroupId, replicas: &[u64]) {
-    let (start_time, expected_replicas) = (
+/// Waits until exactly `replica_ids` host the metadata group, and all of them are its voters.
+async fn wait_until_hosted_on(metadata: &Metadata, group: MetaGroupId, replica_ids: &[u64]) {
+    let (start_time, expected_replica_ids) = (
         Instant::now(),
-        BTreeSet::from_iter(replicas.iter().copied()),
+        BTreeSet::from_iter(replica_ids.iter().copied()),
     );
     loop {
         let status = fetch_status(metadata).await;
-        let hosting_replicas = status
-            .replicas
-            .iter()
-            .filter(|(_, replica)| replica.groups.iter().any(|view| view.group == group));
-        let hosting_replicas: BTreeSet<u64> = hosting_replicas
-            .map(|(_, replica)| replica.replica)
+        let hosting_replicas = status.replicas.iter().filter(|(_, replica)| {
+            replica
+                .groups
+                .iter()
+                .any(|group_status| group_status.group == group)
+        });
+        let hosting_replica_ids: BTreeSet<u64> = hosting_replicas
+            .map(|(_, replica)| replica.replica_id)
             .collect();
         let voters = status
-            .group(group)
-            .map(|view| view.voters.clone())
+            .group_status(group)
+            .map(|group_status| group_status.voters.clone())
             .unwrap_or_default();
-        if hosting_replicas == expected_replicas
-            && BTreeSet::from_iter(voters.iter().copied()) == expected_replicas
+        if hosting_replica_ids == expected_replica_ids
+            && BTreeSet::from_iter(voters.iter().copied()) == expected_replica_ids
         {
             return;
         }
         assert!(
             start_time.elapsed() < TIMEOUT,
-            "metadata group {group} is still hosted on {hosting_replicas:?}, with voters {voters:?}"
+            "metadata group {group} is still hosted on {hosting_replica_ids:?}, with voters {voters:?}"
         );
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -88,16 +98,16 @@ async fn group_moves_away_and_back_under_load_and_its_old_data_is_removed() {
     let (metadata, group) = (writer.metadata.clone(), MetaGroupId(2));
     let write_load = WriteLoad::start(&writer);
     // Move the group off its current leader.
-    let original_leader = wait_for_leader(&metadata, group).await;
-    let followers: Vec<u64> = (1..=3).filter(|id| *id != original_leader).collect();
+    let original_leader_id = wait_for_leader(&metadata, group).await;
+    let follower_ids: Vec<u64> = (1..=3).filter(|id| *id != original_leader_id).collect();
     metadata
-        .cluster_command(move_command(group, original_leader, 4))
+        .cluster_command(move_command(group, original_leader_id, 4))
         .await
         .unwrap()
         .unwrap();
     wait_until_no_group_is_moving(&metadata).await;
-    wait_until_hosted_on(&metadata, group, &[followers[0], followers[1], 4]).await;
-    let group_dir = cluster.dir(original_leader).join("group-2");
+    wait_until_hosted_on(&metadata, group, &[follower_ids[0], follower_ids[1], 4]).await;
+    let group_dir = cluster.replica_dir(original_leader_id).join("group-2");
     let start_time = Instant::now();
     while group_dir.exists() {
         assert!(
@@ -107,13 +117,13 @@ async fn group_moves_away_and_back_under_load_and_its_old_data_is_removed() {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     // A replica remembers across a restart that it has left a group.
-    cluster.stop(original_leader).await;
-    cluster.start_replica(original_leader).await.unwrap();
+    cluster.stop_replica(original_leader_id).await;
+    cluster.start_replica(original_leader_id).await.unwrap();
     assert!(!group_dir.exists());
-    wait_until_hosted_on(&metadata, group, &[followers[0], followers[1], 4]).await;
+    wait_until_hosted_on(&metadata, group, &[follower_ids[0], follower_ids[1], 4]).await;
 
     let repeated_move_reply = metadata
-        .cluster_command(move_command(group, original_leader, 4))
+        .cluster_command(move_command(group, original_leader_id, 4))
         .await
         .unwrap();
     assert_eq!(
@@ -121,15 +131,15 @@ async fn group_moves_away_and_back_under_load_and_its_old_data_is_removed() {
         Err(ClusterRejection::CannotMove(group))
     );
     metadata
-        .cluster_command(move_command(group, followers[0], original_leader))
+        .cluster_command(move_command(group, follower_ids[0], original_leader_id))
         .await
         .unwrap()
         .unwrap();
     wait_until_no_group_is_moving(&metadata).await;
-    wait_until_hosted_on(&metadata, group, &[followers[1], original_leader, 4]).await;
+    wait_until_hosted_on(&metadata, group, &[follower_ids[1], original_leader_id, 4]).await;
     // Check that the original leader is a voter again. Stop another voter, so that the group needs
     // the original leader for a majority.
-    cluster.stop(followers[1]).await;
+    cluster.stop_replica(follower_ids[1]).await;
     let written_keys = write_load.stop().await;
     assert_eq!(list_keys(&writer).await, written_keys);
     fourth_replica.shutdown().await;
@@ -151,7 +161,7 @@ async fn move_resumes_after_replica_restarts() {
         // moving group.
         let leader_id = wait_for_leader(&metadata, MetaGroupId(restart_number % 2)).await;
         if cluster.servers.contains_key(&leader_id) {
-            cluster.stop(leader_id).await;
+            cluster.stop_replica(leader_id).await;
             cluster.start_replica(leader_id).await.unwrap();
         }
     }
@@ -161,27 +171,27 @@ async fn move_resumes_after_replica_restarts() {
     // Splitting the moved group must create the child on the replicas that now host the parent.
     // Then enable automatic balancing, which must even out the groups across the replicas.
     let child_group = start_split(&metadata, group).await;
-    wait_for_split(&mut cluster, &metadata).await;
+    wait_until_split_finishes(&mut cluster, &metadata).await;
     wait_until_hosted_on(&metadata, child_group, &[2, 3, 4]).await;
     metadata
-        .cluster_command(ClusterCommand::SpreadGroups { is_enabled: true })
+        .cluster_command(ClusterCommand::SetAutoSpread { is_enabled: true })
         .await
         .unwrap()
         .unwrap();
     let start_time = Instant::now();
-    let count_hosted_groups = async |replica| {
-        let locations = metadata.locations().await.unwrap().unwrap();
+    let count_hosted_groups = async |replica_id| {
+        let locations = metadata.group_locations().await.unwrap().unwrap();
         locations
             .groups
             .values()
-            .filter(|location| location.replicas.contains(&replica))
+            .filter(|location| location.replicas.contains(&replica_id))
             .count()
     };
     while count_hosted_groups(4).await != 3 {
         assert!(
             start_time.elapsed() < TIMEOUT,
             "{:?}",
-            metadata.locations().await
+            metadata.group_locations().await
         );
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -195,10 +205,10 @@ async fn move_resumes_after_replica_restarts() {
 async fn replica_removes_its_copy_of_a_group_that_moved_away_while_it_was_down() {
     let (mut cluster, fourth_replica, writer) = start_with_fourth_replica().await;
     let metadata = writer.metadata.clone();
-    cluster.stop(3).await;
+    cluster.stop_replica(3).await;
     let child_group = start_split(&metadata, MetaGroupId(1)).await;
     let start_time = Instant::now();
-    while fetch_splits(&metadata)
+    while fetch_split_status(&metadata)
         .await
         .current
         .unwrap()
@@ -208,17 +218,17 @@ async fn replica_removes_its_copy_of_a_group_that_moved_away_while_it_was_down()
         assert!(
             start_time.elapsed() < TIMEOUT,
             "{:?}",
-            fetch_splits(&metadata).await
+            fetch_split_status(&metadata).await
         );
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     // Replica 2 now has a copy of the child group's tables. Stop it before the split takes effect,
     // and keep it down until the child group has moved from replica 2 to replica 4.
-    cluster.stop(2).await;
+    cluster.stop_replica(2).await;
     cluster.start_replica(3).await.unwrap();
     // Connect only to wait until a majority of the replicas is available.
     drop(cluster.connect().await);
-    wait_for_split(&mut cluster, &metadata).await;
+    wait_until_split_finishes(&mut cluster, &metadata).await;
     metadata
         .cluster_command(move_command(child_group, 2, 4))
         .await
@@ -226,7 +236,9 @@ async fn replica_removes_its_copy_of_a_group_that_moved_away_while_it_was_down()
         .unwrap();
     wait_until_no_group_is_moving(&metadata).await;
     wait_until_hosted_on(&metadata, child_group, &[1, 3, 4]).await;
-    let group_dir = cluster.dir(2).join(format!("group-{}", child_group.0));
+    let group_dir = cluster
+        .replica_dir(2)
+        .join(format!("group-{}", child_group.0));
     assert!(group_dir.exists());
 
     cluster.start_replica(2).await.unwrap();
@@ -258,7 +270,7 @@ async fn move_to_dead_replica_can_be_cancelled() {
     tokio::time::sleep(Duration::from_secs(1)).await;
     assert!(
         metadata
-            .locations()
+            .group_locations()
             .await
             .unwrap()
             .unwrap()
@@ -281,14 +293,14 @@ async fn moving_group_survives_replica_loss_before_new_replica_has_data() {
     let mut cluster = Cluster::new_unstarted(5).await;
     cluster.start_all(true).await;
     let writer = ObjectWriter::new(cluster.connect().await).await;
-    let (metadata, group) = (writer.metadata.clone(), writer.group("key"));
+    let (metadata, group) = (writer.metadata.clone(), writer.group_of("key"));
     for number in 0..60 {
         writer.write(&format!("key-{number}"), number).await;
     }
     purge_logs(&cluster, &metadata).await;
     let (fourth_replica, listen_address) = start_new_replica(&cluster, 4).await;
     metadata
-        .cluster_command(ClusterCommand::SpreadGroups { is_enabled: false })
+        .cluster_command(ClusterCommand::SetAutoSpread { is_enabled: false })
         .await
         .unwrap()
         .unwrap();
@@ -304,10 +316,10 @@ async fn moving_group_survives_replica_loss_before_new_replica_has_data() {
         .snapshot_gate
         .allowed_count
         .send_replace(initial_snapshot_count);
-    let leader = wait_for_leader(&metadata, group).await;
-    let departing_follower = leader % 3 + 1;
+    let leader_id = wait_for_leader(&metadata, group).await;
+    let departing_follower_id = leader_id % 3 + 1;
     metadata
-        .cluster_command(move_command(group, departing_follower, 4))
+        .cluster_command(move_command(group, departing_follower_id, 4))
         .await
         .unwrap()
         .unwrap();
@@ -321,16 +333,25 @@ async fn moving_group_survives_replica_loss_before_new_replica_has_data() {
     .unwrap();
     tokio::time::sleep(Duration::from_secs(2)).await;
     assert_eq!(
-        fetch_status(&metadata).await.group(group).unwrap().voters,
+        fetch_status(&metadata)
+            .await
+            .group_status(group)
+            .unwrap()
+            .voters,
         [1, 2, 3]
     );
-    cluster.stop(leader).await;
+    cluster.stop_replica(leader_id).await;
     writer.write("key", 1).await;
 
     cluster.snapshot_gate.allowed_count.send_replace(u64::MAX);
-    cluster.start_replica(leader).await.unwrap();
+    cluster.start_replica(leader_id).await.unwrap();
     wait_until_no_group_is_moving(&metadata).await;
-    wait_until_hosted_on(&metadata, group, &[leader, departing_follower % 3 + 1, 4]).await;
+    wait_until_hosted_on(
+        &metadata,
+        group,
+        &[leader_id, departing_follower_id % 3 + 1, 4],
+    )
+    .await;
     fourth_replica.shutdown().await;
     cluster.stop_all().await;
 }

@@ -13,7 +13,7 @@ async fn lagging_replica_catches_up_by_snapshot() {
     let mut cluster = Cluster::new_unstarted(5).await;
     cluster.start_all(true).await;
     let writer = ObjectWriter::new(cluster.connect().await).await;
-    cluster.stop(3).await;
+    cluster.stop_replica(3).await;
     for number in 0..60u8 {
         writer.write(&format!("key-{number}"), number).await;
     }
@@ -21,7 +21,7 @@ async fn lagging_replica_catches_up_by_snapshot() {
     cluster.start_replica(3).await.unwrap();
     // Once replica 1 is stopped, a majority requires replica 3.
     wait_until_caught_up(&writer.metadata, 3).await;
-    cluster.stop(1).await;
+    cluster.stop_replica(1).await;
     for number in 0..60u8 {
         assert_eq!(
             writer.read_etag_byte(&format!("key-{number}")).await,
@@ -37,7 +37,7 @@ async fn replica_catches_up_although_logs_are_purged_during_its_snapshot_transfe
     let mut cluster = Cluster::new_unstarted(5).await;
     cluster.start_all(true).await;
     let writer = ObjectWriter::new(cluster.connect().await).await;
-    cluster.stop(3).await;
+    cluster.stop_replica(3).await;
     let write_keys = async || {
         for number in 0..60u8 {
             writer.write(&format!("key-{number}"), number).await;
@@ -76,7 +76,7 @@ async fn lost_replica_is_replaced() {
         writer.write(&format!("key-{number}"), number).await;
     }
     purge_logs(&cluster, &writer.metadata).await;
-    cluster.stop(3).await;
+    cluster.stop_replica(3).await;
 
     let (fourth_replica, listen_address) = start_new_replica(&cluster, 4).await;
     writer
@@ -92,13 +92,13 @@ async fn lost_replica_is_replaced() {
         .unwrap();
     let status = fetch_status(&writer.metadata).await;
     for group in writer.metadata.index_groups() {
-        assert_eq!(status.group(group).unwrap().voters, [1, 2, 4]);
+        assert_eq!(status.group_status(group).unwrap().voters, [1, 2, 4]);
     }
     // Stop another original replica. The new replica must be a voter and have all data.
-    cluster.stop(1).await;
+    cluster.stop_replica(1).await;
     let peers = vec![cluster.addresses[&2].into(), listen_address.into()];
     let config = MetadataConfig {
-        peers,
+        replica_addresses: peers,
         ..cluster.client_config()
     };
     let metadata = Metadata::connect(config).await.unwrap();
@@ -124,7 +124,7 @@ async fn replicas_with_lost_stores_rejoin_until_no_original_replica_is_left() {
 
     // Remove the directory while the replica runs. Retry, since the replica may be creating files
     // in it.
-    while std::fs::remove_dir_all(cluster.dir(3)).is_err() {}
+    while std::fs::remove_dir_all(cluster.replica_dir(3)).is_err() {}
     let reason = tokio::time::timeout(TIMEOUT, cluster.servers[&3].wait_for_fatal_error())
         .await
         .unwrap();
@@ -133,7 +133,7 @@ async fn replicas_with_lost_stores_rejoin_until_no_original_replica_is_left() {
 
     // Simulate bit rot in another replica's log.
     writer.write("the newest", 7).await;
-    let db_path = cluster.dir(2).join("log/db");
+    let db_path = cluster.replica_dir(2).join("log/db");
     let find_entry_offset = || {
         std::fs::read(&db_path)
             .unwrap()
@@ -148,22 +148,22 @@ async fn replicas_with_lost_stores_rejoin_until_no_original_replica_is_left() {
         );
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    cluster.stop(2).await;
+    cluster.stop_replica(2).await;
     let mut db_contents = std::fs::read(&db_path).unwrap();
     db_contents[find_entry_offset().unwrap() + 4] ^= 1;
     std::fs::write(&db_path, db_contents).unwrap();
     cluster.start_replica(2).await.unwrap();
     wait_for_voters(&mut cluster, &writer.metadata, &[1, 4, 5]).await;
     assert!(
-        cluster.dir(2).join("lost/log/db").exists(),
+        cluster.replica_dir(2).join("lost/log/db").exists(),
         "the damaged store should be kept in the `lost` directory"
     );
 
     // After a restart, the replica keeps its new id.
-    cluster.stop(2).await;
+    cluster.stop_replica(2).await;
     cluster.start_replica(2).await.unwrap();
     wait_until_caught_up(&writer.metadata, 5).await;
-    cluster.stop(1).await;
+    cluster.stop_replica(1).await;
     assert_eq!(writer.read_etag_byte("the newest").await, Some(7));
     for number in 0..40u8 {
         assert_eq!(
@@ -176,11 +176,11 @@ async fn replicas_with_lost_stores_rejoin_until_no_original_replica_is_left() {
 
     // The restarted replica keeps its new id (5) even without `replace_lost`. But it must refuse to
     // start if its configuration assigns id 5 to a peer.
-    cluster.stop(2).await;
+    cluster.stop_replica(2).await;
     cluster.replace_lost = false;
     cluster.start_replica(2).await.unwrap();
     wait_until_caught_up(&writer.metadata, 5).await;
-    cluster.stop(2).await;
+    cluster.stop_replica(2).await;
     let mut config = cluster.config(2);
     config.peers.insert(5, free_address().into());
     let error = MetadataServer::start(config).await.err().unwrap();
@@ -204,7 +204,7 @@ async fn replicas_with_lost_stores_rejoin_until_no_original_replica_is_left() {
 
     // Replica 1 always starts with `bootstrap` set, and its configuration knows its peers only by
     // their old ids. Even so, it must rejoin instead of bootstrapping a new cluster.
-    std::fs::remove_dir_all(cluster.dir(1)).unwrap();
+    std::fs::remove_dir_all(cluster.replica_dir(1)).unwrap();
     cluster.start_replica(1).await.unwrap();
     wait_for_voters(&mut cluster, &writer.metadata, &[4, 5, 6]).await;
     assert_eq!(writer.read_etag_byte("after").await, Some(1));
@@ -218,8 +218,8 @@ async fn two_replicas_with_lost_stores_both_rejoin() {
     let writer = ObjectWriter::new(cluster.connect().await).await;
     writer.write("key", 1).await;
     for id in [4, 5] {
-        cluster.stop(id).await;
-        std::fs::remove_dir_all(cluster.dir(id)).unwrap();
+        cluster.stop_replica(id).await;
+        std::fs::remove_dir_all(cluster.replica_dir(id)).unwrap();
     }
     cluster.start_together(&[4, 5], false).await;
     wait_for_voters(&mut cluster, &writer.metadata, &[1, 2, 3, 6, 7]).await;
@@ -232,16 +232,16 @@ async fn client_survives_migration_of_all_replicas() {
     cluster.start_all(true).await;
     let writer = ObjectWriter::new(cluster.connect().await).await;
     writer.write("before", 1).await;
-    let (mut members, mut new_replicas) = (cluster.config(1).peers, Vec::new());
+    let (mut peer_addresses, mut new_replicas) = (cluster.config(1).peers, Vec::new());
     for old_id in 1..=3u64 {
         let (new_id, listen_address) = (old_id + 3, free_address());
-        members.insert(new_id, listen_address.into());
-        let dir = cluster.dir(new_id);
+        peer_addresses.insert(new_id, listen_address.into());
+        let dir = cluster.replica_dir(new_id);
         let config = MetadataServerConfig {
             id: new_id,
-            listen: listen_address,
+            listen_address,
             dir,
-            peers: members.clone(),
+            peers: peer_addresses.clone(),
             ..cluster.config(old_id)
         };
         new_replicas.push(MetadataServer::start(config).await.unwrap());
@@ -254,7 +254,7 @@ async fn client_survives_migration_of_all_replicas() {
             .add_replica(new_id, listen_address)
             .await
             .unwrap();
-        members.remove(&old_id);
+        peer_addresses.remove(&old_id);
         writer
             .metadata
             .change_voters(Some(new_id), Some(old_id))
@@ -288,7 +288,7 @@ async fn client_survives_migration_of_all_replicas() {
             );
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
-        cluster.stop(old_id).await;
+        cluster.stop_replica(old_id).await;
         writer.write(&format!("stopped-{old_id}"), 1).await;
     }
     // All replicas at the client's initial addresses have been removed. The client must also
@@ -312,10 +312,10 @@ async fn rejoining_replica_uses_discovered_peers_if_configured_ones_are_gone() {
             .change_voters(Some(new_id), Some(old_id))
             .await
             .unwrap();
-        cluster.stop(old_id).await;
+        cluster.stop_replica(old_id).await;
         new_replicas.push((server, listen_address));
     }
-    let mut replicas_watch = metadata.replicas();
+    let mut replicas_watch = metadata.watch_replicas();
     let membership_update =
         replicas_watch.wait_for(|replicas| replicas.addresses.keys().copied().eq([3, 4, 5]));
     tokio::time::timeout(TIMEOUT, membership_update)
@@ -323,8 +323,8 @@ async fn rejoining_replica_uses_discovered_peers_if_configured_ones_are_gone() {
         .unwrap()
         .unwrap();
 
-    cluster.stop(3).await;
-    std::fs::remove_dir_all(cluster.dir(3)).unwrap();
+    cluster.stop_replica(3).await;
+    std::fs::remove_dir_all(cluster.replica_dir(3)).unwrap();
     let discovered_peers = new_replicas
         .iter()
         .map(|(_, listen_address)| (*listen_address).into())
@@ -349,8 +349,8 @@ async fn lost_learner_does_not_block_rejoin() {
     fourth_replica.shutdown().await;
 
     cluster.replace_lost = true;
-    cluster.stop(3).await;
-    std::fs::remove_dir_all(cluster.dir(3)).unwrap();
+    cluster.stop_replica(3).await;
+    std::fs::remove_dir_all(cluster.replica_dir(3)).unwrap();
     cluster.start_replica(3).await.unwrap();
     // Removing the dead learner, replica 4, must not also remove the rejoining replica, which may
     // be a learner at this point.
@@ -361,8 +361,8 @@ async fn lost_learner_does_not_block_rejoin() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rejoin_succeeds_if_replicas_old_id_is_removed_meanwhile() {
     let (mut cluster, writer) = start_cluster_with_replace_lost().await;
-    cluster.stop(3).await;
-    std::fs::remove_dir_all(cluster.dir(3)).unwrap();
+    cluster.stop_replica(3).await;
+    std::fs::remove_dir_all(cluster.replica_dir(3)).unwrap();
 
     // Let snapshots through one at a time until the replica has joined group 0, so that it is still
     // joining the other groups.
@@ -373,8 +373,8 @@ async fn rejoin_succeeds_if_replicas_old_id_is_removed_meanwhile() {
         let started_count = *cluster.snapshot_gate.started_count.borrow();
         let status = fetch_status(&writer.metadata).await;
         if status
-            .group(MetaGroupId(0))
-            .is_some_and(|view| view.voters == [1, 2, 4])
+            .group_status(MetaGroupId(0))
+            .is_some_and(|group_status| group_status.voters == [1, 2, 4])
         {
             break;
         }
@@ -440,8 +440,8 @@ pub async fn start_new_replica(cluster: &Cluster, id: u64) -> (MetadataServer, S
     let listen_address = free_address();
     let mut config = MetadataServerConfig {
         id,
-        listen: listen_address,
-        dir: cluster.dir(id),
+        listen_address,
+        dir: cluster.replica_dir(id),
         ..cluster.config(1)
     };
     config.peers = cluster
@@ -457,21 +457,21 @@ pub async fn start_new_replica(cluster: &Cluster, id: u64) -> (MetadataServer, S
 /// would add a membership entry, which restarts replication. A snapshot transfer that takes longer
 /// than the client's timeout would then never finish.
 async fn assert_repeated_add_is_noop(metadata: &Metadata, id: u64, address: SocketAddr) {
-    let log_positions = async || {
+    let fetch_log_positions = async || {
         let status = fetch_status(metadata).await;
         let group_statuses = metadata
             .index_groups()
             .into_iter()
-            .map(|group| status.group(group).cloned().unwrap());
+            .map(|group| status.group_status(group).cloned().unwrap());
         group_statuses
-            .map(|view| (view.term, view.last_log_index))
+            .map(|group_status| (group_status.term, group_status.last_log_index))
             .collect::<Vec<_>>()
     };
     // Retry, since background writes may also advance the log.
     for _ in 0..100 {
-        let initial_positions = log_positions().await;
+        let initial_positions = fetch_log_positions().await;
         metadata.add_replica(id, address).await.unwrap();
-        if log_positions().await == initial_positions {
+        if fetch_log_positions().await == initial_positions {
             return;
         }
     }
@@ -480,23 +480,24 @@ async fn assert_repeated_add_is_noop(metadata: &Metadata, id: u64, address: Sock
 
 /// Waits until every metadata group has exactly the given voters, and no learners. Restarts any
 /// replica that fails meanwhile.
-pub async fn wait_for_voters(cluster: &mut Cluster, metadata: &Metadata, voters: &[u64]) {
+pub async fn wait_for_voters(cluster: &mut Cluster, metadata: &Metadata, voter_ids: &[u64]) {
     let deadline = Instant::now() + TIMEOUT;
     loop {
         cluster.restart_failed_replicas().await;
         let status = fetch_status(metadata).await;
         let groups = metadata.index_groups().into_iter().chain([MetaGroupId(0)]);
-        let has_exact_voters =
-            |view: &GroupStatus| view.voters == voters && view.learners.is_empty();
+        let has_exact_voters = |group_status: &GroupStatus| {
+            group_status.voters == voter_ids && group_status.learners.is_empty()
+        };
         if groups
-            .map(|group| status.group(group))
-            .all(|view| view.is_some_and(has_exact_voters))
+            .map(|group| status.group_status(group))
+            .all(|group_status| group_status.is_some_and(has_exact_voters))
         {
             return;
         }
         assert!(
             Instant::now() < deadline,
-            "timed out waiting for all groups to have the voters {voters:?}: {status:?}"
+            "timed out waiting for all groups to have the voters {voter_ids:?}: {status:?}"
         );
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
@@ -506,7 +507,7 @@ pub async fn wait_for_voters(cluster: &mut Cluster, metadata: &Metadata, voters:
 /// some entries in all of its groups.
 pub async fn purge_logs(cluster: &Cluster, metadata: &Metadata) {
     for server in cluster.servers.values() {
-        server.checkpoint().await;
+        server.request_checkpoints().await;
     }
     let deadline = Instant::now() + TIMEOUT;
     loop {
@@ -531,20 +532,21 @@ pub async fn purge_logs(cluster: &Cluster, metadata: &Metadata) {
 /// One follower per metadata group is enough. Group 0 is not checked.
 async fn purge_logs_past(cluster: &Cluster, metadata: &Metadata, earlier_status: &MetadataStatus) {
     for server in cluster.servers.values() {
-        server.checkpoint().await;
+        server.request_checkpoints().await;
     }
     let deadline = Instant::now() + TIMEOUT;
     loop {
         let status = fetch_status(metadata).await;
         let is_purged_past = |group: MetaGroupId| {
-            let earlier_last_index = earlier_status.group(group).unwrap().last_log_index;
+            let earlier_last_index = earlier_status.group_status(group).unwrap().last_log_index;
             let mut follower_statuses = status.replicas.iter().flat_map(|(_, replica)| {
-                let is_follower = |view: &&GroupStatus| {
-                    view.group == group && view.leader != Some(replica.replica)
+                let is_follower = |group_status: &&GroupStatus| {
+                    group_status.group == group
+                        && group_status.leader_id != Some(replica.replica_id)
                 };
                 replica.groups.iter().filter(is_follower)
             });
-            follower_statuses.any(|view| view.purged_index > earlier_last_index)
+            follower_statuses.any(|group_status| group_status.purged_index > earlier_last_index)
         };
         if metadata.index_groups().into_iter().all(is_purged_past) {
             return;
@@ -557,37 +559,37 @@ async fn purge_logs_past(cluster: &Cluster, metadata: &Metadata, earlier_status:
     }
 }
 
-pub async fn wait_until_caught_up(metadata: &Metadata, id: u64) {
+pub async fn wait_until_caught_up(metadata: &Metadata, replica_id: u64) {
     let deadline = Instant::now() + TIMEOUT;
     loop {
         let status = fetch_status(metadata).await;
-        if has_caught_up(&status, id) {
+        if has_caught_up(&status, replica_id) {
             return;
         }
         assert!(
             Instant::now() < deadline,
-            "replica {id} did not catch up: {status:?}"
+            "replica {replica_id} did not catch up: {status:?}"
         );
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
 
-fn has_caught_up(status: &MetadataStatus, id: u64) -> bool {
+fn has_caught_up(status: &MetadataStatus, replica_id: u64) -> bool {
     let replica = status
         .replicas
         .iter()
-        .find(|(_, replica)| replica.replica == id);
+        .find(|(_, replica)| replica.replica_id == replica_id);
     // A group's current applied index is known only if its leader responded to the status request.
-    let is_reachable = |leader| {
+    let is_reachable = |leader_id| {
         status
             .replicas
             .iter()
-            .any(|(_, replica)| Some(replica.replica) == leader)
+            .any(|(_, replica)| Some(replica.replica_id) == leader_id)
     };
     let is_caught_up = |group_status: &GroupStatus| {
         let leader_status = status
-            .group(group_status.group)
-            .filter(|view| is_reachable(view.leader));
+            .group_status(group_status.group)
+            .filter(|group_status| is_reachable(group_status.leader_id));
         leader_status
             .is_some_and(|leader_status| leader_status.applied_index <= group_status.applied_index)
     };

@@ -1,14 +1,16 @@
 //! Tests of taking a consistent snapshot of all metadata groups while they change, and of restoring
 //! a cluster from that snapshot.
 
-use crate::harness::{CLUSTER, Cluster, ObjectWriter, ROOT, TIMEOUT, fetch_status, read};
+use crate::harness::{
+    CLUSTER_ID, Cluster, ObjectWriter, ROOT_ACCESS_KEY, TIMEOUT, fetch_status, read,
+};
 use crate::members::{wait_for_voters, wait_until_caught_up};
 use std::collections::BTreeMap;
 use std::io::{Cursor, Read};
 use std::time::Instant;
 use tenfour_metadata::restore::{
-    ReplicaLocation, RestoreError, RestoreInput, RestoreSource, Survivor, find_interrupted,
-    stage_restore,
+    ReplicaLocation, RestoreError, RestoreInput, RestoreSource, SurvivingReplica,
+    find_interrupted_restore, stage_restore,
 };
 use tenfour_metadata_client::api::cluster::{BucketChange, ClusterSuccess, ObjectLock};
 use tenfour_metadata_client::api::index::{
@@ -19,9 +21,9 @@ use tenfour_metadata_client::api::{
     Precondition,
 };
 use tenfour_metadata_client::backup::{
-    Backup, Catalogue, Chain, GroupSnapshot, SmallestChains, UsedIds,
+    Backup, BackupChain, Catalogue, GroupSnapshot, SmallestChains, UsedIds,
 };
-use tenfour_metadata_client::{Export, GroupLogIndexes, Metadata};
+use tenfour_metadata_client::{GroupExport, GroupLogIndexes, Metadata};
 use tenfour_types::{
     Attributes, BucketName, HostPort, LeaseId, ObjectKey, Retention, RetentionMode, VersionId,
     VersionRef, Versioning,
@@ -29,29 +31,32 @@ use tenfour_types::{
 
 /// Takes a full backup, and returns its catalogue and the snapshot bytes of each metadata group.
 async fn take_full_backup(metadata: &Metadata) -> (Catalogue, Vec<Vec<u8>>) {
-    collect_exports(metadata.export_all().await.unwrap(), 4).await
+    read_exports_into_backup(metadata.export_all().await.unwrap(), 4).await
 }
 
-async fn collect_exports(exports: Vec<Export>, backup_number: u64) -> (Catalogue, Vec<Vec<u8>>) {
+async fn read_exports_into_backup(
+    exports: Vec<GroupExport>,
+    backup_number: u64,
+) -> (Catalogue, Vec<Vec<u8>>) {
     let (mut catalogue_entries, mut snapshots) = (Vec::new(), Vec::new());
     for mut export in exports {
         let mut snapshot = Vec::new();
         while let Some(chunk) = export.next_chunk().await.unwrap() {
             snapshot.extend(chunk);
         }
-        let bytes = snapshot.len() as u64;
+        let snapshot_bytes = snapshot.len() as u64;
         catalogue_entries.push(GroupSnapshot {
             group: export.group,
-            applied: export.applied_index,
-            first_chunk: 1,
+            applied_index: export.applied_index,
+            first_chunk_number: 1,
             chunk_count: 1,
-            bytes,
+            bytes: snapshot_bytes,
         });
         snapshots.push(snapshot);
     }
     (
         Catalogue {
-            cluster: CLUSTER,
+            cluster: CLUSTER_ID,
             number: backup_number,
             created_ms: 1,
             snapshots: catalogue_entries,
@@ -62,12 +67,12 @@ async fn collect_exports(exports: Vec<Export>, backup_number: u64) -> (Catalogue
 
 /// Returns the Raft log index at which a backup was taken, for each metadata group other than group
 /// 0.
-fn log_positions(catalogue: &Catalogue) -> GroupLogIndexes {
+fn backup_log_indexes(catalogue: &Catalogue) -> GroupLogIndexes {
     catalogue
         .snapshots
         .iter()
         .skip(1)
-        .map(|snapshot| (snapshot.group, snapshot.applied))
+        .map(|snapshot| (snapshot.group, snapshot.applied_index))
         .collect()
 }
 
@@ -78,8 +83,8 @@ const PERMANENT_RETENTION: Retention = Retention {
 
 /// Writes an object version with permanent Object Lock retention.
 async fn put_retained_version(writer: &ObjectWriter, key: &str, etag_byte: u8) -> VersionId {
-    let ticket = writer.lease.allocate_command();
-    let mut envelope = writer.put_command(ticket.id(), key, etag_byte, Precondition::None);
+    let command_ticket = writer.lease.allocate_command();
+    let mut envelope = writer.put_command(command_ticket.id(), key, etag_byte, Precondition::None);
     let attributes = Attributes {
         retention: Some(PERMANENT_RETENTION),
         ..Attributes::default()
@@ -109,39 +114,39 @@ async fn put_retained_version(writer: &ObjectWriter, key: &str, etag_byte: u8) -
     }
     let result = writer
         .metadata
-        .commit(writer.group(key), envelope)
+        .commit(writer.group_of(key), envelope)
         .await
         .unwrap()
         .unwrap();
-    ticket.mark_decided();
-    let IndexSuccess::Version(version) = result else {
+    command_ticket.mark_decided();
+    let IndexSuccess::Version(version_id) = result else {
         panic!("{result:?}")
     };
-    version
+    version_id
 }
 
 /// Returns the first byte of a version's ETag, and the version's attributes.
-async fn read_version(writer: &ObjectWriter, key: &str, version: VersionId) -> (u8, Attributes) {
-    let (bucket, object_key, version) = (
+async fn read_version(writer: &ObjectWriter, key: &str, version_id: VersionId) -> (u8, Attributes) {
+    let (bucket_id, object_key, version_id) = (
         writer.bucket.id,
         ObjectKey::new(key).unwrap(),
-        VersionRef::Id(version),
+        VersionRef::Id(version_id),
     );
     let query = IndexQuery::Version {
-        bucket,
+        bucket: bucket_id,
         key: object_key,
-        version: Some(version),
+        version: Some(version_id),
         range: None,
         part: None,
     };
     match writer
         .metadata
-        .query(writer.group(key), query)
+        .query(writer.group_of(key), query)
         .await
         .unwrap()
         .response
     {
-        IndexResponse::Object(Some(view)) => (view.manifest.etag.md5[0], view.attributes),
+        IndexResponse::Object(Some(object)) => (object.manifest.etag.md5[0], object.attributes),
         other => panic!("{other:?}"),
     }
 }
@@ -167,7 +172,7 @@ async fn cluster_is_restored_from_backup_after_losing_all_replicas() {
             .unwrap();
     }
     object_lock_writer.metadata.refresh_config().await.unwrap();
-    let retained_versions = [
+    let retained_version_ids = [
         put_retained_version(&object_lock_writer, "kept", 1).await,
         put_retained_version(&object_lock_writer, "kept", 2).await,
     ];
@@ -184,7 +189,7 @@ async fn cluster_is_restored_from_backup_after_losing_all_replicas() {
                 let name = BucketName::new(&format!("busy-{number}")).unwrap();
                 let command = ClusterCommand::CreateBucket {
                     name,
-                    owner: ROOT.to_owned(),
+                    owner: ROOT_ACCESS_KEY.to_owned(),
                     created_ms: 1,
                 };
                 metadata.cluster_command(command).await.unwrap().unwrap();
@@ -203,28 +208,33 @@ async fn cluster_is_restored_from_backup_after_losing_all_replicas() {
     let post_backup_lease_id = writer.metadata.acquire_lease("late").await.unwrap().id();
     cluster.stop_all().await;
 
-    let locations: BTreeMap<u64, ReplicaLocation> = (1..=3)
+    let replica_locations: BTreeMap<u64, ReplicaLocation> = (1..=3)
         .map(|id| {
             (
                 id,
                 ReplicaLocation {
                     address: cluster.addresses[&id].into(),
-                    dir: cluster.dir(id),
+                    dir: cluster.replica_dir(id),
                 },
             )
         })
         .collect();
-    let original_locations = locations.clone();
+    let original_locations = replica_locations.clone();
     let used_ids = UsedIds {
-        lease: post_backup_lease_id,
+        highest_lease_id: post_backup_lease_id,
         highest_backup_number: 6,
         disks: Vec::new(),
     };
     let run_restore = move |truncate_snapshot: bool| {
-        let (locations, catalogue) = (locations.clone(), catalogue.clone());
+        let (replica_locations, catalogue) = (replica_locations.clone(), catalogue.clone());
         let (snapshots, used_ids) = (snapshots.clone(), used_ids.clone());
         tokio::task::spawn_blocking(move || {
-            assert!(truncate_snapshot || find_interrupted(&locations).unwrap().is_none());
+            assert!(
+                truncate_snapshot
+                    || find_interrupted_restore(&replica_locations)
+                        .unwrap()
+                        .is_none()
+            );
             let mut open_snapshot = |_: u64, group_snapshot: &GroupSnapshot| {
                 let mut snapshot = snapshots[usize::from(group_snapshot.group.0)].clone();
                 if truncate_snapshot && group_snapshot.group.0 == 2 {
@@ -234,7 +244,7 @@ async fn cluster_is_restored_from_backup_after_losing_all_replicas() {
             };
             let restore_input = RestoreInput {
                 source: RestoreSource::Backup {
-                    chain: &Chain::from(Backup::from(catalogue)),
+                    chain: &BackupChain::from(Backup::from(catalogue)),
                     open_snapshot: &mut open_snapshot,
                 },
                 other_replicas: &BTreeMap::new(),
@@ -242,8 +252,9 @@ async fn cluster_is_restored_from_backup_after_losing_all_replicas() {
                 shards: Some(&mut std::iter::empty()),
                 on_mismatch: &mut |_| panic!("unexpected stripe mismatch: the test has no stripes"),
             };
-            let (staged_restore, comparison) = stage_restore(&locations, restore_input)?;
-            staged_restore.install().map(|()| comparison)
+            let (staged_restore, shard_comparison) =
+                stage_restore(&replica_locations, restore_input)?;
+            staged_restore.install().map(|()| shard_comparison)
         })
     };
     assert!(
@@ -253,20 +264,20 @@ async fn cluster_is_restored_from_backup_after_losing_all_replicas() {
         ),
         "the restore should fail while the directories hold data"
     );
-    let staged_restore = find_interrupted(&original_locations)
+    let staged_restore = find_interrupted_restore(&original_locations)
         .unwrap()
         .expect("the restored replicas should be staged next to the occupied directories");
     assert_eq!(staged_restore.occupied_dirs().unwrap().len(), 3);
     drop(staged_restore);
     for id in 1..=3 {
-        std::fs::remove_dir_all(cluster.dir(id)).unwrap();
+        std::fs::remove_dir_all(cluster.replica_dir(id)).unwrap();
     }
     assert!(matches!(
         run_restore(true).await.unwrap(),
         Err(RestoreError::Backup { group: 2, .. })
     ));
     assert!(
-        !cluster.dir(1).exists(),
+        !cluster.replica_dir(1).exists(),
         "a failed restore should not create the replica's directory"
     );
     run_restore(false).await.unwrap().unwrap();
@@ -274,10 +285,10 @@ async fn cluster_is_restored_from_backup_after_losing_all_replicas() {
     cluster.start_all(true).await;
     let metadata = cluster.connect().await;
     for key_number in 0..40u8 {
-        let view = read(&metadata, &writer.bucket, &format!("key-{key_number}"))
+        let object = read(&metadata, &writer.bucket, &format!("key-{key_number}"))
             .await
             .unwrap();
-        assert_eq!(view.manifest.etag.md5[0], key_number);
+        assert_eq!(object.manifest.etag.md5[0], key_number);
     }
     assert!(read(&metadata, &writer.bucket, "late").await.is_none());
     // Check that object versions, bucket settings and Object Lock retention were restored.
@@ -295,20 +306,20 @@ async fn cluster_is_restored_from_backup_after_losing_all_replicas() {
         (settings.versioning, settings.object_lock.is_some()),
         (Versioning::Enabled, true)
     );
-    for (version, etag_byte) in retained_versions.into_iter().zip(1..) {
+    for (version_id, etag_byte) in retained_version_ids.into_iter().zip(1..) {
         let (actual_etag_byte, attributes) =
-            read_version(&object_lock_writer, "kept", version).await;
+            read_version(&object_lock_writer, "kept", version_id).await;
         assert_eq!(
             (actual_etag_byte, attributes.id, attributes.retention),
-            (etag_byte, version, Some(PERMANENT_RETENTION))
+            (etag_byte, version_id, Some(PERMANENT_RETENTION))
         );
-        let ticket = object_lock_writer.lease.allocate_command();
+        let command_ticket = object_lock_writer.lease.allocate_command();
         let mut delete_envelope =
-            object_lock_writer.put_command(ticket.id(), "kept", 9, Precondition::None);
+            object_lock_writer.put_command(command_ticket.id(), "kept", 9, Precondition::None);
         delete_envelope.command = IndexCommand::DeleteVersion {
             bucket: object_lock_writer.bucket.id,
             key: ObjectKey::new("kept").unwrap(),
-            version: Some(VersionRef::Id(version)),
+            version: Some(VersionRef::Id(version_id)),
             conditions: DeleteConditions::default(),
             marker_params: NewVersion {
                 versioning: Versioning::Enabled,
@@ -318,11 +329,11 @@ async fn cluster_is_restored_from_backup_after_losing_all_replicas() {
             bypass_governance: true,
         };
         let reply = metadata
-            .commit(object_lock_writer.group("kept"), delete_envelope)
+            .commit(object_lock_writer.group_of("kept"), delete_envelope)
             .await
             .unwrap();
         assert_eq!(reply, Err(IndexRejection::Locked));
-        ticket.mark_decided();
+        command_ticket.mark_decided();
     }
     // The restore ends all earlier gateway leases. Group 0 announces this to the other metadata
     // groups, which then reject commands sent under those leases. New leases get ids that were
@@ -336,7 +347,7 @@ async fn cluster_is_restored_from_backup_after_losing_all_replicas() {
             Precondition::None,
         );
         match metadata
-            .commit(writer.group("key-1"), old_lease_put)
+            .commit(writer.group_of("key-1"), old_lease_put)
             .await
             .unwrap()
         {
@@ -355,11 +366,11 @@ async fn cluster_is_restored_from_backup_after_losing_all_replicas() {
             })
             .await
             .unwrap(),
-        Ok(ClusterSuccess::Backup(7)),
+        Ok(ClusterSuccess::BackupNumber(7)),
         "a backup number from before the restore must not be reused"
     );
     // The restored replicas form a working Raft cluster, which tolerates the loss of one of them.
-    cluster.stop(2).await;
+    cluster.stop_replica(2).await;
     writer.write("after", 4).await;
     assert_eq!(writer.read_etag_byte("after").await, Some(4));
     cluster.stop_all().await;
@@ -373,10 +384,10 @@ async fn each_incremental_backup_is_restorable_despite_replica_restarts() {
         writer.write(&format!("key-{key_number}"), key_number).await;
     }
     let (full_catalogue, snapshots) =
-        collect_exports(writer.metadata.export_all().await.unwrap(), 1).await;
-    let mut stored_snapshots = BTreeMap::from([(1, snapshots)]);
+        read_exports_into_backup(writer.metadata.export_all().await.unwrap(), 1).await;
+    let mut snapshots_by_backup = BTreeMap::from([(1, snapshots)]);
     let mut backups = vec![Backup {
-        series: 7,
+        series_id: 7,
         ..Backup::from(full_catalogue)
     }];
     for backup_number in 2..=4u64 {
@@ -394,37 +405,38 @@ async fn each_incremental_backup_is_restorable_despite_replica_restarts() {
         // Restart a different replica before each backup, so that one of the restarts hits the
         // leader.
         let restarted_id = backup_number - 1;
-        cluster.stop(restarted_id).await;
+        cluster.stop_replica(restarted_id).await;
         writer.write("meanwhile", backup_number as u8).await;
         cluster.start_replica(restarted_id).await.unwrap();
         wait_until_caught_up(&writer.metadata, 3).await;
         let previous_backup = backups.last().unwrap();
-        let previous_positions = log_positions(&previous_backup.catalogue);
+        let previous_log_indexes = backup_log_indexes(&previous_backup.catalogue);
         let exports = writer
             .metadata
-            .export_since(&previous_positions)
+            .export_since(&previous_log_indexes)
             .await
             .unwrap()
             .expect("some replica should have a complete change log");
-        let (catalogue, incremental_snapshots) = collect_exports(exports, backup_number).await;
+        let (catalogue, incremental_snapshots) =
+            read_exports_into_backup(exports, backup_number).await;
         let total_bytes =
             |snapshots: &[Vec<u8>]| snapshots.iter().skip(1).map(Vec::len).sum::<usize>();
         assert!(
-            total_bytes(&incremental_snapshots) < total_bytes(&stored_snapshots[&1]),
+            total_bytes(&incremental_snapshots) < total_bytes(&snapshots_by_backup[&1]),
             "an incremental backup should be smaller than the full one"
         );
-        stored_snapshots.insert(backup_number, incremental_snapshots);
+        snapshots_by_backup.insert(backup_number, incremental_snapshots);
         let parent_number = previous_backup.catalogue.number;
         backups.push(Backup {
             catalogue,
-            series: 7,
-            parent: parent_number,
-            base_log_indexes: previous_positions.into_iter().collect(),
+            series_id: 7,
+            parent_number,
+            base_log_indexes: previous_log_indexes.into_iter().collect(),
         });
     }
     writer
         .metadata
-        .trim_change_logs(&log_positions(&backups[3].catalogue))
+        .trim_change_logs(&backup_log_indexes(&backups[3].catalogue))
         .await;
     assert!(
         writer
@@ -438,11 +450,11 @@ async fn each_incremental_backup_is_restorable_despite_replica_restarts() {
     cluster.stop_all().await;
 
     for restored_backup_number in [4, 3] {
-        let mut locations = BTreeMap::new();
+        let mut replica_locations = BTreeMap::new();
         for id in 1..=3 {
-            let dir = cluster.dir(id);
+            let dir = cluster.replica_dir(id);
             std::fs::remove_dir_all(&dir).unwrap();
-            locations.insert(
+            replica_locations.insert(
                 id,
                 ReplicaLocation {
                     address: cluster.addresses[&id].into(),
@@ -453,11 +465,12 @@ async fn each_incremental_backup_is_restorable_despite_replica_restarts() {
         let chain = SmallestChains::new(&backups)
             .chain_to(restored_backup_number)
             .unwrap();
-        let stored_snapshots = stored_snapshots.clone();
+        let snapshots_by_backup = snapshots_by_backup.clone();
         let restore_task = tokio::task::spawn_blocking(move || {
             let mut open_snapshot = |backup_number: u64, group_snapshot: &GroupSnapshot| {
-                let snapshot =
-                    stored_snapshots[&backup_number][usize::from(group_snapshot.group.0)].clone();
+                let snapshot = snapshots_by_backup[&backup_number]
+                    [usize::from(group_snapshot.group.0)]
+                .clone();
                 Ok(Box::new(Cursor::new(snapshot)) as Box<dyn Read + Send>)
             };
             let restore_input = RestoreInput {
@@ -472,15 +485,15 @@ async fn each_incremental_backup_is_restorable_despite_replica_restarts() {
                     panic!("unexpected stripe mismatch: the restore was given no shards to compare")
                 },
             };
-            stage_restore(&locations, restore_input)
+            stage_restore(&replica_locations, restore_input)
                 .and_then(|(staged_restore, _)| staged_restore.install())
         });
         restore_task.await.unwrap().unwrap();
         cluster.start_all(true).await;
         let metadata = cluster.connect().await;
         let read_etag_byte = async |key: String| {
-            let view = read(&metadata, &writer.bucket, &key).await;
-            view.map(|view| view.manifest.etag.md5[0])
+            let object = read(&metadata, &writer.bucket, &key).await;
+            object.map(|object| object.manifest.etag.md5[0])
         };
         for key_number in 0..40u8 {
             let expected_etag_byte = if key_number < 10 {
@@ -513,7 +526,10 @@ async fn each_incremental_backup_is_restorable_despite_replica_restarts() {
             other => panic!("{other:?}"),
         };
         assert_eq!(
-            (series.full.series, series.backups.newest().unwrap().number),
+            (
+                series.full_backups.series_id,
+                series.backups.newest().unwrap().number
+            ),
             (0, restored_backup_number)
         );
         assert!(
@@ -535,28 +551,28 @@ async fn cluster_is_restored_from_sole_surviving_replica_and_others_rejoin() {
     let status = fetch_status(&writer.metadata).await;
     cluster.stop_all().await;
     for id in [1, 2] {
-        std::fs::remove_dir_all(cluster.dir(id)).unwrap();
+        std::fs::remove_dir_all(cluster.replica_dir(id)).unwrap();
     }
     let address_of = |id: u64| -> HostPort { cluster.addresses[&id].into() };
-    let locations = BTreeMap::from([(
+    let replica_locations = BTreeMap::from([(
         3,
         ReplicaLocation {
             address: address_of(3),
-            dir: cluster.dir(3),
+            dir: cluster.replica_dir(3),
         },
     )]);
-    let other_members = BTreeMap::from([1, 2].map(|id| (id, address_of(id))));
-    let (survivor_dir, lost_dir) = (cluster.dir(3), cluster.dir(1));
+    let other_replicas = BTreeMap::from([1, 2].map(|id| (id, address_of(id))));
+    let (survivor_dir, lost_dir) = (cluster.replica_dir(3), cluster.replica_dir(1));
     let restore_task = tokio::task::spawn_blocking(move || {
         assert!(matches!(
-            Survivor::open(&lost_dir, CLUSTER),
+            SurvivingReplica::open(&lost_dir, CLUSTER_ID),
             Err(RestoreError::NoReplica(_))
         ));
-        let survivor = Survivor::open(&survivor_dir, CLUSTER)?;
+        let survivor = SurvivingReplica::open(&survivor_dir, CLUSTER_ID)?;
         let (_, survivor_status) = status
             .replicas
             .iter()
-            .find(|(_, replica)| replica.replica == 3)
+            .find(|(_, replica)| replica.replica_id == 3)
             .unwrap();
         for ((group, last_log_index), group_status) in
             survivor.last_log_indexes().zip(&survivor_status.groups)
@@ -566,17 +582,17 @@ async fn cluster_is_restored_from_sole_surviving_replica_and_others_rejoin() {
                 "{group_status:?}"
             );
         }
-        assert!(survivor.other_members()?.keys().eq(&[1, 2]));
+        assert!(survivor.other_member_addresses()?.keys().eq(&[1, 2]));
         let restore_input = RestoreInput {
             source: RestoreSource::Replica(&survivor),
-            other_replicas: &other_members,
+            other_replicas: &other_replicas,
             used_ids: &UsedIds::default(),
             shards: None,
             on_mismatch: &mut |_| {
                 panic!("unexpected stripe mismatch: the restore was given no shards to compare")
             },
         };
-        let (staged_restore, _) = stage_restore(&locations, restore_input)?;
+        let (staged_restore, _) = stage_restore(&replica_locations, restore_input)?;
         drop(survivor);
         assert!(staged_restore.is_from_replica());
         assert_eq!(staged_restore.occupied_dirs()?, [&survivor_dir]);
@@ -590,10 +606,10 @@ async fn cluster_is_restored_from_sole_surviving_replica_and_others_rejoin() {
     cluster.start_replica(3).await.unwrap();
     let metadata = cluster.connect().await;
     for key_number in 0..40u8 {
-        let view = read(&metadata, &writer.bucket, &format!("key-{key_number}"))
+        let object = read(&metadata, &writer.bucket, &format!("key-{key_number}"))
             .await
             .unwrap();
-        assert_eq!(view.manifest.etag.md5[0], key_number);
+        assert_eq!(object.manifest.etag.md5[0], key_number);
     }
     let writer = ObjectWriter::new(metadata.clone()).await;
     writer.write("after", 1).await;
@@ -601,7 +617,7 @@ async fn cluster_is_restored_from_sole_surviving_replica_and_others_rejoin() {
     cluster.replace_lost = true;
     cluster.start_together(&[1, 2], false).await;
     wait_for_voters(&mut cluster, &metadata, &[3, 4, 5]).await;
-    cluster.stop(3).await;
+    cluster.stop_replica(3).await;
     assert_eq!(writer.read_etag_byte("after").await, Some(1));
     cluster.stop_all().await;
 }

@@ -13,12 +13,15 @@ const OBJECT_COUNT: u8 = 50;
 /// Starts a cluster, writes objects, and leaves only replica 1 running. No other replica has those
 /// objects: replica 3 was down during the writes, and replica 2's directory has been rolled back to
 /// a copy from before them.
-async fn roll_back_replica_2() -> (Cluster, ObjectWriter) {
+async fn start_cluster_with_rollback() -> (Cluster, ObjectWriter) {
     let mut cluster = Cluster::start().await;
     let writer = ObjectWriter::new(cluster.connect().await).await;
-    let (replica_dir, earlier_copy_dir) = (cluster.dir(2), cluster.dir(2).with_extension("copy"));
+    let (replica_dir, earlier_copy_dir) = (
+        cluster.replica_dir(2),
+        cluster.replica_dir(2).with_extension("copy"),
+    );
     wait_until_caught_up(&writer.metadata, 2).await;
-    cluster.stop(2).await;
+    cluster.stop_replica(2).await;
     assert!(
         Command::new("cp")
             .arg("-a")
@@ -29,13 +32,13 @@ async fn roll_back_replica_2() -> (Cluster, ObjectWriter) {
     );
     cluster.start_replica(2).await.unwrap();
     wait_until_caught_up(&writer.metadata, 3).await;
-    cluster.stop(3).await;
+    cluster.stop_replica(3).await;
     drop(cluster.connect().await);
     for number in 0..OBJECT_COUNT {
         writer.write(&format!("key-{number}"), number).await;
     }
     wait_until_caught_up(&writer.metadata, 1).await;
-    cluster.stop(2).await;
+    cluster.stop_replica(2).await;
     fs::remove_dir_all(&replica_dir).unwrap();
     fs::rename(&earlier_copy_dir, &replica_dir).unwrap();
     (cluster, writer)
@@ -60,12 +63,12 @@ async fn assert_nothing_lost(cluster: &Cluster, writer: &ObjectWriter) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rolled_back_follower_catches_up_again() {
-    let (mut cluster, writer) = roll_back_replica_2().await;
+    let (mut cluster, writer) = start_cluster_with_rollback().await;
     cluster.start_replica(2).await.unwrap();
     assert_nothing_lost(&cluster, &writer).await;
     writer.write("after", 1).await;
     wait_until_caught_up(&writer.metadata, 2).await;
-    cluster.stop(1).await;
+    cluster.stop_replica(1).await;
     cluster.start_replica(3).await.unwrap();
     assert_nothing_lost(&cluster, &writer).await;
     assert_eq!(writer.read_etag_byte("after").await, Some(1));
@@ -74,8 +77,8 @@ async fn rolled_back_follower_catches_up_again() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stale_replicas_do_not_outvote_up_to_date_replica() {
-    let (mut cluster, writer) = roll_back_replica_2().await;
-    cluster.stop(1).await;
+    let (mut cluster, writer) = start_cluster_with_rollback().await;
+    cluster.stop_replica(1).await;
     // Give replicas 2 and 3 shorter election timeouts, so that they start elections long before
     // replica 1.
     for (id, election_timeout_ms) in [(1, 4000), (2, 1500), (3, 1500)] {
@@ -98,9 +101,9 @@ async fn stale_replicas_do_not_outvote_up_to_date_replica() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn replica_stops_if_majority_has_lost_writes_that_it_applied() {
-    let (mut cluster, writer) = roll_back_replica_2().await;
-    cluster.servers[&1].checkpoint().await;
-    cluster.stop(1).await;
+    let (mut cluster, writer) = start_cluster_with_rollback().await;
+    cluster.servers[&1].request_checkpoints().await;
+    cluster.stop_replica(1).await;
     cluster.start_together(&[2, 3], false).await;
     drop(cluster.connect().await);
     assert_eq!(

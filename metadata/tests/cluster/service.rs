@@ -1,7 +1,8 @@
 //! Tests of the metadata client's guarantees when nothing fails.
 
 use crate::harness::{
-    Cluster, NODE_DOWN_AFTER, ObjectWriter, ROOT, TIMEOUT, cluster_key, fetch_status, read,
+    Cluster, NODE_DOWN_AFTER, ObjectWriter, ROOT_ACCESS_KEY, TIMEOUT, cluster_key, fetch_status,
+    read,
 };
 use futures::StreamExt;
 use std::net::SocketAddr;
@@ -32,8 +33,8 @@ async fn commit_is_immediately_visible_to_other_client() {
     for etag_byte in 0..50u8 {
         let key = format!("key-{}", etag_byte % 5);
         writer.write(&key, etag_byte).await;
-        let view = read(&other_client, &writer.bucket, &key).await.unwrap();
-        assert_eq!(view.manifest.etag.md5[0], etag_byte);
+        let object = read(&other_client, &writer.bucket, &key).await.unwrap();
+        assert_eq!(object.manifest.etag.md5[0], etag_byte);
     }
     let request = ListRequest {
         bucket: writer.bucket.id,
@@ -58,17 +59,17 @@ async fn duplicate_command_applies_once() {
     let cluster = Cluster::start().await;
     let writer = ObjectWriter::new(cluster.connect().await).await;
     let pending_command = writer.lease.allocate_command();
-    let envelope = writer.put_command(pending_command.id(), "key", 1, Precondition::Absent);
-    let group = writer.group("key");
+    let put_envelope = writer.put_command(pending_command.id(), "key", 1, Precondition::Absent);
+    let group = writer.group_of("key");
     let first_reply = writer
         .metadata
-        .commit(group, envelope.clone())
+        .commit(group, put_envelope.clone())
         .await
         .unwrap();
     assert_eq!(first_reply, Ok(IndexSuccess::Done));
     writer.write("key", 2).await;
     assert_eq!(
-        writer.metadata.commit(group, envelope).await.unwrap(),
+        writer.metadata.commit(group, put_envelope).await.unwrap(),
         first_reply
     );
     assert_eq!(writer.read_etag_byte("key").await, Some(2));
@@ -129,7 +130,7 @@ async fn stripe_index_backfill_completes_automatically() {
     let mut indexed_row_count = 0;
     for group in writer.metadata.index_groups() {
         let query_group = async |query| writer.metadata.query(group, query).await.unwrap().response;
-        let IndexResponse::Stripes(rows) = query_group(IndexQuery::Stripes {
+        let IndexResponse::Stripes(stripe_rows) = query_group(IndexQuery::Stripes {
             after: None,
             limit: 99,
         })
@@ -137,7 +138,7 @@ async fn stripe_index_backfill_completes_automatically() {
         else {
             panic!()
         };
-        let selectors: Vec<StripeSelector> = rows
+        let selectors: Vec<StripeSelector> = stripe_rows
             .iter()
             .map(|row| StripeSelector::Group(row.group))
             .collect();
@@ -147,7 +148,7 @@ async fn stripe_index_backfill_completes_automatically() {
             limit: 99,
         };
         let start_time = Instant::now();
-        let mut indexed_rows = loop {
+        let mut rows_from_secondary_index = loop {
             match query_group(query.clone()).await {
                 IndexResponse::StripesMatching(Some(page)) => break page.items,
                 IndexResponse::StripesMatching(None) => assert!(start_time.elapsed() < TIMEOUT),
@@ -155,9 +156,9 @@ async fn stripe_index_backfill_completes_automatically() {
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
         };
-        indexed_rows.sort_by_key(|row| row.id);
-        assert_eq!(indexed_rows, rows);
-        indexed_row_count += indexed_rows.len();
+        rows_from_secondary_index.sort_by_key(|row| row.id);
+        assert_eq!(rows_from_secondary_index, stripe_rows);
+        indexed_row_count += rows_from_secondary_index.len();
     }
     assert_eq!(indexed_row_count, 9);
 }
@@ -165,7 +166,7 @@ async fn stripe_index_backfill_completes_automatically() {
 /// Commits an object that has one stripe, in the placement group `number`. No shards are stored.
 async fn write_object_with_stripe(writer: &ObjectWriter, number: u8) {
     let key = format!("key-{number}");
-    let group = writer.group(&key);
+    let group = writer.group_of(&key);
     let command_ticket = writer.lease.allocate_command();
     let mut stripe_ticket = writer.lease.allocate_stripe(group);
     let mut envelope = writer.put_command(command_ticket.id(), &key, number, Precondition::None);
@@ -206,7 +207,7 @@ async fn total_applied_entries(metadata: &Metadata) -> u64 {
     metadata
         .index_groups()
         .iter()
-        .map(|group| status.group(*group).unwrap().applied_index)
+        .map(|group| status.group_status(*group).unwrap().applied_index)
         .sum()
 }
 
@@ -236,11 +237,9 @@ async fn create_bucket_returns_only_after_all_groups_have_the_new_config() {
     let config = metadata.refresh_config().await.unwrap();
     assert_eq!(config.buckets.values().next(), Some(&bucket));
     // An unchanged configuration is not sent again.
-    let query_config_since = async |version| {
+    let query_config_since = async |known_version| {
         metadata
-            .cluster_query(ClusterQuery::ConfigSince {
-                known_version: version,
-            })
+            .cluster_query(ClusterQuery::ConfigSince { known_version })
             .await
             .unwrap()
     };
@@ -305,9 +304,9 @@ async fn wrong_key_and_wrong_cluster_are_rejected() {
 async fn node_is_marked_down_when_silent_and_up_when_heartbeats_resume() {
     let cluster = Cluster::start().await;
     let metadata = cluster.connect().await;
-    let node = NodeId(1);
+    let node_id = NodeId(1);
     let register_command = ClusterCommand::RegisterNode {
-        node,
+        node: node_id,
         endpoints: vec!["tcp:127.0.0.1:1".to_owned()],
         rack: "r".to_owned(),
         disks: vec![(DiskId(1), 1)],
@@ -326,7 +325,7 @@ async fn node_is_marked_down_when_silent_and_up_when_heartbeats_resume() {
         ..GcProgress::default()
     };
     let make_heartbeat = || Heartbeat {
-        node,
+        node: node_id,
         epoch: metadata.map().epoch,
         repair: repair_progress,
         gc: gc_progress,
@@ -338,12 +337,12 @@ async fn node_is_marked_down_when_silent_and_up_when_heartbeats_resume() {
         let deadline = Instant::now() + TIMEOUT;
         while Instant::now() < deadline {
             if send_heartbeats {
-                let _ = metadata.heartbeat(make_heartbeat()).await;
+                let _ = metadata.send_heartbeat(make_heartbeat()).await;
             }
             if metadata
                 .map()
                 .nodes
-                .get(&node)
+                .get(&node_id)
                 .is_some_and(|node_entry| node_entry.state == state)
             {
                 return true;
@@ -376,7 +375,7 @@ async fn node_is_marked_down_when_silent_and_up_when_heartbeats_resume() {
         // rightly down again. In that case, skip the check and retry.
         if start_time.elapsed() < NODE_DOWN_AFTER {
             assert_eq!(
-                (map.nodes[&node].state, ClusterSuccess::Epoch(map.epoch)),
+                (map.nodes[&node_id].state, ClusterSuccess::Epoch(map.epoch)),
                 (NodeState::Up, register_reply)
             );
             return;
@@ -388,10 +387,10 @@ async fn node_is_marked_down_when_silent_and_up_when_heartbeats_resume() {
 async fn cluster_time_follows_majority_of_node_clocks_once_a_bucket_needs_it() {
     let cluster = Cluster::start().await;
     let metadata = cluster.connect().await;
-    for node in 1..=3 {
-        let (endpoints, rack, disks) = (Vec::new(), "r".to_owned(), vec![(DiskId(node), 1)]);
+    for node_number in 1..=3 {
+        let (endpoints, rack, disks) = (Vec::new(), "r".to_owned(), vec![(DiskId(node_number), 1)]);
         let register_command = ClusterCommand::RegisterNode {
-            node: NodeId(node),
+            node: NodeId(node_number),
             endpoints,
             rack,
             disks,
@@ -405,14 +404,14 @@ async fn cluster_time_follows_majority_of_node_clocks_once_a_bucket_needs_it() {
     // One node's clock is ten years ahead.
     let (correct_clock_ms, fast_clock_ms) = (1_800_000_000_000, 2_100_000_000_000);
     let send_heartbeats = async || {
-        for (node, clock_ms) in
+        for (node_id, clock_ms) in
             (1..)
                 .map(NodeId)
                 .zip([correct_clock_ms, fast_clock_ms, correct_clock_ms])
         {
             let _ = metadata
-                .heartbeat(Heartbeat {
-                    node,
+                .send_heartbeat(Heartbeat {
+                    node: node_id,
                     clock_ms,
                     ..Heartbeat::default()
                 })
@@ -447,7 +446,7 @@ async fn cluster_time_follows_majority_of_node_clocks_once_a_bucket_needs_it() {
     };
     let create_command = ClusterCommand::CreateBucketWithSettings {
         name,
-        owner: ROOT.to_owned(),
+        owner: ROOT_ACCESS_KEY.to_owned(),
         created_ms: 1,
         settings,
     };
@@ -475,10 +474,10 @@ async fn cluster_time_follows_majority_of_node_clocks_once_a_bucket_needs_it() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_opening_its_disks_is_down_despite_heartbeats() {
     let cluster = Cluster::start().await;
-    let (metadata, node) = (cluster.connect().await, NodeId(1));
+    let (metadata, node_id) = (cluster.connect().await, NodeId(1));
     let (endpoints, rack, disks) = (Vec::new(), "r".to_owned(), vec![(DiskId(1), 1)]);
     let register_command = ClusterCommand::RegisterNode {
-        node,
+        node: node_id,
         endpoints,
         rack,
         disks,
@@ -491,11 +490,11 @@ async fn node_opening_its_disks_is_down_despite_heartbeats() {
     let deadline = Instant::now() + TIMEOUT;
     loop {
         let heartbeat = Heartbeat {
-            node,
+            node: node_id,
             is_opening: true,
             ..Heartbeat::default()
         };
-        let _ = metadata.heartbeat(heartbeat).await;
+        let _ = metadata.send_heartbeat(heartbeat).await;
         let response = metadata.cluster_query(ClusterQuery::Status).await.unwrap();
         let ClusterResponse::Status(status) = response else {
             panic!("{response:?}")
@@ -503,11 +502,11 @@ async fn node_opening_its_disks_is_down_despite_heartbeats() {
         // A recent heartbeat shows that the node is down because it is opening its disks, not
         // because it is silent.
         let heartbeat_age = status
-            .silent_ms
-            .get(&node)
+            .node_silence_ms
+            .get(&node_id)
             .map(|silent_ms| Duration::from_millis(*silent_ms));
         let has_recent_heartbeat = heartbeat_age.is_some_and(|age| age < NODE_DOWN_AFTER);
-        if status.map.nodes[&node].state == NodeState::Down && has_recent_heartbeat {
+        if status.map.nodes[&node_id].state == NodeState::Down && has_recent_heartbeat {
             return;
         }
         assert!(Instant::now() < deadline, "{status:?}");
@@ -520,7 +519,7 @@ async fn readmitted_node_is_not_marked_out_before_the_full_timeout() {
     let (mut cluster, out_timeout) = (Cluster::new_unstarted(2_000).await, Duration::from_secs(4));
     let start_futures = futures::future::join_all((1..=3).map(async |id| {
         let mut config = cluster.config(id);
-        (config.bootstrap, config.node_out_after) = (id == 1, Some(out_timeout));
+        (config.may_bootstrap, config.node_out_after) = (id == 1, Some(out_timeout));
         (
             id,
             tenfour_metadata::MetadataServer::start(config)
@@ -529,10 +528,10 @@ async fn readmitted_node_is_not_marked_out_before_the_full_timeout() {
         )
     }));
     cluster.servers = start_futures.await.into_iter().collect();
-    let (metadata, node) = (cluster.connect().await, NodeId(1));
+    let (metadata, node_id) = (cluster.connect().await, NodeId(1));
     let (endpoints, rack, disks) = (Vec::new(), "r".to_owned(), vec![(DiskId(1), 1)]);
     let register_command = ClusterCommand::RegisterNode {
-        node,
+        node: node_id,
         endpoints,
         rack,
         disks,
@@ -544,7 +543,7 @@ async fn readmitted_node_is_not_marked_out_before_the_full_timeout() {
         .unwrap();
     let wait_until_out = async || {
         let deadline = Instant::now() + TIMEOUT;
-        while metadata.refresh_map().await.unwrap().nodes[&node].state != NodeState::Out {
+        while metadata.refresh_map().await.unwrap().nodes[&node_id].state != NodeState::Out {
             assert!(
                 Instant::now() < deadline,
                 "timed out waiting for a silent node to be marked out"
@@ -555,7 +554,7 @@ async fn readmitted_node_is_not_marked_out_before_the_full_timeout() {
     wait_until_out().await;
     let readmitted_at = Instant::now();
     let readmit_command = ClusterCommand::SetNodeState {
-        node,
+        node: node_id,
         state: NodeState::Up,
     };
     metadata
@@ -575,31 +574,31 @@ async fn readmitted_node_is_not_marked_out_before_the_full_timeout() {
 async fn command_watermark_does_not_pass_a_command_whose_outcome_is_unknown() {
     let cluster = Cluster::start().await;
     let writer = ObjectWriter::new(cluster.connect().await).await;
-    let group = writer.group("key");
+    let group = writer.group_of("key");
     let first_pending_command = writer.lease.allocate_command();
-    let envelope = writer.put_command(first_pending_command.id(), "key", 1, Precondition::None);
+    let put_envelope = writer.put_command(first_pending_command.id(), "key", 1, Precondition::None);
     assert_eq!(
         writer
             .metadata
-            .commit(group, envelope.clone())
+            .commit(group, put_envelope.clone())
             .await
             .unwrap(),
         Ok(IndexSuccess::Done)
     );
     writer.write("other", 2).await;
-    writer.lease.publish().await.unwrap();
+    writer.lease.publish_watermarks().await.unwrap();
     assert_eq!(
         writer
             .metadata
-            .commit(group, envelope.clone())
+            .commit(group, put_envelope.clone())
             .await
             .unwrap(),
         Ok(IndexSuccess::Done)
     );
     first_pending_command.mark_decided();
-    writer.lease.publish().await.unwrap();
+    writer.lease.publish_watermarks().await.unwrap();
     assert_eq!(
-        writer.metadata.commit(group, envelope).await.unwrap(),
+        writer.metadata.commit(group, put_envelope).await.unwrap(),
         Err(IndexRejection::BelowWatermark)
     );
     let put_after_lease_end = writer.put_command(
@@ -623,8 +622,8 @@ async fn command_watermark_does_not_pass_a_command_whose_outcome_is_unknown() {
 async fn large_backlog_of_overwritten_data_is_freed_after_read_ends() {
     let cluster = Cluster::start().await;
     let writer = ObjectWriter::new(cluster.connect().await).await;
-    let group = writer.group("key");
-    let query_pending_release = async || {
+    let group = writer.group_of("key");
+    let query_unfreed_data = async || {
         writer
             .metadata
             .query(group, IndexQuery::PendingRelease)
@@ -641,20 +640,20 @@ async fn large_backlog_of_overwritten_data_is_freed_after_read_ends() {
         .for_each_concurrent(256, |_| writer.write("key", 1))
         .await;
     assert!(matches!(
-        query_pending_release().await,
+        query_unfreed_data().await,
         IndexResponse::PendingRelease(Some(_))
     ));
     drop(read_guard);
     // Each `publish` tells the group which reads have ended. The group then frees only some of the
     // overwritten data, depending on its load. Publish repeatedly until none is left.
     let deadline = Instant::now() + TIMEOUT;
-    while query_pending_release().await != IndexResponse::PendingRelease(None) {
+    while query_unfreed_data().await != IndexResponse::PendingRelease(None) {
         assert!(
             Instant::now() < deadline,
             "{:?}",
-            query_pending_release().await
+            query_unfreed_data().await
         );
-        writer.lease.publish().await.unwrap();
+        writer.lease.publish_watermarks().await.unwrap();
     }
 }
 
@@ -679,8 +678,8 @@ pub async fn retry_until_outcome_known<T>(
 async fn command_larger_than_a_raft_entry_is_rejected() {
     let cluster = Cluster::start().await;
     let writer = ObjectWriter::new(cluster.connect().await).await;
-    let group = writer.group("large");
-    let put_with_etags = |etag_count: usize| {
+    let group = writer.group_of("large");
+    let put_with_if_match = |etag_count: usize| {
         let etag = ETag {
             md5: [9; 16],
             parts: Some(1),
@@ -695,15 +694,21 @@ async fn command_larger_than_a_raft_entry_is_rejected() {
     // Commands of the maximum size take one log entry each, and replicate to all replicas.
     for _ in 0..6 {
         let reply = retry_until_outcome_known(async || {
-            writer.metadata.commit(group, put_with_etags(57_000)).await
+            writer
+                .metadata
+                .commit(group, put_with_if_match(57_000))
+                .await
         })
         .await;
         assert_eq!(reply, Err(IndexRejection::NoSuchKey));
     }
-    let error = writer.metadata.commit(group, put_with_etags(60_000)).await;
+    let commit_result = writer
+        .metadata
+        .commit(group, put_with_if_match(60_000))
+        .await;
     assert!(
-        matches!(error, Err(MetadataError::Rejected(_))),
-        "{error:?}"
+        matches!(commit_result, Err(MetadataError::Rejected(_))),
+        "{commit_result:?}"
     );
     writer.write("large", 2).await;
     assert_eq!(writer.read_etag_byte("large").await, Some(2));
@@ -735,13 +740,13 @@ async fn lease_holder_sends_keepalives_and_learns_of_expiry() {
     let lease = metadata.acquire_lease("quiet").await.unwrap();
     tokio::time::sleep(Duration::from_millis(300)).await;
     let published_at = Instant::now();
-    lease.publish().await.unwrap();
+    lease.publish_watermarks().await.unwrap();
     let ClusterResponse::Status(status) =
         metadata.cluster_query(ClusterQuery::Status).await.unwrap()
     else {
         panic!()
     };
-    let keepalive_age = Duration::from_millis(status.holders_silent_ms[&lease.id()]);
+    let keepalive_age = Duration::from_millis(status.holder_silence_ms[&lease.id()]);
     assert!(keepalive_age <= published_at.elapsed(), "{keepalive_age:?}");
     assert!(!lease.is_ended());
     // The lease holder sends no commands, so it must learn from its keepalive that the lease has
@@ -752,7 +757,7 @@ async fn lease_holder_sends_keepalives_and_learns_of_expiry() {
         .await
         .unwrap()
         .unwrap();
-    lease.publish().await.unwrap();
+    lease.publish_watermarks().await.unwrap();
     assert!(lease.is_ended());
 }
 
@@ -776,14 +781,17 @@ async fn client_connections_use_tcp_keepalive() {
         let rows = socket_table
             .lines()
             .map(|line| line.split_whitespace().collect::<Vec<_>>());
-        let timer_codes: Vec<&str> = rows
+        let active_timer_codes: Vec<&str> = rows
             .filter(|row| row[1] == hex_address && row[3] == "01")
             .map(|row| &row[5][..2])
             .collect();
-        if !timer_codes.is_empty() && !timer_codes.contains(&"00") {
+        if !active_timer_codes.is_empty() && !active_timer_codes.contains(&"00") {
             return;
         }
-        assert!(Instant::now() < deadline, "some connection has no keepalive timer; timer codes: {timer_codes:?}");
+        assert!(
+            Instant::now() < deadline,
+            "some connection has no keepalive timer; timer codes: {active_timer_codes:?}"
+        );
         // A newly accepted connection has no timer yet.
         tokio::time::sleep(Duration::from_millis(20)).await;
     }

@@ -10,9 +10,9 @@ use tenfour_types::Headers;
 const OBJECT_COUNT: u64 = 300;
 const FILLER_HEADER_BYTES: u64 = 7_000;
 
-async fn write_large_manifest(writer: &ObjectWriter, key: String) {
-    let ticket = writer.lease.allocate_command();
-    let mut envelope = writer.put_command(ticket.id(), &key, 1, Precondition::None);
+async fn put_with_filler_header(writer: &ObjectWriter, key: String) {
+    let command_ticket = writer.lease.allocate_command();
+    let mut envelope = writer.put_command(command_ticket.id(), &key, 1, Precondition::None);
     let IndexCommand::PutObject { manifest, .. } = &mut envelope.command else {
         unreachable!()
     };
@@ -22,16 +22,17 @@ async fn write_large_manifest(writer: &ObjectWriter, key: String) {
     )]);
     writer
         .metadata
-        .commit(writer.group(&key), envelope)
+        .commit(writer.group_of(&key), envelope)
         .await
         .unwrap()
         .unwrap();
-    ticket.mark_decided();
+    command_ticket.mark_decided();
 }
 
-async fn wait_for_tolerated_failures(writer: &ObjectWriter, expected_tolerance: usize) {
+async fn wait_for_tolerated_failures(writer: &ObjectWriter, expected_failure_count: usize) {
     let deadline = Instant::now() + TIMEOUT;
-    while fetch_status(&writer.metadata).await.tolerated_failures() != Some(expected_tolerance) {
+    while fetch_status(&writer.metadata).await.tolerated_failures() != Some(expected_failure_count)
+    {
         assert!(
             Instant::now() < deadline,
             "{:?}",
@@ -45,17 +46,17 @@ async fn wait_for_tolerated_failures(writer: &ObjectWriter, expected_tolerance: 
 async fn replica_catches_up_over_slow_link_without_retransmissions() {
     let mut cluster = Cluster::start().await;
     let writer = ObjectWriter::new(cluster.connect().await).await;
-    cluster.stop(3).await;
+    cluster.stop_replica(3).await;
     drop(cluster.connect().await);
     // Concurrent commands share log entries. That makes the entries so large that sending one over
     // the slow link takes longer than openraft's timeout.
     let writes =
-        (0..OBJECT_COUNT).map(|number| write_large_manifest(&writer, format!("key-{number}")));
+        (0..OBJECT_COUNT).map(|number| put_with_filler_header(&writer, format!("key-{number}")));
     futures::stream::iter(writes)
         .buffer_unordered(100)
         .count()
         .await;
-    cluster.throttle(3, 300_000);
+    cluster.throttle_traffic_to(3, 300_000);
     let initial_sent_bytes = cluster.bytes_sent_to(3);
     cluster.start_replica(3).await.unwrap();
     wait_until_caught_up(&writer.metadata, 3).await;
@@ -68,7 +69,7 @@ async fn replica_catches_up_over_slow_link_without_retransmissions() {
         "{sent_bytes} bytes were sent for a backlog of {backlog_bytes}"
     );
     wait_for_tolerated_failures(&writer, 1).await;
-    cluster.stop(2).await;
+    cluster.stop_replica(2).await;
     drop(cluster.connect().await);
     writer.write("after", 1).await;
     cluster.stop_all().await;
@@ -87,8 +88,10 @@ async fn partitioned_voter_is_reported_as_lagging() {
         let status = fetch_status(&writer.metadata).await;
         assert_ne!(status.tolerated_failures(), Some(1), "{status:?}");
         if status
-            .group(writer.group("key"))
-            .is_some_and(|group| status.count_current_and_lagging_voters(group) == (2, 1))
+            .group_status(writer.group_of("key"))
+            .is_some_and(|group_status| {
+                status.count_current_and_lagging_voters(group_status) == (2, 1)
+            })
         {
             break;
         }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use tenfour_metadata_client::Metadata;
-use tenfour_metadata_client::api::cluster::{ClusterSuccess, SplitPhase, Splits};
+use tenfour_metadata_client::api::cluster::{ClusterSuccess, SplitPhase, SplitStatus};
 use tenfour_metadata_client::api::{
     ClusterCommand, ClusterQuery, ClusterResponse, ListEntry, ListRequest,
 };
@@ -14,7 +14,7 @@ use tenfour_types::MetaGroupId;
 
 const WRITER_COUNT: u64 = 4;
 
-pub async fn fetch_splits(metadata: &Metadata) -> Splits {
+pub async fn fetch_split_status(metadata: &Metadata) -> SplitStatus {
     match metadata.cluster_query(ClusterQuery::Splits).await.unwrap() {
         ClusterResponse::Splits(splits) => splits,
         other => panic!("{other:?}"),
@@ -29,14 +29,14 @@ pub async fn start_split(metadata: &Metadata, group: MetaGroupId) -> MetaGroupId
         .unwrap()
         .unwrap()
     {
-        ClusterSuccess::Group(child) => child,
+        ClusterSuccess::ChildGroup(child) => child,
         other => panic!("{other:?}"),
     }
 }
 
-pub async fn wait_for_split(cluster: &mut Cluster, metadata: &Metadata) {
+pub async fn wait_until_split_finishes(cluster: &mut Cluster, metadata: &Metadata) {
     let start_time = Instant::now();
-    while let Some(split) = fetch_splits(metadata).await.current {
+    while let Some(split) = fetch_split_status(metadata).await.current {
         assert!(start_time.elapsed() < TIMEOUT, "{split:?}");
         cluster.restart_failed_replicas().await;
         tokio::time::sleep(Duration::from_millis(50)).await;
@@ -88,12 +88,14 @@ impl WriteLoad {
                 );
                 tokio::spawn(async move {
                     while !should_stop.load(Ordering::Relaxed) {
-                        let sequence = write_count.load(Ordering::Relaxed);
-                        let (key, etag_byte) =
-                            (format!("{writer_number}/{sequence:06}"), sequence as u8);
+                        let write_number = write_count.load(Ordering::Relaxed);
+                        let (key, etag_byte) = (
+                            format!("{writer_number}/{write_number:06}"),
+                            write_number as u8,
+                        );
                         write_with_retries(&writer, &key, etag_byte).await;
                         assert_eq!(writer.read_etag_byte(&key).await, Some(etag_byte), "{key}");
-                        write_count.store(sequence + 1, Ordering::Relaxed);
+                        write_count.store(write_number + 1, Ordering::Relaxed);
                     }
                 })
             });
@@ -116,7 +118,7 @@ impl WriteLoad {
                 .zip(&self.write_counts)
                 .flat_map(|(writer_number, write_count)| {
                     (0..write_count.load(Ordering::Relaxed))
-                        .map(move |sequence| format!("{writer_number}/{sequence:06}"))
+                        .map(move |write_number| format!("{writer_number}/{write_number:06}"))
                 });
         keys.collect()
     }
@@ -127,12 +129,12 @@ impl WriteLoad {
 async fn write_with_retries(writer: &ObjectWriter, key: &str, etag_byte: u8) {
     let start_time = Instant::now();
     loop {
-        let ticket = writer.lease.allocate_command();
-        let envelope = writer.put_command(ticket.id(), key, etag_byte, Default::default());
-        match writer.metadata.commit(writer.group(key), envelope).await {
-            Ok(Ok(_)) => return ticket.mark_decided(),
+        let command_ticket = writer.lease.allocate_command();
+        let envelope = writer.put_command(command_ticket.id(), key, etag_byte, Default::default());
+        match writer.metadata.commit(writer.group_of(key), envelope).await {
+            Ok(Ok(_)) => return command_ticket.mark_decided(),
             Ok(Err(rejection)) => {
-                ticket.mark_decided();
+                command_ticket.mark_decided();
                 assert!(start_time.elapsed() < TIMEOUT, "{rejection}");
                 writer.metadata.refresh_config().await.unwrap();
             }
@@ -181,17 +183,21 @@ async fn split_under_load_loses_and_duplicates_nothing() {
         })
     };
     let mut groups = writer.metadata.index_groups();
-    for parent in [1, 2, 1] {
-        let child = start_split(&writer.metadata, MetaGroupId(parent)).await;
-        wait_for_split(&mut cluster, &writer.metadata).await;
-        groups.push(child);
+    for parent_group_id in [1, 2, 1] {
+        let child_group = start_split(&writer.metadata, MetaGroupId(parent_group_id)).await;
+        wait_until_split_finishes(&mut cluster, &writer.metadata).await;
+        groups.push(child_group);
         writer.metadata.refresh_config().await.unwrap();
         assert_eq!(writer.metadata.index_groups(), groups);
     }
     let written_keys = write_load.stop().await;
     list_task.await.unwrap();
     assert_eq!(list_keys(&writer).await, written_keys);
-    assert!(written_keys.len() > 100, "only {} keys were written during the splits", written_keys.len());
+    assert!(
+        written_keys.len() > 100,
+        "only {} keys were written during the splits",
+        written_keys.len()
+    );
 
     // All data survives a full restart. That includes the groups created by splits, which the
     // configuration file does not mention.
@@ -216,14 +222,14 @@ async fn split_under_load_loses_and_duplicates_nothing() {
 async fn assert_replicas_match(metadata: &Metadata, group: MetaGroupId) {
     let start_time = Instant::now();
     loop {
-        let digests = metadata.digests(group).await;
+        let digests = metadata.table_digests(group).await;
         let distinct_states: BTreeSet<_> = digests
             .iter()
-            .map(|(_, index, digest)| (*index, *digest))
+            .map(|(_, applied_index, digest)| (*applied_index, *digest))
             .collect();
         let have_same_applied_index = digests
             .iter()
-            .map(|(_, index, _)| index)
+            .map(|(_, applied_index, _)| applied_index)
             .collect::<BTreeSet<_>>()
             .len()
             == 1;
@@ -242,13 +248,13 @@ async fn split_resumes_after_replica_restarts() {
     let write_load = WriteLoad::start(&writer);
     start_split(&writer.metadata, MetaGroupId(1)).await;
     let (mut poll_count, start_time) = (0, Instant::now());
-    while let Some(split) = fetch_splits(&writer.metadata).await.current {
+    while let Some(split) = fetch_split_status(&writer.metadata).await.current {
         assert!(start_time.elapsed() < TIMEOUT, "{split:?}");
         // Restart each replica in turn, at an arbitrary point in the split.
         poll_count += 1;
         if poll_count <= 6 {
             let replica_id = poll_count % 3 + 1;
-            cluster.stop(replica_id).await;
+            cluster.stop_replica(replica_id).await;
             cluster.start_replica(replica_id).await.unwrap();
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
@@ -265,7 +271,7 @@ async fn returning_replica_gets_new_group_and_only_one_split_runs_at_a_time() {
     for number in 0..50 {
         writer.write(&format!("key-{number:02}"), number).await;
     }
-    cluster.stop(3).await;
+    cluster.stop_replica(3).await;
     let metadata = &writer.metadata;
     start_split(metadata, MetaGroupId(2)).await;
     let reply = metadata
@@ -276,7 +282,7 @@ async fn returning_replica_gets_new_group_and_only_one_split_runs_at_a_time() {
         .unwrap();
     assert!(reply.is_err(), "{reply:?}");
     let start_time = Instant::now();
-    while fetch_splits(metadata)
+    while fetch_split_status(metadata)
         .await
         .current
         .unwrap()
@@ -290,7 +296,7 @@ async fn returning_replica_gets_new_group_and_only_one_split_runs_at_a_time() {
     // replica 3 is down.
     tokio::time::sleep(Duration::from_secs(1)).await;
     assert_eq!(
-        fetch_splits(metadata).await.current.unwrap().phase,
+        fetch_split_status(metadata).await.current.unwrap().phase,
         SplitPhase::Copying
     );
     metadata
@@ -298,7 +304,7 @@ async fn returning_replica_gets_new_group_and_only_one_split_runs_at_a_time() {
         .await
         .unwrap()
         .unwrap();
-    assert_eq!(fetch_splits(metadata).await.current, None);
+    assert_eq!(fetch_split_status(metadata).await.current, None);
     let reply = metadata
         .cluster_command(ClusterCommand::CancelSplit)
         .await
@@ -310,7 +316,7 @@ async fn returning_replica_gets_new_group_and_only_one_split_runs_at_a_time() {
     // not be used.
     start_split(metadata, MetaGroupId(1)).await;
     cluster.start_replica(3).await.unwrap();
-    wait_for_split(&mut cluster, &writer.metadata).await;
+    wait_until_split_finishes(&mut cluster, &writer.metadata).await;
     for number in 0..50 {
         assert_eq!(
             writer.read_etag_byte(&format!("key-{number:02}")).await,

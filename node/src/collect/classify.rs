@@ -28,8 +28,8 @@ pub(super) enum MapSource {
 }
 
 #[derive(Default, Debug)]
-pub(super) struct Classification {
-    pub(super) garbage: Vec<StoredCopy>,
+pub(super) struct CopyClassification {
+    pub(super) garbage_copies: Vec<StoredCopy>,
     /// Number of copies whose stripe is not committed yet, but still may be.
     pub(super) undecided_count: u64,
     /// Number of copies whose stripe the metadata service cannot classify (`StripeState::Unknown`).
@@ -42,47 +42,48 @@ pub(super) struct Classification {
 
 impl GcWorker {
     /// Classifies a disk's copies, which must be sorted by stripe.
-    pub(super) async fn classify(
+    pub(super) async fn classify_copies(
         &self,
         disk_id: DiskId,
         copies: &[StoredCopy],
         map_source: MapSource,
-    ) -> Result<Classification, GcError> {
-        let mut classification = Classification::default();
+    ) -> Result<CopyClassification, GcError> {
+        let mut classification = CopyClassification::default();
         let mut stripe_ids: Vec<StripeId> = copies.iter().map(|copy| copy.key.stripe).collect();
         stripe_ids.dedup();
         let mut stripe_states = BTreeMap::new();
         for group_stripe_ids in
             stripe_ids.chunk_by(|previous, next| previous.meta_group == next.meta_group)
         {
-            for batch in group_stripe_ids.chunks(STRIPE_STATES_MAX) {
-                let Some(meta_group) = batch.first().map(|stripe| stripe.meta_group) else {
+            for stripe_id_batch in group_stripe_ids.chunks(STRIPE_STATES_MAX) {
+                let Some(meta_group_id) = stripe_id_batch.first().map(|stripe| stripe.meta_group)
+                else {
                     continue;
                 };
-                if !self.metadata.index_groups().contains(&meta_group) {
+                if !self.metadata.index_groups().contains(&meta_group_id) {
                     continue;
                 }
                 let response = self
                     .metadata
                     .query(
-                        meta_group,
+                        meta_group_id,
                         IndexQuery::StripeStates {
-                            stripes: batch.to_vec(),
+                            stripes: stripe_id_batch.to_vec(),
                         },
                     )
                     .await?;
                 let IndexResponse::StripeStates(states) = response.response else {
                     return Err(GcError::UnexpectedResponse);
                 };
-                if states.len() != batch.len() {
+                if states.len() != stripe_id_batch.len() {
                     return Err(GcError::UnexpectedResponse);
                 }
-                stripe_states.extend(batch.iter().copied().zip(states));
+                stripe_states.extend(stripe_id_batch.iter().copied().zip(states));
                 let min_applied_index = classification
                     .applied_indexes
-                    .entry(meta_group)
-                    .or_insert(response.applied);
-                *min_applied_index = response.applied.min(*min_applied_index);
+                    .entry(meta_group_id)
+                    .or_insert(response.applied_index);
+                *min_applied_index = response.applied_index.min(*min_applied_index);
             }
         }
         let map = match map_source {
@@ -98,41 +99,44 @@ impl GcWorker {
             match stripe_state {
                 #[cfg(feature = "planted-bugs")]
                 StripeState::Undecided if by_clock::is_expired(copy.key.stripe) => {
-                    classification.garbage.push(*copy);
+                    classification.garbage_copies.push(*copy);
                 }
                 StripeState::Undecided => classification.undecided_count += 1,
                 StripeState::Unknown => classification.unknown_count += 1,
-                _ if is_needed(&map, stripe_state, copy.key.index, disk_id) => {}
-                _ => classification.garbage.push(*copy),
+                _ if is_copy_needed(&map, stripe_state, copy.key.index, disk_id) => {}
+                _ => classification.garbage_copies.push(*copy),
             }
         }
         Ok(classification)
     }
 }
 
-/// Returns whether readers may need the copy of shard `index` on `disk_id`, now or once a pending
+/// Returns whether readers may need the copy of shard `shard_index` on `disk_id`, now or once a pending
 /// repair commits. If the stripe is still referenced, the copy is needed in any of these cases:
 ///
 /// - A placement override points to this disk.
 /// - The shard's slot is assigned to this disk.
 /// - The shard's slot is still being moved away from this disk.
-fn is_needed(
+fn is_copy_needed(
     map: &ClusterMap,
     stripe_state: &StripeState,
-    index: ShardIndex,
+    shard_index: ShardIndex,
     disk_id: DiskId,
 ) -> bool {
     match stripe_state {
         StripeState::Garbage => false,
         StripeState::Undecided | StripeState::Unknown => true,
-        StripeState::Referenced { group, overrides } => {
+        StripeState::Referenced {
+            placement_group: group,
+            overrides,
+        } => {
             let is_override_disk = overrides
                 .iter()
-                .any(|entry| (entry.index, entry.disk) == (index, disk_id));
+                .any(|entry| (entry.index, entry.disk) == (shard_index, disk_id));
             is_override_disk
                 || map.placement_group(*group).is_none_or(|placement_group| {
-                    let slot = placement_group.slot(index);
-                    let has_override = || overrides.iter().any(|entry| entry.index == index);
+                    let slot = placement_group.slot(shard_index);
+                    let has_override = || overrides.iter().any(|entry| entry.index == shard_index);
                     (slot.disk == disk_id
                         && !(is_planted(Bug::VerifiedCopyNotPinned) && has_override()))
                         || slot.sources.contains(&disk_id)
@@ -153,14 +157,14 @@ mod by_clock {
     static FIRST_SEEN_AT: Mutex<BTreeMap<StripeId, SystemTime>> = Mutex::new(BTreeMap::new());
 
     /// The bug: assumes that a stripe first seen long ago will never be committed.
-    pub(super) fn is_expired(stripe: StripeId) -> bool {
+    pub(super) fn is_expired(stripe_id: StripeId) -> bool {
         let elapsed_since =
             |first_seen_at: &SystemTime| first_seen_at.elapsed().unwrap_or_default();
         is_planted(Bug::GcByTimeout)
             && elapsed_since(
                 FIRST_SEEN_AT
                     .lock()
-                    .entry(stripe)
+                    .entry(stripe_id)
                     .or_insert_with(SystemTime::now),
             ) > TIMEOUT
     }
@@ -170,12 +174,12 @@ mod by_clock {
 mod tests {
     use super::*;
     use tenfour_placement::{PlacementGroup, Slot};
-    use tenfour_types::{Override, PlacementGroupId};
+    use tenfour_types::{PlacementGroupId, PlacementOverride};
 
     #[test]
     fn copy_is_needed_on_every_disk_a_reader_may_try() {
-        let make_slot = |id: usize| Slot {
-            disk: DiskId(id as u32),
+        let make_slot = |disk_number: usize| Slot {
+            disk: DiskId(disk_number as u32),
             sources: Vec::new(),
         };
         let mut map = ClusterMap {
@@ -186,16 +190,16 @@ mod tests {
         };
         map.groups[0].slots[3].sources = vec![DiskId(40), DiskId(41)];
         let shard_index = |index| ShardIndex::new(index).unwrap();
-        let overrides = vec![Override {
+        let overrides = vec![PlacementOverride {
             index: shard_index(5),
             disk: DiskId(50),
         }];
-        let referenced_state = |group| StripeState::Referenced {
-            group: PlacementGroupId(group),
+        let referenced_state = |placement_group_number| StripeState::Referenced {
+            placement_group: PlacementGroupId(placement_group_number),
             overrides: overrides.clone(),
         };
         let is_needed = |stripe_state: &StripeState, index, disk_id| {
-            is_needed(&map, stripe_state, shard_index(index), DiskId(disk_id))
+            is_copy_needed(&map, stripe_state, shard_index(index), DiskId(disk_id))
         };
         let stripe_state = referenced_state(0);
         for (index, disk_id, expected) in [

@@ -6,11 +6,11 @@
 //! placement groups, and so covers thousands of copies. Only the remaining copies need a lookup per
 //! stripe.
 //!
-//! Invariant: a copy is filtered out only if [`GcWorker::classify`] would also keep it.
+//! Invariant: a copy is filtered out only if [`GcWorker::classify_copies`] would also keep it.
 
 use super::{GcError, GcWorker};
 use crate::store::StoredCopy;
-use crate::stripe_table::predecessor;
+use crate::stripe_table::previous_stripe_id;
 use std::collections::{BTreeSet, HashMap};
 use tenfour_metadata_client::api::{IndexQuery, IndexResponse};
 use tenfour_placement::ClusterMap;
@@ -40,7 +40,8 @@ impl DiskSlots {
     }
 
     fn distinct_placement_groups(&self) -> Vec<PlacementGroupId> {
-        let mut group_ids: Vec<PlacementGroupId> = self.0.iter().map(|(group, _)| *group).collect();
+        let mut group_ids: Vec<PlacementGroupId> =
+            self.0.iter().map(|(group_id, _)| *group_id).collect();
         group_ids.dedup();
         group_ids
     }
@@ -64,26 +65,36 @@ impl GcWorker {
             slots.distinct_placement_groups(),
             HashMap::<StripeId, PlacementGroupId>::new(),
         );
-        for batch in copies
+        for meta_group_copies in copies
             .chunk_by(|previous, next| previous.key.stripe.meta_group == next.key.stripe.meta_group)
         {
-            let (Some(first_copy), Some(last_copy)) = (batch.first(), batch.last()) else {
+            let (Some(first_copy), Some(last_copy)) =
+                (meta_group_copies.first(), meta_group_copies.last())
+            else {
                 continue;
             };
-            let (meta_group, last_stripe_id) =
+            let (meta_group_id, last_stripe_id) =
                 (first_copy.key.stripe.meta_group, Some(last_copy.key.stripe));
-            if !self.metadata.index_groups().contains(&meta_group) {
+            if !self.metadata.index_groups().contains(&meta_group_id) {
                 continue;
             }
-            let (cursor, limit) = (predecessor(first_copy.key.stripe), 2 * batch.len() as u32);
-            for queried_group in self.metadata.group_with_descendants(meta_group) {
+            let (cursor, limit) = (
+                previous_stripe_id(first_copy.key.stripe),
+                2 * meta_group_copies.len() as u32,
+            );
+            for queried_meta_group in self.metadata.group_with_descendants(meta_group_id) {
                 let query = IndexQuery::StripeIds {
                     groups: placement_group_ids.clone(),
                     after: cursor,
                     up_to: last_stripe_id,
                     limit,
                 };
-                match self.metadata.query(queried_group, query).await?.response {
+                match self
+                    .metadata
+                    .query(queried_meta_group, query)
+                    .await?
+                    .response
+                {
                     IndexResponse::StripeIds(page) => {
                         placement_group_by_stripe
                             .extend(page.into_iter().flat_map(|page| page.items));
@@ -95,7 +106,9 @@ impl GcWorker {
         let is_on_home_disk = |copy: &StoredCopy| {
             placement_group_by_stripe
                 .get(&copy.key.stripe)
-                .is_some_and(|group| slots.0.contains(&(*group, copy.key.index)))
+                .is_some_and(|placement_group_id| {
+                    slots.0.contains(&(*placement_group_id, copy.key.index))
+                })
         };
         Ok(copies
             .into_iter()

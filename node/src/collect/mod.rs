@@ -44,7 +44,7 @@ use crate::background::BackgroundTask;
 use crate::config::NodeConfig;
 use crate::rate_limiter::RateLimiter;
 use crate::store::DiskStore;
-use progress::{GcCounters, RoundStats};
+use progress::{GcCounters, SweepStats};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -73,15 +73,15 @@ impl GarbageCollector {
         metadata: Metadata,
     ) -> Self {
         let counters = Arc::<GcCounters>::default();
-        let limiter = RateLimiter::new(config.gc.copies_per_second);
-        let (round_pause, worker_counters) = (config.gc.pause, Arc::clone(&counters));
+        let scan_rate_limiter = RateLimiter::new(config.gc.copies_per_second);
+        let (pause_between_rounds, worker_counters) = (config.gc.pause, Arc::clone(&counters));
         let worker = Arc::new(GcWorker {
             metadata,
-            limiter,
-            pause_between_rounds: round_pause,
+            scan_rate_limiter,
+            pause_between_rounds,
             counters: worker_counters,
         });
-        let _task = BackgroundTask::spawn(worker.run(open_disks.clone()));
+        let _task = BackgroundTask::spawn(worker.run_rounds_forever(open_disks.clone()));
         Self {
             counters,
             open_disks,
@@ -95,7 +95,7 @@ impl GarbageCollector {
             |metric: fn(&DiskStore<Buffer>) -> u64| disks.values().map(|store| metric(store)).sum();
         GcProgress {
             bytes_dead: sum_over_disks(DiskStore::dead_bytes),
-            bytes_moved: sum_over_disks(DiskStore::moved_bytes),
+            bytes_moved: sum_over_disks(DiskStore::compaction_moved_bytes),
             ..self.counters.progress()
         }
     }
@@ -104,7 +104,7 @@ impl GarbageCollector {
 /// The collector's state, shared by all rounds.
 struct GcWorker {
     metadata: Metadata,
-    limiter: RateLimiter,
+    scan_rate_limiter: RateLimiter,
     pause_between_rounds: Duration,
     counters: Arc<GcCounters>,
 }
@@ -132,23 +132,23 @@ type DisksToSweep = BTreeMap<DiskId, Arc<DiskStore<Buffer>>>;
 /// Sweeps that are waiting for an unresponsive disk. They are left running, because cancelling one
 /// would release the disk's tombstoning lock. The node could then tell repair that a copy exists
 /// while its tombstone is still being written.
-type StalledSweeps = BTreeMap<DiskId, BackgroundTask<Result<RoundStats, GcError>>>;
+type StalledSweeps = BTreeMap<DiskId, BackgroundTask<Result<SweepStats, GcError>>>;
 
 /// The state that determines a round's result. While it is unchanged, another round would find no
 /// new garbage.
 #[derive(Clone, PartialEq, Eq, Debug)]
 struct RoundInputs {
     state_mark: StateMark,
-    epoch: Epoch,
+    map_epoch: Epoch,
     applied_indexes: BTreeMap<MetaGroupId, u64>,
     shard_counts: BTreeMap<DiskId, u64>,
 }
 
 impl GcWorker {
-    async fn run(self: Arc<Self>, open_disks: watch::Receiver<OpenDisks>) {
+    async fn run_rounds_forever(self: Arc<Self>, open_disks: watch::Receiver<OpenDisks>) {
         let (mut last_inputs, mut stalled_sweeps) = (None, StalledSweeps::new());
         loop {
-            stalled_sweeps.retain(|_, sweep| !sweep.is_finished());
+            stalled_sweeps.retain(|_, sweep_task| !sweep_task.is_finished());
             let disks: DisksToSweep = open_disks
                 .borrow()
                 .iter()
@@ -182,16 +182,16 @@ impl GcWorker {
             self.counters.record_skipped_round();
             return Ok(round_inputs);
         }
-        let mut round_stats = RoundStats::default();
+        let mut round_stats = SweepStats::default();
         let mut last_error = None;
         // Sweep the disks one at a time. A failed or hung disk does not block the others.
         for (disk_id, store) in disks.iter().filter(|(_, store)| store.is_in_service()) {
             let stall_signal = Arc::<Notify>::default();
-            let mut sweep = BackgroundTask::spawn(
-                Arc::clone(self).sweep(Arc::clone(store), Arc::clone(&stall_signal)),
+            let mut sweep_task = BackgroundTask::spawn(
+                Arc::clone(self).sweep_disk(Arc::clone(store), Arc::clone(&stall_signal)),
             );
             let sweep_result = tokio::select! {
-                sweep_result = sweep.join() => Some(sweep_result),
+                sweep_result = sweep_task.join() => Some(sweep_result),
                 () = stall_signal.notified() => None,
             };
             match sweep_result {
@@ -204,7 +204,7 @@ impl GcWorker {
                         "disk is not responding; garbage collection continues on the other disks"
                     );
                     round_inputs.shard_counts.remove(disk_id);
-                    stalled_sweeps.insert(*disk_id, sweep);
+                    stalled_sweeps.insert(*disk_id, sweep_task);
                 }
             }
         }
@@ -217,11 +217,11 @@ impl GcWorker {
         }
     }
 
-    async fn sweep(
+    async fn sweep_disk(
         self: Arc<Self>,
         store: Arc<DiskStore<Buffer>>,
         stall_signal: Arc<Notify>,
-    ) -> Result<RoundStats, GcError> {
+    ) -> Result<SweepStats, GcError> {
         DiskSweep {
             worker: &self,
             store: &store,
@@ -233,11 +233,11 @@ impl GcWorker {
 
     async fn fetch_round_inputs(&self, disks: &DisksToSweep) -> Result<RoundInputs, GcError> {
         let mut applied_indexes = BTreeMap::new();
-        for group in self.metadata.index_groups() {
+        for meta_group_id in self.metadata.index_groups() {
             let response = self
                 .metadata
                 .query(
-                    group,
+                    meta_group_id,
                     IndexQuery::StripeStates {
                         stripes: Vec::new(),
                     },
@@ -246,7 +246,7 @@ impl GcWorker {
             if !matches!(response.response, IndexResponse::StripeStates(_)) {
                 return Err(GcError::UnexpectedResponse);
             }
-            applied_indexes.insert(group, response.applied);
+            applied_indexes.insert(meta_group_id, response.applied_index);
         }
         // Only disks in service are swept.
         let disks_in_service = disks.iter().filter(|(_, store)| store.is_in_service());
@@ -256,7 +256,7 @@ impl GcWorker {
         let state_mark = self.get_or_assign_state_mark().await?;
         Ok(RoundInputs {
             state_mark,
-            epoch: self.metadata.map().epoch,
+            map_epoch: self.metadata.map().epoch,
             applied_indexes,
             shard_counts,
         })

@@ -6,61 +6,61 @@ use tenfour_metadata_client::api::cluster::GcProgress;
 /// Statistics of the garbage collection of one disk, or their sum over one pass (round) over all
 /// disks. A copy is one shard as stored on one disk.
 #[derive(Clone, Copy, Default, Debug)]
-pub(super) struct RoundStats {
-    pub(super) copies_undecided: u64,
-    pub(super) copies_unknown: u64,
-    pub(super) disks_suspended: u32,
+pub(super) struct SweepStats {
+    pub(super) undecided_copy_count: u64,
+    pub(super) unknown_copy_count: u64,
+    pub(super) suspended_disk_count: u32,
 }
 
-impl RoundStats {
+impl SweepStats {
     pub(super) fn add(&mut self, other: Self) {
-        self.copies_undecided += other.copies_undecided;
-        self.copies_unknown += other.copies_unknown;
-        self.disks_suspended += other.disks_suspended;
+        self.undecided_copy_count += other.undecided_copy_count;
+        self.unknown_copy_count += other.unknown_copy_count;
+        self.suspended_disk_count += other.suspended_disk_count;
     }
 }
 
 #[derive(Default)]
 pub(super) struct GcCounters {
-    rounds: AtomicU64,
-    copies_tombstoned: AtomicU64,
-    bytes_tombstoned: AtomicU64,
-    copies_undecided: AtomicU64,
-    copies_unknown: AtomicU64,
-    disks_suspended: AtomicU32,
+    round_count: AtomicU64,
+    tombstoned_copy_count: AtomicU64,
+    tombstoned_bytes: AtomicU64,
+    undecided_copy_count: AtomicU64,
+    unknown_copy_count: AtomicU64,
+    suspended_disk_count: AtomicU32,
 }
 
 impl GcCounters {
     pub(super) fn record_tombstones(&self, copy_count: usize, bytes: u64) {
-        self.copies_tombstoned
+        self.tombstoned_copy_count
             .fetch_add(copy_count as u64, Ordering::Relaxed);
-        self.bytes_tombstoned.fetch_add(bytes, Ordering::Relaxed);
+        self.tombstoned_bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
     /// Counts a round that was skipped because nothing had changed.
     pub(super) fn record_skipped_round(&self) {
-        self.rounds.fetch_add(1, Ordering::Release);
+        self.round_count.fetch_add(1, Ordering::Release);
     }
 
-    pub(super) fn record_round(&self, stats: RoundStats) {
-        self.copies_undecided
-            .store(stats.copies_undecided, Ordering::Relaxed);
-        self.copies_unknown
-            .store(stats.copies_unknown, Ordering::Relaxed);
-        self.disks_suspended
-            .store(stats.disks_suspended, Ordering::Relaxed);
-        self.rounds.fetch_add(1, Ordering::Release);
+    pub(super) fn record_round(&self, stats: SweepStats) {
+        self.undecided_copy_count
+            .store(stats.undecided_copy_count, Ordering::Relaxed);
+        self.unknown_copy_count
+            .store(stats.unknown_copy_count, Ordering::Relaxed);
+        self.suspended_disk_count
+            .store(stats.suspended_disk_count, Ordering::Relaxed);
+        self.round_count.fetch_add(1, Ordering::Release);
     }
 
     pub(super) fn progress(&self) -> GcProgress {
         let load = |counter: &AtomicU64| counter.load(Ordering::Acquire);
         GcProgress {
-            rounds: load(&self.rounds),
-            copies_tombstoned: load(&self.copies_tombstoned),
-            bytes_tombstoned: load(&self.bytes_tombstoned),
-            copies_undecided: load(&self.copies_undecided),
-            copies_unknown: load(&self.copies_unknown),
-            disks_suspended: self.disks_suspended.load(Ordering::Relaxed),
+            rounds: load(&self.round_count),
+            copies_tombstoned: load(&self.tombstoned_copy_count),
+            bytes_tombstoned: load(&self.tombstoned_bytes),
+            copies_undecided: load(&self.undecided_copy_count),
+            copies_unknown: load(&self.unknown_copy_count),
+            disks_suspended: self.suspended_disk_count.load(Ordering::Relaxed),
             bytes_dead: 0,
             bytes_moved: 0,
         }

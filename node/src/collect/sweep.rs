@@ -6,7 +6,7 @@
 
 use super::classify::MapSource;
 use super::misplaced::DiskSlots;
-use super::progress::RoundStats;
+use super::progress::SweepStats;
 use super::{GcError, GcWorker};
 use crate::peer::RESPONSE_TIMEOUT;
 use crate::store::{CopyPage, DiskStore, MetadataIncarnation, ShardKey, StoredCopy};
@@ -32,39 +32,42 @@ pub(super) struct DiskSweep<'a> {
 }
 
 impl DiskSweep<'_> {
-    pub(super) async fn run(&self) -> Result<RoundStats, GcError> {
-        let mut round_stats = RoundStats::default();
-        let Some(mut incarnation) = self.trusted_incarnation().await? else {
-            round_stats.disks_suspended += 1;
-            return Ok(round_stats);
+    pub(super) async fn run(&self) -> Result<SweepStats, GcError> {
+        let mut sweep_stats = SweepStats::default();
+        let Some(mut incarnation) = self.load_or_adopt_incarnation().await? else {
+            sweep_stats.suspended_disk_count += 1;
+            return Ok(sweep_stats);
         };
         let initial_incarnation = incarnation.clone();
-        let slots = DiskSlots::new(&self.worker.metadata.map(), self.store.id());
-        let (mut cursor, mut candidates) = (None, Vec::new());
+        let home_slots = DiskSlots::new(&self.worker.metadata.map(), self.store.id());
+        let (mut cursor, mut garbage_candidates) = (None, Vec::new());
         loop {
             let page = self.read_page(cursor).await?;
-            self.worker.limiter.acquire(page.copies.len()).await;
-            let misplaced_copies = self
+            self.worker
+                .scan_rate_limiter
+                .acquire(page.copies.len())
+                .await;
+            let copies_needing_lookup = self
                 .worker
-                .find_copies_needing_lookup(&slots, page.copies)
+                .find_copies_needing_lookup(&home_slots, page.copies)
                 .await?;
             let classification = self
                 .worker
-                .classify(self.store.id(), &misplaced_copies, MapSource::Cached)
+                .classify_copies(self.store.id(), &copies_needing_lookup, MapSource::Cached)
                 .await?;
-            round_stats.copies_undecided += classification.undecided_count;
-            round_stats.copies_unknown += classification.unknown_count;
-            candidates.extend(classification.garbage);
+            sweep_stats.undecided_copy_count += classification.undecided_count;
+            sweep_stats.unknown_copy_count += classification.unknown_count;
+            garbage_candidates.extend(classification.garbage_copies);
             cursor = page.next;
             // Write tombstones in batches. An on-disk tombstone record can list about seventy
             // copies, and takes the same space if it lists only one.
-            while candidates.len() >= TOMBSTONE_BATCH_SIZE
-                || (cursor.is_none() && !candidates.is_empty())
+            while garbage_candidates.len() >= TOMBSTONE_BATCH_SIZE
+                || (cursor.is_none() && !garbage_candidates.is_empty())
             {
-                let remaining_candidates =
-                    candidates.split_off(candidates.len().min(TOMBSTONE_BATCH_SIZE));
+                let remaining_candidates = garbage_candidates
+                    .split_off(garbage_candidates.len().min(TOMBSTONE_BATCH_SIZE));
                 self.tombstone_garbage(
-                    &std::mem::replace(&mut candidates, remaining_candidates),
+                    &std::mem::replace(&mut garbage_candidates, remaining_candidates),
                     &mut incarnation,
                 )
                 .await?;
@@ -76,7 +79,7 @@ impl DiskSweep<'_> {
         if incarnation != initial_incarnation {
             self.save_incarnation(incarnation).await?;
         }
-        Ok(round_stats)
+        Ok(sweep_stats)
     }
 
     /// Waits for a disk operation, and notifies `stall_signal` if it exceeds the timeout. Keeps
@@ -84,7 +87,7 @@ impl DiskSweep<'_> {
     pub(super) async fn await_reporting_stall<T>(&self, operation: impl Future<Output = T>) -> T {
         let mut operation = pin!(operation);
         match timeout(RESPONSE_TIMEOUT.scaled(), operation.as_mut()).await {
-            Ok(response) => response,
+            Ok(output) => output,
             Err(_) => {
                 self.stall_signal.notify_one();
                 operation.await
@@ -96,7 +99,7 @@ impl DiskSweep<'_> {
     /// are still garbage.
     async fn tombstone_garbage(
         &self,
-        candidates: &[StoredCopy],
+        garbage_candidates: &[StoredCopy],
         incarnation: &mut MetadataIncarnation,
     ) -> Result<(), GcError> {
         let tombstone_guard = self
@@ -104,24 +107,28 @@ impl DiskSweep<'_> {
             .await;
         let classification = self
             .worker
-            .classify(self.store.id(), candidates, MapSource::Latest)
+            .classify_copies(self.store.id(), garbage_candidates, MapSource::Latest)
             .await?;
         // Check for a metadata reset or rollback only now, after the queries. A check before them
         // would miss a reset between the check and the queries.
-        self.check_metadata_state(&classification.applied_indexes, incarnation)
+        self.verify_and_advance_incarnation(&classification.applied_indexes, incarnation)
             .await?;
-        let keys: Vec<ShardKey> = classification.garbage.iter().map(|copy| copy.key).collect();
+        let keys: Vec<ShardKey> = classification
+            .garbage_copies
+            .iter()
+            .map(|copy| copy.key)
+            .collect();
         self.await_reporting_stall(self.store.delete_async(keys))
             .await?;
         drop(tombstone_guard);
         let tombstoned_bytes = classification
-            .garbage
+            .garbage_copies
             .iter()
             .map(|copy| copy.record_bytes)
             .sum();
         self.worker
             .counters
-            .record_tombstones(classification.garbage.len(), tombstoned_bytes);
+            .record_tombstones(classification.garbage_copies.len(), tombstoned_bytes);
         Ok(())
     }
 
@@ -129,7 +136,7 @@ impl DiskSweep<'_> {
         Ok(self
             .await_reporting_stall(
                 self.store
-                    .run_blocking(move |store| store.copies(cursor, COPIES_PER_PAGE)),
+                    .run_blocking(move |store| store.list_copies(cursor, COPIES_PER_PAGE)),
             )
             .await??)
     }

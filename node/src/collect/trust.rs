@@ -69,17 +69,17 @@ pub(crate) async fn find_disk_unknown_to_metadata(
         ClusterResponse::StateMark(state_mark) => state_mark,
         _ => None,
     };
-    if state_mark.is_some_and(|state_mark| state_mark.adopts_all) {
+    if state_mark.is_some_and(|state_mark| state_mark.adopts_all_shards) {
         return Ok(None);
     }
     for store in unknown_disks {
         let incarnation = store.run_blocking(DiskStore::metadata_incarnation).await;
-        let is_current_mark_or_complement = |disk_mark: u128| {
+        let refers_to_current_state = |stored_mark: u128| {
             state_mark.is_some_and(|current_mark| {
-                disk_mark == current_mark.mark || disk_mark == !current_mark.mark
+                stored_mark == current_mark.id || stored_mark == !current_mark.id
             })
         };
-        if matches!(incarnation, Ok(Ok(Some(incarnation))) if !is_current_mark_or_complement(incarnation.state_mark))
+        if matches!(incarnation, Ok(Ok(Some(incarnation))) if !refers_to_current_state(incarnation.state_mark))
         {
             return Ok(Some(store.id()));
         }
@@ -97,8 +97,8 @@ impl GcWorker {
             _ => return Err(GcError::UnexpectedResponse),
         }
         let state_mark = StateMark {
-            mark: rand::random(),
-            adopts_all: false,
+            id: rand::random(),
+            adopts_all_shards: false,
         };
         match self
             .metadata
@@ -118,25 +118,27 @@ impl DiskSweep<'_> {
     /// Returns the metadata incarnation stored on the disk, or `None` if the disk does not trust
     /// the current metadata state. Stores a new incarnation if the disk has none, or if an operator
     /// has confirmed the current state.
-    pub(super) async fn trusted_incarnation(&self) -> Result<Option<MetadataIncarnation>, GcError> {
+    pub(super) async fn load_or_adopt_incarnation(
+        &self,
+    ) -> Result<Option<MetadataIncarnation>, GcError> {
         let state_mark = self.worker.get_or_assign_state_mark().await?;
         match self
             .await_reporting_stall(self.store.run_blocking(DiskStore::metadata_incarnation))
             .await?
         {
-            Ok(Some(incarnation)) if incarnation.state_mark == state_mark.mark => {
+            Ok(Some(incarnation)) if incarnation.state_mark == state_mark.id => {
                 return Ok(Some(incarnation));
             }
             Ok(None) => {}
-            // This metadata state was rolled back. `check_metadata_state` saw an applied index go
+            // This metadata state was rolled back. `verify_and_advance_incarnation` saw an applied index go
             // backwards, and recorded the rollback by storing the bitwise complement of the mark.
             Ok(Some(MetadataIncarnation {
                 state_mark: stored_mark,
                 ..
-            })) if stored_mark == !state_mark.mark => {
+            })) if stored_mark == !state_mark.id => {
                 return Ok(self.log_collection_suspended(&state_mark));
             }
-            _ if state_mark.adopts_all => {
+            _ if state_mark.adopts_all_shards => {
                 tracing::warn!(
                     target_id = %self.store.id(),
                     "resuming garbage collection on the disk: an operator confirmed the restored or replaced metadata"
@@ -145,7 +147,7 @@ impl DiskSweep<'_> {
             _ => return Ok(self.log_collection_suspended(&state_mark)),
         }
         let incarnation = MetadataIncarnation {
-            state_mark: state_mark.mark,
+            state_mark: state_mark.id,
             applied_indexes: BTreeMap::new(),
         };
         self.save_incarnation(incarnation.clone()).await?;
@@ -153,7 +155,7 @@ impl DiskSweep<'_> {
     }
 
     fn log_collection_suspended(&self, state_mark: &StateMark) -> Option<MetadataIncarnation> {
-        let (target_id, mark) = (self.store.id(), format!("{:032x}", state_mark.mark));
+        let (target_id, mark) = (self.store.id(), format!("{:032x}", state_mark.id));
         tracing::error!(
             %target_id, mark,
             "garbage collection is suspended: the metadata service lost its state or was rolled \
@@ -167,21 +169,21 @@ impl DiskSweep<'_> {
     /// `applied_indexes` is below the index recorded there. On success, records `applied_indexes`
     /// in `incarnation`. If an index has gone backwards, records on the disk that this metadata
     /// state is untrusted.
-    pub(super) async fn check_metadata_state(
+    pub(super) async fn verify_and_advance_incarnation(
         &self,
         applied_indexes: &BTreeMap<MetaGroupId, u64>,
         incarnation: &mut MetadataIncarnation,
     ) -> Result<(), GcError> {
-        if self.worker.get_or_assign_state_mark().await?.mark != incarnation.state_mark {
+        if self.worker.get_or_assign_state_mark().await?.id != incarnation.state_mark {
             return Err(GcError::MetadataChanged);
         }
-        let has_regressed = applied_indexes.iter().any(|(meta_group, current_index)| {
+        let is_rolled_back = applied_indexes.iter().any(|(meta_group, current_index)| {
             incarnation
                 .applied_indexes
                 .get(meta_group)
                 .is_some_and(|previous_index| current_index < previous_index)
         });
-        if has_regressed {
+        if is_rolled_back {
             self.save_incarnation(MetadataIncarnation {
                 state_mark: !incarnation.state_mark,
                 applied_indexes: BTreeMap::new(),
@@ -200,7 +202,7 @@ impl DiskSweep<'_> {
         Ok(self
             .await_reporting_stall(
                 self.store
-                    .run_blocking(move |store| store.save_incarnation(&incarnation)),
+                    .run_blocking(move |store| store.save_metadata_incarnation(&incarnation)),
             )
             .await??)
     }

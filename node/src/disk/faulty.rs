@@ -5,7 +5,7 @@
 //! a seed decides which unflushed blocks survive too. As on Linux, a failed flush loses the data
 //! that it should have flushed, and the next flush succeeds.
 
-use super::{BLOCK_BYTES, Disk, Engine, FileIdentity, IoMode, Read};
+use super::{BLOCK_BYTES, Disk, FileIdentity, IoEngine, IoMode, Read};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
@@ -19,7 +19,7 @@ const FAULT_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// An in-memory disk. Clones share its state.
 #[derive(Clone)]
 pub struct FaultyDisk {
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<FaultyDiskState>>,
     index_dir: PathBuf,
 }
 
@@ -69,10 +69,10 @@ pub enum DiskOp {
 }
 
 #[derive(Default)]
-struct State {
+struct FaultyDiskState {
     inodes_by_name: BTreeMap<String, u64>,
     durable_inodes_by_name: BTreeMap<String, u64>,
-    files: BTreeMap<u64, FileContents>,
+    files_by_inode: BTreeMap<u64, FileContents>,
     next_inode: u64,
     is_dir_removed: bool,
     faults: Faults,
@@ -86,7 +86,7 @@ struct FileContents {
     durable_bytes: Vec<u8>,
     visible_bytes: Vec<u8>,
     /// Offsets of blocks that were written and not flushed.
-    dirty_offsets: std::collections::BTreeSet<usize>,
+    dirty_block_offsets: std::collections::BTreeSet<usize>,
 }
 
 impl FaultyDisk {
@@ -120,9 +120,9 @@ impl FaultyDisk {
     pub fn after_power_cut(&self, seed: u64, index_dir: &Path) -> Self {
         let state = self.state.lock();
         let mut rng_state = seed;
-        let mut files = state.files.clone();
-        for file in files.values_mut() {
-            for offset in std::mem::take(&mut file.dirty_offsets) {
+        let mut files_by_inode = state.files_by_inode.clone();
+        for file in files_by_inode.values_mut() {
+            for offset in std::mem::take(&mut file.dirty_block_offsets) {
                 // Use splitmix64, so that the same seed always gives the same result.
                 rng_state = rng_state.wrapping_add(0x9e37_79b9_7f4a_7c15);
                 let random_bits =
@@ -135,12 +135,12 @@ impl FaultyDisk {
         }
         let inodes_by_name = state.durable_inodes_by_name.clone();
         let (next_inode, durable_inodes_by_name) = (state.next_inode, inodes_by_name.clone());
-        let new_state = State {
+        let new_state = FaultyDiskState {
             inodes_by_name,
             durable_inodes_by_name,
-            files,
+            files_by_inode,
             next_inode,
-            ..State::default()
+            ..FaultyDiskState::default()
         };
         Self {
             state: Arc::new(Mutex::new(new_state)),
@@ -152,12 +152,12 @@ impl FaultyDisk {
     /// unflushed ones are still not durable.
     pub fn after_process_crash(&self, index_dir: &Path) -> Self {
         let state = self.state.lock();
-        let new_state = State {
+        let new_state = FaultyDiskState {
             inodes_by_name: state.inodes_by_name.clone(),
             durable_inodes_by_name: state.durable_inodes_by_name.clone(),
-            files: state.files.clone(),
+            files_by_inode: state.files_by_inode.clone(),
             next_inode: state.next_inode,
-            ..State::default()
+            ..FaultyDiskState::default()
         };
         Self {
             state: Arc::new(Mutex::new(new_state)),
@@ -173,13 +173,13 @@ impl FaultyDisk {
     }
 
     /// Silently corrupts a file by applying `change` to its contents.
-    pub fn corrupt(&self, name: &str, change: impl FnOnce(&mut Vec<u8>)) {
+    pub fn corrupt_file(&self, name: &str, change: impl FnOnce(&mut Vec<u8>)) {
         let mut state = self.state.lock();
         let inode = state.inodes_by_name.get(name).copied();
-        if let Some(file) = inode.and_then(|inode| state.files.get_mut(&inode)) {
+        if let Some(file) = inode.and_then(|inode| state.files_by_inode.get_mut(&inode)) {
             change(&mut file.visible_bytes);
             file.durable_bytes.clone_from(&file.visible_bytes);
-            file.dirty_offsets.clear();
+            file.dirty_block_offsets.clear();
         }
     }
 
@@ -208,15 +208,15 @@ impl FileContents {
         if self.visible_bytes.len() < end {
             self.visible_bytes.resize(end, 0);
         }
-        if let Some(range) = self.visible_bytes.get_mut(offset..end) {
-            range.copy_from_slice(bytes);
+        if let Some(destination) = self.visible_bytes.get_mut(offset..end) {
+            destination.copy_from_slice(bytes);
         }
-        self.dirty_offsets
+        self.dirty_block_offsets
             .extend((offset..end).step_by(BLOCK_BYTES));
     }
 }
 
-impl State {
+impl FaultyDiskState {
     fn maybe_panic(&mut self, operation: DiskOp) {
         if self.faults.panic_on == Some(operation) {
             self.faults.panic_on = None;
@@ -248,13 +248,13 @@ fn count_down_to_fault(countdown: &mut Option<u32>) -> bool {
     }
 }
 
-fn eio() -> io::Error {
+fn eio_error() -> io::Error {
     io::Error::from_raw_os_error(libc::EIO)
 }
 
 impl Disk for FaultyDisk {
     type File = FaultyFile;
-    type Engine = FaultyDisk;
+    type IoEngine = FaultyDisk;
 
     fn create(&self, name: &str) -> io::Result<FaultyFile> {
         let mut state = self.state.lock();
@@ -268,7 +268,7 @@ impl Disk for FaultyDisk {
         state.next_inode += 1;
         let inode = state.next_inode;
         state.inodes_by_name.insert(name.to_owned(), inode);
-        state.files.insert(inode, FileContents::default());
+        state.files_by_inode.insert(inode, FileContents::default());
         Ok(FaultyFile(inode))
     }
     fn open(&self, name: &str) -> io::Result<FaultyFile> {
@@ -276,20 +276,25 @@ impl Disk for FaultyDisk {
     }
     fn truncate(&self, file: &FaultyFile, bytes: u64) -> io::Result<()> {
         let (mut state, length) = (self.state.lock(), bytes as usize);
-        let file = state.files.get_mut(&file.0).ok_or_else(eio)?;
+        let contents = state
+            .files_by_inode
+            .get_mut(&file.0)
+            .ok_or_else(eio_error)?;
         // Truncate `durable_bytes` too: a file system may persist the new length without a flush.
-        file.visible_bytes.truncate(length);
-        file.durable_bytes.truncate(length);
-        file.dirty_offsets.retain(|offset| *offset < length);
+        contents.visible_bytes.truncate(length);
+        contents.durable_bytes.truncate(length);
+        contents
+            .dirty_block_offsets
+            .retain(|offset| *offset < length);
         Ok(())
     }
     fn length(&self, file: &FaultyFile) -> io::Result<u64> {
         let state = self.state.lock();
         state
-            .files
+            .files_by_inode
             .get(&file.0)
             .map(|file| file.visible_bytes.len() as u64)
-            .ok_or_else(eio)
+            .ok_or_else(eio_error)
     }
     fn lock(&self, _file: &FaultyFile) -> io::Result<()> {
         Ok(())
@@ -327,7 +332,7 @@ impl Disk for FaultyDisk {
         let used_bytes: u64 = state
             .inodes_by_name
             .values()
-            .filter_map(|inode| state.files.get(inode))
+            .filter_map(|inode| state.files_by_inode.get(inode))
             .map(|file| file.visible_bytes.len() as u64)
             .sum();
         Ok(state
@@ -350,7 +355,7 @@ impl Disk for FaultyDisk {
     }
 }
 
-impl Engine for FaultyDisk {
+impl IoEngine for FaultyDisk {
     type File = FaultyFile;
 
     fn write(&mut self, file: &FaultyFile, offset: u64, parts: &[&[u8]]) -> io::Result<()> {
@@ -365,7 +370,7 @@ impl Engine for FaultyDisk {
         state.maybe_panic(DiskOp::Write);
         state.write_count += 1;
         if state.faults.writes_before_failure == Some(0) {
-            return Err(eio());
+            return Err(eio_error());
         }
         if let Some(remaining) = &mut state.faults.writes_before_failure {
             *remaining -= 1;
@@ -374,7 +379,10 @@ impl Engine for FaultyDisk {
             return Ok(());
         }
         let is_torn = count_down_to_fault(&mut state.faults.writes_before_torn_write);
-        let contents = state.files.get_mut(&file.0).ok_or_else(eio)?;
+        let contents = state
+            .files_by_inode
+            .get_mut(&file.0)
+            .ok_or_else(eio_error)?;
         if (offset as usize + total_bytes).saturating_sub(contents.visible_bytes.len()) as u64
             > free_bytes
         {
@@ -385,7 +393,7 @@ impl Engine for FaultyDisk {
             bytes.truncate((total_bytes / 2).next_multiple_of(BLOCK_BYTES));
         }
         contents.write(offset as usize, &bytes);
-        if is_torn { Err(eio()) } else { Ok(()) }
+        if is_torn { Err(eio_error()) } else { Ok(()) }
     }
 
     fn allocate(&mut self, file: &FaultyFile, start: u64, end: u64) -> io::Result<()> {
@@ -393,8 +401,12 @@ impl Engine for FaultyDisk {
             return Err(io::Error::from_raw_os_error(libc::ENOSPC));
         }
         let mut state = self.state.lock();
-        let written = &mut state.files.get_mut(&file.0).ok_or_else(eio)?.visible_bytes;
-        written.resize(written.len().max(end as usize), 0);
+        let visible_bytes = &mut state
+            .files_by_inode
+            .get_mut(&file.0)
+            .ok_or_else(eio_error)?
+            .visible_bytes;
+        visible_bytes.resize(visible_bytes.len().max(end as usize), 0);
         Ok(())
     }
 
@@ -408,29 +420,29 @@ impl Engine for FaultyDisk {
         let state = &mut *state;
         state.read_count += reads.len() as u64;
         for read in reads {
-            let file = state.files.get(&read.file.0);
+            let contents = state.files_by_inode.get(&read.file.0);
             let start = read.offset as usize;
             let range = read.offset..read.offset + read.buffer.len() as u64;
             let mut is_unreadable = state
                 .faults
                 .unreadable_offset
                 .is_some_and(|offset| range.contains(&offset));
-            let (segment_count, remaining) = &mut state.faults.fail_segment_reads;
+            let (segment_number_limit, remaining_failures) = &mut state.faults.fail_segment_reads;
             let is_failing_segment = |(name, inode): (&String, &u64)| {
                 let segment_number = name
                     .strip_prefix("segment-")
                     .and_then(|number| number.parse().ok());
                 *inode == read.file.0
-                    && segment_number.is_some_and(|number: u32| number < *segment_count)
+                    && segment_number.is_some_and(|number: u32| number < *segment_number_limit)
             };
-            if *remaining > 0 && state.inodes_by_name.iter().any(is_failing_segment) {
-                *remaining -= 1;
+            if *remaining_failures > 0 && state.inodes_by_name.iter().any(is_failing_segment) {
+                *remaining_failures -= 1;
                 is_unreadable = true;
             }
-            let stored_bytes =
-                file.and_then(|file| file.visible_bytes.get(start..start + read.buffer.len()));
+            let stored_bytes = contents
+                .and_then(|contents| contents.visible_bytes.get(start..start + read.buffer.len()));
             read.result = match stored_bytes {
-                _ if state.faults.fail_reads || is_unreadable => Err(eio()),
+                _ if state.faults.fail_reads || is_unreadable => Err(eio_error()),
                 Some(bytes) => {
                     read.buffer.copy_from_slice(bytes);
                     Ok(())
@@ -444,23 +456,26 @@ impl Engine for FaultyDisk {
         let started_at = Instant::now();
         loop {
             let delay = self.state.lock().faults.flush_delay;
-            let Some(remaining) = delay
+            let Some(remaining_delay) = delay
                 .checked_sub(started_at.elapsed())
                 .filter(|remaining| !remaining.is_zero())
             else {
                 break;
             };
-            std::thread::sleep(remaining.min(FAULT_POLL_INTERVAL));
+            std::thread::sleep(remaining_delay.min(FAULT_POLL_INTERVAL));
         }
         let mut state = self.state.lock();
         state.flush_count += 1;
         let should_fail = count_down_to_fault(&mut state.faults.flushes_before_failure);
-        let contents = state.files.get_mut(&file.0).ok_or_else(eio)?;
-        let dirty_offsets = std::mem::take(&mut contents.dirty_offsets);
+        let contents = state
+            .files_by_inode
+            .get_mut(&file.0)
+            .ok_or_else(eio_error)?;
+        let dirty_block_offsets = std::mem::take(&mut contents.dirty_block_offsets);
         if should_fail {
-            return Err(eio());
+            return Err(eio_error());
         }
-        for offset in dirty_offsets {
+        for offset in dirty_block_offsets {
             contents.persist_block(offset);
         }
         Ok(())

@@ -32,7 +32,7 @@ pub trait Disk: Send + Sync + 'static {
     /// An open file.
     type File: Send + Sync + 'static;
     /// The per-thread I/O engine.
-    type Engine: Engine<File = Self::File>;
+    type IoEngine: IoEngine<File = Self::File>;
 
     /// Creates an empty file; fails if it exists. Its name is durable after [`Disk::flush_dir`].
     fn create(&self, name: &str) -> io::Result<Self::File>;
@@ -66,13 +66,13 @@ pub trait Disk: Send + Sync + 'static {
             .unwrap_or_default()
     }
     /// Creates an engine for the calling thread.
-    fn engine(&self) -> io::Result<Self::Engine>;
+    fn engine(&self) -> io::Result<Self::IoEngine>;
     /// Returns the I/O mode, which is logged and shown by `tenfour status`.
     fn io_mode(&self) -> IoMode;
 }
 
 /// Performs one thread's reads, writes and flushes on the files of a [`Disk`].
-pub trait Engine: Send {
+pub trait IoEngine: Send {
     /// An open file of the engine's disk.
     type File;
     /// Writes `parts` contiguously at `offset`. After an error, the range's contents are undefined.
@@ -118,26 +118,26 @@ pub struct IoMode {
     pub uses_io_uring: bool,
 }
 
-/// Zeroes the range from `start` to `end` with one vectored write, which uses the buffer `zeroes`
+/// Zeroes the range from `start` to `end` with one vectored write, which uses the buffer `zero_buffer`
 /// as often as needed.
-pub(crate) fn write_zeroes<E: Engine>(
+pub(crate) fn write_zeroes<E: IoEngine>(
     engine: &mut E,
     file: &E::File,
-    zeroes: &AlignedBuffer,
+    zero_buffer: &AlignedBuffer,
     start: u64,
     end: u64,
 ) -> io::Result<()> {
     let mut parts: Vec<&[u8]> = Vec::new();
     let mut remaining_bytes = end.saturating_sub(start);
     while remaining_bytes > 0 {
-        let part_len = remaining_bytes.min(zeroes.len() as u64);
-        parts.push(zeroes.get(..part_len as usize).unwrap_or_default());
+        let part_len = remaining_bytes.min(zero_buffer.len() as u64);
+        parts.push(zero_buffer.get(..part_len as usize).unwrap_or_default());
         remaining_bytes -= part_len;
     }
     engine.write(file, start, &parts)
 }
 
-pub(crate) fn read_one<E: Engine>(
+pub(crate) fn read_one_range<E: IoEngine>(
     engine: &mut E,
     file: &E::File,
     offset: u64,

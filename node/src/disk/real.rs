@@ -5,8 +5,8 @@
 //! Invariant: no error is swallowed, and a failed flush is never retried. The kernel drops the
 //! pages that it could not write, so a second flush would falsely succeed.
 
-use super::ring::Ring;
-use super::{BLOCK_BYTES, Disk, Engine, FileIdentity, IoMode, Read};
+use super::ring::ReadRing;
+use super::{BLOCK_BYTES, Disk, FileIdentity, IoEngine, IoMode, Read};
 use rustix::fs::{FallocateFlags, Mode, OFlags};
 use std::fs::File;
 use std::io::{self, ErrorKind, IoSlice};
@@ -15,8 +15,8 @@ use std::path::{Path, PathBuf};
 
 /// Maximum number of parts per vectored write (`IOV_MAX` is 1024).
 const PARTS_PER_CALL_MAX: usize = 512;
-const INDEX_DIR: &str = "index";
-const PROBE_FILE: &str = ".probe";
+const SHARD_INDEX_DIR: &str = "index";
+const DIRECT_IO_PROBE_FILE: &str = ".probe";
 
 /// A directory on a real file system.
 pub struct RealDisk {
@@ -29,7 +29,7 @@ pub struct RealFile(File);
 
 /// One thread's I/O engine.
 pub struct RealEngine {
-    ring: Option<Ring>,
+    ring: Option<ReadRing>,
     is_direct: bool,
 }
 
@@ -38,7 +38,7 @@ impl RealDisk {
     pub fn open(dir: &Path) -> io::Result<Self> {
         let io_mode = IoMode {
             is_direct: probe_direct_io(dir)?,
-            uses_io_uring: Ring::new().is_some(),
+            uses_io_uring: ReadRing::new().is_some(),
         };
         Ok(Self {
             dir: dir.to_owned(),
@@ -71,7 +71,7 @@ impl RealDisk {
 
 impl Disk for RealDisk {
     type File = RealFile;
-    type Engine = RealEngine;
+    type IoEngine = RealEngine;
 
     fn create(&self, name: &str) -> io::Result<RealFile> {
         self.open_file(name, OFlags::CREATE | OFlags::EXCL)
@@ -122,11 +122,11 @@ impl Disk for RealDisk {
         Ok(stats.f_bavail.saturating_mul(stats.f_frsize))
     }
     fn index_dir(&self) -> PathBuf {
-        self.dir.join(INDEX_DIR)
+        self.dir.join(SHARD_INDEX_DIR)
     }
     fn engine(&self) -> io::Result<RealEngine> {
         let ring = if self.io_mode.uses_io_uring {
-            Ring::new()
+            ReadRing::new()
         } else {
             None
         };
@@ -140,7 +140,7 @@ impl Disk for RealDisk {
     }
 }
 
-impl Engine for RealEngine {
+impl IoEngine for RealEngine {
     type File = RealFile;
 
     fn write(&mut self, file: &RealFile, offset: u64, parts: &[&[u8]]) -> io::Result<()> {
@@ -253,7 +253,7 @@ fn add_path_to_permission_error(path: &Path, error: io::Error) -> io::Error {
 
 /// Returns whether the directory supports block writes with `O_DIRECT`.
 fn probe_direct_io(dir: &Path) -> io::Result<bool> {
-    let path = dir.join(PROBE_FILE);
+    let path = dir.join(DIRECT_IO_PROBE_FILE);
     let result = open_read_write(&path, OFlags::CREATE | OFlags::DIRECT)
         .and_then(|file| write_all_at(&file, 0, &[&super::AlignedBuffer::zeroed(BLOCK_BYTES)]));
     match std::fs::remove_file(&path) {
@@ -285,7 +285,7 @@ mod tests {
     #[test]
     fn full_disk_can_be_opened() {
         let interpret_errno =
-            |code| interpret_probe_result(Err(io::Error::from_raw_os_error(code))).ok();
+            |errno| interpret_probe_result(Err(io::Error::from_raw_os_error(errno))).ok();
         assert_eq!(
             [libc::ENOSPC, libc::EDQUOT, libc::EINVAL].map(interpret_errno),
             [Some(false); 3]

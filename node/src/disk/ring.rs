@@ -17,7 +17,7 @@ use std::os::unix::fs::FileExt;
 /// Maximum number of reads in flight.
 const QUEUE_DEPTH: u32 = 64;
 
-pub(super) struct Ring(IoUring);
+pub(super) struct ReadRing(IoUring);
 
 /// One range to be read.
 pub(super) struct ReadRange<'a> {
@@ -27,7 +27,7 @@ pub(super) struct ReadRange<'a> {
     pub(super) result: &'a mut io::Result<()>,
 }
 
-impl Ring {
+impl ReadRing {
     /// Creates a ring, or returns `None` if the kernel forbids `io_uring` or lacks
     /// `IORING_OP_READ`.
     ///
@@ -43,7 +43,7 @@ impl Ring {
     /// Reads all ranges, and stores each outcome in that range's `result`. A short or interrupted
     /// read is repeated with `pread`.
     pub(super) fn read(&mut self, ranges: &mut [ReadRange<'_>]) {
-        let mut results = vec![0; ranges.len()];
+        let mut return_codes = vec![0; ranges.len()];
         let entries: Vec<_> = ranges
             .iter_mut()
             .map(|range| {
@@ -55,16 +55,16 @@ impl Ring {
             .collect();
         // SAFETY: the ranges' memory is borrowed exclusively until `submit_and_wait_all` returns, which is after
         // the last completion.
-        unsafe { self.submit_and_wait_all(entries.into_iter(), &mut results) };
-        for (range, result) in ranges.iter_mut().zip(results) {
-            *range.result = match usize::try_from(result) {
+        unsafe { self.submit_and_wait_all(entries.into_iter(), &mut return_codes) };
+        for (range, return_code) in ranges.iter_mut().zip(return_codes) {
+            *range.result = match usize::try_from(return_code) {
                 Ok(bytes_read) if bytes_read == range.buffer.len() => Ok(()),
                 Ok(0) => Err(ErrorKind::UnexpectedEof.into()),
                 Ok(_) => range.file.read_exact_at(range.buffer, range.offset),
-                Err(_) if is_transient(result) => {
+                Err(_) if is_transient_error(return_code) => {
                     range.file.read_exact_at(range.buffer, range.offset)
                 }
-                Err(_) => Err(io::Error::from_raw_os_error(-result)),
+                Err(_) => Err(io::Error::from_raw_os_error(-return_code)),
             };
         }
     }
@@ -77,9 +77,9 @@ impl Ring {
     unsafe fn submit_and_wait_all(
         &mut self,
         mut entries: impl Iterator<Item = io_uring::squeue::Entry>,
-        results: &mut [i32],
+        return_codes: &mut [i32],
     ) {
-        let entry_count = results.len();
+        let entry_count = return_codes.len();
         let (mut submitted_count, mut completed_count) = (0, 0);
         while completed_count < entry_count {
             while submitted_count < entry_count
@@ -109,8 +109,8 @@ impl Ring {
                 Err(error) => abort_process(&error.to_string()),
             }
             for completion in self.0.completion() {
-                if let Some(result) = results.get_mut(completion.user_data() as usize) {
-                    *result = completion.result();
+                if let Some(return_code) = return_codes.get_mut(completion.user_data() as usize) {
+                    *return_code = completion.result();
                 }
                 completed_count += 1;
             }
@@ -132,8 +132,8 @@ fn abort_process(reason: &str) -> ! {
     std::process::abort()
 }
 
-fn is_transient(result: i32) -> bool {
-    matches!(-result, libc::EINTR | libc::EAGAIN)
+fn is_transient_error(return_code: i32) -> bool {
+    matches!(-return_code, libc::EINTR | libc::EAGAIN)
 }
 
 #[cfg(test)]
@@ -151,7 +151,7 @@ mod tests {
             let mut probe = Probe::new();
             let probe_succeeded = ring.submitter().register_probe(&mut probe).is_ok();
             assert_eq!(
-                Ring::new().is_some(),
+                ReadRing::new().is_some(),
                 probe_succeeded && supports_read_opcode(&probe)
             );
         }

@@ -10,10 +10,10 @@ use tenfour_rdma::{AdvertisedEndpoint, ClusterKey, Domain, OpenError};
 use tenfour_types::shard_service::{FromNode, Hello, TOPOLOGY_CHUNK_BYTES, ToNode, Topology};
 use tenfour_types::{ClusterId, NodeId, Wire};
 
-/// The result of [`discover`].
+/// The result of [`discover_cluster`].
 #[derive(Debug, Default)]
 pub struct DiscoveredCluster {
-    /// The seed nodes (the addresses passed to [`discover`]), followed by the nodes that were
+    /// The seed nodes (the addresses passed to [`discover_cluster`]), followed by the nodes that were
     /// discovered through them. Includes nodes that did not respond.
     pub nodes: Vec<NodeAddress>,
     /// The newest topology (the addresses of all nodes and metadata replicas) that any node
@@ -24,12 +24,12 @@ pub struct DiscoveredCluster {
 /// Requests the stored topology from each seed node. Then does the same for the nodes listed in the
 /// newest topology, and repeats until no new address is found. One seed is enough even if its
 /// topology is stale, provided that the topology lists a node that still exists.
-pub async fn discover(
+pub async fn discover_cluster(
     cluster: ClusterId,
     cluster_key: &ClusterKey,
     seeds: Vec<NodeAddress>,
 ) -> Result<DiscoveredCluster, OpenError> {
-    let (mut discovered_cluster, mut responsive_nodes, mut pending_addresses) =
+    let (mut discovered_cluster, mut responsive_node_ids, mut pending_addresses) =
         (DiscoveredCluster::default(), BTreeSet::new(), seeds);
     while pending_addresses
         .iter()
@@ -42,14 +42,14 @@ pub async fn discover(
                 .map(|address| query_topology(&domain, cluster, address)),
         )
         .await;
-        for (node, topology) in responses.into_iter().flatten() {
-            responsive_nodes.insert(node);
+        for (node_id, topology) in responses.into_iter().flatten() {
+            responsive_node_ids.insert(node_id);
             discovered_cluster.topology = discovered_cluster
                 .topology
                 .take()
                 .into_iter()
                 .chain(topology)
-                .max_by_key(|candidate| candidate.changed_ms);
+                .max_by_key(|candidate| candidate.first_seen_ms);
         }
         discovered_cluster.nodes.append(&mut pending_addresses);
         let was_tried = |address: &NodeAddress| {
@@ -66,7 +66,7 @@ pub async fn discover(
             .iter()
             .flat_map(|topology| &topology.nodes);
         let new_addresses = listed_nodes
-            .filter(|(node_id, _)| !responsive_nodes.contains(*node_id))
+            .filter(|(node_id, _)| !responsive_node_ids.contains(*node_id))
             .map(|(node_id, endpoints)| parse_node_address(*node_id, endpoints));
         pending_addresses = new_addresses
             .filter(|address| !was_tried(address))
@@ -104,7 +104,7 @@ async fn query_topology(
         };
         let topology = fetch_topology(&peer).await;
         peer.close().await;
-        return Some((peer.node(), topology));
+        return Some((peer.node_id(), topology));
     }
     None
 }
@@ -115,7 +115,7 @@ async fn fetch_topology(peer: &Peer) -> Option<Topology> {
         let offset = topology_bytes.len() as u32;
         let response = peer
             .request(RESPONSE_TIMEOUT, |request| ToNode::Topology {
-                request,
+                request_id: request,
                 offset,
             })
             .await;
@@ -145,9 +145,9 @@ mod tests {
         ClusterKey::from_bytes([3; 32])
     }
 
-    async fn start_node(id: u32, dir: &Path) -> Node {
+    async fn start_node(node_id: u32, dir: &Path) -> Node {
         let disk = DiskConfig {
-            id: DiskId(id),
+            id: DiskId(node_id),
             dir: dir.to_owned(),
             capacity_bytes: 64 << 20,
             may_create: true,
@@ -159,7 +159,7 @@ mod tests {
             disks: vec![disk],
             staging_bytes: STAGING_BYTES_MIN,
             segment_bytes: 8 << 20,
-            ..NodeConfig::new(CLUSTER, cluster_key(), NodeId(id))
+            ..NodeConfig::new(CLUSTER, cluster_key(), NodeId(node_id))
         };
         Node::start(config).await.unwrap()
     }
@@ -172,7 +172,7 @@ mod tests {
             nodes.push(start_node(id, dir.path()).await);
         }
         let make_topology = |changed_ms, node_count: usize, replica_count: u64| Topology {
-            changed_ms,
+            first_seen_ms: changed_ms,
             nodes: (1..)
                 .map(NodeId)
                 .zip(
@@ -193,11 +193,13 @@ mod tests {
         nodes[1]
             .disk(DiskId(2))
             .unwrap()
-            .store_topology(Arc::new(newest_topology.clone()))
+            .save_topology(Arc::new(newest_topology.clone()))
             .unwrap();
 
         let seed = NodeAddress::new("seed".to_owned(), nodes[0].endpoints().to_vec());
-        let discovered = discover(CLUSTER, &cluster_key(), vec![seed]).await.unwrap();
+        let discovered = discover_cluster(CLUSTER, &cluster_key(), vec![seed])
+            .await
+            .unwrap();
         let names: Vec<&str> = discovered
             .nodes
             .iter()

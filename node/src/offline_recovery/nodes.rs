@@ -81,14 +81,14 @@ impl RecoveryDisks {
         let mut seen_disks = BTreeSet::new();
         for (address, listing) in addresses.iter().zip(listings) {
             match listing {
-                Ok((readable_disks, disk_errors)) => {
+                Ok((readable_disks, disk_error_messages)) => {
                     // Skip disks that were already added: two addresses may lead to the same node.
                     let new_disks = readable_disks
                         .into_iter()
-                        .filter(|disk| seen_disks.insert(disk.id()));
+                        .filter(|disk| seen_disks.insert(disk.node_and_disk_id()));
                     sources.extend(new_disks.map(|disk| Box::new(disk) as Box<dyn RecoverySource>));
                     failures.extend(
-                        disk_errors
+                        disk_error_messages
                             .into_iter()
                             .map(|reason| (address.name.clone(), reason)),
                     );
@@ -99,7 +99,7 @@ impl RecoveryDisks {
         Ok((
             Self {
                 cluster,
-                key: cluster_key,
+                cluster_key,
                 sources,
             },
             failures,
@@ -172,7 +172,7 @@ async fn list_disks(
             }
         };
         let node = Arc::new(RemoteNode {
-            id: peer.node(),
+            id: peer.node_id(),
             name: address.name.clone(),
             endpoint: endpoint.clone(),
             hello,
@@ -183,7 +183,9 @@ async fn list_disks(
         });
         let status_request = node.with_retries(async |peer| {
             match peer
-                .request(RESPONSE_TIMEOUT, |request| ToNode::Status { request })
+                .request(RESPONSE_TIMEOUT, |request| ToNode::Status {
+                    request_id: request,
+                })
                 .await?
             {
                 FromNode::Status {
@@ -245,7 +247,7 @@ impl RemoteNode {
         let result = Peer::connect(&self.domain, &self.endpoint, &self.hello).await;
         let new_peer = result
             .ok()
-            .filter(|candidate| candidate.node() == self.id)
+            .filter(|candidate| candidate.node_id() == self.id)
             .map(Arc::new);
         cached_peer.clone_from(&new_peer);
         new_peer.ok_or(FetchError::ConnectionLost)
@@ -254,12 +256,12 @@ impl RemoteNode {
     /// Runs a request, retrying transient errors.
     async fn with_retries<T>(
         &self,
-        request: impl AsyncFn(&Peer) -> Result<T, FetchError>,
+        send_request: impl AsyncFn(&Peer) -> Result<T, FetchError>,
     ) -> Result<T, FetchError> {
         let mut attempt_count = 1;
         loop {
             let response = match self.get_or_reconnect_peer().await {
-                Ok(peer) => request(&peer).await,
+                Ok(peer) => send_request(&peer).await,
                 Err(error) => Err(error),
             };
             let is_transient = matches!(
@@ -302,10 +304,10 @@ impl RemoteDisk {
     ) -> Result<CopyPage, FetchError> {
         let (disk, after) = (self.id, cursor.as_ref().map(CopyKey::from));
         let limit = limit.min(usize::from(COPIES_PER_PAGE_MAX)) as u16;
-        let response = self.node.with_retries(async |peer| {
+        let response_future = self.node.with_retries(async |peer| {
             match peer
                 .request(RESPONSE_TIMEOUT, |request| ToNode::ListCopies {
-                    request,
+                    request_id: request,
                     disk,
                     after,
                     limit,
@@ -316,7 +318,7 @@ impl RemoteDisk {
                 _ => Err(FetchError::WrongShard),
             }
         });
-        let listing = response.await?;
+        let listing = response_future.await?;
         let to_stored_copy = |(copy_key, payload_bytes)| StoredCopy {
             key: ShardKey::from(copy_key),
             payload_bytes,
@@ -352,43 +354,43 @@ impl RemoteDisk {
         if payload_len > SHARD_BYTES_MAX {
             return Err(FetchError::WrongShard);
         }
-        let response = self.node.with_retries(async |peer| {
-            let memory = self
+        let payload_future = self.node.with_retries(async |peer| {
+            let buffer = self
                 .node
                 .domain
                 .pool()
                 .lease(payload_len)
                 .await
                 .map_err(|_| FetchError::MemoryTimeout)?;
-            let make_request = |request, destination| ToNode::Fetch {
-                request,
+            let make_request = |request_id, destination| ToNode::Fetch {
+                request_id,
                 shard,
                 offset: 0,
                 bytes: payload_bytes,
                 destination,
             };
-            let (memory, checksum_table) = peer
-                .fetch(memory, 0..payload_len, RESPONSE_TIMEOUT, make_request)
+            let (buffer, checksums) = peer
+                .fetch(buffer, 0..payload_len, RESPONSE_TIMEOUT, make_request)
                 .await?;
-            let payload = memory.get(..payload_len).ok_or(FetchError::WrongShard)?;
-            let is_intact = checksum_table.payload_bytes == payload_bytes
-                && shard_digest(stripe, index, payload_bytes, &checksum_table.block_sums) == digest
-                && verify_blocks(payload, 0, &checksum_table.block_sums).is_ok();
+            let payload = buffer.get(..payload_len).ok_or(FetchError::WrongShard)?;
+            let is_intact = checksums.payload_bytes == payload_bytes
+                && shard_digest(stripe, index, payload_bytes, &checksums.block_sums) == digest
+                && verify_blocks(payload, 0, &checksums.block_sums).is_ok();
             if is_intact {
                 Ok(payload.to_vec())
             } else {
                 Err(FetchError::WrongShard)
             }
         });
-        response.await
+        payload_future.await
     }
 }
 
 impl RecoverySource for RemoteDisk {
-    fn id(&self) -> (NodeId, DiskId) {
+    fn node_and_disk_id(&self) -> (NodeId, DiskId) {
         (self.node.id, self.id)
     }
-    fn copies(
+    fn list_copies(
         &self,
         cursor: Option<ShardKey>,
         limit: usize,

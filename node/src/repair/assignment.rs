@@ -5,7 +5,7 @@
 //! until repair has brought all its shards to the new disk.
 
 use super::postponed::FailedShards;
-use crate::stripe_table::{RowScan, ScanFallback};
+use crate::stripe_table::{ScanFallback, StripeRowScan};
 use std::collections::{BTreeMap, BTreeSet};
 use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::index::StripeSelector;
@@ -69,12 +69,12 @@ impl<'a> RepairAssignment<'a> {
     /// Returns whether `new_map` gives this node new repair work because of a loss. That is the
     /// case if a slot moves here from a lost disk or from a node that is out, and this assignment
     /// neither includes nor postpones that slot.
-    pub(super) fn has_uncovered_losses(&self, new_map: &ClusterMap) -> bool {
-        let is_source_lost = |source: &DiskId| {
+    pub(super) fn has_new_losses(&self, new_map: &ClusterMap) -> bool {
+        let is_source_lost = |source_disk_id: &DiskId| {
             let node = new_map
-                .node_of(*source)
+                .node_of(*source_disk_id)
                 .and_then(|node| new_map.nodes.get(&node));
-            new_map.is_lost(*source) || node.is_none_or(|node| node.state == NodeState::Out)
+            new_map.is_lost(*source_disk_id) || node.is_none_or(|node| node.state == NodeState::Out)
         };
         let has_lost_source = |(group, index): &(PlacementGroupId, ShardIndex)| {
             new_map
@@ -101,8 +101,8 @@ impl<'a> RepairAssignment<'a> {
     }
 
     /// Returns the selectors for a stripe table scan. They match every row for which
-    /// [`RepairAssignment::needed_shards`] may be non-empty.
-    fn selectors(&self) -> Vec<StripeSelector> {
+    /// [`RepairAssignment::shards_to_repair`] may be non-empty.
+    fn scan_selectors(&self) -> Vec<StripeSelector> {
         let slots = (0..).map(PlacementGroupId).zip(&self.map.groups).flat_map(
             |(group_id, placement_group)| {
                 ShardIndex::all()
@@ -126,19 +126,19 @@ impl<'a> RepairAssignment<'a> {
     }
 
     /// Starts a scan of the stripe table. The scan returns every row for which
-    /// [`RepairAssignment::needed_shards`] is non-empty, and may return other rows too.
-    pub(super) fn scan_rows(&self, metadata: &Metadata) -> RowScan {
+    /// [`RepairAssignment::shards_to_repair`] is non-empty, and may return other rows too.
+    pub(super) fn scan_rows(&self, metadata: &Metadata) -> StripeRowScan {
         let fallback = if self.moving_slots.is_empty() {
             ScanFallback::WithOverrides
         } else {
             ScanFallback::All
         };
-        RowScan::new(metadata, self.selectors(), fallback)
+        StripeRowScan::new(metadata, self.scan_selectors(), fallback)
     }
 
     /// Returns the shards of a stripe that this node must check or repair.
-    pub(super) fn needed_shards(&self, row: &StripeRow) -> Vec<ShardToRepair> {
-        let needed_shard = |index| {
+    pub(super) fn shards_to_repair(&self, row: &StripeRow) -> Vec<ShardToRepair> {
+        let shard_to_repair = |index| {
             let home_disk = self
                 .map
                 .home_disk_of(row, index)
@@ -156,7 +156,7 @@ impl<'a> RepairAssignment<'a> {
                 override_disk,
             })
         };
-        row.shards().filter_map(needed_shard).collect()
+        row.shards().filter_map(shard_to_repair).collect()
     }
 
     /// Returns 1 plus the number of further node losses that the stripe can survive, or 0 if it is
@@ -173,9 +173,9 @@ impl<'a> RepairAssignment<'a> {
 mod tests {
     use super::*;
     use tenfour_placement::{Disk, DiskState, Node, PlacementGroup};
-    use tenfour_types::{Digest, Epoch, LeaseId, MetaGroupId, NodeId, Override, StripeId};
+    use tenfour_types::{Digest, Epoch, LeaseId, MetaGroupId, NodeId, PlacementOverride, StripeId};
 
-    fn map() -> ClusterMap {
+    fn test_cluster_map() -> ClusterMap {
         let mut map = ClusterMap::default();
         for id in 0..15 {
             let node = Node {
@@ -206,7 +206,7 @@ mod tests {
         map
     }
 
-    fn stripe(group: u32, overrides: &[(usize, u32)]) -> StripeRow {
+    fn stripe_row(placement_group_id: u32, overrides: &[(usize, u32)]) -> StripeRow {
         let id = StripeId {
             meta_group: MetaGroupId(1),
             lease: LeaseId(1),
@@ -214,7 +214,7 @@ mod tests {
         };
         let overrides = overrides
             .iter()
-            .map(|(index, disk)| Override {
+            .map(|(index, disk)| PlacementOverride {
                 index: ShardIndex::new(*index).unwrap(),
                 disk: DiskId(*disk),
             })
@@ -222,7 +222,7 @@ mod tests {
         let digests = [Digest([0; 16]); 14];
         StripeRow {
             id,
-            group: PlacementGroupId(group),
+            group: PlacementGroupId(placement_group_id),
             epoch: Epoch(1),
             data_bytes: 1,
             live_bytes: 1,
@@ -233,7 +233,7 @@ mod tests {
 
     #[test]
     fn assignment_covers_possibly_missing_local_shards() {
-        let mut map = map();
+        let mut map = test_cluster_map();
         map.groups[0].slots[3].sources = vec![DiskId(14)];
         map.groups[0].slots[4].sources = vec![DiskId(14)];
         let assignment = RepairAssignment::new(&map, [DiskId(3), DiskId(5)].into_iter());
@@ -246,9 +246,9 @@ mod tests {
                 .collect::<Vec<_>>(),
             [((PlacementGroupId(0), shard_3), DiskId(3))]
         );
-        let needed_shards = |row: &StripeRow| {
+        let shards_to_repair = |row: &StripeRow| {
             assignment
-                .needed_shards(row)
+                .shards_to_repair(row)
                 .into_iter()
                 .map(|shard| {
                     (
@@ -259,16 +259,19 @@ mod tests {
                 })
                 .collect::<Vec<_>>()
         };
-        assert_eq!(needed_shards(&stripe(0, &[])), [(3, 3, None)]);
-        assert_eq!(needed_shards(&stripe(1, &[])), []);
+        assert_eq!(shards_to_repair(&stripe_row(0, &[])), [(3, 3, None)]);
+        assert_eq!(shards_to_repair(&stripe_row(1, &[])), []);
         assert_eq!(
-            needed_shards(&stripe(1, &[(5, 9), (6, 3)])),
+            shards_to_repair(&stripe_row(1, &[(5, 9), (6, 3)])),
             [(5, 5, Some(9))],
             "a shard that is stored here but belongs on another node should not be repaired here"
         );
-        assert_eq!(needed_shards(&stripe(0, &[(3, 9)])), [(3, 3, Some(9))]);
         assert_eq!(
-            needed_shards(&stripe(9, &[(3, 9)])),
+            shards_to_repair(&stripe_row(0, &[(3, 9)])),
+            [(3, 3, Some(9))]
+        );
+        assert_eq!(
+            shards_to_repair(&stripe_row(9, &[(3, 9)])),
             [],
             "a stripe whose placement group is not in the map should need no repair"
         );
@@ -281,7 +284,7 @@ mod tests {
         let few_disks_assignment =
             RepairAssignment::new(&few_disks_map, std::iter::once(DiskId(5)));
         assert_eq!(
-            few_disks_assignment.needed_shards(&stripe(1, &overrides_on_distinct_nodes)),
+            few_disks_assignment.shards_to_repair(&stripe_row(1, &overrides_on_distinct_nodes)),
             [],
             "the shards should stay, since moving them to their slots' disk would put the stripe on fewer nodes"
         );
@@ -289,7 +292,7 @@ mod tests {
         let override_selector =
             |group, index| StripeSelector::OverridesOfSlot(PlacementGroupId(group), index);
         assert_eq!(
-            assignment.selectors(),
+            assignment.scan_selectors(),
             [
                 StripeSelector::Group(PlacementGroupId(0)),
                 override_selector(0, shard_5),
@@ -301,16 +304,16 @@ mod tests {
 
     #[test]
     fn failed_shards_are_skipped_but_new_overrides_are_not() {
-        let mut map = map();
+        let mut map = test_cluster_map();
         map.groups[0].slots[3].sources = vec![DiskId(14)];
         let (shard_3, mut failed_shards) = (ShardIndex::new(3).unwrap(), FailedShards::default());
-        let (lost_stripe, mut new_stripe) = (stripe(0, &[(3, 9)]), stripe(0, &[(3, 9)]));
+        let (lost_stripe, mut new_stripe) = (stripe_row(0, &[(3, 9)]), stripe_row(0, &[(3, 9)]));
         new_stripe.id.counter += 1;
         failed_shards.add(&lost_stripe, shard_3);
         let assignment = RepairAssignment::new(&map, std::iter::once(DiskId(3)))
             .without_postponed(&failed_shards);
         assert_eq!(
-            [&lost_stripe, &new_stripe].map(|row| assignment.needed_shards(row).len()),
+            [&lost_stripe, &new_stripe].map(|row| assignment.shards_to_repair(row).len()),
             [0, 1]
         );
         assert!(
@@ -320,49 +323,49 @@ mod tests {
         let override_selector =
             |group| StripeSelector::OverridesOfSlot(PlacementGroupId(group), shard_3);
         assert_eq!(
-            assignment.selectors(),
+            assignment.scan_selectors(),
             [override_selector(0), override_selector(1)],
             "only stripes with overrides should be scanned for a postponed slot"
         );
         let mut new_map = map.clone();
         new_map.disks.get_mut(&DiskId(14)).unwrap().state = DiskState::Poisoned;
         assert!(
-            !assignment.has_uncovered_losses(&new_map),
+            !assignment.has_new_losses(&new_map),
             "the loss is already known"
         );
     }
 
     #[test]
-    fn only_new_losses_interrupt_a_round() {
-        let mut map = map();
+    fn only_new_losses_interrupt_repair() {
+        let mut map = test_cluster_map();
         map.groups[0].slots[3].sources = vec![DiskId(14)];
         let old_map = map.clone();
         let assignment = RepairAssignment::new(&old_map, std::iter::once(DiskId(3)));
         map.disks.get_mut(&DiskId(14)).unwrap().state = DiskState::Poisoned;
         map.groups[1].slots[4].sources = vec![DiskId(14)];
         assert!(
-            !assignment.has_uncovered_losses(&map),
+            !assignment.has_new_losses(&map),
             "one slot is already being repaired, and the other is not local"
         );
         map.groups[1].slots[3].sources = vec![DiskId(13)];
         assert!(
-            !assignment.has_uncovered_losses(&map),
+            !assignment.has_new_losses(&map),
             "a move from a healthy disk should not count as a loss"
         );
         map.nodes.get_mut(&NodeId(13)).unwrap().state = NodeState::Out;
-        assert!(assignment.has_uncovered_losses(&map));
+        assert!(assignment.has_new_losses(&map));
         map.nodes.get_mut(&NodeId(13)).unwrap().state = NodeState::Up;
         map.groups[1].slots[3].sources = vec![DiskId(14)];
-        assert!(assignment.has_uncovered_losses(&map));
+        assert!(assignment.has_new_losses(&map));
     }
 
     #[test]
     fn least_redundant_stripe_ranks_first() {
-        let mut map = map();
+        let mut map = test_cluster_map();
         map.nodes.get_mut(&NodeId(9)).unwrap().state = NodeState::Down;
         let assignment = RepairAssignment::new(&map, std::iter::once(DiskId(3)));
         let (stripe_without_overrides, less_redundant_stripe) =
-            (stripe(1, &[]), stripe(1, &[(3, 4), (5, 4)]));
+            (stripe_row(1, &[]), stripe_row(1, &[(3, 4), (5, 4)]));
         assert!(
             assignment.urgency_rank(&less_redundant_stripe)
                 < assignment.urgency_rank(&stripe_without_overrides)

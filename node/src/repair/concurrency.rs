@@ -49,7 +49,7 @@ type LatencyClass = (RepairMethod, u32);
 pub(super) struct ConcurrencyLimit {
     min_stripes: usize,
     max_stripes: usize,
-    current_limit: usize,
+    current_stripe_limit: usize,
     max_bytes: usize,
     is_adaptation_disabled: bool,
     /// The number of stripes repaired since the last adjustment, and how many of those repairs were
@@ -61,15 +61,16 @@ pub(super) struct ConcurrencyLimit {
 }
 
 impl ConcurrencyLimit {
-    /// `is_fixed` keeps the limit at its maximum. It is set when the operator has configured a
+    /// `is_adaptation_disabled` keeps the limit at its maximum. It is set when the operator has configured a
     /// repair bandwidth.
-    pub(super) fn new(disk_count: usize, is_fixed: bool) -> Self {
+    pub(super) fn new(disk_count: usize, is_adaptation_disabled: bool) -> Self {
         Self {
             min_stripes: disk_count.max(2),
             max_stripes: (MAX_STRIPES_PER_DISK * disk_count).max(MAX_STRIPES_FLOOR),
-            current_limit: (INITIAL_STRIPES_PER_DISK * disk_count).max(INITIAL_STRIPES_FLOOR),
+            current_stripe_limit: (INITIAL_STRIPES_PER_DISK * disk_count)
+                .max(INITIAL_STRIPES_FLOOR),
             max_bytes: MAX_BYTES_PER_DISK * disk_count.max(1),
-            is_adaptation_disabled: is_fixed,
+            is_adaptation_disabled,
             repair_and_slow_counts: (0, 0),
             min_latencies: BTreeMap::new(),
             previous_min_latencies: BTreeMap::new(),
@@ -78,25 +79,26 @@ impl ConcurrencyLimit {
     }
 
     /// Returns whether the repair of a stripe with this urgency rank may start while
-    /// `running_stripes` others are being repaired. `total_bytes` is the size of all shards being
+    /// `running_stripe_count` others are being repaired. `total_bytes` is the size of all shards being
     /// rebuilt, including the new stripe's.
     pub(super) fn can_start(
         &self,
         urgency_rank: usize,
-        running_stripes: usize,
+        running_stripe_count: usize,
         total_bytes: usize,
     ) -> bool {
-        running_stripes == 0
-            || (running_stripes < self.limit_for(urgency_rank) && total_bytes <= self.max_bytes)
+        running_stripe_count == 0
+            || (running_stripe_count < self.limit_for_rank(urgency_rank)
+                && total_bytes <= self.max_bytes)
     }
 
     /// Returns the concurrency limit for a stripe of this rank; lower ranks are more urgent.
-    fn limit_for(&self, urgency_rank: usize) -> usize {
+    fn limit_for_rank(&self, urgency_rank: usize) -> usize {
         match urgency_rank {
             _ if self.is_adaptation_disabled => self.max_stripes,
             0..=URGENT_RANK_MAX => self.max_stripes,
-            AT_RISK_RANK => (2 * self.current_limit).min(self.max_stripes),
-            _ => self.current_limit,
+            AT_RISK_RANK => (2 * self.current_stripe_limit).min(self.max_stripes),
+            _ => self.current_stripe_limit,
         }
     }
 
@@ -113,27 +115,27 @@ impl ConcurrencyLimit {
             self.window_started_at = now;
         }
         let latency_class = (method, bytes.next_power_of_two().ilog2());
-        let baseline = self.min_latencies.entry(latency_class).or_insert(latency);
-        *baseline = latency.min(*baseline);
+        let window_minimum = self.min_latencies.entry(latency_class).or_insert(latency);
+        *window_minimum = latency.min(*window_minimum);
         let previous_minimum = self
             .previous_min_latencies
             .get(&latency_class)
             .copied()
             .unwrap_or(Duration::MAX);
-        let baseline = previous_minimum.min(*baseline);
+        let window_minimum = previous_minimum.min(*window_minimum);
         self.repair_and_slow_counts.0 += 1;
         self.repair_and_slow_counts.1 +=
-            usize::from(latency > baseline * SLOW_FACTOR + SLOW_MARGIN);
-        if self.repair_and_slow_counts.0 < self.current_limit {
+            usize::from(latency > window_minimum * SLOW_FACTOR + SLOW_MARGIN);
+        if self.repair_and_slow_counts.0 < self.current_stripe_limit {
             return;
         }
         let is_congested = 2 * self.repair_and_slow_counts.1 > self.repair_and_slow_counts.0;
         let next_limit = if is_congested {
-            self.current_limit * 3 / 4
+            self.current_stripe_limit * 3 / 4
         } else {
-            self.current_limit + self.current_limit.div_ceil(4)
+            self.current_stripe_limit + self.current_stripe_limit.div_ceil(4)
         };
-        (self.current_limit, self.repair_and_slow_counts) =
+        (self.current_stripe_limit, self.repair_and_slow_counts) =
             (next_limit.clamp(self.min_stripes, self.max_stripes), (0, 0));
     }
 }
@@ -149,7 +151,7 @@ mod tests {
         latency_ms: u64,
     ) {
         for _ in 0..adjustment_count {
-            for _ in 0..concurrency.current_limit {
+            for _ in 0..concurrency.current_stripe_limit {
                 concurrency.record_latency(
                     RepairMethod::Reconstructed,
                     1 << 20,
@@ -164,32 +166,37 @@ mod tests {
     fn concurrency_adapts_to_load_and_never_reaches_zero() {
         let mut concurrency = ConcurrencyLimit::new(12, false);
         record_samples(&mut concurrency, 1, 50);
-        assert_eq!(concurrency.limit_for(5), 60);
+        assert_eq!(concurrency.limit_for_rank(5), 60);
         record_samples(&mut concurrency, 12, 150);
         assert_eq!(
-            concurrency.limit_for(5),
+            concurrency.limit_for_rank(5),
             12 * MAX_STRIPES_PER_DISK,
             "the limit should reach its maximum while the disks are otherwise idle"
         );
         record_samples(&mut concurrency, 20, 400);
         assert_eq!(
-            concurrency.limit_for(5),
+            concurrency.limit_for_rank(5),
             12,
             "under client load, the limit should drop to one stripe per disk"
         );
         assert_eq!(
-            [3, 2, 1, 0].map(|rank| concurrency.limit_for(rank)),
+            [3, 2, 1, 0].map(|rank| concurrency.limit_for_rank(rank)),
             [24, 288, 288, 288]
         );
         record_samples(&mut concurrency, 1, 60);
-        assert_eq!(concurrency.limit_for(5), 15);
+        assert_eq!(concurrency.limit_for_rank(5), 15);
     }
 
     #[test]
     fn concurrency_for_large_shards_is_limited_by_bytes() {
         let concurrency = ConcurrencyLimit::new(1, true);
-        let can_start =
-            |stripes: usize, bytes: usize| concurrency.can_start(5, stripes, (stripes + 1) * bytes);
+        let can_start = |running_stripe_count: usize, shard_bytes: usize| {
+            concurrency.can_start(
+                5,
+                running_stripe_count,
+                (running_stripe_count + 1) * shard_bytes,
+            )
+        };
         assert!(can_start(7, 1 << 20) && !can_start(8, 1 << 20));
         assert!(
             can_start(MAX_STRIPES_FLOOR - 1, 64 << 10) && !can_start(MAX_STRIPES_FLOOR, 64 << 10),
@@ -211,10 +218,10 @@ mod tests {
                 Instant::now(),
             );
         }
-        assert_eq!(concurrency.limit_for(5), MAX_STRIPES_FLOOR);
+        assert_eq!(concurrency.limit_for_rank(5), MAX_STRIPES_FLOOR);
         let mut fixed_limit = ConcurrencyLimit::new(1, true);
         record_samples(&mut fixed_limit, 1, 1);
         record_samples(&mut fixed_limit, 9, 900);
-        assert_eq!(fixed_limit.limit_for(5), MAX_STRIPES_FLOOR);
+        assert_eq!(fixed_limit.limit_for_rank(5), MAX_STRIPES_FLOOR);
     }
 }

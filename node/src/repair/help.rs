@@ -47,16 +47,16 @@ pub(crate) struct ReconstructionHelper {
 }
 
 impl ReconstructionHelper {
-    /// Reconstructs shard `index` of a stripe into `memory`, which must be large enough for its
+    /// Reconstructs shard `index` of a stripe into `output_buffer`, which must be large enough for its
     /// payload. Fails immediately with `Overloaded` if there is no memory for the ten input shards,
     /// or if the rate limit would delay reading them too long.
     pub(crate) async fn reconstruct_shard(
         &self,
         row: StripeRow,
         index: ShardIndex,
-        memory: Buffer,
+        output_buffer: Buffer,
     ) -> Result<FetchedBlocks<Buffer>, ShardError> {
-        let pool = self.resources.acquire_pool_as_helper().map_err(|error| {
+        let pool = self.resources.get_pool_as_helper().map_err(|error| {
             tracing::warn!(
                 %error,
                 "failed to allocate memory to reconstruct shards for other nodes"
@@ -67,7 +67,7 @@ impl ReconstructionHelper {
             .try_reserve(reconstruction_input_bytes(&row))
             .ok_or(ShardError::Overloaded)?;
         let time_limit = RECONSTRUCT_TIMEOUT.scaled();
-        if !self.resources.limiter.can_finish_within(
+        if !self.resources.bandwidth_limiter.can_finish_within(
             row.shape().data_shards() * row.shard_bytes(),
             time_limit / 2,
         ) {
@@ -75,25 +75,26 @@ impl ReconstructionHelper {
         }
         let sources = ShardSources {
             map: self.metadata.map(),
-            disks: self.open_disks.borrow().clone(),
+            local_disks: self.open_disks.borrow().clone(),
             resources: Arc::clone(&self.resources),
             pool,
             feature_level: self.metadata.level(),
         };
         let reconstruction = timeout(time_limit, async {
-            let candidates = sources.candidates(&row, &[index], None).await?;
-            let mut memory = memory;
+            let candidates = sources.rank_candidate_inputs(&row, &[index], None).await?;
+            let mut output_buffer = output_buffer;
             for verify_mode in [VerifyMode::ResultOnly, VerifyMode::EachShard] {
                 let inputs = sources.fetch_inputs(&row, &candidates, verify_mode).await?;
                 let (codec, row) = (Arc::clone(&self.resources.codec), row.clone());
-                let job =
-                    move || self::reconstruct_and_verify(&*codec, &row, index, &inputs, memory);
-                match tokio::task::spawn_blocking(job)
+                let reconstruct_blocking = move || {
+                    self::reconstruct_and_verify(&*codec, &row, index, &inputs, output_buffer)
+                };
+                match tokio::task::spawn_blocking(reconstruct_blocking)
                     .await
                     .map_err(|_| FetchError::MemoryTimeout)??
                 {
                     Ok(shard_blocks) => return Ok(shard_blocks),
-                    Err(returned_memory) => memory = returned_memory,
+                    Err(returned_buffer) => output_buffer = returned_buffer,
                 }
             }
             // Every input shard matches its checksums, but the result is wrong. One input must
@@ -108,33 +109,38 @@ impl ReconstructionHelper {
     }
 }
 
-/// Reconstructs a shard from ten input shards into `memory`. If the result does not match the
+/// Reconstructs a shard from ten input shards into `output_buffer`. If the result does not match the
 /// shard's digest, returns `Ok(Err(memory))` so that the caller can retry.
 fn reconstruct_and_verify(
     codec: &dyn Codec,
     row: &StripeRow,
     index: ShardIndex,
-    inputs: &[FetchedShard],
-    mut memory: Buffer,
+    input_shards: &[FetchedShard],
+    mut output_buffer: Buffer,
 ) -> Result<Result<FetchedBlocks<Buffer>, Buffer>, FetchError> {
     let shard_bytes = row.shard_bytes();
-    let payload = memory
+    let payload = output_buffer
         .get_mut(..shard_bytes)
         .ok_or(FetchError::Rejected(ShardError::Malformed))?;
-    reconstruct(codec, row, inputs, &mut [(index.get(), &mut *payload)])?;
-    let table = ShardChecksums {
+    reconstruct(
+        codec,
+        row,
+        input_shards,
+        &mut [(index.get(), &mut *payload)],
+    )?;
+    let checksums = ShardChecksums {
         payload_bytes: shard_bytes as u32,
         block_sums: block_sums(payload).to_vec(),
     };
-    let is_valid = matches_digest(row, index, &table);
+    let is_valid = matches_digest(row, index, &checksums);
     Ok(if is_valid {
         Ok(FetchedBlocks {
-            memory,
+            memory: output_buffer,
             range: 0..shard_bytes,
-            table,
+            checksums,
         })
     } else {
-        Err(memory)
+        Err(output_buffer)
     })
 }
 
@@ -153,11 +159,11 @@ struct HelperLoad {
 /// Counts as one reconstruction in progress on the helper `node`, until dropped.
 pub(super) struct HelperLoadGuard<'a> {
     loads: &'a HelperLoads,
-    pub(super) node: NodeId,
+    pub(super) node_id: NodeId,
 }
 
 impl HelperLoads {
-    /// Picks the least busy helper in `nodes`, removes it from the list, and adds one shard to its
+    /// Picks the least busy helper in `candidate_nodes`, removes it from the list, and adds one shard to its
     /// load until the returned guard is dropped. Helpers that recently rejected a request come
     /// last. Ties go to a helper that was used before, and then to the first in the list.
     ///
@@ -165,7 +171,7 @@ impl HelperLoads {
     /// ten shards and connections to all other nodes.
     pub(super) fn take_least_busy(
         &self,
-        nodes: &mut Vec<NodeId>,
+        candidate_nodes: &mut Vec<NodeId>,
         now: Instant,
     ) -> Option<HelperLoadGuard<'_>> {
         let mut loads = self.0.lock();
@@ -185,13 +191,16 @@ impl HelperLoads {
                 false,
             )
         };
-        let (position, _) = nodes
+        let (position, _) = candidate_nodes
             .iter()
             .enumerate()
             .min_by_key(|(_, node)| preference_key(node))?;
-        let node = nodes.remove(position);
+        let node = candidate_nodes.remove(position);
         loads.entry(node).or_default().shards_in_progress += 1;
-        Some(HelperLoadGuard { loads: self, node })
+        Some(HelperLoadGuard {
+            loads: self,
+            node_id: node,
+        })
     }
 }
 
@@ -201,7 +210,7 @@ impl HelperLoadGuard<'_> {
         self.loads
             .0
             .lock()
-            .entry(self.node)
+            .entry(self.node_id)
             .or_default()
             .rejected_at = Some(now);
     }
@@ -209,7 +218,7 @@ impl HelperLoadGuard<'_> {
 
 impl Drop for HelperLoadGuard<'_> {
     fn drop(&mut self) {
-        if let Some(load) = self.loads.0.lock().get_mut(&self.node) {
+        if let Some(load) = self.loads.0.lock().get_mut(&self.node_id) {
             load.shards_in_progress -= 1;
         }
     }
@@ -229,9 +238,10 @@ pub(super) fn helper_candidates(
         return Vec::new();
     }
     let other_indices = row.shards().filter(|index| *index != lost_index);
-    let holders = other_indices.filter_map(|index| map.shard_locations(row, index).next());
-    let remote_holders = holders.filter(|holder| map.is_usable(*holder) && !is_local(holder));
-    let mut nodes: Vec<NodeId> = remote_holders
+    let holder_disks = other_indices.filter_map(|index| map.shard_locations(row, index).next());
+    let remote_holder_disks =
+        holder_disks.filter(|holder| map.is_usable(*holder) && !is_local(holder));
+    let mut nodes: Vec<NodeId> = remote_holder_disks
         .filter_map(|holder| map.node_of(holder))
         .collect();
     nodes.sort_unstable();
@@ -258,7 +268,7 @@ mod tests {
     use tenfour_types::{Digest, Epoch, LeaseId, MetaGroupId, PlacementGroupId, StripeId};
 
     /// Returns a map of fourteen nodes with one disk each, and one placement group that spans them.
-    fn map() -> ClusterMap {
+    fn test_cluster_map() -> ClusterMap {
         let mut map = ClusterMap::default();
         for id in 0..TOTAL_SHARDS as u32 {
             let node = Node {
@@ -286,7 +296,7 @@ mod tests {
         map
     }
 
-    fn stripe(counter: u64) -> StripeRow {
+    fn stripe_row(counter: u64) -> StripeRow {
         StripeRow {
             id: StripeId {
                 meta_group: MetaGroupId(1),
@@ -304,13 +314,16 @@ mod tests {
 
     #[test]
     fn helpers_rotate_and_require_feature_level() {
-        let (mut map, lost_index) = (map(), ShardIndex::new(4).unwrap());
+        let (mut map, lost_index) = (test_cluster_map(), ShardIndex::new(4).unwrap());
         map.nodes.get_mut(&NodeId(9)).unwrap().state = NodeState::Down;
-        let helper_ids = |feature_level, counter| {
-            let nodes =
-                helper_candidates(feature_level, &map, &stripe(counter), lost_index, |disk| {
-                    *disk == DiskId(4)
-                });
+        let helper_ids = |feature_level, stripe_counter| {
+            let nodes = helper_candidates(
+                feature_level,
+                &map,
+                &stripe_row(stripe_counter),
+                lost_index,
+                |disk| *disk == DiskId(4),
+            );
             nodes.into_iter().map(|node| node.0).collect::<Vec<_>>()
         };
         assert_eq!(
@@ -330,34 +343,37 @@ mod tests {
         let pick_at = |nodes: &[u32], now| {
             let mut nodes: Vec<NodeId> = nodes.iter().copied().map(NodeId).collect();
             let guard = loads.take_least_busy(&mut nodes, now).unwrap();
-            assert!(!nodes.contains(&guard.node), "a helper is not tried twice");
+            assert!(
+                !nodes.contains(&guard.node_id),
+                "a helper is not tried twice"
+            );
             guard
         };
         let pick = |nodes: &[u32]| pick_at(nodes, started_at);
         let (first_guard, second_guard) = (pick(&[4, 5, 6]), pick(&[4, 5, 6]));
         assert_eq!(
-            (first_guard.node, second_guard.node),
+            (first_guard.node_id, second_guard.node_id),
             (NodeId(4), NodeId(5))
         );
         assert_eq!(
-            pick(&[5, 4]).node,
+            pick(&[5, 4]).node_id,
             NodeId(5),
             "among equally busy helpers, the first in the list should be chosen"
         );
         drop(first_guard);
         assert_eq!(
-            pick(&[5, 6, 4]).node,
+            pick(&[5, 6, 4]).node_id,
             NodeId(4),
             "a previously used helper should be preferred, since it already has memory and connections"
         );
         pick(&[4]).mark_rejected(started_at);
         assert_eq!(
-            pick(&[4, 5]).node,
+            pick(&[4, 5]).node_id,
             NodeId(5),
             "a busy helper should be preferred to one that recently rejected a request"
         );
         assert_eq!(
-            pick_at(&[5, 4], started_at + REJECTION_BACKOFF).node,
+            pick_at(&[5, 4], started_at + REJECTION_BACKOFF).node_id,
             NodeId(4)
         );
         assert!(loads.take_least_busy(&mut Vec::new(), started_at).is_none());

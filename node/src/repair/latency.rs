@@ -17,7 +17,7 @@ const EWMA_DIVISOR: u32 = 4;
 pub(super) struct DiskLatencies(Mutex<HashMap<DiskId, (Instant, Duration)>>);
 
 impl DiskLatencies {
-    pub(super) fn record(&self, disk: DiskId, latency: Duration, now: Instant) {
+    pub(super) fn record_latency(&self, disk: DiskId, latency: Duration, now: Instant) {
         let mut latencies = self.0.lock();
         let (sampled_at, mean_latency) = latencies.entry(disk).or_insert((now, latency));
         let is_recent = now.duration_since(*sampled_at) < SAMPLE_TTL;
@@ -50,8 +50,8 @@ mod tests {
         let (latencies, started_at) = (DiskLatencies::default(), Instant::now());
         let [fast_disk, slow_disk] = [1, 2].map(DiskId);
         for _ in 0..3 {
-            latencies.record(fast_disk, Duration::from_millis(20), started_at);
-            latencies.record(slow_disk, Duration::from_millis(90), started_at);
+            latencies.record_latency(fast_disk, Duration::from_millis(20), started_at);
+            latencies.record_latency(slow_disk, Duration::from_millis(90), started_at);
         }
         let latency_rank = |disk, elapsed| latencies.latency_rank(disk, started_at + elapsed);
         assert_eq!(
@@ -68,7 +68,7 @@ mod tests {
             ),
             (0, 0)
         );
-        latencies.record(
+        latencies.record_latency(
             slow_disk,
             Duration::from_millis(20),
             started_at + SAMPLE_TTL,

@@ -67,7 +67,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 /// Interval between repair rounds while the cluster map is unchanged. A round is one pass over the
 /// shards that belong on this node. A new cluster map triggers a round immediately.
-const POLL_INTERVAL: Duration = Duration::from_secs(5);
+const ROUND_INTERVAL: Duration = Duration::from_secs(5);
 /// Delay until the next run of `spread_shards`, which relocates shards whose home disks are full.
 /// The first value applies if the last run moved any shards, and the second if it moved none.
 const SPREAD_INTERVALS: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(300));
@@ -196,10 +196,10 @@ impl RepairWorker {
                 };
                 next_spread_at = Instant::now() + spread_interval.scaled();
             }
-            self.resources.release_if_idle().await;
+            self.resources.release_pool_if_idle().await;
             // Wait for a new map, or for the poll interval.
             let _ = timeout(
-                POLL_INTERVAL.scaled(),
+                ROUND_INTERVAL.scaled(),
                 self.metadata.wait_for_map_after(epoch),
             )
             .await;

@@ -40,19 +40,20 @@ impl PeerConnections {
         }
     }
 
-    /// Returns a live connection to `node`, connecting if necessary.
-    pub(super) async fn get(&self, node: NodeId, map: &ClusterMap) -> Option<PeerCell> {
+    /// Returns a live connection to `node_id`, connecting if necessary.
+    pub(super) async fn get(&self, node_id: NodeId, map: &ClusterMap) -> Option<PeerCell> {
         let (peer_cell, failed_peer_cell) = {
             let mut connections = self.connections.lock().await;
-            let (created_at, peer_cell) = connections
-                .entry(node)
+            let (last_attempt_at, peer_cell) = connections
+                .entry(node_id)
                 .or_insert_with(|| (Instant::now(), PeerCell::default()));
             let has_failed = peer_cell
                 .get()
                 .is_some_and(|peer| !peer.as_ref().is_some_and(Peer::is_alive));
-            let should_reconnect = has_failed && created_at.elapsed() >= RECONNECT_DELAY.scaled();
+            let should_reconnect =
+                has_failed && last_attempt_at.elapsed() >= RECONNECT_DELAY.scaled();
             let failed_peer_cell = should_reconnect.then(|| {
-                *created_at = Instant::now();
+                *last_attempt_at = Instant::now();
                 std::mem::take(peer_cell)
             });
             (Arc::clone(peer_cell), failed_peer_cell)
@@ -64,31 +65,31 @@ impl PeerConnections {
             peer.close().await;
         }
         peer_cell
-            .get_or_init(|| self.connect(node, map))
+            .get_or_init(|| self.connect(node_id, map))
             .await
             .as_ref()
             .filter(|peer| peer.is_alive())?;
         Some(peer_cell)
     }
 
-    async fn connect(&self, node: NodeId, map: &ClusterMap) -> Option<Peer> {
+    async fn connect(&self, node_id: NodeId, map: &ClusterMap) -> Option<Peer> {
         let hello = Hello {
-            node,
+            node: node_id,
             ..self.hello.clone()
         };
-        let advertised_endpoints = &map.nodes.get(&node)?.endpoints;
+        let advertised_endpoints = &map.nodes.get(&node_id)?.endpoints;
         // Start at a different endpoint for each pair of nodes, to spread connections over the
         // peer's network interfaces.
-        let rotation = self.hello.node.0.wrapping_add(node.0) as usize;
+        let endpoint_rotation = self.hello.node.0.wrapping_add(node_id.0) as usize;
         for endpoint in self
             .domain
-            .candidate_endpoints(advertised_endpoints, rotation)
+            .candidate_endpoints(advertised_endpoints, endpoint_rotation)
         {
             match Peer::connect(&self.domain, &endpoint, &hello).await {
                 Ok(peer) => return Some(peer),
                 Err(error) => {
                     tracing::info!(
-                        %node,
+                        node = %node_id,
                         %endpoint,
                         reason = error.to_string(),
                         "failed to connect to another node for shard repair"
@@ -99,7 +100,7 @@ impl PeerConnections {
         None
     }
 
-    pub(super) async fn close(&self) {
+    pub(super) async fn close_all(&self) {
         for (_, (_, peer_cell)) in self.connections.lock().await.drain() {
             if let Some(Some(peer)) = peer_cell.get() {
                 peer.close().await;

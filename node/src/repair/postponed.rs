@@ -27,7 +27,7 @@ const TRACKED_SHARDS_MAX: usize = 1 << 18;
 /// Shards that could not be repaired.
 #[derive(Default)]
 pub(super) struct FailedShards {
-    pub(super) count: u64,
+    pub(super) shard_count: u64,
     /// The placement group slots of these shards. The moves of these slots must not be reported as
     /// complete.
     pub(super) slots: HashSet<(PlacementGroupId, ShardIndex)>,
@@ -36,7 +36,7 @@ pub(super) struct FailedShards {
 
 impl FailedShards {
     pub(super) fn add(&mut self, row: &StripeRow, index: ShardIndex) {
-        self.count += 1;
+        self.shard_count += 1;
         self.slots.insert((row.group, index));
         if self.shards.len() < TRACKED_SHARDS_MAX {
             self.shards.insert((row.id, index));
@@ -89,14 +89,14 @@ impl PostponedShards {
     /// Records the failures of a round, and starts or doubles the backoff. Call this only for a
     /// round that skipped no postponed shards. The failures of any other round go unrecorded, so
     /// the next round retries those shards.
-    pub(super) fn record(
+    pub(super) fn record_round_failures(
         &self,
         conditions: RetryConditions,
         failed_shards: FailedShards,
         now: Instant,
     ) {
         let mut state = self.0.lock();
-        if failed_shards.count == 0 {
+        if failed_shards.shard_count == 0 {
             *state = BackoffState::default();
             return;
         }
@@ -129,15 +129,19 @@ mod tests {
         };
         let record_failure = |conditions: RetryConditions, seconds| {
             let failed_shards = FailedShards {
-                count: 1,
+                shard_count: 1,
                 ..FailedShards::default()
             };
-            postponed_shards.record(conditions, failed_shards, instant_after_seconds(seconds));
+            postponed_shards.record_round_failures(
+                conditions,
+                failed_shards,
+                instant_after_seconds(seconds),
+            );
         };
         let skipped_count = |conditions: &RetryConditions, seconds| {
             postponed_shards
                 .shards_to_skip(conditions, instant_after_seconds(seconds))
-                .count
+                .shard_count
         };
         let (unchanged_conditions, mut now_seconds) = (make_conditions(1, &[7]), 0);
         for backoff_seconds in [5, 10, 20, 40, 80, 160, 300, 300] {
@@ -175,7 +179,7 @@ mod tests {
             "a new epoch resets the backoff"
         );
         record_failure(new_epoch_conditions.clone(), now_seconds);
-        postponed_shards.record(
+        postponed_shards.record_round_failures(
             new_epoch_conditions.clone(),
             FailedShards::default(),
             instant_after_seconds(now_seconds),

@@ -32,14 +32,15 @@ impl RepairCounters {
     }
 
     /// Replaces the running count of remaining shards with the count at the end of a round.
-    pub(super) fn set_remaining(&self, shard_count: u64) {
+    pub(super) fn set_shards_remaining(&self, shard_count: u64) {
         self.shards_remaining.store(shard_count, Ordering::Relaxed);
     }
 
     /// Records that `shard_count` more shards are now on the disks that the cluster map assigns to
     /// them.
     pub(super) fn record_shards_at_home(&self, shard_count: usize) {
-        let subtract = |remaining: u64| Some(remaining.saturating_sub(shard_count as u64));
+        let subtract =
+            |remaining_count: u64| Some(remaining_count.saturating_sub(shard_count as u64));
         // Cannot fail: the closure always returns `Some`.
         let _ = self
             .shards_remaining

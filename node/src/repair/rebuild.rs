@@ -65,7 +65,7 @@ enum SourceDisks {
 /// A stripe, and its shards that need repair.
 pub(super) struct RepairJob {
     pub(super) row: StripeRow,
-    pub(super) needed_shards: Vec<ShardToRepair>,
+    pub(super) shards_to_repair: Vec<ShardToRepair>,
 }
 
 pub(super) struct RepairJobResult {
@@ -75,12 +75,15 @@ pub(super) struct RepairJobResult {
     pub(super) failed_shards: Vec<ShardToRepair>,
     /// The repair's method and duration, as a sample for `ConcurrencyLimit`. `None` if the duration
     /// says nothing about the cluster's load.
-    pub(super) latency: Option<(RepairMethod, Duration)>,
+    pub(super) latency_sample: Option<(RepairMethod, Duration)>,
 }
 
 impl RepairJob {
     pub(super) async fn run(self, context: &RepairContext) -> RepairJobResult {
-        let Self { row, needed_shards } = self;
+        let Self {
+            row,
+            shards_to_repair: needed_shards,
+        } = self;
         let (mut repaired_shards, mut missing_shards, mut failed_shards) =
             (Vec::new(), Vec::new(), Vec::new());
         for shard_to_repair in needed_shards {
@@ -99,7 +102,7 @@ impl RepairJob {
                 }
             }
         }
-        let (mut lost_shards, mut latency) = (Vec::new(), None);
+        let (mut lost_shards, mut latency_sample) = (Vec::new(), None);
         let record_buffer_bytes = record_bytes(row.shard_bytes()).next_multiple_of(4096);
         if !missing_shards.is_empty() {
             // Shards are copied one at a time, so it is enough to reserve memory for one record (a
@@ -113,7 +116,7 @@ impl RepairJob {
                 {
                     Some(record) => {
                         context
-                            .store(
+                            .store_on_home_disk(
                                 shard_to_repair,
                                 record,
                                 &mut repaired_shards,
@@ -123,7 +126,7 @@ impl RepairJob {
                         // If the shard has no placement override, it was copied only for
                         // rebalancing. Report no latency in that case: rebalancing has its own rate
                         // limit, so its duration does not indicate load.
-                        latency = shard_to_repair
+                        latency_sample = shard_to_repair
                             .override_disk
                             .map(|_| (RepairMethod::Copied, started_at.elapsed()));
                     }
@@ -136,9 +139,14 @@ impl RepairJob {
                 let started_at = Instant::now();
                 if let Some(record) = context.reconstruct_on_helper(&row, lost_shard).await {
                     context
-                        .store(lost_shard, record, &mut repaired_shards, &mut failed_shards)
+                        .store_on_home_disk(
+                            lost_shard,
+                            record,
+                            &mut repaired_shards,
+                            &mut failed_shards,
+                        )
                         .await;
-                    latency = Some((RepairMethod::Reconstructed, started_at.elapsed()));
+                    latency_sample = Some((RepairMethod::Reconstructed, started_at.elapsed()));
                     lost_shards.clear();
                 }
             }
@@ -159,7 +167,9 @@ impl RepairJob {
                 )
                 .await
             {
-                Ok(()) => latency = Some((RepairMethod::Reconstructed, started_at.elapsed())),
+                Ok(()) => {
+                    latency_sample = Some((RepairMethod::Reconstructed, started_at.elapsed()));
+                }
                 Err(error) => {
                     for shard_to_repair in lost_shards {
                         match context
@@ -168,7 +178,7 @@ impl RepairJob {
                         {
                             Some(record) => {
                                 context
-                                    .store(
+                                    .store_on_home_disk(
                                         shard_to_repair,
                                         record,
                                         &mut repaired_shards,
@@ -199,7 +209,7 @@ impl RepairJob {
             row,
             repaired_shards,
             failed_shards,
-            latency,
+            latency_sample,
         }
     }
 }
@@ -213,7 +223,7 @@ impl RepairContext {
         row: &StripeRow,
         shard_to_repair: ShardToRepair,
     ) -> LocalCopyStatus {
-        let Some(store) = self.sources.disks.get(&shard_to_repair.home_disk) else {
+        let Some(store) = self.sources.local_disks.get(&shard_to_repair.home_disk) else {
             return LocalCopyStatus::Unknown;
         };
         let key = ShardKey {
@@ -222,7 +232,7 @@ impl RepairContext {
             digest: row.digests[shard_to_repair.index.get()],
         };
         let verification = async {
-            let _pin = store.pin().await;
+            let _pin = store.block_tombstoning().await;
             store.verify_async(key).await
         };
         match store
@@ -247,42 +257,47 @@ impl RepairContext {
         source_disks: SourceDisks,
     ) -> Option<VerifiedRecord<Buffer>> {
         let (map, payload_offset) = (&self.sources.map, payload_offset_bytes(row.shard_bytes()));
-        let is_eligible = |holder: &DiskId| {
-            *holder != shard_to_repair.home_disk
-                && map.is_lost(*holder) == (source_disks == SourceDisks::Poisoned)
+        let is_eligible = |holder_disk_id: &DiskId| {
+            *holder_disk_id != shard_to_repair.home_disk
+                && map.is_lost(*holder_disk_id) == (source_disks == SourceDisks::Poisoned)
         };
-        for holder in map
+        for holder_disk_id in map
             .shard_locations(row, shard_to_repair.index)
             .filter(is_eligible)
             .collect::<Vec<_>>()
         {
-            let memory = self
+            let record_buffer = self
                 .sources
                 .pool
-                .lease(record_bytes(row.shard_bytes()))
+                .lease_buffer(record_bytes(row.shard_bytes()))
                 .await
                 .ok()?;
             let is_urgent =
                 shard_to_repair.override_disk.is_some() || source_disks == SourceDisks::Poisoned;
             let limiter = if is_urgent {
-                &self.sources.resources.limiter
+                &self.sources.resources.bandwidth_limiter
             } else {
                 &self.rebalance_limiter
             };
             let shard = (row, shard_to_repair.index);
             let result = self
                 .sources
-                .fetch(
+                .fetch_remote(
                     shard,
-                    holder,
-                    memory,
+                    holder_disk_id,
+                    record_buffer,
                     payload_offset,
                     limiter,
                     VerifyMode::EachShard,
                 )
                 .await;
-            if let Ok(FetchedShard { memory, table, .. }) = result {
-                return build_record(map, row, shard_to_repair, memory, &table);
+            if let Ok(FetchedShard {
+                memory: record_buffer,
+                checksums: table,
+                ..
+            }) = result
+            {
+                return build_record(map, row, shard_to_repair, record_buffer, &table);
             }
         }
         None
@@ -298,7 +313,7 @@ impl RepairContext {
             (payload_offset_bytes(row.shard_bytes()), row.shard_bytes());
         let ShardSources {
             map,
-            disks: local_disks,
+            local_disks,
             feature_level,
             ..
         } = &self.sources;
@@ -310,19 +325,27 @@ impl RepairContext {
             let helper_guard = self
                 .helper_loads
                 .take_least_busy(&mut helper_nodes, Instant::now())?;
-            let memory = self
+            let record_buffer = self
                 .sources
                 .pool
-                .lease(record_bytes(shard_bytes))
+                .lease_buffer(record_bytes(shard_bytes))
                 .await
                 .ok()?;
-            let range = payload_offset..payload_offset + shard_bytes;
+            let payload_range = payload_offset..payload_offset + shard_bytes;
             match self
                 .sources
-                .reconstruct_on_node(helper_guard.node, row, shard_to_repair.index, memory, range)
+                .reconstruct_on_node(
+                    helper_guard.node_id,
+                    row,
+                    shard_to_repair.index,
+                    record_buffer,
+                    payload_range,
+                )
                 .await
             {
-                Ok(memory) => return verify_and_build_record(map, row, shard_to_repair, memory),
+                Ok(record_buffer) => {
+                    return verify_and_build_record(map, row, shard_to_repair, record_buffer);
+                }
                 Err(_) => helper_guard.mark_rejected(Instant::now()),
             }
         }
@@ -361,16 +384,16 @@ impl RepairContext {
                 Some(candidates) => candidates,
                 None => {
                     self.sources
-                        .candidates(row, &lost_indices, first_parity)
+                        .rank_candidate_inputs(row, &lost_indices, first_parity)
                         .await?
                 }
             };
-            let input_indexes: BTreeSet<ShardIndex> = candidates
+            let input_indices: BTreeSet<ShardIndex> = candidates
                 .iter()
                 .take(row.shape().data_shards())
                 .copied()
                 .collect();
-            if verify_mode == VerifyMode::EachShard && !tried_input_sets.insert(input_indexes) {
+            if verify_mode == VerifyMode::EachShard && !tried_input_sets.insert(input_indices) {
                 continue;
             }
             let inputs = self
@@ -379,12 +402,17 @@ impl RepairContext {
                 .await?;
             candidates_to_reread = (verify_mode == VerifyMode::ResultOnly).then_some(candidates);
             let has_only_data_inputs = inputs.iter().all(|input| input.index.is_data());
-            let records = self.reconstruct(row, lost_shards, inputs).await?;
+            let records = self.reconstruct_records(row, lost_shards, inputs).await?;
             for (shard_to_repair, record) in std::mem::take(lost_shards).into_iter().zip(records) {
                 match record {
                     Some(record) => {
-                        self.store(shard_to_repair, record, repaired_shards, failed_shards)
-                            .await;
+                        self.store_on_home_disk(
+                            shard_to_repair,
+                            record,
+                            repaired_shards,
+                            failed_shards,
+                        )
+                        .await;
                     }
                     None => lost_shards.push(shard_to_repair),
                 }
@@ -410,18 +438,18 @@ impl RepairContext {
 
     /// Reconstructs the lost shards and returns their records. An entry is `None` if that shard
     /// does not match its digest.
-    async fn reconstruct(
+    async fn reconstruct_records(
         &self,
         row: &StripeRow,
         lost_shards: &[ShardToRepair],
-        inputs: Vec<FetchedShard>,
+        input_shards: Vec<FetchedShard>,
     ) -> Result<Vec<Option<VerifiedRecord<Buffer>>>, FetchError> {
         let mut record_buffers = Vec::with_capacity(lost_shards.len());
         for _ in lost_shards {
             record_buffers.push(
                 self.sources
                     .pool
-                    .lease(record_bytes(row.shard_bytes()))
+                    .lease_buffer(record_bytes(row.shard_bytes()))
                     .await?,
             );
         }
@@ -431,15 +459,15 @@ impl RepairContext {
         );
         let (row, lost_shards) = (row.clone(), lost_shards.to_vec());
         let task = tokio::task::spawn_blocking(move || {
-            let range = payload_offset_bytes(row.shard_bytes())
+            let payload_range = payload_offset_bytes(row.shard_bytes())
                 ..payload_offset_bytes(row.shard_bytes()) + row.shard_bytes();
             let outputs = lost_shards.iter().zip(&mut record_buffers);
             let mut outputs: Vec<(usize, &mut [u8])> = outputs
                 .filter_map(|(shard, record)| {
-                    Some((shard.index.get(), record.get_mut(range.clone())?))
+                    Some((shard.index.get(), record.get_mut(payload_range.clone())?))
                 })
                 .collect();
-            reconstruct(&*codec, &row, &inputs, &mut outputs)?;
+            reconstruct(&*codec, &row, &input_shards, &mut outputs)?;
             let verified_records = lost_shards
                 .iter()
                 .zip(record_buffers)
@@ -449,7 +477,7 @@ impl RepairContext {
         task.await.map_err(|_| FetchError::WrongShard)?
     }
 
-    async fn store(
+    async fn store_on_home_disk(
         &self,
         shard_to_repair: ShardToRepair,
         record: VerifiedRecord<Buffer>,
@@ -457,7 +485,7 @@ impl RepairContext {
         failed_shards: &mut Vec<ShardToRepair>,
     ) {
         let payload_bytes = record.header().payload_bytes as usize;
-        let Some(store) = self.sources.disks.get(&shard_to_repair.home_disk) else {
+        let Some(store) = self.sources.local_disks.get(&shard_to_repair.home_disk) else {
             return failed_shards.push(shard_to_repair);
         };
         match store
@@ -494,16 +522,16 @@ fn verify_and_build_record(
     map: &ClusterMap,
     row: &StripeRow,
     shard_to_repair: ShardToRepair,
-    memory: Buffer,
+    record_buffer: Buffer,
 ) -> Option<VerifiedRecord<Buffer>> {
     let (payload_offset, shard_bytes) =
         (payload_offset_bytes(row.shard_bytes()), row.shard_bytes());
-    let checksums = block_sums(memory.get(payload_offset..payload_offset + shard_bytes)?);
-    let table = ShardChecksums {
+    let checksums = block_sums(record_buffer.get(payload_offset..payload_offset + shard_bytes)?);
+    let shard_checksums = ShardChecksums {
         payload_bytes: shard_bytes as u32,
         block_sums: checksums.to_vec(),
     };
-    if !matches_digest(row, shard_to_repair.index, &table) {
+    if !matches_digest(row, shard_to_repair.index, &shard_checksums) {
         tracing::warn!(
             stripe = %row.id,
             index = %shard_to_repair.index,
@@ -511,25 +539,25 @@ fn verify_and_build_record(
         );
         return None;
     }
-    build_record(map, row, shard_to_repair, memory, &table)
+    build_record(map, row, shard_to_repair, record_buffer, &shard_checksums)
 }
 
-/// Builds the record to store on a shard's home disk. `memory` holds space for the header, followed
-/// by the payload. The payload must already have been verified against `table`.
+/// Builds the record to store on a shard's home disk. `record_buffer` holds space for the header, followed
+/// by the payload. The payload must already have been verified against `shard_checksums`.
 fn build_record(
     map: &ClusterMap,
     row: &StripeRow,
     shard_to_repair: ShardToRepair,
-    memory: Buffer,
-    table: &ShardChecksums,
+    record_buffer: Buffer,
+    shard_checksums: &ShardChecksums,
 ) -> Option<VerifiedRecord<Buffer>> {
     let header = ShardHeader {
         stripe: row.id,
         index: shard_to_repair.index,
-        payload_bytes: table.payload_bytes,
+        payload_bytes: shard_checksums.payload_bytes,
         epoch: map.epoch,
         disk: shard_to_repair.home_disk,
         digest: row.digests[shard_to_repair.index.get()],
     };
-    VerifiedRecord::from_verified_payload(memory, header, &table.block_sums)
+    VerifiedRecord::from_verified_payload(record_buffer, header, &shard_checksums.block_sums)
 }

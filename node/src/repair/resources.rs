@@ -29,8 +29,8 @@ const HELPER_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) struct RepairResources {
     config: NodeConfig,
-    state: Mutex<PoolState>,
-    pub(super) limiter: RateLimiter,
+    pool_state: Mutex<PoolState>,
+    pub(super) bandwidth_limiter: RateLimiter,
     pub(super) latencies: DiskLatencies,
     pub(super) counters: Arc<RepairCounters>,
     pub(super) codec: Arc<dyn Codec>,
@@ -46,7 +46,7 @@ struct PoolState {
 /// Repair's registered memory and peer connections.
 pub(super) struct RepairPool {
     pub(super) peers: PeerConnections,
-    pool: Pool,
+    buffer_pool: Pool,
     page_permits: Arc<Semaphore>,
     total_pages: usize,
 }
@@ -55,16 +55,16 @@ impl RepairResources {
     pub(super) fn new(config: &NodeConfig, counters: &Arc<RepairCounters>) -> Self {
         Self {
             config: config.clone(),
-            state: Mutex::default(),
-            limiter: RateLimiter::new(config.repair.bytes_per_second),
+            pool_state: Mutex::default(),
+            bandwidth_limiter: RateLimiter::new(config.repair.bytes_per_second),
             latencies: DiskLatencies::default(),
             counters: Arc::clone(counters),
             codec: tenfour_erasure::best(),
         }
     }
 
-    pub(super) fn acquire_pool(&self) -> Result<Arc<RepairPool>, OpenError> {
-        let mut state = self.state.lock();
+    pub(super) fn get_or_create_pool(&self) -> Result<Arc<RepairPool>, OpenError> {
+        let mut state = self.pool_state.lock();
         if let Some(pool) = &state.pool {
             return Ok(Arc::clone(pool));
         }
@@ -73,17 +73,17 @@ impl RepairResources {
         Ok(pool)
     }
 
-    /// Like `acquire_pool`, but for a reconstruction requested by another node. Keeps the pool
+    /// Like `get_or_create_pool`, but for a reconstruction requested by another node. Keeps the pool
     /// alive for another `HELPER_IDLE_TIMEOUT`.
-    pub(super) fn acquire_pool_as_helper(&self) -> Result<Arc<RepairPool>, OpenError> {
-        self.state.lock().last_helped_at = Some(Instant::now());
-        self.acquire_pool()
+    pub(super) fn get_pool_as_helper(&self) -> Result<Arc<RepairPool>, OpenError> {
+        self.pool_state.lock().last_helped_at = Some(Instant::now());
+        self.get_or_create_pool()
     }
 
     /// Releases the pool, unless it is in use or recently served a reconstruction for another node.
-    pub(super) async fn release_if_idle(&self) {
+    pub(super) async fn release_pool_if_idle(&self) {
         let idle_pool = {
-            let mut state = self.state.lock();
+            let mut state = self.pool_state.lock();
             let is_pool_needed = state.last_helped_at.is_some_and(|last_helped_at| {
                 last_helped_at.elapsed() < HELPER_IDLE_TIMEOUT.scaled()
             }) || state
@@ -97,7 +97,7 @@ impl RepairResources {
             }
         };
         if let Some(pool) = idle_pool {
-            pool.peers.close().await;
+            pool.peers.close_all().await;
         }
     }
 }
@@ -113,13 +113,13 @@ impl RepairPool {
         let mut domain_config = DomainConfig::with_providers(providers, &name, key, pool_bytes);
         domain_config.tunables = config.tunables.clone();
         let domain = Domain::open_with_fallback(domain_config, &optional_providers)?;
-        let pool = domain.pool().clone();
+        let buffer_pool = domain.pool().clone();
         // Leave an eighth unreserved, to absorb fragmentation.
-        let total_pages = pool.capacity_bytes() / PAGE_BYTES / 8 * 7;
+        let total_pages = buffer_pool.capacity_bytes() / PAGE_BYTES / 8 * 7;
         let page_permits = Arc::new(Semaphore::new(total_pages));
         Ok(Self {
             peers: PeerConnections::new(config, domain),
-            pool,
+            buffer_pool,
             page_permits,
             total_pages,
         })
@@ -147,8 +147,8 @@ impl RepairPool {
 
     /// Takes a buffer from the pool. The caller must hold a reservation from `reserve` or
     /// `try_reserve` that covers it.
-    pub(super) async fn lease(&self, bytes: usize) -> Result<Buffer, FetchError> {
-        let result = timeout(BUFFER_LEASE_TIMEOUT.scaled(), self.pool.lease(bytes)).await;
+    pub(super) async fn lease_buffer(&self, bytes: usize) -> Result<Buffer, FetchError> {
+        let result = timeout(BUFFER_LEASE_TIMEOUT.scaled(), self.buffer_pool.lease(bytes)).await;
         result
             .ok()
             .and_then(Result::ok)

@@ -19,7 +19,7 @@ pub(super) use complete::DeferredSlots;
 use super::assignment::{RepairAssignment, ShardToRepair};
 use super::postponed::{FailedShards, RetryConditions};
 use super::rebuild::RepairJob;
-use super::spread::{full_or_unhealthy_disks, has_space};
+use super::spread::{full_or_unhealthy_disks, is_healthy_with_space};
 use super::work::RoundScheduler;
 use super::{RepairWorker, RoundError};
 use crate::store::ShardKey;
@@ -68,15 +68,15 @@ impl<'a> RepairRound<'a> {
             worker.deferred_slots.clear();
         }
         let is_idle = damage_repair_jobs.is_empty() && !has_moving_slots;
-        if is_idle && self.has_no_overrides().await? {
-            return Ok(self.finish(worker.metadata.map().epoch, FailedShards::default()));
+        if is_idle && self.has_no_misplaced_shards().await? {
+            return Ok(self.record_outcome(worker.metadata.map().epoch, FailedShards::default()));
         }
         let ClusterResponse::Status(status) =
             worker.metadata.cluster_query(ClusterQuery::Status).await?
         else {
             return Err(RoundError::UnexpectedResponse);
         };
-        let full_disks = full_or_unhealthy_disks(&status);
+        let unwritable_disks = full_or_unhealthy_disks(&status);
         let ClusterStatus {
             map,
             fences_pending,
@@ -85,22 +85,22 @@ impl<'a> RepairRound<'a> {
         if !fences_pending.is_empty() || worker.metadata.index_groups().is_empty() {
             return Ok(RoundOutcome::Retry);
         }
-        let assignment = self.assignment(&map);
-        let (mut shard_count, urgency_ranks) = self.count_needed_shards(&assignment).await?;
+        let assignment = self.assignment_for_map(&map);
+        let (mut shard_count, urgency_ranks) = self.count_shards_to_repair(&assignment).await?;
         shard_count += damage_repair_jobs
             .iter()
-            .map(|job| job.needed_shards.len() as u64)
+            .map(|job| job.shards_to_repair.len() as u64)
             .sum::<u64>();
         if shard_count == 0 {
             // A full scan found no stripe that may be missing a shard, so all moving slots are
             // complete.
-            self.complete_slots(&assignment, &HashSet::new(), map.epoch, &full_disks)
+            self.complete_slots(&assignment, &HashSet::new(), map.epoch, &unwritable_disks)
                 .await?;
-            return Ok(self.finish(map.epoch, FailedShards::default()));
+            return Ok(self.record_outcome(map.epoch, FailedShards::default()));
         }
         worker
             .counters
-            .start_round(shard_count + self.postponed_shards_to_skip.count);
+            .start_round(shard_count + self.postponed_shards_to_skip.shard_count);
         tracing::info!(
             shards = shard_count,
             slots = assignment.moving_slots().len(),
@@ -116,7 +116,7 @@ impl<'a> RepairRound<'a> {
             }
             scan_result => scan_result,
         };
-        scheduler.close().await;
+        scheduler.abort_jobs().await;
         result?;
         if scheduler.must_restart {
             tracing::info!(
@@ -128,22 +128,23 @@ impl<'a> RepairRound<'a> {
             &assignment,
             &scheduler.failed_shards.slots,
             map.epoch,
-            &full_disks,
+            &unwritable_disks,
         )
         .await?;
         tracing::info!(
-            remaining = scheduler.failed_shards.count,
+            remaining = scheduler.failed_shards.shard_count,
             "repair round finished"
         );
-        Ok(self.finish(map.epoch, std::mem::take(&mut scheduler.failed_shards)))
+        Ok(self.record_outcome(map.epoch, std::mem::take(&mut scheduler.failed_shards)))
     }
 
     /// Records the shards that remain unrepaired, for progress reports and for later rounds.
-    fn finish(&self, epoch: Epoch, failed_shards: FailedShards) -> RoundOutcome {
-        let remaining_shards = self.postponed_shards_to_skip.count + failed_shards.count;
-        self.worker.counters.set_remaining(remaining_shards);
-        if self.postponed_shards_to_skip.count == 0 {
-            self.worker.postponed_shards.record(
+    fn record_outcome(&self, epoch: Epoch, failed_shards: FailedShards) -> RoundOutcome {
+        let remaining_shards =
+            self.postponed_shards_to_skip.shard_count + failed_shards.shard_count;
+        self.worker.counters.set_shards_remaining(remaining_shards);
+        if self.postponed_shards_to_skip.shard_count == 0 {
+            self.worker.postponed_shards.record_round_failures(
                 retry_conditions(self.worker, epoch),
                 failed_shards,
                 Instant::now(),
@@ -156,7 +157,7 @@ impl<'a> RepairRound<'a> {
         }
     }
 
-    fn assignment<'m>(&'m self, map: &'m ClusterMap) -> RepairAssignment<'m> {
+    fn assignment_for_map<'m>(&'m self, map: &'m ClusterMap) -> RepairAssignment<'m> {
         RepairAssignment::new(map, self.disks_in_service())
             .without_postponed(&self.postponed_shards_to_skip)
     }
@@ -197,16 +198,16 @@ impl<'a> RepairRound<'a> {
         }
         let map = self.worker.metadata.refresh_map().await?;
         let mut jobs = Vec::new();
-        for (stripe, copies) in damaged_copies {
+        for (stripe_id, copies) in damaged_copies {
             // Shards of a metadata backup have no row, and are not repaired: the next backup
             // replaces them.
             let may_have_row = self
                 .worker
                 .metadata
                 .index_groups()
-                .contains(&stripe.meta_group);
+                .contains(&stripe_id.meta_group);
             let row = if may_have_row {
-                fetch_row(&self.worker.metadata, stripe).await?
+                fetch_row(&self.worker.metadata, stripe_id).await?
             } else {
                 None
             };
@@ -233,27 +234,30 @@ impl<'a> RepairRound<'a> {
                 })
                 .collect();
             if let Some(row) = row.filter(|_| !needed_shards.is_empty()) {
-                jobs.push(RepairJob { row, needed_shards });
+                jobs.push(RepairJob {
+                    row,
+                    shards_to_repair: needed_shards,
+                });
             }
         }
         Ok(jobs)
     }
 
     fn has_moving_slots(&self, map: &ClusterMap) -> bool {
-        !self.assignment(map).moving_slots().is_empty()
+        !self.assignment_for_map(map).moving_slots().is_empty()
     }
 
     /// Returns true if this node has no misplaced shard to fetch. A misplaced shard belongs on this
     /// node, but a placement override in its stripe row says that it is on another disk. Uses the
     /// cached cluster map.
-    async fn has_no_overrides(&self) -> Result<bool, RoundError> {
+    async fn has_no_misplaced_shards(&self) -> Result<bool, RoundError> {
         let map = self.worker.metadata.map();
-        let assignment = self.assignment(&map);
+        let assignment = self.assignment_for_map(&map);
         let mut row_scan = assignment.scan_rows(&self.worker.metadata);
         while let Some(page) = row_scan.next_page().await? {
             if page
                 .iter()
-                .any(|row| !assignment.needed_shards(row).is_empty())
+                .any(|row| !assignment.shards_to_repair(row).is_empty())
             {
                 return Ok(false);
             }
@@ -262,7 +266,7 @@ impl<'a> RepairRound<'a> {
     }
 
     /// Counts the shards to check or repair, and collects the urgency ranks of their stripes.
-    async fn count_needed_shards(
+    async fn count_shards_to_repair(
         &self,
         assignment: &RepairAssignment<'_>,
     ) -> Result<(u64, BTreeSet<usize>), RoundError> {
@@ -270,7 +274,7 @@ impl<'a> RepairRound<'a> {
         let mut row_scan = assignment.scan_rows(&self.worker.metadata);
         while let Some(page) = row_scan.next_page().await? {
             for row in &page {
-                let needed_count = assignment.needed_shards(row).len();
+                let needed_count = assignment.shards_to_repair(row).len();
                 if needed_count > 0 {
                     shard_count += needed_count as u64;
                     urgency_ranks.insert(assignment.urgency_rank(row));
@@ -285,7 +289,7 @@ fn retry_conditions(worker: &RepairWorker, epoch: Epoch) -> RetryConditions {
     let writable_disks = worker
         .disks
         .iter()
-        .filter(|(_, store)| has_space(&store.status()));
+        .filter(|(_, store)| is_healthy_with_space(&store.status()));
     RetryConditions {
         epoch,
         writable_disks: writable_disks.map(|(disk_id, _)| *disk_id).collect(),

@@ -30,7 +30,7 @@ const RECONSTRUCT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Reads shards from the disks that one version of the cluster map lists for them.
 pub(super) struct ShardSources {
     pub(super) map: Arc<ClusterMap>,
-    pub(super) disks: OpenDisks,
+    pub(super) local_disks: OpenDisks,
     pub(super) resources: Arc<RepairResources>,
     pub(super) pool: Arc<RepairPool>,
     pub(super) feature_level: Level,
@@ -43,7 +43,7 @@ pub(super) struct FetchedShard {
     pub(super) range: std::ops::Range<usize>,
     /// The shard's block checksums, as reported by the node that holds it. They are known to match
     /// the payload only if the shard was fetched with `VerifyMode::EachShard`.
-    pub(super) table: ShardChecksums,
+    pub(super) checksums: ShardChecksums,
 }
 
 /// Selects which data is verified against its checksums.
@@ -61,10 +61,18 @@ pub(super) fn reconstruction_input_bytes(row: &StripeRow) -> usize {
     row.shape().data_shards() * fetch_buffer_bytes(row.shard_bytes()).next_multiple_of(4096)
 }
 
-pub(super) fn matches_digest(row: &StripeRow, index: ShardIndex, table: &ShardChecksums) -> bool {
-    table.payload_bytes as usize == row.shard_bytes()
-        && shard_digest(row.id, index, table.payload_bytes, &table.block_sums)
-            == row.digests[index.get()]
+pub(super) fn matches_digest(
+    row: &StripeRow,
+    index: ShardIndex,
+    checksums: &ShardChecksums,
+) -> bool {
+    checksums.payload_bytes as usize == row.shard_bytes()
+        && shard_digest(
+            row.id,
+            index,
+            checksums.payload_bytes,
+            &checksums.block_sums,
+        ) == row.digests[index.get()]
 }
 
 /// Reconstructs the shards in `outputs`, which pairs each shard index with its output buffer.
@@ -91,13 +99,13 @@ impl ShardSources {
     ///
     /// Shards on poisoned disks (taken out of service after a fatal error) always come last,
     /// because such disks may hang. By default, local and fast disks come first, and ties are
-    /// rotated per stripe to spread the reads. If `first_parity` is set, the data shards come first
+    /// rotated per stripe to spread the reads. If `first_parity_index` is set, the data shards come first
     /// instead. The parity shards then follow, starting at that parity index.
-    pub(super) async fn candidates(
+    pub(super) async fn rank_candidate_inputs(
         &self,
         row: &StripeRow,
         lost_indices: &[ShardIndex],
-        first_parity: Option<usize>,
+        first_parity_index: Option<usize>,
     ) -> Result<Vec<ShardIndex>, FetchError> {
         let (start_index, shape) = (row.id.counter as usize, row.shape());
         let candidates = (0..TOTAL_SHARDS)
@@ -110,7 +118,7 @@ impl ShardSources {
             reachability_checks.await.into_iter().flatten().collect();
         let parity_rank = |index: ShardIndex| {
             let parity_index = index.get().checked_sub(DATA_SHARDS)?;
-            Some((parity_index + PARITY_SHARDS - first_parity?) % PARITY_SHARDS)
+            Some((parity_index + PARITY_SHARDS - first_parity_index?) % PARITY_SHARDS)
         };
         let now = Instant::now();
         let latency_rank = |index: ShardIndex| {
@@ -118,8 +126,8 @@ impl ShardSources {
                 .map
                 .shard_locations(row, index)
                 .next()
-                .filter(|_| first_parity.is_none());
-            let holder = holder.filter(|holder| !self.disks.contains_key(holder));
+                .filter(|_| first_parity_index.is_none());
+            let holder = holder.filter(|holder| !self.local_disks.contains_key(holder));
             // Order: local disks, then disks with no recent sample, then by latency.
             holder.map_or(0, |holder| {
                 1 + self.resources.latencies.latency_rank(holder, now)
@@ -138,7 +146,7 @@ impl ShardSources {
         Ok(ordered_candidates)
     }
 
-    /// Fetches the shards in `candidates` in order, skipping unreadable ones, until there are
+    /// Fetches the shards in `rank_candidate_inputs` in order, skipping unreadable ones, until there are
     /// enough for a reconstruction.
     pub(super) async fn fetch_inputs(
         &self,
@@ -177,7 +185,7 @@ impl ShardSources {
     /// Returns whether the shard is on a local disk, or on a node that accepts a connection.
     async fn is_reachable(&self, row: &StripeRow, index: ShardIndex) -> bool {
         for holder in self.map.shard_locations(row, index).collect::<Vec<_>>() {
-            let is_local = self.disks.contains_key(&holder);
+            let is_local = self.local_disks.contains_key(&holder);
             let node = self.map.node_of(holder);
             if is_local
                 || matches!(node, Some(node) if self.pool.peers.get(node, &self.map).await.is_some())
@@ -197,19 +205,19 @@ impl ShardSources {
     ) -> Result<FetchedShard, FetchError> {
         let mut last_error = FetchError::ConnectionLost;
         for holder in self.map.shard_locations(row, index).collect::<Vec<_>>() {
-            let memory = self
+            let buffer = self
                 .pool
-                .lease(fetch_buffer_bytes(row.shard_bytes()))
+                .lease_buffer(fetch_buffer_bytes(row.shard_bytes()))
                 .await?;
-            let result = match self.disks.get(&holder) {
-                Some(store) => read_local(store, row, index, memory, verify_mode).await,
+            let result = match self.local_disks.get(&holder) {
+                Some(store) => read_local(store, row, index, buffer, verify_mode).await,
                 None => {
-                    self.fetch(
+                    self.fetch_remote(
                         (row, index),
                         holder,
-                        memory,
+                        buffer,
                         0,
-                        &self.resources.limiter,
+                        &self.resources.bandwidth_limiter,
                         verify_mode,
                     )
                     .await
@@ -223,12 +231,12 @@ impl ShardSources {
         Err(last_error)
     }
 
-    /// Fetches a shard's payload from the remote disk `holder`, into `memory` at `payload_offset`.
-    pub(super) async fn fetch(
+    /// Fetches a shard's payload from the remote disk `holder`, into `payload_buffer` at `payload_offset`.
+    pub(super) async fn fetch_remote(
         &self,
         (row, index): (&StripeRow, ShardIndex),
         holder: DiskId,
-        mut memory: Buffer,
+        mut payload_buffer: Buffer,
         payload_offset: usize,
         limiter: &RateLimiter,
         verify_mode: VerifyMode,
@@ -257,40 +265,47 @@ impl ShardSources {
         let mut skips_remote_verification = self.feature_level >= VERIFY_AT_READER_LEVEL;
         loop {
             let (epoch, bytes) = (self.map.epoch, shard_bytes as u32);
-            let make_request = |request, destination| match skips_remote_verification {
+            let make_request = |request_id, destination| match skips_remote_verification {
                 true => ToNode::FetchUnverified {
                     epoch,
-                    request,
+                    request_id,
                     shard,
                     offset: 0,
                     bytes,
                     destination,
                 },
                 false => ToNode::Fetch {
-                    request,
+                    request_id,
                     shard,
                     offset: 0,
                     bytes,
                     destination,
                 },
             };
-            let (buffer, table) = peer
-                .fetch(memory, range.clone(), RESPONSE_TIMEOUT, make_request)
+            let (buffer, checksums) = peer
+                .fetch(
+                    payload_buffer,
+                    range.clone(),
+                    RESPONSE_TIMEOUT,
+                    make_request,
+                )
                 .await?;
             self.resources.counters.record_read(range.len());
             let payload = buffer.get(range.clone()).ok_or(FetchError::WrongShard)?;
-            let is_intact = || verify_blocks(payload, 0, &table.block_sums).is_ok();
-            if matches_digest(row, index, &table)
+            let is_intact = || verify_blocks(payload, 0, &checksums.block_sums).is_ok();
+            if matches_digest(row, index, &checksums)
                 && (verify_mode == VerifyMode::ResultOnly || is_intact())
             {
-                self.resources
-                    .latencies
-                    .record(holder, started_at.elapsed(), Instant::now());
+                self.resources.latencies.record_latency(
+                    holder,
+                    started_at.elapsed(),
+                    Instant::now(),
+                );
                 return Ok(FetchedShard {
                     index,
                     memory: buffer,
                     range,
-                    table,
+                    checksums,
                 });
             }
             if !skips_remote_verification {
@@ -298,18 +313,18 @@ impl ShardSources {
             }
             // Fetch again, this time asking the remote node to verify its copy, so that it detects
             // and repairs any damage.
-            (memory, skips_remote_verification) = (buffer, false);
+            (payload_buffer, skips_remote_verification) = (buffer, false);
         }
     }
 
-    /// Asks `node` to reconstruct a lost shard into `range` of `memory`. The caller must verify the
+    /// Asks `node` to reconstruct a lost shard into `range` of `buffer`. The caller must verify the
     /// result.
     pub(super) async fn reconstruct_on_node(
         &self,
         node: NodeId,
         row: &StripeRow,
         index: ShardIndex,
-        memory: Buffer,
+        buffer: Buffer,
         range: std::ops::Range<usize>,
     ) -> Result<Buffer, FetchError> {
         let peer_cell = self
@@ -323,18 +338,18 @@ impl ShardSources {
             .and_then(Option::as_ref)
             .ok_or(FetchError::ConnectionLost)?;
         let shard_bytes = range.len();
-        self.resources.limiter.acquire(shard_bytes).await;
-        let make_request = |request, destination| ToNode::Reconstruct {
-            request,
+        self.resources.bandwidth_limiter.acquire(shard_bytes).await;
+        let make_request = |request_id, destination| ToNode::Reconstruct {
+            request_id,
             row: Box::new(row.clone()),
             index,
             destination,
         };
-        let (memory, _) = peer
-            .fetch(memory, range, RECONSTRUCT_TIMEOUT, make_request)
+        let (buffer, _) = peer
+            .fetch(buffer, range, RECONSTRUCT_TIMEOUT, make_request)
             .await?;
         self.resources.counters.record_read(shard_bytes);
-        Ok(memory)
+        Ok(buffer)
     }
 }
 
@@ -343,7 +358,7 @@ async fn read_local(
     store: &DiskStore<Buffer>,
     row: &StripeRow,
     index: ShardIndex,
-    memory: Buffer,
+    buffer: Buffer,
     verify_mode: VerifyMode,
 ) -> Result<FetchedShard, FetchError> {
     let key = ShardKey {
@@ -360,18 +375,18 @@ async fn read_local(
         skip_verification: verify_mode == VerifyMode::ResultOnly,
         is_background: true,
     };
-    let read_future = store.fetch_async(options, full_range, memory);
+    let read_future = store.fetch_async(options, full_range, buffer);
     let FetchedBlocks {
-        memory,
+        memory: buffer,
         range,
-        table,
+        checksums: table,
     } = store
         .with_stall_timeout(RESPONSE_TIMEOUT.scaled(), read_future)
         .await?;
     Ok(FetchedShard {
         index,
-        memory,
+        memory: buffer,
         range,
-        table,
+        checksums: table,
     })
 }

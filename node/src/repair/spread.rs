@@ -10,7 +10,7 @@
 //! becomes garbage.
 //!
 //! Until the commit, no row references the new copy, so garbage collection could tombstone it. The
-//! node therefore pauses tombstoning ([`crate::store::DiskStore::pin`]), verifies the copy again,
+//! node therefore pauses tombstoning ([`crate::store::DiskStore::block_tombstoning`]), verifies the copy again,
 //! and resumes tombstoning only when the commit returns. If the node dies while the commit is in
 //! flight, the row may end up referencing a tombstoned copy. Scrub then finds the shard missing,
 //! and repair rebuilds it.
@@ -41,7 +41,7 @@ const STRIPES_PER_SCAN_MAX: usize = 1024;
 const FREE_SPACE_DIVISOR: u64 = 16;
 const FREE_SHARDS_MIN: u64 = 4;
 
-pub(super) fn has_space(status: &DiskStatus) -> bool {
+pub(super) fn is_healthy_with_space(status: &DiskStatus) -> bool {
     let free_bytes = status.capacity_bytes.saturating_sub(status.used_bytes);
     status.healthy
         && free_bytes
@@ -52,7 +52,7 @@ pub(super) fn has_space(status: &DiskStatus) -> bool {
 pub(super) fn full_or_unhealthy_disks(status: &ClusterStatus) -> BTreeSet<DiskId> {
     let disk_statuses = status.disks.values().flatten();
     disk_statuses
-        .filter(|disk| !has_space(disk))
+        .filter(|disk| !is_healthy_with_space(disk))
         .map(|disk| disk.disk)
         .collect()
 }
@@ -70,7 +70,7 @@ pub(super) async fn spread_shards(worker: &RepairWorker) -> Result<usize, RoundE
     };
     let disk_statuses = || status.disks.values().flatten();
     let writable_disks: BTreeSet<DiskId> = disk_statuses()
-        .filter(|disk| has_space(disk))
+        .filter(|disk| is_healthy_with_space(disk))
         .map(|disk| disk.disk)
         .collect();
     let is_usable_local_disk = |disk: &DiskId| {
@@ -80,10 +80,12 @@ pub(super) async fn spread_shards(worker: &RepairWorker) -> Result<usize, RoundE
             .is_some_and(|store| !store.is_poisoned())
     };
     // If all disks have space, normal repair returns the shards to their home disks instead.
-    if disk_statuses().all(has_space) || !writable_disks.iter().any(is_usable_local_disk) {
+    if disk_statuses().all(is_healthy_with_space)
+        || !writable_disks.iter().any(is_usable_local_disk)
+    {
         return Ok(0);
     }
-    let jobs = jobs_to_spread(worker, &status.map, &writable_disks, is_usable_local_disk).await?;
+    let jobs = find_spread_jobs(worker, &status.map, &writable_disks, is_usable_local_disk).await?;
     if jobs.is_empty() {
         return Ok(0);
     }
@@ -102,21 +104,21 @@ pub(super) async fn spread_shards(worker: &RepairWorker) -> Result<usize, RoundE
         } = job.run(scheduler.context()).await;
         for shard in repaired_shards {
             spread_shard_count +=
-                usize::from(commit_override(worker, scheduler.context(), &row, shard).await?);
+                usize::from(commit_new_location(worker, scheduler.context(), &row, shard).await?);
         }
     }
-    scheduler.close().await;
+    scheduler.abort_jobs().await;
     Ok(spread_shard_count)
 }
 
 /// Returns the stripes with shards to spread to this node, least redundant first.
-async fn jobs_to_spread(
+async fn find_spread_jobs(
     worker: &RepairWorker,
     map: &ClusterMap,
     writable_disks: &BTreeSet<DiskId>,
     is_local: impl Fn(&DiskId) -> bool,
 ) -> Result<Vec<RepairJob>, RoundError> {
-    let mut candidates = Vec::new();
+    let mut ranked_jobs = Vec::new();
     for meta_group in worker.metadata.index_groups() {
         let mut cursor = None;
         loop {
@@ -145,26 +147,29 @@ async fn jobs_to_spread(
                     })
                     .collect();
                 if !needed_shards.is_empty() {
-                    candidates.push((
+                    ranked_jobs.push((
                         map.redundancy(&row).node_tolerance,
-                        RepairJob { row, needed_shards },
+                        RepairJob {
+                            row,
+                            shards_to_repair: needed_shards,
+                        },
                     ));
                 }
             }
             // Bound memory by keeping only the least redundant stripes.
-            if candidates.len() > STRIPES_PER_SCAN_MAX {
-                candidates.sort_by_key(|(node_tolerance, _)| *node_tolerance);
-                candidates.truncate(STRIPES_PER_SCAN_MAX);
+            if ranked_jobs.len() > STRIPES_PER_SCAN_MAX {
+                ranked_jobs.sort_by_key(|(node_tolerance, _)| *node_tolerance);
+                ranked_jobs.truncate(STRIPES_PER_SCAN_MAX);
             }
         }
     }
-    candidates.sort_by_key(|(node_tolerance, _)| *node_tolerance);
-    Ok(candidates.into_iter().map(|(_, job)| job).collect())
+    ranked_jobs.sort_by_key(|(node_tolerance, _)| *node_tolerance);
+    Ok(ranked_jobs.into_iter().map(|(_, job)| job).collect())
 }
 
 /// Records a shard's new disk in its stripe row, provided that the new copy is still intact.
 /// Returns whether the row was updated.
-async fn commit_override(
+async fn commit_new_location(
     worker: &RepairWorker,
     context: &RepairContext,
     row: &StripeRow,
@@ -172,13 +177,13 @@ async fn commit_override(
 ) -> Result<bool, RoundError> {
     let ShardToRepair {
         index,
-        home_disk: disk,
+        home_disk: new_disk,
         override_disk: Some(previous_disk),
     } = shard
     else {
         return Ok(false);
     };
-    let Some(store) = context.sources.disks.get(&disk) else {
+    let Some(store) = context.sources.local_disks.get(&new_disk) else {
         return Ok(false);
     };
     let key = ShardKey {
@@ -187,7 +192,7 @@ async fn commit_override(
         digest: row.digests[index.get()],
     };
     let verification = async {
-        let pin = store.pin().await;
+        let pin = store.block_tombstoning().await;
         store.verify_async(key).await.map(|()| pin)
     };
     let result = store
@@ -202,7 +207,7 @@ async fn commit_override(
             index,
             disk: previous_disk,
         },
-        disk,
+        new_disk,
     )]);
     let command_id = CommandId {
         lease: LeaseId(0),

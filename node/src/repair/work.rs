@@ -33,8 +33,8 @@ const RATE_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 pub(super) struct RoundScheduler<'a> {
     worker: &'a RepairWorker,
     context: Arc<RepairContext>,
-    concurrency: ConcurrencyLimit,
-    jobs: JoinSet<RepairJobResult>,
+    concurrency_limit: ConcurrencyLimit,
+    running_jobs: JoinSet<RepairJobResult>,
     /// Sum of the shard sizes of the stripes being repaired.
     bytes_in_flight: usize,
     /// Shards that are back on their home disks but whose rows still have an override, by metadata
@@ -54,9 +54,9 @@ impl<'a> RoundScheduler<'a> {
         let config = &worker.config;
         let sources = ShardSources {
             map: Arc::clone(map),
-            disks: worker.disks.clone(),
+            local_disks: worker.disks.clone(),
             resources: Arc::clone(&worker.resources),
-            pool: worker.resources.acquire_pool()?,
+            pool: worker.resources.get_or_create_pool()?,
             feature_level: worker.metadata.level(),
         };
         let rebalance_limiter = RateLimiter::new(config.repair.rebalance_bytes_per_second);
@@ -69,11 +69,11 @@ impl<'a> RoundScheduler<'a> {
         Ok(Self {
             worker,
             context: Arc::new(context),
-            concurrency: ConcurrencyLimit::new(
+            concurrency_limit: ConcurrencyLimit::new(
                 config.disks.len(),
                 config.repair.bytes_per_second > 0,
             ),
-            jobs: JoinSet::new(),
+            running_jobs: JoinSet::new(),
             bytes_in_flight: 0,
             overrides_to_clear: BTreeMap::new(),
             failed_shards: FailedShards::default(),
@@ -93,20 +93,24 @@ impl<'a> RoundScheduler<'a> {
     pub(super) async fn scan_all_ranks(
         &mut self,
         assignment: &RepairAssignment<'_>,
-        ranks: &BTreeSet<usize>,
+        urgency_ranks: &BTreeSet<usize>,
     ) -> Result<(), RoundError> {
         let mut handled_stripes = HashSet::new();
-        for rank in ranks.iter().take(ranks.len().saturating_sub(1)) {
-            self.scan(assignment, Some(*rank), &mut handled_stripes)
+        for rank in urgency_ranks
+            .iter()
+            .take(urgency_ranks.len().saturating_sub(1))
+        {
+            self.scan_and_repair(assignment, Some(*rank), &mut handled_stripes)
                 .await?;
         }
-        self.scan(assignment, None, &mut handled_stripes).await
+        self.scan_and_repair(assignment, None, &mut handled_stripes)
+            .await
     }
 
-    async fn scan(
+    async fn scan_and_repair(
         &mut self,
         assignment: &RepairAssignment<'_>,
-        rank: Option<usize>,
+        only_rank: Option<usize>,
         handled_stripes: &mut HashSet<StripeId>,
     ) -> Result<(), RoundError> {
         let mut row_scan = assignment.scan_rows(&self.worker.metadata);
@@ -115,21 +119,28 @@ impl<'a> RoundScheduler<'a> {
         {
             self.refresh_rebalance_rate().await;
             for row in page {
-                let needed_shards = assignment.needed_shards(&row);
-                let is_selected = rank.is_none_or(|rank| assignment.urgency_rank(&row) == rank)
+                let needed_shards = assignment.shards_to_repair(&row);
+                let is_selected = only_rank
+                    .is_none_or(|only_rank| assignment.urgency_rank(&row) == only_rank)
                     && !handled_stripes.contains(&row.id);
                 if needed_shards.is_empty() || !is_selected {
                     continue;
                 }
-                if rank.is_some() && handled_stripes.len() < HANDLED_STRIPES_MAX {
+                if only_rank.is_some() && handled_stripes.len() < HANDLED_STRIPES_MAX {
                     handled_stripes.insert(row.id);
                 }
-                let rank = rank.unwrap_or_else(|| assignment.urgency_rank(&row));
-                self.start_job(RepairJob { row, needed_shards }, rank)
-                    .await?;
+                let only_rank = only_rank.unwrap_or_else(|| assignment.urgency_rank(&row));
+                self.start_job(
+                    RepairJob {
+                        row,
+                        shards_to_repair: needed_shards,
+                    },
+                    only_rank,
+                )
+                .await?;
             }
         }
-        self.drain().await
+        self.finish_all_jobs().await
     }
 
     /// Sets and returns `must_restart` if the newest cluster map assigns this node lost shards that
@@ -139,7 +150,7 @@ impl<'a> RoundScheduler<'a> {
         let map = self.worker.metadata.map();
         if map.epoch > self.last_checked_epoch {
             self.last_checked_epoch = map.epoch;
-            self.must_restart |= assignment.has_uncovered_losses(&map);
+            self.must_restart |= assignment.has_new_losses(&map);
         }
         self.must_restart
     }
@@ -164,7 +175,7 @@ impl<'a> RoundScheduler<'a> {
             self.context.rebalance_limiter.set_rate(
                 rebalancing
                     .limits
-                    .bytes_per_second
+                    .max_bytes_per_second
                     .unwrap_or(configured_rate),
             );
         }
@@ -175,49 +186,58 @@ impl<'a> RoundScheduler<'a> {
         for job in jobs {
             self.start_job(job, 0).await?;
         }
-        self.drain().await
+        self.finish_all_jobs().await
     }
 
     /// Waits for all jobs, and clears the remaining overrides of repaired shards.
-    async fn drain(&mut self) -> Result<(), RoundError> {
-        while let Some(job_result) = self.jobs.join_next().await {
-            self.finish_job(job_result.ok()).await?;
+    async fn finish_all_jobs(&mut self) -> Result<(), RoundError> {
+        while let Some(job_result) = self.running_jobs.join_next().await {
+            self.record_job_result(job_result.ok()).await?;
         }
         self.clear_overrides(1).await
     }
 
     /// Starts a job once the concurrency limit for its rank allows.
-    async fn start_job(&mut self, job: RepairJob, rank: usize) -> Result<(), RoundError> {
+    async fn start_job(&mut self, job: RepairJob, urgency_rank: usize) -> Result<(), RoundError> {
         let shard_bytes = job.row.shard_bytes();
-        while !self
-            .concurrency
-            .can_start(rank, self.jobs.len(), self.bytes_in_flight + shard_bytes)
-        {
-            let job_result = self.jobs.join_next().await.and_then(Result::ok);
-            self.finish_job(job_result).await?;
+        while !self.concurrency_limit.can_start(
+            urgency_rank,
+            self.running_jobs.len(),
+            self.bytes_in_flight + shard_bytes,
+        ) {
+            let job_result = self.running_jobs.join_next().await.and_then(Result::ok);
+            self.record_job_result(job_result).await?;
         }
         self.bytes_in_flight += shard_bytes;
         let context = Arc::clone(&self.context);
-        self.jobs.spawn(async move { job.run(&context).await });
+        self.running_jobs
+            .spawn(async move { job.run(&context).await });
         Ok(())
     }
 
-    async fn finish_job(&mut self, job_result: Option<RepairJobResult>) -> Result<(), RoundError> {
+    async fn record_job_result(
+        &mut self,
+        job_result: Option<RepairJobResult>,
+    ) -> Result<(), RoundError> {
         // `None` means that the job panicked. It is unknown which shards it left unrepaired, so
         // fail the round rather than report any slot's move as complete.
         let Some(RepairJobResult {
             row,
             repaired_shards,
             failed_shards,
-            latency,
+            latency_sample: latency,
         }) = job_result
         else {
             return Err(RoundError::JobPanicked);
         };
         self.bytes_in_flight = self.bytes_in_flight.saturating_sub(row.shard_bytes());
         if let Some((method, duration)) = latency {
-            self.concurrency
-                .record_latency(method, row.shard_bytes(), duration, Instant::now());
+            self.concurrency_limit.record_latency(
+                method,
+                row.shard_bytes(),
+                duration,
+                Instant::now(),
+            );
         }
         if !failed_shards.is_empty() && fetch_row(&self.worker.metadata, row.id).await?.is_none() {
             // The object was deleted meanwhile, along with its shards.
@@ -267,7 +287,7 @@ impl<'a> RoundScheduler<'a> {
         Ok(())
     }
 
-    pub(super) async fn close(&mut self) {
-        self.jobs.shutdown().await;
+    pub(super) async fn abort_jobs(&mut self) {
+        self.running_jobs.shutdown().await;
     }
 }

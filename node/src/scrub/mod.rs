@@ -36,7 +36,7 @@ use tokio::sync::watch;
 pub struct Scrub {
     /// Declared first, and therefore dropped first. The scrubbers wait on `latest_request_number`,
     /// so they must be aborted before it is dropped.
-    _scrubbers: BackgroundTask,
+    _scrubber_tasks: BackgroundTask,
     open_disks: watch::Receiver<OpenDisks>,
     counters: Arc<ScrubCounters>,
     latest_request_number: watch::Sender<u64>,
@@ -63,7 +63,7 @@ impl Scrub {
             .keys()
             .for_each(|disk_id| counters.set_state(*disk_id, ScrubState::default(), 0));
         Self {
-            _scrubbers: BackgroundTask::spawn(spawner.run(open_disks.clone())),
+            _scrubber_tasks: BackgroundTask::spawn(spawner.run(open_disks.clone())),
             open_disks,
             counters,
             latest_request_number,
@@ -71,7 +71,7 @@ impl Scrub {
     }
 
     /// Passes on an operator's scrub request. Requests are numbered in increasing order, and each
-    /// disk that has not yet seen `request_number` starts a cycle immediately.
+    /// disk that has not yet seen `covered_request_number` starts a cycle immediately.
     pub fn request_cycle(&self, request_number: u64) {
         self.latest_request_number
             .send_if_modified(|current_number| {
@@ -82,7 +82,7 @@ impl Scrub {
 
     pub fn progress(&self) -> ScrubProgress {
         let disks = self.open_disks.borrow().clone();
-        let is_serving = |disk_id| {
+        let is_in_service = |disk_id| {
             disks
                 .get(&disk_id)
                 .is_some_and(|store: &Arc<DiskStore<Buffer>>| !store.is_poisoned())
@@ -95,7 +95,7 @@ impl Scrub {
             pending_rebuilds: pending_repair_count,
             ..self
                 .counters
-                .progress(*self.latest_request_number.borrow(), is_serving)
+                .progress(*self.latest_request_number.borrow(), is_in_service)
         }
     }
 }
@@ -110,11 +110,11 @@ struct ScrubberSpawner {
 
 impl ScrubberSpawner {
     async fn run(self, mut open_disks: watch::Receiver<OpenDisks>) {
-        let mut scrubbers: BTreeMap<DiskId, BackgroundTask> = BTreeMap::new();
+        let mut scrubber_tasks: BTreeMap<DiskId, BackgroundTask> = BTreeMap::new();
         loop {
             let disks = open_disks.borrow_and_update().clone();
             for (disk_id, store) in disks {
-                scrubbers.entry(disk_id).or_insert_with(|| {
+                scrubber_tasks.entry(disk_id).or_insert_with(|| {
                     let (metadata, counters) = (self.metadata.clone(), Arc::clone(&self.counters));
                     let scrubber = Scrubber::new(
                         store,

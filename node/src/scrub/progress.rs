@@ -1,13 +1,13 @@
 //! Scrub progress and the bad shards found, reported in heartbeats and shown by `tenfour status`.
 
-use super::state::{Phase, ScrubState};
+use super::state::{ScrubPhase, ScrubState};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use tenfour_metadata_client::api::cluster::ScrubProgress;
 use tenfour_types::DiskId;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Finding {
+pub(super) enum ShardProblem {
     /// The data differs from what was written.
     Damaged,
     /// The disk returned an error.
@@ -41,13 +41,13 @@ impl ScrubCounters {
         self.0.lock().entry(disk).or_default().intact_count += 1;
     }
 
-    pub(super) fn record_finding(&self, disk: DiskId, finding: Finding) {
+    pub(super) fn record_problem(&self, disk: DiskId, problem: ShardProblem) {
         let mut counters_by_disk = self.0.lock();
         let disk_counters = counters_by_disk.entry(disk).or_default();
-        match finding {
-            Finding::Damaged => disk_counters.damaged_count += 1,
-            Finding::Unreadable => disk_counters.unreadable_count += 1,
-            Finding::Missing => disk_counters.missing_count += 1,
+        match problem {
+            ShardProblem::Damaged => disk_counters.damaged_count += 1,
+            ShardProblem::Unreadable => disk_counters.unreadable_count += 1,
+            ShardProblem::Missing => disk_counters.missing_count += 1,
         }
     }
 
@@ -61,14 +61,14 @@ impl ScrubCounters {
         let counters_by_disk = self.0.lock();
         let mut total = ScrubProgress {
             completed_request: latest_request_number,
-            ended_seconds_ago: Some(0),
+            oldest_cycle_age_seconds: Some(0),
             ..ScrubProgress::default()
         };
         for (disk, disk_counters) in counters_by_disk.iter() {
-            total.intact += disk_counters.intact_count;
-            total.damaged += disk_counters.damaged_count;
-            total.unreadable += disk_counters.unreadable_count;
-            total.missing += disk_counters.missing_count;
+            total.intact_shards += disk_counters.intact_count;
+            total.damaged_shards += disk_counters.damaged_count;
+            total.unreadable_shards += disk_counters.unreadable_count;
+            total.missing_shards += disk_counters.missing_count;
             if !is_in_service(*disk) {
                 continue;
             }
@@ -77,11 +77,11 @@ impl ScrubCounters {
             let age_s = state
                 .last_cycle_end_s
                 .map(|ended_s| state.uptime_s.saturating_sub(ended_s));
-            total.ended_seconds_ago = total
-                .ended_seconds_ago
+            total.oldest_cycle_age_seconds = total
+                .oldest_cycle_age_seconds
                 .zip(age_s)
                 .map(|(max_age_s, age_s)| max_age_s.max(age_s));
-            if state.phase != Phase::Idle {
+            if state.phase != ScrubPhase::Idle {
                 total.disks_in_progress += 1;
                 total.bytes_to_read += disk_counters.bytes_to_read.max(state.bytes_read);
                 total.bytes_read += state.bytes_read;
@@ -112,13 +112,13 @@ mod tests {
         second_state.bytes_read = 10;
         counters.set_state(DiskId(1), first_state, 70);
         counters.set_state(DiskId(2), second_state, 40);
-        counters.record_finding(DiskId(2), Finding::Missing);
+        counters.record_problem(DiskId(2), ShardProblem::Missing);
         let progress = counters.progress(3, |_| true);
         assert_eq!(
             (
                 progress.completed_request,
                 progress.disks_in_progress,
-                progress.ended_seconds_ago
+                progress.oldest_cycle_age_seconds
             ),
             (0, 1, None)
         );
@@ -126,7 +126,7 @@ mod tests {
             (
                 progress.bytes_read,
                 progress.bytes_to_read,
-                progress.missing
+                progress.missing_shards
             ),
             (10, 40, 1)
         );
@@ -135,12 +135,12 @@ mod tests {
             (
                 first_disk_progress.completed_request,
                 first_disk_progress.disks_in_progress,
-                first_disk_progress.ended_seconds_ago
+                first_disk_progress.oldest_cycle_age_seconds
             ),
             (3, 0, Some(0))
         );
         assert_eq!(
-            first_disk_progress.missing, 1,
+            first_disk_progress.missing_shards, 1,
             "bad shards on a lost disk still count"
         );
     }

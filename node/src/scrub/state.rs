@@ -13,7 +13,7 @@ pub(super) const STATE_KEY: &str = "scrub";
 const FORMAT_VERSION: u8 = 2;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(super) enum Phase {
+pub(super) enum ScrubPhase {
     /// The stripe table is being compared with the disk's index.
     CompareTable,
     /// The shard copies on the disk are being verified in key order. Holds the key of the last
@@ -27,7 +27,7 @@ pub(super) enum Phase {
 /// A disk's scrub state. Times are in seconds of the disk's uptime.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) struct ScrubState {
-    pub(super) phase: Phase,
+    pub(super) phase: ScrubPhase,
     /// The disk's total uptime so far, accumulated across restarts.
     pub(super) uptime_s: u64,
     /// When the current cycle started.
@@ -36,7 +36,7 @@ pub(super) struct ScrubState {
     pub(super) last_cycle_end_s: Option<u64>,
     /// Operators' scrub requests are numbered in increasing order. This is the latest request that
     /// the current cycle covers.
-    pub(super) request_number: u64,
+    pub(super) covered_request_number: u64,
     /// The number of the latest operator request that was completed.
     pub(super) completed_request_number: u64,
     /// Bytes that the cycle has read.
@@ -66,13 +66,16 @@ impl ScrubState {
             Some(_) => self.uptime_s >= self.cycle_start_s + cycle_period.as_secs(),
             None => self.uptime_s >= first_cycle_delay(disk, cycle_period).as_secs(),
         };
-        latest_request_number > self.request_number
-            || (self.phase == Phase::Idle && cycle_period.is_some_and(is_schedule_due))
+        latest_request_number > self.covered_request_number
+            || (self.phase == ScrubPhase::Idle && cycle_period.is_some_and(is_schedule_due))
     }
 
     pub(super) fn start_cycle(&mut self, latest_request_number: u64, next_sequence: u64) {
-        (self.phase, self.cycle_start_s, self.request_number) =
-            (Phase::CompareTable, self.uptime_s, latest_request_number);
+        (self.phase, self.cycle_start_s, self.covered_request_number) = (
+            ScrubPhase::CompareTable,
+            self.uptime_s,
+            latest_request_number,
+        );
         (self.bytes_read, self.sequence_limit) = (0, next_sequence);
     }
 
@@ -81,12 +84,17 @@ impl ScrubState {
             self.phase,
             self.last_cycle_end_s,
             self.completed_request_number,
-        ) = (Phase::Idle, Some(self.uptime_s), self.request_number);
+        ) = (
+            ScrubPhase::Idle,
+            Some(self.uptime_s),
+            self.covered_request_number,
+        );
     }
 
     /// Returns whether the running cycle was requested by an operator.
     pub(super) fn is_operator_requested(&self) -> bool {
-        self.phase != Phase::Idle && self.request_number > self.completed_request_number
+        self.phase != ScrubPhase::Idle
+            && self.covered_request_number > self.completed_request_number
     }
 
     pub(super) fn to_bytes(self) -> Vec<u8> {
@@ -96,7 +104,7 @@ impl ScrubState {
             self.uptime_s,
             self.cycle_start_s,
             last_cycle_end_s,
-            self.request_number,
+            self.covered_request_number,
             self.completed_request_number,
             self.bytes_read,
             self.sequence_limit,
@@ -104,9 +112,9 @@ impl ScrubState {
             out.extend_from_slice(&number.to_le_bytes());
         }
         match self.phase {
-            Phase::Idle => out.push(0),
-            Phase::CompareTable => out.push(1),
-            Phase::VerifyCopies(cursor) => {
+            ScrubPhase::Idle => out.push(0),
+            ScrubPhase::CompareTable => out.push(1),
+            ScrubPhase::VerifyCopies(cursor) => {
                 out.push(2);
                 out.extend(cursor.into_iter().flat_map(ShardKey::to_bytes));
             }
@@ -129,10 +137,10 @@ impl ScrubState {
         let (request_number, completed_request_number, bytes_read, sequence_limit) =
             (next_u64()?, next_u64()?, next_u64()?, next_u64()?);
         let phase = match rest.split_first()? {
-            (0, []) => Phase::Idle,
-            (1, []) => Phase::CompareTable,
-            (2, []) => Phase::VerifyCopies(None),
-            (2, key) => Phase::VerifyCopies(Some(ShardKey::from_bytes(key)?)),
+            (0, []) => ScrubPhase::Idle,
+            (1, []) => ScrubPhase::CompareTable,
+            (2, []) => ScrubPhase::VerifyCopies(None),
+            (2, key) => ScrubPhase::VerifyCopies(Some(ShardKey::from_bytes(key)?)),
             _ => return None,
         };
         let last_cycle_end_s = Some(encoded_cycle_end_s).filter(|end_s| *end_s != u64::MAX);
@@ -141,7 +149,7 @@ impl ScrubState {
             uptime_s,
             cycle_start_s,
             last_cycle_end_s,
-            request_number,
+            covered_request_number: request_number,
             completed_request_number,
             bytes_read,
             sequence_limit,
@@ -152,10 +160,10 @@ impl ScrubState {
 /// Returns the delay before a disk's first cycle. The delays are staggered by multiplying the disk
 /// id by the golden ratio: the fractional parts are evenly spread for any number of disks.
 fn first_cycle_delay(disk: DiskId, cycle_period: Duration) -> Duration {
-    let fraction = disk.0.wrapping_mul(0x9e37_79b9);
+    let fixed_point_fraction = disk.0.wrapping_mul(0x9e37_79b9);
     FIRST_CYCLE_DELAY.min(cycle_period)
         + (cycle_period / FIRST_CYCLE_SPREAD_DIVISOR)
-            .mul_f64(f64::from(fraction) / f64::from(u32::MAX))
+            .mul_f64(f64::from(fixed_point_fraction) / f64::from(u32::MAX))
 }
 
 #[cfg(test)]
@@ -178,16 +186,16 @@ mod tests {
             digest: Digest([4; 16]),
         };
         for phase in [
-            Phase::Idle,
-            Phase::CompareTable,
-            Phase::VerifyCopies(None),
-            Phase::VerifyCopies(Some(key)),
+            ScrubPhase::Idle,
+            ScrubPhase::CompareTable,
+            ScrubPhase::VerifyCopies(None),
+            ScrubPhase::VerifyCopies(Some(key)),
         ] {
             let state = ScrubState {
                 phase,
                 uptime_s: 9,
                 cycle_start_s: 5,
-                request_number: 2,
+                covered_request_number: 2,
                 sequence_limit: 1 << 40,
                 ..ScrubState::default()
             };
@@ -200,21 +208,24 @@ mod tests {
 
     #[test]
     fn cycle_is_due_on_schedule_or_on_request() {
-        let day = Some(Duration::from_secs(86_400));
+        let one_day_period = Some(Duration::from_secs(86_400));
         let mut state = ScrubState {
             uptime_s: 10,
             ..ScrubState::default()
         };
         assert!(
-            !state.is_cycle_due(FIRST_DISK, 0, day),
+            !state.is_cycle_due(FIRST_DISK, 0, one_day_period),
             "no cycle should be due right after the disk starts"
         );
         state.uptime_s = 600;
-        assert!(state.is_cycle_due(FIRST_DISK, 0, day) && !state.is_cycle_due(FIRST_DISK, 0, None));
+        assert!(
+            state.is_cycle_due(FIRST_DISK, 0, one_day_period)
+                && !state.is_cycle_due(FIRST_DISK, 0, None)
+        );
         state.start_cycle(0, 1);
         state.uptime_s = 90_000;
         assert!(
-            !state.is_cycle_due(FIRST_DISK, 0, day),
+            !state.is_cycle_due(FIRST_DISK, 0, one_day_period),
             "no new cycle should be due while one is running"
         );
         assert!(
@@ -222,7 +233,9 @@ mod tests {
             "a request should restart the cycle, since it must cover all current data"
         );
         state.start_cycle(1, 1);
-        assert!(state.is_operator_requested() && !state.is_cycle_due(FIRST_DISK, 1, day));
+        assert!(
+            state.is_operator_requested() && !state.is_cycle_due(FIRST_DISK, 1, one_day_period)
+        );
         state.finish_cycle();
         assert_eq!(
             (
@@ -232,19 +245,19 @@ mod tests {
             (1, false)
         );
         state.uptime_s += 86_399;
-        assert!(!state.is_cycle_due(FIRST_DISK, 1, day));
+        assert!(!state.is_cycle_due(FIRST_DISK, 1, one_day_period));
         state.uptime_s += 1;
-        assert!(state.is_cycle_due(FIRST_DISK, 1, day));
+        assert!(state.is_cycle_due(FIRST_DISK, 1, one_day_period));
     }
 
     #[test]
     fn first_cycles_are_staggered_and_finish_in_time() {
-        let cycle = Duration::from_secs(14 * 86_400);
+        let cycle_period = Duration::from_secs(14 * 86_400);
         let mut delays: Vec<_> = (0..2400)
-            .map(|id| first_cycle_delay(DiskId(id), cycle).as_secs())
+            .map(|id| first_cycle_delay(DiskId(id), cycle_period).as_secs())
             .collect();
         delays.sort_unstable();
-        assert!(delays[0] >= 600 && delays[2399] <= 600 + cycle.as_secs() / 5);
+        assert!(delays[0] >= 600 && delays[2399] <= 600 + cycle_period.as_secs() / 5);
         let min_spread = delays
             .windows(50)
             .map(|window| window[49] - window[0])

@@ -22,7 +22,7 @@ use tenfour_rdma::{
     ForeignDomain, IncomingConnection, Listener, Pool, Provider, Tunables,
     all_and_optional_providers,
 };
-use tenfour_types::direct::{Admission, DC_WRITE_TIMEOUT, DirectReadSupport, Ticket};
+use tenfour_types::direct::{DC_WRITE_TIMEOUT, DirectReadSupport, DirectReadTicket, NodeAdmission};
 use tenfour_types::limits::SHARD_BYTES_MAX;
 use tenfour_types::native::PUBLIC_HANDSHAKE_KEY;
 use tenfour_types::{NodeId, Scaled, Wire, WireEncryption};
@@ -42,7 +42,7 @@ const IDLE_INTERVAL: Duration = Duration::from_mins(2);
 /// Interval between checks of whether a disconnected client has released its private pool.
 const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a request to send data to a client waits for that client's connection to appear in
-/// `sessions`.
+/// `clients_by_session`.
 const REGISTRATION_WAIT: Duration = Duration::from_millis(250);
 
 /// A client connection with a valid ticket.
@@ -51,7 +51,7 @@ pub(super) struct Client {
     /// One permit for each chunk that may be held in memory for this client.
     pub(super) chunk_permits: Semaphore,
     /// The random connection id that the client was sent in its `Admission`.
-    id: u64,
+    connection_id: u64,
     /// Whether data was sent to this client in the current `IDLE_INTERVAL`.
     was_used: AtomicBool,
 }
@@ -59,7 +59,7 @@ pub(super) struct Client {
 /// The connections and memory through which a node sends direct reads to clients.
 pub(super) struct DirectReadClients {
     /// The endpoints and transports that the node reports to gateways.
-    pub(super) access: DirectReadSupport,
+    pub(super) advertised_support: DirectReadSupport,
     /// Set if the node serves direct reads over the RDMA dynamically connected (DC) transport.
     pub(super) dc_domain: Option<ForeignDomain>,
     /// Set if the node has client listeners.
@@ -70,8 +70,8 @@ pub(super) struct DirectReadClients {
     /// One permit for each `shm` client whose private pool fits into `client_bytes`.
     private_pool_permits: Semaphore,
     /// The connections of each session, oldest first.
-    sessions: Mutex<HashMap<u64, Vec<Arc<Client>>>>,
-    /// Signalled when a connection is added to `sessions`.
+    clients_by_session: Mutex<HashMap<u64, Vec<Arc<Client>>>>,
+    /// Signalled when a connection is added to `clients_by_session`.
     connection_added: Notify,
 }
 
@@ -112,7 +112,7 @@ impl DirectReadClients {
         let dc_domain = open_dc_domain(config, &endpoints)?;
         let to_advertised_string = |endpoint| AdvertisedEndpoint::local(endpoint).to_string();
         let clients = Self {
-            access: DirectReadSupport {
+            advertised_support: DirectReadSupport {
                 endpoints: endpoints.into_iter().map(to_advertised_string).collect(),
                 can_write_to_dc_targets: dc_domain.is_some(),
             },
@@ -122,27 +122,31 @@ impl DirectReadClients {
             cluster_key: config.cluster_key.clone(),
             private_pool_config: domain_config(vec![Provider::Shm], PRIVATE_POOL_BYTES),
             private_pool_permits: Semaphore::new(total_private_pool_bytes / PRIVATE_POOL_BYTES),
-            sessions: Mutex::default(),
+            clients_by_session: Mutex::default(),
             connection_added: Notify::new(),
         };
         Ok((clients, listeners))
     }
 
     /// Returns the pool into which chunks for connected clients are read. No client can map it.
-    pub(super) fn shared_pool(&self) -> Option<&Pool> {
+    pub(super) fn node_only_pool(&self) -> Option<&Pool> {
         self.listener_domain.as_ref().map(Domain::pool)
     }
 
     /// Looks up the connection on which to send data to a client, and marks it as recently used.
     ///
-    /// If the connection is unknown, waits briefly for it to appear in `sessions`. The client
+    /// If the connection is unknown, waits briefly for it to appear in `clients_by_session`. The client
     /// learns the connection id during the handshake, so the gateway's first request can arrive
     /// before this node has registered the connection.
-    pub(super) async fn find(&self, session: u64, connection_id: u64) -> Option<Arc<Client>> {
+    pub(super) async fn wait_for_client(
+        &self,
+        session_id: u64,
+        connection_id: u64,
+    ) -> Option<Arc<Client>> {
         let registration = async {
             loop {
                 let notified = self.connection_added.notified();
-                if let Some(client) = self.find_registered(session, connection_id) {
+                if let Some(client) = self.find_registered(session_id, connection_id) {
                     return client;
                 }
                 notified.await;
@@ -151,10 +155,10 @@ impl DirectReadClients {
         timeout(REGISTRATION_WAIT.scaled(), registration).await.ok()
     }
 
-    fn find_registered(&self, session: u64, connection_id: u64) -> Option<Arc<Client>> {
-        let sessions = self.sessions.lock();
-        let mut clients = sessions.get(&session)?.iter();
-        let client = clients.find(|client| client.id == connection_id)?;
+    fn find_registered(&self, session_id: u64, connection_id: u64) -> Option<Arc<Client>> {
+        let clients_by_session = self.clients_by_session.lock();
+        let mut clients = clients_by_session.get(&session_id)?.iter();
+        let client = clients.find(|client| client.connection_id == connection_id)?;
         client.was_used.store(true, Ordering::Relaxed);
         Some(client.clone())
     }
@@ -165,25 +169,25 @@ impl DirectReadClients {
         mut listener: Listener,
         mut stop_receiver: watch::Receiver<bool>,
     ) {
-        let mut connections = JoinSet::new();
+        let mut connection_tasks = JoinSet::new();
         loop {
             let incoming = tokio::select! {
                 Ok(incoming) = listener.accept() => incoming,
-                Some(_) = connections.join_next() => continue,
+                Some(_) = connection_tasks.join_next() => continue,
                 () = wait_for_stop(&mut stop_receiver) => break,
             };
-            if connections.len() < CLIENT_CONNECTIONS_MAX {
-                connections.spawn(self.clone().serve(incoming));
+            if connection_tasks.len() < CLIENT_CONNECTIONS_MAX {
+                connection_tasks.spawn(self.clone().serve_client(incoming));
             }
         }
-        connections.shutdown().await;
-        self.sessions.lock().clear();
+        connection_tasks.shutdown().await;
+        self.clients_by_session.lock().clear();
     }
 
-    async fn serve(self: Arc<Self>, incoming: IncomingConnection) {
+    async fn serve_client(self: Arc<Self>, incoming: IncomingConnection) {
         let now = SystemTime::now().duration_since(UNIX_EPOCH);
         let now_s = now.unwrap_or_default().as_secs();
-        let Some(ticket) = Ticket::from_bytes(incoming.private_data())
+        let Some(ticket) = DirectReadTicket::from_bytes(incoming.private_data())
             .ok()
             .filter(|ticket| ticket.is_valid(self.cluster_key.expose(), now_s))
         else {
@@ -215,12 +219,17 @@ impl DirectReadClients {
         }
     }
 
-    /// Accepts a connection, and keeps it in `sessions` until the connection closes or becomes
+    /// Accepts a connection, and keeps it in `clients_by_session` until the connection closes or becomes
     /// idle, or the client sends anything.
-    async fn hold_connection(&self, incoming: IncomingConnection, domain: &Domain, session: u64) {
-        let admission = Admission {
+    async fn hold_connection(
+        &self,
+        incoming: IncomingConnection,
+        domain: &Domain,
+        session_id: u64,
+    ) {
+        let admission = NodeAdmission {
             node: self.node,
-            connection: rand::random(),
+            connection_id: rand::random(),
         };
         let connection = match incoming.accept_into(domain, admission.to_bytes()).await {
             Ok(connection) => connection,
@@ -229,12 +238,12 @@ impl DirectReadClients {
         let client = Arc::new(Client {
             connection,
             chunk_permits: Semaphore::new(CHUNKS_PER_CLIENT_MAX),
-            id: admission.connection,
+            connection_id: admission.connection_id,
             was_used: AtomicBool::new(false),
         });
         let replaced_client = {
-            let mut sessions = self.sessions.lock();
-            let clients = sessions.entry(session).or_default();
+            let mut clients_by_session = self.clients_by_session.lock();
+            let clients = clients_by_session.entry(session_id).or_default();
             clients.push(client.clone());
             (clients.len() > CONNECTIONS_PER_SESSION_MAX).then(|| clients.remove(0))
         };
@@ -250,16 +259,16 @@ impl DirectReadClients {
                 },
             }
         }
-        self.remove_connection(session, client.id);
+        self.remove_connection(session_id, client.connection_id);
         client.connection.close().await;
     }
 
-    fn remove_connection(&self, session: u64, connection_id: u64) {
-        let mut sessions = self.sessions.lock();
-        if let Some(clients) = sessions.get_mut(&session) {
-            clients.retain(|client| client.id != connection_id);
+    fn remove_connection(&self, session_id: u64, connection_id: u64) {
+        let mut clients_by_session = self.clients_by_session.lock();
+        if let Some(clients) = clients_by_session.get_mut(&session_id) {
+            clients.retain(|client| client.connection_id != connection_id);
             if clients.is_empty() {
-                sessions.remove(&session);
+                clients_by_session.remove(&session_id);
             }
         }
     }

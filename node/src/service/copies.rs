@@ -23,11 +23,13 @@ pub(super) fn spawn_list_page(
         usize::from(limit.clamp(1, COPIES_PER_PAGE_MAX)),
     );
     tokio::spawn(async move {
-        let page = store
-            .run_blocking(move |store| store.copies(cursor, limit))
+        let listing_result = store
+            .run_blocking(move |store| store.list_copies(cursor, limit))
             .await;
-        let result = page.and_then(|page| page).map(to_response);
-        pending_response.send(StorageResponse::Copies { request_id, result });
+        let result = listing_result
+            .and_then(|listing_result| listing_result)
+            .map(to_response);
+        pending_response.send(StorageResponse::ListedCopies { request_id, result });
     });
 }
 

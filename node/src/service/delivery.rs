@@ -18,7 +18,7 @@ use tenfour_rdma::{
 };
 use tenfour_types::bugs::{Bug, is_planted};
 use tenfour_types::direct::{
-    DC_WRITE_START_TIMEOUT, DC_WRITE_TIMEOUT, DcMemory, Delivery, DeliveryError, Destination,
+    ChunkDelivery, DC_WRITE_START_TIMEOUT, DC_WRITE_TIMEOUT, DcMemory, DeliveryError, Destination,
     DigestKind,
 };
 use tenfour_types::limits::{CRC_BLOCK_BYTES, SHARD_BYTES_MAX};
@@ -52,30 +52,33 @@ impl VerifiedChunk {
 }
 
 /// The deliveries that one gateway has requested. Each runs in a task of its own.
-pub(super) struct Deliveries {
+pub(super) struct GatewayDeliveries {
     node_state: Arc<SharedNodeState>,
     gateway_connection: Connection,
-    permits: Arc<Semaphore>,
+    delivery_permits: Arc<Semaphore>,
     /// Deliveries over the dynamically connected (DC) transport whose chunks have been read and
     /// that await the gateway's `StartWrite`. The key is the id of the `Deliver` request; the
     /// channel receives the id of the `StartWrite` request.
     deliveries_awaiting_start_write: Mutex<HashMap<u32, oneshot::Sender<u32>>>,
 }
 
-impl Deliveries {
-    pub(super) fn new(node_state: Arc<SharedNodeState>, gateway: Connection) -> Arc<Self> {
+impl GatewayDeliveries {
+    pub(super) fn new(
+        node_state: Arc<SharedNodeState>,
+        gateway_connection: Connection,
+    ) -> Arc<Self> {
         Arc::new(Self {
             node_state,
-            gateway_connection: gateway,
-            permits: Arc::new(Semaphore::new(DELIVERIES_MAX)),
+            gateway_connection,
+            delivery_permits: Arc::new(Semaphore::new(DELIVERIES_MAX)),
             deliveries_awaiting_start_write: Mutex::default(),
         })
     }
 
-    pub(super) async fn start(self: &Arc<Self>, request: u32, delivery: Delivery) {
-        let Ok(permit) = self.permits.clone().try_acquire_owned() else {
+    pub(super) async fn start(self: &Arc<Self>, request_id: u32, delivery: ChunkDelivery) {
+        let Ok(permit) = self.delivery_permits.clone().try_acquire_owned() else {
             return self
-                .respond(request, Err(ShardError::Overloaded.into()))
+                .respond(request_id, Err(ShardError::Overloaded.into()))
                 .await;
         };
         let deliveries = self.clone();
@@ -83,50 +86,51 @@ impl Deliveries {
             match delivery.destination {
                 Destination::Connection {
                     session,
-                    connection,
+                    connection_id: connection,
                     remote,
                 } => {
                     let write = deliveries.write_to_client(&delivery, session, connection, remote);
-                    deliveries.respond(request, write.await).await;
+                    deliveries.respond(request_id, write.await).await;
                 }
-                Destination::DcTarget(memory) => {
-                    Box::pin(deliveries.write_to_dc_target(request, &delivery, memory)).await;
+                Destination::DcTarget(dc_destination) => {
+                    Box::pin(deliveries.write_to_dc_target(request_id, &delivery, dc_destination))
+                        .await;
                 }
             }
             drop(permit);
         });
     }
 
-    /// Handles `StartWrite`: tells the delivery that was requested with the id `prepared_request`
+    /// Handles `StartWrite`: tells the delivery that was requested with the id `deliver_request_id`
     /// to write its chunk. Responds with `Expired` if that delivery is no longer waiting.
-    pub(super) async fn start_write(&self, request: u32, prepared_request: u32) {
+    pub(super) async fn start_write(&self, request_id: u32, deliver_request_id: u32) {
         let sender = self
             .deliveries_awaiting_start_write
             .lock()
-            .remove(&prepared_request);
-        if sender.is_none_or(|sender| sender.send(request).is_err()) {
-            self.respond(request, Err(DeliveryError::Expired)).await;
+            .remove(&deliver_request_id);
+        if sender.is_none_or(|sender| sender.send(request_id).is_err()) {
+            self.respond(request_id, Err(DeliveryError::Expired)).await;
         }
     }
 
-    async fn respond(&self, request: u32, result: DeliveryResult) {
-        let message = FromNode::Delivered { request, result }.to_bytes();
+    async fn respond(&self, request_id: u32, result: DeliveryResult) {
+        let message = FromNode::Delivered { request_id, result }.to_bytes();
         // Ignore errors: the `Session` that serves this gateway handles connection failures.
         let _ = self.gateway_connection.post_send(message.into()).await;
     }
 
     async fn write_to_client(
         &self,
-        delivery: &Delivery,
-        session: u64,
+        delivery: &ChunkDelivery,
+        session_id: u64,
         connection_id: u64,
         destination: Remote,
     ) -> DeliveryResult {
-        let clients = self.node_state.clients.get();
+        let clients = self.node_state.direct_read_clients.get();
         let clients = clients.ok_or(DeliveryError::NotConnected)?;
-        let client = clients.find(session, connection_id).await;
+        let client = clients.wait_for_client(session_id, connection_id).await;
         let (client, pool) = client
-            .zip(clients.shared_pool())
+            .zip(clients.node_only_pool())
             .ok_or(DeliveryError::NotConnected)?;
         let _permit = acquire_with_timeout(client.chunk_permits.acquire()).await?;
         let connection = &client.connection;
@@ -150,32 +154,39 @@ impl Deliveries {
     /// Reads the chunk, reports it as ready, and writes it to the client if the gateway sends
     /// `StartWrite` within `DC_WRITE_START_TIMEOUT`. After that timeout, the gateway can be sure
     /// that this node will not start the write, even if the node is unresponsive.
-    async fn write_to_dc_target(&self, request: u32, delivery: &Delivery, memory: DcMemory) {
-        let (queue_pair, chunk) = match self.prepare_dc_write(delivery, memory).await {
+    async fn write_to_dc_target(
+        &self,
+        request_id: u32,
+        delivery: &ChunkDelivery,
+        dc_destination: DcMemory,
+    ) {
+        let (queue_pair, chunk) = match self.prepare_dc_write(delivery, dc_destination).await {
             Ok(prepared) => prepared,
-            Err(error) => return self.respond(request, Err(error)).await,
+            Err(error) => return self.respond(request_id, Err(error)).await,
         };
         let (sender, receiver) = oneshot::channel();
-        let lease_end = Instant::now() + DC_WRITE_START_TIMEOUT.scaled();
+        let start_write_deadline = Instant::now() + DC_WRITE_START_TIMEOUT.scaled();
         self.deliveries_awaiting_start_write
             .lock()
-            .insert(request, sender);
-        self.respond(request, Ok(chunk.digest)).await;
-        let start_write_result = timeout_at(lease_end, receiver).await;
-        self.deliveries_awaiting_start_write.lock().remove(&request);
-        let Ok(Ok(write_request)) = start_write_result else {
+            .insert(request_id, sender);
+        self.respond(request_id, Ok(chunk.digest)).await;
+        let start_write_result = timeout_at(start_write_deadline, receiver).await;
+        self.deliveries_awaiting_start_write
+            .lock()
+            .remove(&request_id);
+        let Ok(Ok(start_write_request_id)) = start_write_result else {
             return;
         };
         // Check the deadline again: after a process pause, `timeout_at` can return `Ok` even though
         // the deadline has passed.
-        if Instant::now() >= lease_end {
+        if Instant::now() >= start_write_deadline {
             return self
-                .respond(write_request, Err(DeliveryError::Expired))
+                .respond(start_write_request_id, Err(DeliveryError::Expired))
                 .await;
         }
         let destination = RemoteAddress {
-            address: memory.address,
-            key: memory.remote_key,
+            address: dc_destination.address,
+            key: dc_destination.remote_key,
         };
         let write = async {
             let mut completion = queue_pair.post_write(chunk.data, destination, None).await?;
@@ -188,23 +199,23 @@ impl Deliveries {
                 Err(DeliveryError::WriteFailed)
             }
         };
-        self.respond(write_request, result).await;
+        self.respond(start_write_request_id, result).await;
     }
 
     async fn prepare_dc_write(
         &self,
-        delivery: &Delivery,
-        memory: DcMemory,
+        delivery: &ChunkDelivery,
+        dc_destination: DcMemory,
     ) -> Result<(ForeignPair, VerifiedChunk), DeliveryError> {
-        let clients = self.node_state.clients.get();
+        let clients = self.node_state.direct_read_clients.get();
         let domain = clients
             .and_then(|clients| clients.dc_domain.as_ref())
             .ok_or(DeliveryError::NotConnected)?;
         let target = DynamicTarget {
-            number: memory.target_number,
-            key: memory.access_key,
-            gid: memory.gid,
-            lid: memory.lid,
+            number: dc_destination.target_number,
+            key: dc_destination.access_key,
+            gid: dc_destination.gid,
+            lid: dc_destination.lid,
         };
         let queue_pair = domain.connect_dc_target(&target).await.map_err(|error| {
             // Warn once: this is the only sign that the node's device lacks DC transport.
@@ -224,31 +235,32 @@ impl Deliveries {
         ))
     }
 
-    /// Reads the checksum blocks that cover the chunk into `pool`, and verifies them. A
-    /// shared-memory client maps `private_pool`. For such a client, copies only the chunk into that
+    /// Reads the checksum blocks that cover the chunk into `read_pool`, and verifies them. A
+    /// shared-memory client maps `client_pool`. For such a client, copies only the chunk into that
     /// pool, because the blocks may hold bytes that the client must not see.
     async fn read_chunk(
         &self,
-        delivery: &Delivery,
-        pool: &Pool,
-        private_pool: Option<&Pool>,
+        delivery: &ChunkDelivery,
+        read_pool: &Pool,
+        client_pool: Option<&Pool>,
     ) -> Result<VerifiedChunk, ShardError> {
-        let Delivery {
+        let ChunkDelivery {
             shard, digest_kind, ..
         } = *delivery;
         let (start, shard_bytes) = (delivery.offset as usize, delivery.shard_bytes as usize);
-        let range = start..start + delivery.bytes as usize;
-        if range.is_empty() || range.end > shard_bytes || shard_bytes > SHARD_BYTES_MAX {
+        let chunk_range = start..start + delivery.bytes as usize;
+        if chunk_range.is_empty() || chunk_range.end > shard_bytes || shard_bytes > SHARD_BYTES_MAX
+        {
             return Err(ShardError::Malformed);
         }
         let store = self.node_state.disk(shard.disk);
-        let store = store.ok_or_else(|| self.node_state.unavailable_error(shard.disk))?;
+        let store = store.ok_or_else(|| self.node_state.unopened_disk_error(shard.disk))?;
         if !self.node_state.epoch_check.can_serve_reads(shard.disk) {
             return Err(ShardError::DiskOutOfService);
         }
-        let block_range = whole_blocks(range.clone(), shard_bytes);
-        let memory =
-            acquire_with_timeout(pool.lease(fetch_buffer_bytes(block_range.len()))).await?;
+        let block_range = whole_blocks(chunk_range.clone(), shard_bytes);
+        let read_buffer =
+            acquire_with_timeout(read_pool.lease(fetch_buffer_bytes(block_range.len()))).await?;
         let fetch_range = FetchRange {
             key: ShardKey::from(&shard),
             offset: block_range.start as u32,
@@ -259,17 +271,18 @@ impl Deliveries {
             is_background: false,
         };
         let (sender, receiver) = oneshot::channel();
-        let copy_pool = private_pool.cloned();
+        let client_pool_clone = client_pool.cloned();
         // Hash and copy on the disk's reader thread. The bytes are still in that CPU's cache, and
         // each disk has its own reader thread, whereas all connections share one thread.
         let on_done = move |result: Result<FetchedBlocks<Buffer>, (Buffer, ShardError)>| {
             let result = result.map_err(|(_, error)| error).and_then(|blocks| {
                 let mut chunk =
-                    extract_chunk(blocks, range, digest_kind).ok_or(ShardError::DiskIo)?;
+                    extract_chunk(blocks, chunk_range, digest_kind).ok_or(ShardError::DiskIo)?;
                 // Allocate the client's buffer only after the disk read. Successive chunks then
                 // reuse the same few pages of the client's pool, which are more likely to be in the
                 // CPU's cache.
-                let buffer = copy_pool.and_then(|pool| pool.try_lease(chunk.data.len()));
+                let buffer =
+                    client_pool_clone.and_then(|read_pool| read_pool.try_lease(chunk.data.len()));
                 let is_copied = buffer.is_some();
                 if let Some(buffer) = buffer {
                     chunk.move_into(buffer);
@@ -278,14 +291,14 @@ impl Deliveries {
             });
             drop(sender.send(result));
         };
-        store.fetch_with(options, fetch_range, memory, Box::new(on_done));
+        store.fetch_with_options(options, fetch_range, read_buffer, Box::new(on_done));
         let (mut chunk, is_copied) = receiver
             .await
             .unwrap_or(Err(ShardError::DiskOutOfService))?;
-        if !is_copied && let Some(private_pool) = private_pool {
+        if !is_copied && let Some(client_pool) = client_pool {
             // The client's pool was full or fragmented. The reader thread must not block, so wait
             // for a buffer here instead.
-            let buffer = acquire_with_timeout(private_pool.lease(chunk.data.len())).await?;
+            let buffer = acquire_with_timeout(client_pool.lease(chunk.data.len())).await?;
             chunk.move_into(buffer);
         }
         Ok(chunk)
@@ -302,20 +315,24 @@ async fn acquire_with_timeout<T, E>(
         .ok_or(ShardError::Overloaded)
 }
 
-/// Extracts the bytes at `range` of the shard's payload from the blocks that cover them, and
+/// Extracts the bytes at `chunk_range` of the shard's payload from the blocks that cover them, and
 /// computes their digest.
 fn extract_chunk(
     blocks: FetchedBlocks<Buffer>,
-    range: Range<usize>,
+    chunk_range: Range<usize>,
     digest_kind: DigestKind,
 ) -> Option<VerifiedChunk> {
-    let start = blocks.range.start + range.start % CRC_BLOCK_BYTES;
-    let data = blocks.memory.freeze().slice(start..start + range.len())?;
+    let start = blocks.range.start + chunk_range.start % CRC_BLOCK_BYTES;
+    let data = blocks
+        .memory
+        .freeze()
+        .slice(start..start + chunk_range.len())?;
     let digest = match digest_kind {
         DigestKind::Blake3 => *blake3::hash(&data).as_bytes(),
         DigestKind::Crc64 if data.len() == blocks.range.len() => {
-            let block_indexes = range.start / CRC_BLOCK_BYTES..range.end.div_ceil(CRC_BLOCK_BYTES);
-            let block_sums = blocks.table.block_sums.get(block_indexes)?;
+            let block_indexes =
+                chunk_range.start / CRC_BLOCK_BYTES..chunk_range.end.div_ceil(CRC_BLOCK_BYTES);
+            let block_sums = blocks.checksums.block_sums.get(block_indexes)?;
             crc64_digest(crc64_of_blocks(block_sums, data.len())?)
         }
         DigestKind::Crc64 => crc64_digest(crc64(&data)),

@@ -33,7 +33,7 @@ use tenfour_types::{DiskId, Epoch, NodeId};
 
 /// Checks requests against the newest map that this node knows.
 pub(crate) struct EpochCheck {
-    node: NodeId,
+    node_id: NodeId,
     latest_map: RwLock<LatestMap>,
 }
 
@@ -46,9 +46,9 @@ struct LatestMap {
 }
 
 impl EpochCheck {
-    pub(super) fn new(node: NodeId) -> Self {
+    pub(super) fn new(node_id: NodeId) -> Self {
         Self {
-            node,
+            node_id,
             latest_map: RwLock::default(),
         }
     }
@@ -58,7 +58,7 @@ impl EpochCheck {
         let latest_map = self.latest_map.read();
         match latest_map.is_stale_sender(disk, sender_epoch) {
             true => Err(ShardError::StaleEpoch),
-            false if latest_map.is_out(self.node, disk) || latest_map.map.is_lost(disk) => {
+            false if latest_map.is_out(self.node_id, disk) || latest_map.map.is_lost(disk) => {
                 Err(ShardError::DiskOutOfService)
             }
             false => Ok(()),
@@ -67,7 +67,7 @@ impl EpochCheck {
 
     /// Returns whether the disk may serve reads.
     pub(super) fn can_serve_reads(&self, disk: DiskId) -> bool {
-        !self.latest_map.read().is_out(self.node, disk)
+        !self.latest_map.read().is_out(self.node_id, disk)
     }
 
     /// Replaces `error` with `StaleEpoch` if the sender's outdated map may have caused it.
@@ -113,7 +113,7 @@ impl EpochCheck {
     /// new shards, between two maps. After a restart, `old_map` is empty. The result is then every
     /// local disk from which a slot is still moving.
     fn disks_losing_slots(&self, old_map: &ClusterMap, new_map: &ClusterMap) -> Vec<DiskId> {
-        let is_local = |disk: &DiskId| new_map.node_of(*disk) == Some(self.node);
+        let is_local = |disk: &DiskId| new_map.node_of(*disk) == Some(self.node_id);
         let mut disks: Vec<DiskId> = match old_map.epoch {
             Epoch(0) => {
                 let slots = new_map
@@ -198,9 +198,9 @@ mod tests {
     fn advance_epoch(
         epoch_check: &EpochCheck,
         map: &mut ClusterMap,
-        change: impl FnOnce(&mut ClusterMap),
+        modify_map: impl FnOnce(&mut ClusterMap),
     ) {
-        change(map);
+        modify_map(map);
         map.epoch.0 += 1;
         epoch_check.set_map(&Arc::new(map.clone()));
     }

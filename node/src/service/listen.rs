@@ -7,7 +7,7 @@
 
 use super::SharedNodeState;
 use super::clients::DirectReadClients;
-use super::session::{Session, wait_for_stop};
+use super::session::{PeerSession, wait_for_stop};
 use super::staging::{STAGING_BYTES_MIN, StagingMemory};
 use crate::StartError;
 use crate::config::{CLIENT_BYTES_MIN, NodeConfig, REPAIR_BYTES_MIN};
@@ -121,7 +121,9 @@ impl Listeners {
             stop_sender,
         };
         let (clients, client_listeners) = DirectReadClients::open(config).await?;
-        let clients = node_state.clients.get_or_init(|| Arc::new(clients));
+        let clients = node_state
+            .direct_read_clients
+            .get_or_init(|| Arc::new(clients));
         for listener in client_listeners {
             let accept_future = clients.clone().accept_loop(listener, stop_receiver.clone());
             listener_set.tasks.push(tokio::spawn(accept_future));
@@ -163,11 +165,11 @@ async fn accept_loop(
     mut listener: Listener,
     mut stop_receiver: watch::Receiver<bool>,
 ) {
-    let mut sessions = JoinSet::new();
+    let mut session_tasks = JoinSet::new();
     loop {
         let incoming = tokio::select! {
             incoming = listener.accept() => incoming,
-            join_result = sessions.join_next(), if !sessions.is_empty() => {
+            join_result = session_tasks.join_next(), if !session_tasks.is_empty() => {
                 if let Some(Err(error)) = join_result {
                     tracing::error!(%error, "the task that serves a peer connection panicked");
                 }
@@ -176,8 +178,8 @@ async fn accept_loop(
             _ = stop_receiver.wait_for(|stopped| *stopped) => break,
         };
         match incoming {
-            Ok(incoming) if sessions.len() < CONNECTIONS_MAX => {
-                sessions.spawn(serve_peer(
+            Ok(incoming) if session_tasks.len() < CONNECTIONS_MAX => {
+                session_tasks.spawn(serve_peer(
                     Arc::clone(&node_state),
                     staging.clone(),
                     incoming,
@@ -188,7 +190,7 @@ async fn accept_loop(
                 tracing::warn!(
                     "rejected a peer: the shard service has reached its connection limit"
                 );
-                sessions.spawn(incoming.reject());
+                session_tasks.spawn(incoming.reject());
             }
             Err(AcceptError::Stopped) => {
                 tracing::error!(endpoint = %listener.local_endpoint(), "the shard service's listener stopped; this endpoint accepts no more connections");
@@ -197,7 +199,7 @@ async fn accept_loop(
         }
     }
     drop(listener);
-    while sessions.join_next().await.is_some() {}
+    while session_tasks.join_next().await.is_some() {}
 }
 
 /// Admits or rejects a peer, and runs its session.
@@ -251,7 +253,7 @@ async fn serve_peer(
     };
     match slot_buffers {
         Ok(slot_buffers) => {
-            Session::new(node_state, connection, reservation, !hello.will_store)
+            PeerSession::new(node_state, connection, reservation, !hello.will_store)
                 .run(slot_buffers, stop_receiver)
                 .await;
         }

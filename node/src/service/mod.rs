@@ -48,7 +48,7 @@ pub(crate) struct SharedNodeState {
     /// The addresses of all nodes and metadata replicas, as last reported by the metadata service.
     topology: RwLock<Option<Arc<Topology>>>,
     /// The state for direct reads to clients. Set before the shard service accepts connections.
-    clients: OnceLock<Arc<DirectReadClients>>,
+    direct_read_clients: OnceLock<Arc<DirectReadClients>>,
     cluster: ClusterId,
     node: NodeId,
     slots_per_peer: u16,
@@ -78,18 +78,18 @@ impl SharedNodeState {
             .disks
             .iter()
             .map(|disk| (disk.id, DiskOpenState::Opening(Arc::default())));
-        let (open_disks, disk_states) = (
+        let (open_disks, unopened_disk_states) = (
             watch::Sender::default(),
             watch::Sender::new(initial_states.collect()),
         );
         Self {
             open_disks,
             placeholder_statuses,
-            unopened_disk_states: disk_states,
+            unopened_disk_states,
             epoch_check: EpochCheck::new(node),
             reconstructor: RwLock::default(),
             topology: RwLock::default(),
-            clients: OnceLock::new(),
+            direct_read_clients: OnceLock::new(),
             cluster,
             node,
             slots_per_peer,
@@ -132,7 +132,7 @@ impl SharedNodeState {
     fn disk_for_reading(&self, shard: &ShardRef) -> Result<Arc<DiskStore<Buffer>>, ShardError> {
         let store = self
             .disk(shard.disk)
-            .ok_or_else(|| self.unavailable_error(shard.disk))?;
+            .ok_or_else(|| self.unopened_disk_error(shard.disk))?;
         if !self.epoch_check.can_serve_reads(shard.disk)
             || self.backups_only && !shard.stripe.is_backup()
         {
@@ -154,7 +154,7 @@ impl SharedNodeState {
             self.open_disks()
                 .values()
                 .filter_map(|store| store.topology())
-                .max_by_key(|topology| topology.changed_ms)
+                .max_by_key(|topology| topology.first_seen_ms)
         })
     }
 
@@ -168,14 +168,14 @@ impl SharedNodeState {
 
     /// Returns the error for a request to a disk that is not open. The error is retryable if the
     /// disk is still opening.
-    fn unavailable_error(&self, disk_id: DiskId) -> ShardError {
+    fn unopened_disk_error(&self, disk_id: DiskId) -> ShardError {
         match self.unopened_disk_states.borrow().get(&disk_id) {
             Some(DiskOpenState::Opening(_)) => ShardError::Overloaded,
             _ => ShardError::UnknownDisk,
         }
     }
 
-    pub(crate) fn statuses(&self) -> Vec<DiskStatus> {
+    pub(crate) fn disk_statuses(&self) -> Vec<DiskStatus> {
         let open_disks = self.open_disks();
         let mut statuses: Vec<_> = open_disks.values().map(|store| store.status()).collect();
         let unopened_statuses = self

@@ -9,7 +9,7 @@ use tokio::sync::mpsc;
 
 pub(super) enum StorageResponse {
     Stored {
-        staging_slot: u16,
+        staging_slot_index: u16,
         outcome: StoreOutcome<Buffer>,
     },
     Fetched {
@@ -33,7 +33,7 @@ pub(super) enum StorageResponse {
         position: usize,
         result: Result<(), ShardError>,
     },
-    Copies {
+    ListedCopies {
         request_id: u32,
         result: Result<ShardCopyPage, ShardError>,
     },
@@ -45,23 +45,23 @@ pub(super) enum StorageResponse {
 /// it.
 #[derive(Clone)]
 pub(super) struct FetchReply {
-    source: Frozen,
+    shard_data: Frozen,
     destination: Remote,
     message: Bytes,
 }
 
 impl FetchReply {
     pub(super) fn new(
-        request: u32,
+        request_id: u32,
         destination: Remote,
         fetched_blocks: FetchedBlocks<Buffer>,
     ) -> Result<Self, ShardError> {
-        let source = fetched_blocks.memory.freeze().slice(fetched_blocks.range);
-        let result = Ok(fetched_blocks.table);
+        let shard_data = fetched_blocks.memory.freeze().slice(fetched_blocks.range);
+        let result = Ok(fetched_blocks.checksums);
         Ok(Self {
-            source: source.ok_or(ShardError::DiskIo)?,
+            shard_data: shard_data.ok_or(ShardError::DiskIo)?,
             destination,
-            message: FromNode::Fetched { request, result }.to_bytes().into(),
+            message: FromNode::Fetched { request_id, result }.to_bytes().into(),
         })
     }
 
@@ -71,7 +71,7 @@ impl FetchReply {
         connection: &Connection,
     ) -> Result<Completion<()>, OperationError> {
         connection
-            .post_write_then_send(self.source, self.destination, self.message)
+            .post_write_then_send(self.shard_data, self.destination, self.message)
             .await
     }
 }

@@ -18,7 +18,7 @@ mod fetch_many;
 
 use super::SharedNodeState;
 use super::copies::{PENDING_PAGES_MAX, spawn_list_page};
-use super::delivery::Deliveries;
+use super::delivery::GatewayDeliveries;
 use super::responses::{FetchReply, FetchRequest, PendingResponse, StorageResponse};
 use super::staging::SlotReservation;
 use crate::store::{
@@ -37,7 +37,7 @@ use tenfour_rdma::{
 };
 use tenfour_types::Wire;
 use tenfour_types::limits::SHARD_BYTES_MAX;
-use tenfour_types::record::{RECORD_BYTES_MAX, TABLE_OFFSET};
+use tenfour_types::record::{BLOCK_TABLE_OFFSET, RECORD_BYTES_MAX};
 use tenfour_types::shard_service::{FromNode, ShardError, ShardRef, TOPOLOGY_CHUNK_BYTES, ToNode};
 use tokio::sync::{mpsc, watch};
 
@@ -59,26 +59,26 @@ struct PendingVerify {
     remaining_count: usize,
 }
 
-type LeaseFuture = Pin<Box<dyn Future<Output = Result<Buffer, LeaseError>> + Send>>;
+type BufferLeaseFuture = Pin<Box<dyn Future<Output = Result<Buffer, LeaseError>> + Send>>;
 
-pub(super) struct Session {
+pub(super) struct PeerSession {
     node_state: Arc<SharedNodeState>,
     connection: Connection,
     pool: Pool,
-    _reservation: SlotReservation,
+    _slot_reservation: SlotReservation,
     staging_slot_grants: Vec<Option<Grant<Open>>>,
     response_tx: mpsc::UnboundedSender<StorageResponse>,
     response_rx: mpsc::UnboundedReceiver<StorageResponse>,
     /// Fetches that are waiting for a buffer, in arrival order. `pending_buffer_lease` is the buffer
     /// allocation for the first of them.
     waiting_fetches: VecDeque<FetchRequest>,
-    pending_buffer_lease: Option<LeaseFuture>,
+    pending_buffer_lease: Option<BufferLeaseFuture>,
     /// Number of fetches that have a buffer and are not finished. Shared with the reader threads,
     /// which complete most fetches themselves.
     fetches_in_flight: Arc<AtomicUsize>,
     listings_in_flight: usize,
     pending_verify_requests: HashMap<u32, PendingVerify>,
-    deliveries: Arc<Deliveries>,
+    deliveries: Arc<GatewayDeliveries>,
     /// Whether the peer is a repairing node, whose reads have lower priority than those of clients.
     is_background_peer: bool,
 }
@@ -98,22 +98,22 @@ enum SessionError {
     JobDropped,
 }
 
-impl Session {
+impl PeerSession {
     pub(super) fn new(
         node_state: Arc<SharedNodeState>,
         connection: Connection,
         reservation: SlotReservation,
-        is_background: bool,
+        is_background_peer: bool,
     ) -> Self {
         // The channel is unbounded, but cannot grow without limit: each entry belongs to a staging
         // slot, a fetch, a listing or a shard being verified, and their numbers are all limited.
         let (response_tx, response_rx) = mpsc::unbounded_channel();
         Self {
-            deliveries: Deliveries::new(node_state.clone(), connection.clone()),
+            deliveries: GatewayDeliveries::new(node_state.clone(), connection.clone()),
             node_state,
             pool: connection.pool().clone(),
             connection,
-            _reservation: reservation,
+            _slot_reservation: reservation,
             staging_slot_grants: Vec::new(),
             response_tx,
             response_rx,
@@ -122,7 +122,7 @@ impl Session {
             fetches_in_flight: Arc::default(),
             listings_in_flight: 0,
             pending_verify_requests: HashMap::new(),
-            is_background_peer: is_background,
+            is_background_peer,
         }
     }
 
@@ -134,7 +134,7 @@ impl Session {
         mut stop_receiver: watch::Receiver<bool>,
     ) {
         let result = match self.grant_slots(slot_buffers).await {
-            Ok(()) => self.serve(&mut stop_receiver).await,
+            Ok(()) => self.handle_events(&mut stop_receiver).await,
             Err(error) => Err(error),
         };
         match result {
@@ -157,7 +157,7 @@ impl Session {
         self.connection.close().await;
     }
 
-    async fn serve(
+    async fn handle_events(
         &mut self,
         stop_receiver: &mut watch::Receiver<bool>,
     ) -> Result<(), SessionError> {
@@ -165,16 +165,16 @@ impl Session {
         loop {
             tokio::select! {
                 Some(response) = self.response_rx.recv() => {
-                    self.on_response(response).await?;
+                    self.on_storage_response(response).await?;
                     while let Ok(response) = self.response_rx.try_recv() {
-                        self.on_response(response).await?;
+                        self.on_storage_response(response).await?;
                     }
                 }
                 received = connection.recv() => match received? {
                     Received::Immediate { value, bytes } => self.on_record(value, bytes).await?,
                     Received::Message(message) => self.on_message(&message).await?,
                 },
-                memory = wait_for_lease(&mut self.pending_buffer_lease) => self.on_memory_leased(memory).await?,
+                memory = wait_for_buffer_lease(&mut self.pending_buffer_lease) => self.on_buffer_leased(memory).await?,
                 () = wait_for_stop(stop_receiver) => return Ok(()),
             }
         }
@@ -202,7 +202,7 @@ impl Session {
     fn grant_slot(&self, mut buffer: Buffer) -> Result<Grant<Open>, SessionError> {
         // Clear the record header. Otherwise, if the peer signalled a write without making one, the
         // slot's previous record would be stored again.
-        if let Some(header) = buffer.get_mut(..TABLE_OFFSET) {
+        if let Some(header) = buffer.get_mut(..BLOCK_TABLE_OFFSET) {
             header.fill(0);
         }
         let result = self
@@ -224,15 +224,17 @@ impl Session {
         let grant = grant.ok_or(SessionError::Protocol(
             "write to a staging slot that was not granted",
         ))?;
-        let memory = grant.seal().await.into_buffer();
-        let record = match VerifiedRecord::verify(memory, written_bytes as usize) {
+        let slot_buffer = grant.seal().await.into_buffer();
+        let record = match VerifiedRecord::verify(slot_buffer, written_bytes as usize) {
             Ok(record) => record,
-            Err((memory, error)) => return self.on_stored(slot_index, memory, Err(error)).await,
+            Err((slot_buffer, error)) => {
+                return self.on_stored(slot_index, slot_buffer, Err(error)).await;
+            }
         };
         let (disk_id, sender_epoch) = (record.header().disk, record.header().epoch);
         let Some(store) = self.node_state.disk(disk_id) else {
             let error = self.node_state.epoch_check.to_stale_epoch_if_outdated(
-                self.node_state.unavailable_error(disk_id),
+                self.node_state.unopened_disk_error(disk_id),
                 disk_id,
                 sender_epoch,
             );
@@ -250,11 +252,11 @@ impl Session {
                 .await;
         }
         let pending_response = self.new_pending_response();
-        store.store(
+        store.store_record(
             record,
             Box::new(move |outcome| {
                 pending_response.send(StorageResponse::Stored {
-                    staging_slot: slot_index,
+                    staging_slot_index: slot_index,
                     outcome,
                 });
             }),
@@ -262,12 +264,12 @@ impl Session {
         Ok(())
     }
 
-    async fn on_response(&mut self, response: StorageResponse) -> Result<(), SessionError> {
+    async fn on_storage_response(&mut self, response: StorageResponse) -> Result<(), SessionError> {
         match response {
             StorageResponse::Stored {
-                staging_slot: slot,
+                staging_slot_index: slot_index,
                 outcome: StoreOutcome { memory, result },
-            } => self.on_stored(slot, memory, result).await,
+            } => self.on_stored(slot_index, memory, result).await,
             StorageResponse::Fetched { fetch, result } => self.on_fetched(fetch, result).await,
             StorageResponse::FetchedMany {
                 request_id,
@@ -288,13 +290,9 @@ impl Session {
                 position,
                 result,
             } => self.on_verified(request_id, position, result).await,
-            StorageResponse::Copies { request_id, result } => {
+            StorageResponse::ListedCopies { request_id, result } => {
                 self.listings_in_flight = self.listings_in_flight.saturating_sub(1);
-                self.send(&FromNode::Copies {
-                    request: request_id,
-                    result,
-                })
-                .await
+                self.send(&FromNode::Copies { request_id, result }).await
             }
             StorageResponse::JobDropped => Err(SessionError::JobDropped),
         }
@@ -308,16 +306,16 @@ impl Session {
     async fn on_stored(
         &mut self,
         slot_index: u16,
-        memory: Buffer,
+        slot_buffer: Buffer,
         result: Result<Durable, ShardError>,
     ) -> Result<(), SessionError> {
-        let grant = self.grant_slot(memory)?;
+        let grant = self.grant_slot(slot_buffer)?;
         let next_remote = grant.remote();
         if let Some(entry) = self.staging_slot_grants.get_mut(usize::from(slot_index)) {
             *entry = Some(grant);
         }
         self.send(&FromNode::Stored {
-            slot: slot_index,
+            slot_index,
             result: result.map(|_durable: Durable| ()),
             next_grant: next_remote,
         })
@@ -329,14 +327,14 @@ impl Session {
             .map_err(|_| SessionError::Protocol("malformed message"))?
         {
             ToNode::Fetch {
-                request,
+                request_id: request,
                 shard,
                 offset,
                 bytes,
                 destination,
             } => {
                 let (epoch, skip_verification) = (None, false);
-                self.fetch(FetchRequest {
+                self.start_or_queue_fetch(FetchRequest {
                     request_id: request,
                     shard,
                     offset,
@@ -349,14 +347,14 @@ impl Session {
             }
             ToNode::FetchAtEpoch {
                 epoch,
-                request,
+                request_id: request,
                 shard,
                 offset,
                 bytes,
                 destination,
             } => {
                 let (epoch, skip_verification) = (Some(epoch), false);
-                self.fetch(FetchRequest {
+                self.start_or_queue_fetch(FetchRequest {
                     request_id: request,
                     shard,
                     offset,
@@ -369,14 +367,14 @@ impl Session {
             }
             ToNode::FetchUnverified {
                 epoch,
-                request,
+                request_id: request,
                 shard,
                 offset,
                 bytes,
                 destination,
             } => {
                 let (epoch, skip_verification) = (Some(epoch), true);
-                self.fetch(FetchRequest {
+                self.start_or_queue_fetch(FetchRequest {
                     request_id: request,
                     shard,
                     offset,
@@ -388,7 +386,7 @@ impl Session {
                 .await
             }
             ToNode::Reconstruct {
-                request,
+                request_id: request,
                 row,
                 index,
                 destination,
@@ -397,38 +395,57 @@ impl Session {
                     .await
             }
             ToNode::FetchMany {
-                request,
+                request_id: request,
                 ranges,
                 destination,
             } => self.fetch_many(request, &ranges, destination).await,
-            ToNode::ClientAccess { request } => {
-                let clients = self.node_state.clients.get();
+            ToNode::ClientAccess {
+                request_id: request,
+            } => {
+                let clients = self.node_state.direct_read_clients.get();
                 let access = clients
-                    .map(|clients| clients.access.clone())
+                    .map(|clients| clients.advertised_support.clone())
                     .unwrap_or_default();
-                self.send(&FromNode::ClientAccess { request, access }).await
+                self.send(&FromNode::ClientAccess {
+                    request_id: request,
+                    access,
+                })
+                .await
             }
-            ToNode::Deliver { request, delivery } => {
+            ToNode::Deliver {
+                request_id: request,
+                delivery,
+            } => {
                 self.deliveries.start(request, delivery).await;
                 Ok(())
             }
             ToNode::StartWrite {
-                request,
-                deliver_request_id: prepared,
+                request_id: request,
+                deliver_request_id,
             } => {
-                self.deliveries.start_write(request, prepared).await;
+                self.deliveries
+                    .start_write(request, deliver_request_id)
+                    .await;
                 Ok(())
             }
-            ToNode::Verify { request, shards } => self.verify(request, &shards).await,
-            ToNode::Status { request } => {
-                let statuses = self.node_state.statuses();
+            ToNode::Verify {
+                request_id: request,
+                shards,
+            } => self.start_verify_request(request, &shards).await,
+            ToNode::Status {
+                request_id: request,
+            } => {
+                let disk_statuses = self.node_state.disk_statuses();
                 self.send(&FromNode::Status {
-                    request,
-                    disks: statuses,
+                    request_id: request,
+                    disks: disk_statuses,
                 })
                 .await
             }
-            ToNode::Topology { request, offset } => {
+            ToNode::Topology {
+                request_id: request,
+                offset,
+            } => {
                 let topology_bytes = self
                     .node_state
                     .topology()
@@ -439,10 +456,14 @@ impl Session {
                     .skip(offset as usize)
                     .take(TOPOLOGY_CHUNK_BYTES)
                     .collect();
-                self.send(&FromNode::Topology { request, chunk }).await
+                self.send(&FromNode::Topology {
+                    request_id: request,
+                    chunk,
+                })
+                .await
             }
             ToNode::ListCopies {
-                request,
+                request_id: request,
                 disk: disk_id,
                 after,
                 limit,
@@ -454,10 +475,10 @@ impl Session {
                         return Ok(());
                     }
                     Some(_) => ShardError::Overloaded,
-                    None => self.node_state.unavailable_error(disk_id),
+                    None => self.node_state.unopened_disk_error(disk_id),
                 };
                 self.send(&FromNode::Copies {
-                    request,
+                    request_id: request,
                     result: Err(error),
                 })
                 .await
@@ -465,7 +486,7 @@ impl Session {
         }
     }
 
-    async fn fetch(&mut self, fetch: FetchRequest) -> Result<(), SessionError> {
+    async fn start_or_queue_fetch(&mut self, fetch: FetchRequest) -> Result<(), SessionError> {
         let rejection =
             if fetch.destination.bytes != fetch.bytes || fetch.bytes as usize > SHARD_BYTES_MAX {
                 Some(ShardError::Malformed)
@@ -481,13 +502,13 @@ impl Session {
         if let Some(error) = rejection {
             return self.reject_fetch(&fetch, error).await;
         }
-        let memory = if self.waiting_fetches.is_empty() {
-            self.pool.try_lease(buffer_bytes(&fetch))
+        let buffer = if self.waiting_fetches.is_empty() {
+            self.pool.try_lease(required_buffer_bytes(&fetch))
         } else {
             None
         };
-        match memory {
-            Some(memory) => self.start_read(fetch, memory),
+        match buffer {
+            Some(buffer) => self.start_read(fetch, buffer),
             None => {
                 self.waiting_fetches.push_back(fetch);
                 self.lease_buffer_for_next_fetch();
@@ -502,12 +523,12 @@ impl Session {
         if let (None, Some(first_fetch)) =
             (&self.pending_buffer_lease, self.waiting_fetches.front())
         {
-            let (pool, bytes) = (self.pool.clone(), buffer_bytes(first_fetch));
+            let (pool, bytes) = (self.pool.clone(), required_buffer_bytes(first_fetch));
             self.pending_buffer_lease = Some(Box::pin(async move { pool.lease(bytes).await }));
         }
     }
 
-    async fn on_memory_leased(
+    async fn on_buffer_leased(
         &mut self,
         lease_result: Result<Buffer, LeaseError>,
     ) -> Result<(), SessionError> {
@@ -525,7 +546,7 @@ impl Session {
         }
     }
 
-    fn start_read(&mut self, fetch: FetchRequest, memory: Buffer) {
+    fn start_read(&mut self, fetch: FetchRequest, buffer: Buffer) {
         let Some(store) = self.node_state.disk(fetch.shard.disk) else {
             return;
         };
@@ -546,8 +567,8 @@ impl Session {
             // Sending from the reader thread avoids waking the session's task. If the send queue is
             // full or the connection has failed, pass the result to that task instead.
             if can_reader_thread_post
-                && let Ok(write) = &result
-                && let Some(Ok(_)) = write.clone().post(&connection).now_or_never()
+                && let Ok(reply) = &result
+                && let Some(Ok(_)) = reply.clone().post(&connection).now_or_never()
             {
                 in_flight.fetch_sub(1, Ordering::Relaxed);
                 return pending_response.dismiss();
@@ -558,7 +579,7 @@ impl Session {
             skip_verification: fetch.skip_verification,
             is_background: self.is_background_peer,
         };
-        store.fetch_with(options, range, memory, Box::new(on_done));
+        store.fetch_with_options(options, range, buffer, Box::new(on_done));
     }
 
     async fn on_fetched(
@@ -568,7 +589,7 @@ impl Session {
     ) -> Result<(), SessionError> {
         self.fetches_in_flight.fetch_sub(1, Ordering::Relaxed);
         match result {
-            Ok(write) => self.post_shard(write).await,
+            Ok(reply) => self.post_fetch_reply(reply).await,
             Err(error) => self.reject_fetch(&fetch, error).await,
         }
     }
@@ -576,21 +597,21 @@ impl Session {
     /// Writes the fetched bytes into the peer's memory, then sends `Fetched`.
     async fn send_shard(
         &mut self,
-        request: u32,
+        request_id: u32,
         destination: Remote,
         fetched: FetchedBlocks<Buffer>,
     ) -> Result<(), SessionError> {
-        match FetchReply::new(request, destination, fetched) {
-            Ok(write) => self.post_shard(write).await,
+        match FetchReply::new(request_id, destination, fetched) {
+            Ok(reply) => self.post_fetch_reply(reply).await,
             Err(error) => {
                 let result = Err(error);
-                self.send(&FromNode::Fetched { request, result }).await
+                self.send(&FromNode::Fetched { request_id, result }).await
             }
         }
     }
 
-    async fn post_shard(&mut self, write: FetchReply) -> Result<(), SessionError> {
-        write.post(&self.connection).await?;
+    async fn post_fetch_reply(&mut self, reply: FetchReply) -> Result<(), SessionError> {
+        reply.post(&self.connection).await?;
         Ok(())
     }
 
@@ -606,13 +627,17 @@ impl Session {
         };
         let result = Err(fetch.epoch.map_or(error, refine_error));
         self.send(&FromNode::Fetched {
-            request: fetch.request_id,
+            request_id: fetch.request_id,
             result,
         })
         .await
     }
 
-    async fn verify(&mut self, request_id: u32, shards: &[ShardRef]) -> Result<(), SessionError> {
+    async fn start_verify_request(
+        &mut self,
+        request_id: u32,
+        shards: &[ShardRef],
+    ) -> Result<(), SessionError> {
         if shards.len() > VERIFY_SHARDS_MAX
             || self.pending_verify_requests.contains_key(&request_id)
         {
@@ -624,7 +649,7 @@ impl Session {
             let results = vec![Err(ShardError::Overloaded); shards.len()];
             return self
                 .send(&FromNode::Verified {
-                    request: request_id,
+                    request_id,
                     results,
                 })
                 .await;
@@ -663,7 +688,7 @@ impl Session {
             };
             match self.node_state.disk(shard.disk) {
                 Some(store) => store.verify(ShardKey::from(shard), Box::new(on_done)),
-                None => on_done(Err(self.node_state.unavailable_error(shard.disk))),
+                None => on_done(Err(self.node_state.unopened_disk_error(shard.disk))),
             }
         }
         Ok(())
@@ -691,7 +716,7 @@ impl Session {
             .map(|pending_verify| pending_verify.results)
             .unwrap_or_default();
         self.send(&FromNode::Verified {
-            request: request_id,
+            request_id,
             results,
         })
         .await
@@ -706,11 +731,13 @@ impl Session {
     }
 }
 
-fn buffer_bytes(fetch: &FetchRequest) -> usize {
+fn required_buffer_bytes(fetch: &FetchRequest) -> usize {
     fetch_buffer_bytes(fetch.bytes as usize)
 }
 
-async fn wait_for_lease(lease: &mut Option<LeaseFuture>) -> Result<Buffer, LeaseError> {
+async fn wait_for_buffer_lease(
+    lease: &mut Option<BufferLeaseFuture>,
+) -> Result<Buffer, LeaseError> {
     match lease {
         Some(lease) => lease.await,
         None => std::future::pending().await,

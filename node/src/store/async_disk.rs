@@ -42,25 +42,25 @@ impl<M: RecordMemory> DiskStore<M> {
     pub async fn store_async(&self, record: VerifiedRecord<M>) -> Result<Durable, ShardError> {
         let (sender, receiver) = oneshot::channel();
         // A send error means that the caller has gone away.
-        self.store(
+        self.store_record(
             record,
             Box::new(|StoreOutcome { result, .. }| drop(sender.send(result))),
         );
         receiver.await.unwrap_or(Err(ShardError::DiskOutOfService))
     }
 
-    /// Calls [`Self::fetch_with`] and waits for the blocks.
+    /// Calls [`Self::fetch_with_options`] and waits for the blocks.
     pub async fn fetch_async(
         &self,
         options: ReadOptions,
         range: FetchRange,
-        memory: M,
+        buffer: M,
     ) -> Result<FetchedBlocks<M>, ShardError> {
         let (sender, receiver) = oneshot::channel();
         let send_result = |result: Result<_, (M, ShardError)>| {
             drop(sender.send(result.map_err(|(_, error)| error)));
         };
-        self.fetch_with(options, range, memory, Box::new(send_result));
+        self.fetch_with_options(options, range, buffer, Box::new(send_result));
         receiver.await.unwrap_or(Err(ShardError::DiskOutOfService))
     }
 

@@ -20,13 +20,13 @@ mod backfill;
 
 use super::appender::{AppendJob, MoveBatch, RecordToMove};
 use super::index::IndexRow;
-use super::queue::Queue;
+use super::queue::JobQueue;
 use super::record::{RecordMemory, ShardKey, TOMBSTONES_PER_RECORD_MAX, Tombstone, VerifiedRecord};
 use super::release::TRUNCATE_DELAY;
 use super::scan::{Entry, SegmentScanner};
 use super::segment::{FIRST_RECORD_OFFSET, SegmentHeader};
-use super::shared::Shared;
-use crate::disk::{AlignedBuffer, BLOCK_BYTES, Disk, read_one};
+use super::shared::SharedDiskState;
+use crate::disk::{AlignedBuffer, BLOCK_BYTES, Disk, read_one_range};
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -40,9 +40,9 @@ use tenfour_types::shard_service::ShardError;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(super) struct Compactor<D: Disk, M> {
-    shared: Arc<Shared<D>>,
-    engine: D::Engine,
-    queue: Arc<Queue<AppendJob<M>>>,
+    shared: Arc<SharedDiskState<D>>,
+    engine: D::IoEngine,
+    append_queue: Arc<JobQueue<AppendJob<M>>>,
     /// Compaction attempts that did not empty their segment, keyed by the segment's
     /// `generation_id`.
     incomplete_attempts: HashMap<u64, IncompleteAttempt>,
@@ -52,14 +52,14 @@ pub(super) struct Compactor<D: Disk, M> {
     /// scan of that segment finds them again.
     pending_tombstones: Vec<Tombstone>,
     /// When segments without live data started to wait for the index checkpoint that frees them.
-    awaits_checkpoint_since: Option<Instant>,
+    checkpoint_wait_started_at: Option<Instant>,
 }
 
 struct IncompleteAttempt {
     /// Number of live records that remained.
-    live_records: u64,
+    live_record_count: u64,
     /// Each newly started segment generation gets the next value of a counter, its `order`.
-    /// Compaction is retried once that counter exceeds this value, even if `live_records` has not
+    /// Compaction is retried once that counter exceeds this value, even if `live_record_count` has not
     /// decreased.
     retry_after_order: u64,
 }
@@ -73,28 +73,28 @@ struct LiveContents {
 
 /// Uniquely identifies the copy that a tombstone deletes.
 fn tombstone_id(tombstone: &Tombstone) -> (u64, u64) {
-    (tombstone.generation, tombstone.sequence)
+    (tombstone.segment_generation_id, tombstone.sequence)
 }
 
 impl<D: Disk, M: RecordMemory> Compactor<D, M> {
     pub(super) fn new(
-        shared: Arc<Shared<D>>,
-        queue: Arc<Queue<AppendJob<M>>>,
+        shared: Arc<SharedDiskState<D>>,
+        append_queue: Arc<JobQueue<AppendJob<M>>>,
     ) -> std::io::Result<Self> {
         Ok(Self {
             engine: shared.disk.engine()?,
             shared,
-            queue,
+            append_queue,
             incomplete_attempts: HashMap::new(),
             pending_tombstones: Vec::new(),
-            awaits_checkpoint_since: None,
+            checkpoint_wait_started_at: None,
         })
     }
 
     pub(super) fn run(mut self) {
         while self.wait_for_next_poll() {
-            if self.shared.index.is_partial() {
-                self.backfill();
+            if self.shared.index.is_incomplete() {
+                self.backfill_index();
                 continue;
             }
             self.request_overdue_checkpoint();
@@ -117,19 +117,19 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
     /// system.
     fn request_overdue_checkpoint(&mut self) {
         if !self.shared.space.lock().awaits_checkpoint() {
-            self.awaits_checkpoint_since = None;
+            self.checkpoint_wait_started_at = None;
             return;
         }
         let waiting_since = self
-            .awaits_checkpoint_since
+            .checkpoint_wait_started_at
             .get_or_insert_with(Instant::now);
         if waiting_since.elapsed() >= TRUNCATE_DELAY.scaled() {
-            self.awaits_checkpoint_since = None;
+            self.checkpoint_wait_started_at = None;
             // An empty `MoveBatch` makes the appender start a checkpoint. If the queue is full, the
             // disk is busy, and takes checkpoints anyway.
             let (sender, _) = sync_channel(1);
             drop(
-                self.queue
+                self.append_queue
                     .push(AppendJob::Move(MoveBatch::default(), sender)),
             );
         }
@@ -152,13 +152,14 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
         let state = self.shared.space.lock();
         self.shared.space.publish_dead_bytes(&state);
         self.incomplete_attempts
-            .retain(|generation, _| state.current_generations.contains(generation));
-        let should_retry = |generation, live_records| {
+            .retain(|generation, _| state.current_generation_ids.contains(generation));
+        let should_retry = |generation_id, live_record_count| {
             let is_retry_due = |attempt: &IncompleteAttempt| {
-                live_records < attempt.live_records || state.next_order > attempt.retry_after_order
+                live_record_count < attempt.live_record_count
+                    || state.next_order > attempt.retry_after_order
             };
             self.incomplete_attempts
-                .get(&generation)
+                .get(&generation_id)
                 .is_none_or(is_retry_due)
         };
         state.select_victims(&self.shared.space, should_retry)
@@ -179,11 +180,11 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
                 tombstones.iter().map(tombstone_id).collect();
             {
                 let state = self.shared.space.lock();
-                tombstones.extend(
-                    self.pending_tombstones.drain(..).filter(|tombstone| {
-                        state.current_generations.contains(&tombstone.generation)
-                    }),
-                );
+                tombstones.extend(self.pending_tombstones.drain(..).filter(|tombstone| {
+                    state
+                        .current_generation_ids
+                        .contains(&tombstone.segment_generation_id)
+                }));
             }
             let move_result = self.evacuate_segment(header, records, &mut tombstones);
             tombstones.retain(|tombstone| !victim_tombstone_ids.contains(&tombstone_id(tombstone)));
@@ -202,7 +203,7 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
             self.incomplete_attempts.insert(
                 header.generation_id,
                 IncompleteAttempt {
-                    live_records: segment.live_stats.records,
+                    live_record_count: segment.live_stats.record_count,
                     retry_after_order,
                 },
             );
@@ -215,14 +216,14 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
     fn evacuate_segment(
         &mut self,
         header: &SegmentHeader,
-        records: Vec<(ShardKey, IndexRow)>,
+        live_records: Vec<(ShardKey, IndexRow)>,
         tombstones: &mut Vec<Tombstone>,
     ) -> Result<(), ShardError> {
-        let mut records = records.into_iter().peekable();
-        while records.peek().is_some() {
+        let mut live_records = live_records.into_iter().peekable();
+        while live_records.peek().is_some() {
             let mut move_batch = MoveBatch::default();
             let mut batch_bytes = 0;
-            while let Some((key, row)) = records.next_if(|(_, row)| {
+            while let Some((key, row)) = live_records.next_if(|(_, row)| {
                 let next_record_bytes = record_bytes(row.payload_bytes as usize) as u32;
                 batch_bytes == 0
                     || batch_bytes + next_record_bytes <= self.shared.space.move_batch_bytes()
@@ -230,7 +231,7 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
                 batch_bytes += record_bytes(row.payload_bytes as usize) as u32;
                 move_batch
                     .records
-                    .extend(self.read_record(header, key, row));
+                    .extend(self.read_or_mark_damaged(header, key, row));
             }
             if tombstones.len() >= TOMBSTONES_PER_RECORD_MAX {
                 move_batch.tombstones.clone_from(tombstones);
@@ -256,14 +257,14 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
     fn clear_tombstone_refs(&self, header: &SegmentHeader) {
         let mut state = self.shared.space.lock();
         state.clear_tombstone_refs(header);
-        state.update_free_count(&self.shared.space);
+        state.raise_free_segment_count(&self.shared.space);
         self.shared.space.maintenance_wakeup.notify_one();
     }
 
     /// Scans a segment's record headers for live records and needed tombstones.
     fn scan_segment(&mut self, header: &SegmentHeader) -> Result<LiveContents, ShardError> {
-        let live_generations = self.shared.space.lock().current_generations.clone();
-        let (file, generation) = self
+        let current_generations = self.shared.space.lock().current_generation_ids.clone();
+        let (file, generation_id) = self
             .shared
             .open_segment(header.number)
             .map_err(|_| ShardError::DiskIo)?;
@@ -272,7 +273,7 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
             .disk
             .length(&file)
             .map_err(|_| ShardError::DiskIo)?;
-        if generation != header.generation_id {
+        if generation_id != header.generation_id {
             return Err(ShardError::NotFound);
         }
         let mut live_contents = LiveContents::default();
@@ -288,7 +289,7 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
             match record.content {
                 Entry::Shard(shard_header) => {
                     let key = ShardKey::from(&shard_header);
-                    let row = self.shared.find_copy(&key)?;
+                    let row = self.shared.locate_if_present(&key)?;
                     let is_indexed_copy = |row: &IndexRow| {
                         (row.segment, row.offset) == (header.number, record.offset)
                     };
@@ -298,8 +299,8 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
                 }
                 Entry::Tombstones(tombstones) => {
                     let is_needed = |tombstone: &Tombstone| {
-                        tombstone.generation != header.generation_id
-                            && live_generations.contains(&tombstone.generation)
+                        tombstone.segment_generation_id != header.generation_id
+                            && current_generations.contains(&tombstone.segment_generation_id)
                     };
                     live_contents
                         .tombstones
@@ -313,7 +314,7 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
 
     /// Reads and verifies a record. A damaged or unreadable record is left in place and marked for
     /// repair.
-    fn read_record(
+    fn read_or_mark_damaged(
         &mut self,
         header: &SegmentHeader,
         key: ShardKey,
@@ -322,7 +323,7 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
         let record_len = record_bytes(row.payload_bytes as usize);
         let (file, _) = self.shared.open_segment(header.number).ok()?;
         let mut record_buffer = AlignedBuffer::zeroed(record_len);
-        let read_result = read_one(
+        let read_result = read_one_range(
             &mut self.engine,
             &file,
             u64::from(row.offset),
@@ -350,7 +351,7 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
             return Ok(Vec::new());
         }
         let (sender, receiver) = sync_channel(1);
-        self.queue
+        self.append_queue
             .push(AppendJob::Move(move_batch, sender))
             .map_err(|_| ShardError::Overloaded)?;
         receiver.recv().map_err(|_| ShardError::DiskOutOfService)?

@@ -60,7 +60,7 @@ pub enum OpenError {
     #[error("failed to open the disk's shard index: {0}")]
     Index(#[from] fjall::Error),
     #[error("disk I/O error: {0}")]
-    Disk(#[from] io::Error),
+    Io(#[from] io::Error),
 }
 
 impl OpenError {
@@ -71,7 +71,7 @@ impl OpenError {
 
     /// Returns whether the filesystem is read-only.
     pub fn is_read_only(&self) -> bool {
-        matches!(self, Self::Disk(error) if error.kind() == ErrorKind::ReadOnlyFilesystem)
+        matches!(self, Self::Io(error) if error.kind() == ErrorKind::ReadOnlyFilesystem)
     }
 
     /// Returns whether the error means that a known disk's data is missing or damaged, so that its
@@ -83,7 +83,7 @@ impl OpenError {
     pub fn is_data_loss(&self) -> bool {
         match self {
             Self::Missing | Self::SuperblockDamaged => true,
-            Self::Disk(error) | Self::Index(fjall::Error::Io(error)) => {
+            Self::Io(error) | Self::Index(fjall::Error::Io(error)) => {
                 matches!(
                     error.kind(),
                     ErrorKind::NotFound

@@ -6,24 +6,24 @@
 //! corrected checksums. That case matters because a bug in tenfour, unlike random corruption, can
 //! write bad data with a valid checksum.
 
-use super::index::{Checkpoint, IndexRow, SegmentSummary};
+use super::index::{CheckpointMarker, IndexRow, SegmentSummary};
 use super::record::{
     TOMBSTONES_PER_RECORD_MAX, VerifiedRecord, decode_tombstones, encode_tombstones,
 };
 use super::scan::{Entry, ScannedRecord, SegmentScanner};
-use super::segment::{FIRST_RECORD_OFFSET, SegmentHeader, file_name, parse_segment_number};
+use super::segment::{FIRST_RECORD_OFFSET, SegmentHeader, parse_segment_number, segment_file_name};
 use super::superblock::Superblock;
 use crate::disk::{BLOCK_BYTES, Disk, FaultyDisk};
 use std::path::Path;
 use tenfour_erasure::crc64;
 use tenfour_types::limits::CRC_BLOCK_BYTES;
 use tenfour_types::record::{
-    STAMP_BYTES, ShardHeader, TABLE_OFFSET, payload_offset_bytes, shard_digest,
+    BLOCK_TABLE_OFFSET, STAMP_BYTES, ShardHeader, payload_offset_bytes, shard_digest,
 };
 
 /// The generation id of the segment that `scan` builds. Each record starts with a *stamp*, which
 /// holds such an id, and the scanner accepts only records whose id matches their segment's.
-const SEGMENT_GENERATION: u64 = 0x1122_3344_5566_7788;
+const SEGMENT_GENERATION_ID: u64 = 0x1122_3344_5566_7788;
 /// Input bytes per block of a scanned segment. The rest of each block is zero, so that a short
 /// input covers many blocks.
 const INPUT_BYTES_PER_BLOCK: usize = 192;
@@ -62,7 +62,7 @@ pub fn segment(bytes: &[u8]) -> bool {
         .ok()
         .and_then(parse_segment_number);
     assert!(
-        segment_number.is_none_or(|number| file_name(number).as_bytes() == bytes),
+        segment_number.is_none_or(|number| segment_file_name(number).as_bytes() == bytes),
         "a segment must have exactly one file name"
     );
     round_trips(&with_valid_block_crcs(bytes, &[0])) | round_trips(bytes) | segment_number.is_some()
@@ -72,10 +72,11 @@ pub fn segment(bytes: &[u8]) -> bool {
 pub fn index(bytes: &[u8]) -> bool {
     let row = IndexRow::from_bytes(bytes);
     assert!(row.is_none_or(|row| IndexRow::from_bytes(&row.to_bytes()) == Some(row)));
-    let checkpoint = Checkpoint::from_bytes(bytes);
+    let checkpoint = CheckpointMarker::from_bytes(bytes);
     assert!(
-        checkpoint
-            .is_none_or(|decoded| Checkpoint::from_bytes(&decoded.to_bytes()) == Some(decoded))
+        checkpoint.is_none_or(
+            |decoded| CheckpointMarker::from_bytes(&decoded.to_bytes()) == Some(decoded)
+        )
     );
     let summary = SegmentSummary::from_bytes(5, bytes);
     assert!(summary.as_ref().is_none_or(|summary| {
@@ -158,15 +159,18 @@ pub fn scan(bytes: &[u8]) -> bool {
 }
 
 /// Scans a segment with these contents, checks the scanner's invariants, and returns the records.
-fn scan_and_check(contents: &[u8], verify_payloads: bool) -> Vec<ScannedRecord> {
+fn scan_and_check(segment_contents: &[u8], verify_payloads: bool) -> Vec<ScannedRecord> {
     let disk = FaultyDisk::new(Path::new("/nowhere"));
     let Ok(file_handle) = disk.create("segment") else {
         return Vec::new();
     };
-    disk.corrupt("segment", |bytes| bytes.extend_from_slice(contents));
-    let (segment_bytes, file_bytes) = (contents.len() as u32 - 1, contents.len() as u64);
+    disk.corrupt_file("segment", |bytes| bytes.extend_from_slice(segment_contents));
+    let (segment_bytes, file_bytes) = (
+        segment_contents.len() as u32 - 1,
+        segment_contents.len() as u64,
+    );
     let header = SegmentHeader {
-        generation_id: SEGMENT_GENERATION,
+        generation_id: SEGMENT_GENERATION_ID,
         order: 1,
         min_sequence: 3,
         disk_generation: 9,
@@ -213,15 +217,19 @@ fn scan_and_check(contents: &[u8], verify_payloads: bool) -> Vec<ScannedRecord> 
         } else {
             Some(scanned_record.sequence)
         };
-        check_entry(&scanned_record, contents, verify_payloads);
+        assert_record_matches_contents(&scanned_record, segment_contents, verify_payloads);
         records.push(scanned_record);
     }
     records
 }
 
-fn check_entry(scanned_record: &ScannedRecord, segment_contents: &[u8], verify_payloads: bool) {
+fn assert_record_matches_contents(
+    scanned_record: &ScannedRecord,
+    segment_contents: &[u8],
+    verify_payloads: bool,
+) {
     let record_start = scanned_record.offset as usize;
-    let record = segment_contents
+    let record_data = segment_contents
         .get(record_start..record_start + scanned_record.record_bytes as usize)
         .unwrap_or_default();
     match &scanned_record.content {
@@ -233,14 +241,16 @@ fn check_entry(scanned_record: &ScannedRecord, segment_contents: &[u8], verify_p
             );
         }
         Entry::Shard(shard_header) => {
-            assert_eq!(shard_header.record_bytes(), record.len());
-            let is_intact = VerifiedRecord::verify(record.to_vec(), record.len()).is_ok();
+            assert_eq!(shard_header.record_bytes(), record_data.len());
+            let is_intact = VerifiedRecord::verify(record_data.to_vec(), record_data.len()).is_ok();
             assert!(
                 is_intact || !verify_payloads,
                 "a torn record was accepted as intact"
             );
         }
-        Entry::Torn(_) => assert!(VerifiedRecord::verify(record.to_vec(), record.len()).is_err()),
+        Entry::Torn(_) => {
+            assert!(VerifiedRecord::verify(record_data.to_vec(), record_data.len()).is_err());
+        }
     }
 }
 
@@ -275,7 +285,7 @@ fn with_valid_checksums(bytes: &[u8], digest_source: DigestSource) -> Vec<u8> {
             usize::from(count[0]) | usize::from(count[1]) << 8
         });
         let crc = record
-            .get(TABLE_OFFSET..TABLE_OFFSET + tombstone_count * 56)
+            .get(BLOCK_TABLE_OFFSET..BLOCK_TABLE_OFFSET + tombstone_count * 56)
             .map(crc64);
         if let (Some(crc), Some(dest)) = (crc, record.get_mut(88..96)) {
             dest.copy_from_slice(&crc.to_le_bytes());
@@ -295,12 +305,12 @@ fn with_valid_checksums(bytes: &[u8], digest_source: DigestSource) -> Vec<u8> {
             .flat_map(|checksum| checksum.to_le_bytes());
         record
             .iter_mut()
-            .skip(TABLE_OFFSET)
+            .skip(BLOCK_TABLE_OFFSET)
             .zip(checksums)
             .for_each(|(dest, byte)| *dest = byte);
         let block_count = payload_bytes.div_ceil(CRC_BLOCK_BYTES);
         let checksum_table = record
-            .get(TABLE_OFFSET..TABLE_OFFSET + 8 * block_count)
+            .get(BLOCK_TABLE_OFFSET..BLOCK_TABLE_OFFSET + 8 * block_count)
             .unwrap_or_default();
         let checksums: Vec<u64> = checksum_table
             .as_chunks::<8>()
@@ -334,12 +344,12 @@ mod tests {
     use super::replay::replay;
     use super::*;
     use tenfour_types::limits::SHARD_BYTES_MIN;
-    use tenfour_types::record::Stamp;
+    use tenfour_types::record::RecordStamp;
     use tenfour_types::{
         ClusterId, Digest, DiskId, Epoch, LeaseId, MetaGroupId, NodeId, ShardIndex, StripeId,
     };
 
-    fn stripe() -> StripeId {
+    fn test_stripe_id() -> StripeId {
         StripeId {
             meta_group: MetaGroupId(3),
             lease: LeaseId(70_000),
@@ -348,14 +358,17 @@ mod tests {
     }
 
     /// Builds a shard record of the minimum size, with a payload filled with `fill_byte`.
-    fn shard_record(index: usize, fill_byte: u8, sequence: u64) -> Vec<u8> {
+    fn shard_record(shard_index: usize, fill_byte: u8, sequence: u64) -> Vec<u8> {
         let payload = vec![fill_byte; SHARD_BYTES_MIN];
         let checksums = tenfour_erasure::block_sums(&payload);
-        let (index, payload_bytes) = (ShardIndex::new(index).unwrap(), SHARD_BYTES_MIN as u32);
-        let digest = shard_digest(stripe(), index, payload_bytes, &checksums);
+        let (shard_index, payload_bytes) = (
+            ShardIndex::new(shard_index).unwrap(),
+            SHARD_BYTES_MIN as u32,
+        );
+        let digest = shard_digest(test_stripe_id(), shard_index, payload_bytes, &checksums);
         let header = ShardHeader {
-            stripe: stripe(),
-            index,
+            stripe: test_stripe_id(),
+            index: shard_index,
             payload_bytes,
             epoch: Epoch(8),
             disk: DiskId(7),
@@ -368,9 +381,9 @@ mod tests {
     }
 
     fn with_stamp(mut record: Vec<u8>, sequence: u64) -> Vec<u8> {
-        let stamp = Stamp {
-            segment: SEGMENT_GENERATION,
-            sequence,
+        let stamp = RecordStamp {
+            segment_generation: SEGMENT_GENERATION_ID,
+            sequence_number: sequence,
             record_bytes: record.len() as u32,
             offset: 0,
         };
@@ -379,16 +392,16 @@ mod tests {
     }
 
     fn tombstone_record(tombstone_count: u64, sequence: u64) -> Vec<u8> {
-        let index = ShardIndex::new(13).unwrap();
+        let shard_index = ShardIndex::new(13).unwrap();
         let key = ShardKey {
-            stripe: stripe(),
-            index,
+            stripe: test_stripe_id(),
+            index: shard_index,
             digest: Digest([5; 16]),
         };
         let tombstones: Vec<_> = (0..tombstone_count)
             .map(|number| Tombstone {
                 key,
-                generation: number,
+                segment_generation_id: number,
                 sequence: number,
             })
             .collect();
@@ -411,9 +424,9 @@ mod tests {
         replay("node_superblock", superblock, &seeds);
     }
 
-    fn header() -> SegmentHeader {
+    fn test_segment_header() -> SegmentHeader {
         SegmentHeader {
-            generation_id: SEGMENT_GENERATION,
+            generation_id: SEGMENT_GENERATION_ID,
             order: 4,
             min_sequence: 1 << 20,
             disk_generation: 9,
@@ -425,8 +438,8 @@ mod tests {
     #[test]
     fn segment_corpus_passes() {
         let seeds = [
-            ("header", header().to_bytes().to_vec()),
-            ("name", file_name(42).into_bytes()),
+            ("header", test_segment_header().to_bytes().to_vec()),
+            ("name", segment_file_name(42).into_bytes()),
         ];
         replay("node_segment", segment, &seeds);
     }
@@ -445,7 +458,7 @@ mod tests {
             next_sequence: 78,
         };
         let encode_checkpoint = |headers_below_order, gap| {
-            Checkpoint {
+            CheckpointMarker {
                 disk_generation: 9,
                 position,
                 headers_below_order,
@@ -455,15 +468,15 @@ mod tests {
         };
         let live_stats = LiveStats {
             generation_order: 4,
-            records: 5,
+            record_count: 5,
             bytes: 6,
         };
         let encode_summary = |header| {
             SegmentSummary {
-                segment: 5,
+                segment_number: 5,
                 live_stats,
                 header,
-                generations_referenced_by_tombstones: vec![SEGMENT_GENERATION, 3],
+                generations_referenced_by_tombstones: vec![SEGMENT_GENERATION_ID, 3],
             }
             .to_bytes()
         };
@@ -483,7 +496,10 @@ mod tests {
                 ),
             ),
             ("noted", encode_summary(None)),
-            ("noted-with-header", encode_summary(Some(header()))),
+            (
+                "noted-with-header",
+                encode_summary(Some(test_segment_header())),
+            ),
         ];
         replay("node_index", index, &seeds);
     }

@@ -18,7 +18,7 @@
 
 use super::errors::is_out_of_descriptors;
 use super::segment::SegmentHeader;
-use crate::disk::{AlignedBuffer, BLOCK_BYTES, Disk, Engine, read_one};
+use crate::disk::{AlignedBuffer, BLOCK_BYTES, Disk, IoEngine, read_one_range};
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
 
@@ -29,7 +29,7 @@ const HEADERS_PER_BLOCK: usize = BLOCK_BYTES / HEADER_BYTES;
 /// between two checkpoints.
 const RING_ENTRIES: usize = 1024;
 const RING_BYTES: usize = RING_ENTRIES * HEADER_BYTES;
-const COPY_COUNT: usize = 2;
+const RING_COPY_COUNT: usize = 2;
 
 pub(super) struct GenerationJournal<F> {
     file: F,
@@ -54,7 +54,7 @@ impl<F> GenerationJournal<F> {
     /// a new one. If creation fails, removes the partial file, so that startup cannot rely on it.
     pub(super) fn open<D: Disk<File = F>>(
         disk: &D,
-        engine: &mut D::Engine,
+        engine: &mut D::IoEngine,
         newest_header: &SegmentHeader,
     ) -> io::Result<Self> {
         let existing_journal = Self::read(disk, newest_header.disk_generation)?;
@@ -69,7 +69,7 @@ impl<F> GenerationJournal<F> {
 
     fn create<D: Disk<File = F>>(
         disk: &D,
-        engine: &mut D::Engine,
+        engine: &mut D::IoEngine,
         newest_header: &SegmentHeader,
     ) -> io::Result<Self> {
         let mut journal = Self {
@@ -79,20 +79,20 @@ impl<F> GenerationJournal<F> {
         engine.write(
             &journal.file,
             0,
-            &[&AlignedBuffer::zeroed(COPY_COUNT * RING_BYTES)],
+            &[&AlignedBuffer::zeroed(RING_COPY_COUNT * RING_BYTES)],
         )?;
         disk.flush_dir()?;
-        journal.record(engine, newest_header)?;
+        journal.record_generation(engine, newest_header)?;
         Ok(journal)
     }
 
     /// Durably records the start of a generation.
-    pub(super) fn record<E: Engine<File = F>>(
+    pub(super) fn record_generation<E: IoEngine<File = F>>(
         &mut self,
         engine: &mut E,
         header: &SegmentHeader,
     ) -> io::Result<()> {
-        let ring_index = ring_position(header.order);
+        let ring_index = ring_index_of(header.order);
         if let Some(entry) = self.ring.get_mut(ring_index) {
             *entry = Some(*header);
         }
@@ -106,7 +106,7 @@ impl<F> GenerationJournal<F> {
                 bytes.copy_from_slice(&entry.to_bytes());
             }
         }
-        for copy_index in 0..COPY_COUNT {
+        for copy_index in 0..RING_COPY_COUNT {
             engine.write(
                 &self.file,
                 (copy_index * RING_BYTES + block_first_index * HEADER_BYTES) as u64,
@@ -116,34 +116,37 @@ impl<F> GenerationJournal<F> {
         engine.flush(&self.file)
     }
 
-    /// Returns the numbers of the segments that may have changed since a checkpoint. `order` is the
+    /// Returns the numbers of the segments that may have changed since a checkpoint. `next_order` is the
     /// order of the first generation that the checkpoint does not know. The result also includes
     /// the segment of the last generation that it does know (`order - 1`). Returns `None` if the
     /// journal lacks any of these generations.
-    pub(super) fn segments_since(&self, order: u64) -> Option<BTreeSet<u32>> {
+    pub(super) fn segments_since(&self, next_order: u64) -> Option<BTreeSet<u32>> {
         let newest_order = self
             .ring
             .iter()
             .flatten()
             .map(|header| header.order)
             .max()?;
-        let previous_order = order
+        let previous_order = next_order
             .checked_sub(1)
             .filter(|previous_order| *previous_order <= newest_order)?;
         (previous_order..=newest_order)
-            .map(|order| self.header_for_order(order).map(|header| header.number))
+            .map(|next_order| {
+                self.header_for_order(next_order)
+                    .map(|header| header.number)
+            })
             .collect()
     }
 
     fn header_for_order(&self, order: u64) -> Option<&SegmentHeader> {
         self.ring
-            .get(ring_position(order))?
+            .get(ring_index_of(order))?
             .as_ref()
             .filter(|header| header.order == order)
     }
 }
 
-fn ring_position(order: u64) -> usize {
+fn ring_index_of(order: u64) -> usize {
     (order % RING_ENTRIES as u64) as usize
 }
 
@@ -168,14 +171,14 @@ fn try_read<D: Disk>(
 ) -> io::Result<Option<GenerationJournal<D::File>>> {
     let (file, mut engine) = (disk.open(FILE_NAME)?, disk.engine()?);
     let mut read_copy = |copy_index: usize| {
-        let mut ring = AlignedBuffer::zeroed(RING_BYTES);
-        read_one(
+        let mut ring_buffer = AlignedBuffer::zeroed(RING_BYTES);
+        read_one_range(
             &mut engine,
             &file,
             (copy_index * RING_BYTES) as u64,
-            &mut ring,
+            &mut ring_buffer,
         )
-        .map(|()| ring)
+        .map(|()| ring_buffer)
     };
     let ring_copies = [read_copy(0), read_copy(1)];
     let mut ring = Vec::with_capacity(RING_ENTRIES);
@@ -203,21 +206,21 @@ mod tests {
 
     const DISK_GENERATION: u64 = 77;
 
-    fn header(order: u64) -> SegmentHeader {
-        let number = (order % 10) as u32;
+    fn test_header(order: u64) -> SegmentHeader {
+        let segment_number = (order % 10) as u32;
         SegmentHeader {
             generation_id: order << 7,
             order,
             min_sequence: 0,
             disk_generation: DISK_GENERATION,
             segment_bytes: 8 << 20,
-            number,
+            number: segment_number,
         }
     }
 
-    fn segments_since(disk: &FaultyDisk, order: u64) -> Option<Vec<u32>> {
+    fn segments_since(disk: &FaultyDisk, next_order: u64) -> Option<Vec<u32>> {
         let journal = GenerationJournal::read(disk, DISK_GENERATION).unwrap()?;
-        Some(journal.segments_since(order)?.into_iter().collect())
+        Some(journal.segments_since(next_order)?.into_iter().collect())
     }
 
     #[test]
@@ -226,7 +229,7 @@ mod tests {
         let disk = FaultyDisk::new(dir.path());
         let mut engine = disk.engine().unwrap();
         assert_eq!(segments_since(&disk, 1), None, "no journal exists");
-        let mut journal = GenerationJournal::open(&disk, &mut engine, &header(40)).unwrap();
+        let mut journal = GenerationJournal::open(&disk, &mut engine, &test_header(40)).unwrap();
         assert_eq!(
             segments_since(&disk, 40),
             None,
@@ -238,21 +241,28 @@ mod tests {
             None,
             "the journal must not cover a checkpoint that is newer than its last entry"
         );
-        (41..=44).for_each(|order| journal.record(&mut engine, &header(order)).unwrap());
+        (41..=44).for_each(|order| {
+            journal
+                .record_generation(&mut engine, &test_header(order))
+                .unwrap();
+        });
         let disk = disk.after_power_cut(0, dir.path());
         let mut engine = disk.engine().unwrap();
         assert_eq!(
             (segments_since(&disk, 45), segments_since(&disk, 43)),
             (Some(vec![4]), Some(vec![2, 3, 4]))
         );
-        let mut journal = GenerationJournal::open(&disk, &mut engine, &header(44)).unwrap();
+        let mut journal = GenerationJournal::open(&disk, &mut engine, &test_header(44)).unwrap();
         assert_eq!(
             segments_since(&disk, 41),
             Some(vec![0, 1, 2, 3, 4]),
             "reopening should keep the journal's entries"
         );
-        (45..45 + RING_ENTRIES as u64)
-            .for_each(|order| journal.record(&mut engine, &header(order)).unwrap());
+        (45..45 + RING_ENTRIES as u64).for_each(|order| {
+            journal
+                .record_generation(&mut engine, &test_header(order))
+                .unwrap();
+        });
         assert_eq!(
             segments_since(&disk, 45),
             None,
@@ -263,7 +273,7 @@ mod tests {
             Some(10)
         );
         // Simulate an older release, which started generations without journaling them.
-        drop(GenerationJournal::open(&disk, &mut engine, &header(2000)).unwrap());
+        drop(GenerationJournal::open(&disk, &mut engine, &test_header(2000)).unwrap());
         assert_eq!(
             (segments_since(&disk, 1069), segments_since(&disk, 2001)),
             (None, Some(vec![0]))
@@ -275,12 +285,14 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let disk = FaultyDisk::new(dir.path());
         let mut engine = disk.engine().unwrap();
-        let mut journal = GenerationJournal::open(&disk, &mut engine, &header(5)).unwrap();
-        journal.record(&mut engine, &header(6)).unwrap();
+        let mut journal = GenerationJournal::open(&disk, &mut engine, &test_header(5)).unwrap();
+        journal
+            .record_generation(&mut engine, &test_header(6))
+            .unwrap();
         let offset = 6 * HEADER_BYTES + 20;
-        for copy_index in 0..COPY_COUNT {
+        for copy_index in 0..RING_COPY_COUNT {
             let damaged_disk = disk.after_power_cut(0, dir.path());
-            damaged_disk.corrupt(FILE_NAME, |bytes| {
+            damaged_disk.corrupt_file(FILE_NAME, |bytes| {
                 bytes[copy_index * RING_BYTES + offset] ^= 1;
             });
             assert_eq!(
@@ -288,7 +300,7 @@ mod tests {
                 Some(vec![5, 6]),
                 "copy {copy_index}"
             );
-            damaged_disk.corrupt(FILE_NAME, |bytes| {
+            damaged_disk.corrupt_file(FILE_NAME, |bytes| {
                 bytes[(1 - copy_index) * RING_BYTES + offset] ^= 1;
             });
             assert_eq!(
@@ -325,12 +337,12 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let disk = FaultyDisk::new(dir.path());
         let mut engine = disk.engine().unwrap();
-        drop(GenerationJournal::open(&disk, &mut engine, &header(5)).unwrap());
+        drop(GenerationJournal::open(&disk, &mut engine, &test_header(5)).unwrap());
         disk.set_faults(Faults {
             capacity_bytes: Some(4096),
             ..Faults::default()
         });
-        assert!(GenerationJournal::open(&disk, &mut engine, &header(9)).is_err());
+        assert!(GenerationJournal::open(&disk, &mut engine, &test_header(9)).is_err());
         let disk = disk.after_power_cut(0, dir.path());
         assert!(!may_exist(&disk));
     }

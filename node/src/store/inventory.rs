@@ -7,7 +7,7 @@
 
 use super::DiskStore;
 use super::record::ShardKey;
-use super::shared::Shared;
+use super::shared::SharedDiskState;
 use crate::disk::Disk;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -15,7 +15,7 @@ use tenfour_types::shard_service::ShardError;
 
 /// Lets [`DiskStore`] use the state that the disk's threads share, without itself being generic
 /// over the disk type.
-pub(super) trait Inventory: Send + Sync {
+pub(super) trait ShardInventory: Send + Sync {
     fn is_missing(&self, key: &ShardKey) -> Result<bool, ShardError>;
     fn mark_missing(&self, key: ShardKey);
     fn mark_unreferenced(&self, key: &ShardKey);
@@ -24,7 +24,7 @@ pub(super) trait Inventory: Send + Sync {
     fn next_sequence(&self) -> u64;
 }
 
-impl<D: Disk> Inventory for Arc<Shared<D>> {
+impl<D: Disk> ShardInventory for Arc<SharedDiskState<D>> {
     fn is_missing(&self, key: &ShardKey) -> Result<bool, ShardError> {
         match self.locate(key) {
             Ok(_) => Ok(false),

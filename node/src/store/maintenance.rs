@@ -14,11 +14,11 @@ use super::errors::{is_no_space, is_out_of_descriptors};
 use super::generation_journal::{self, GenerationJournal};
 use super::index::FrozenRows;
 use super::rebuild::RebuildLimiter;
-use super::release::SegmentReleaser;
-use super::segment::{FIRST_RECORD_OFFSET, SegmentHeader, file_name};
-use super::shared::Shared;
+use super::release::SegmentTruncator;
+use super::segment::{FIRST_RECORD_OFFSET, SegmentHeader, segment_file_name};
+use super::shared::SharedDiskState;
 use super::space::{State, WriteHead};
-use crate::disk::{AlignedBuffer, Disk, Engine, write_zeroes};
+use crate::disk::{AlignedBuffer, Disk, IoEngine, write_zeroes};
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -33,10 +33,10 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// reopened, and its database (fjall) reports no underlying cause.
 const INDEX_RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
-pub(super) struct Maintenance<D: Disk> {
-    pub(super) shared: Arc<Shared<D>>,
-    pub(super) engine: D::Engine,
-    zeroes: AlignedBuffer,
+pub(super) struct MaintenanceWorker<D: Disk> {
+    pub(super) shared: Arc<SharedDiskState<D>>,
+    pub(super) engine: D::IoEngine,
+    zero_buffer: AlignedBuffer,
     /// Separate file descriptors for zeroing the active and the next segment, each with its segment
     /// number. The kernel reports a write-back error only once per descriptor. If zeroing used the
     /// appender's descriptor, it could consume an error that the appender's flush must see.
@@ -51,7 +51,7 @@ pub(super) struct Maintenance<D: Disk> {
     journal: Option<GenerationJournal<D::File>>,
     /// Number of the next segment whose header is checked.
     next_segment_to_check: u32,
-    releaser: SegmentReleaser,
+    releaser: SegmentTruncator,
 }
 
 enum MaintenanceTask {
@@ -67,10 +67,10 @@ enum MaintenanceTask {
     Checkpoint(FrozenRows),
 }
 
-impl<D: Disk> Maintenance<D> {
-    pub(super) fn new(shared: Arc<Shared<D>>) -> io::Result<Self> {
+impl<D: Disk> MaintenanceWorker<D> {
+    pub(super) fn new(shared: Arc<SharedDiskState<D>>) -> io::Result<Self> {
         let engine = shared.disk.engine()?;
-        let (zeroes, zeroing_files, last_check_at) = (
+        let (zero_buffer, zeroing_files, last_check_at) = (
             AlignedBuffer::zeroed(ZERO_BUFFER_BYTES),
             Vec::new(),
             Instant::now(),
@@ -80,20 +80,20 @@ impl<D: Disk> Maintenance<D> {
         Ok(Self {
             shared,
             engine,
-            zeroes,
+            zero_buffer,
             zeroing_files,
             last_check_at,
             index_failing_since,
             rebuild_limiter,
             journal,
             next_segment_to_check,
-            releaser: SegmentReleaser::default(),
+            releaser: SegmentTruncator::default(),
         })
     }
 
     pub(super) fn run(mut self) {
         loop {
-            let result = match self.next_task() {
+            let result = match self.wait_for_next_task() {
                 MaintenanceTask::Stop => return self.shut_down(),
                 MaintenanceTask::PeriodicCheck => self.periodic_check(),
                 MaintenanceTask::RebuildIndex => self.rebuild_index(),
@@ -107,7 +107,7 @@ impl<D: Disk> Maintenance<D> {
             };
             match result {
                 Ok(()) => {}
-                // The task failed before it changed anything, so `next_task` will return it again.
+                // The task failed before it changed anything, so `wait_for_next_task` will return it again.
                 Err(error) if is_out_of_descriptors(&error) => {
                     tracing::warn!(
                         target_id = %self.shared.health.disk_id,
@@ -128,7 +128,7 @@ impl<D: Disk> Maintenance<D> {
     }
 
     /// Waits for the next task. Zeroing space that the appender will soon need has priority.
-    fn next_task(&mut self) -> MaintenanceTask {
+    fn wait_for_next_task(&mut self) -> MaintenanceTask {
         let space = &self.shared.space;
         let mut state = space.lock();
         loop {
@@ -150,10 +150,10 @@ impl<D: Disk> Maintenance<D> {
                     .active_head
                     .as_ref()
                     .is_none_or(|head| head.needs_next_segment(0));
-                let is_full = if state.needs_spare {
+                let is_full = if state.needs_spare_segment {
                     state.is_completely_full
                 } else {
-                    state.is_full
+                    state.is_full_for_shards
                 };
                 if state.next_head.is_none() && needs_next_segment && !is_full {
                     return MaintenanceTask::PrepareSegment;
@@ -177,7 +177,7 @@ impl<D: Disk> Maintenance<D> {
             // Run the check on schedule, however often the thread is woken.
             if self.last_check_at.elapsed() >= CHECK_INTERVAL {
                 self.last_check_at = Instant::now();
-                state.clear_full();
+                state.clear_full_flags();
                 state.is_checkpoint_blocked = false;
                 return MaintenanceTask::PeriodicCheck;
             }
@@ -188,10 +188,13 @@ impl<D: Disk> Maintenance<D> {
     }
 
     fn periodic_check(&mut self) -> io::Result<()> {
-        self.shared.check_dir().map_err(io::Error::other)?;
+        self.shared
+            .check_dir_unchanged()
+            .map_err(io::Error::other)?;
         self.check_next_segment_header()?;
-        self.releaser.run(&self.shared, &mut self.engine)?;
-        self.shared.update_free_segments()
+        self.releaser
+            .truncate_free_segments(&self.shared, &mut self.engine)?;
+        self.shared.update_free_segment_count()
     }
 
     /// Checks one segment's header per call, in rotation, and rewrites the header if both its
@@ -211,7 +214,7 @@ impl<D: Disk> Maintenance<D> {
         };
         let Some(header) = header else { return Ok(()) };
         self.next_segment_to_check = header.number.saturating_add(1);
-        let files = match self.shared.disk.open(&file_name(header.number)) {
+        let files = match self.shared.disk.open(&segment_file_name(header.number)) {
             Err(error) if is_out_of_descriptors(&error) => return Err(error),
             // Ignore the error here: reads of the segment's shards will report it.
             Err(_) => return Ok(()),
@@ -254,7 +257,7 @@ impl<D: Disk> Maintenance<D> {
     }
 
     fn rebuild_index(&mut self) -> io::Result<()> {
-        let result = self.rebuild_limiter.try_rebuild(&self.shared);
+        let result = self.rebuild_limiter.try_start_rebuild(&self.shared);
         self.shared.space.lock().is_rebuilding = false;
         (self.index_failing_since, self.last_check_at) = (None, Instant::now());
         result.map_err(|error| {
@@ -278,7 +281,7 @@ impl<D: Disk> Maintenance<D> {
                 0,
                 (
                     segment_number,
-                    self.shared.disk.open(&file_name(segment_number))?,
+                    self.shared.disk.open(&segment_file_name(segment_number))?,
                 ),
             );
         }
@@ -304,7 +307,7 @@ impl<D: Disk> Maintenance<D> {
         let is_allocated_unwritten = allocate_result.is_ok();
         let write_result = match allocate_result {
             Err(error) if error.kind() == ErrorKind::Unsupported => {
-                write_zeroes(&mut self.engine, file, &self.zeroes, start, end)
+                write_zeroes(&mut self.engine, file, &self.zero_buffer, start, end)
                     .and_then(|()| self.engine.flush(file))
             }
             result => result,
@@ -340,18 +343,18 @@ impl<D: Disk> Maintenance<D> {
     /// removes.
     fn prepare_next_segment(&mut self) -> io::Result<()> {
         let shared = Arc::clone(&self.shared);
-        shared.update_creatable_files()?;
+        shared.update_creatable_segment_count()?;
         self.open_journal()?;
         let (
             recycled_number,
-            number,
+            segment_number,
             order,
             min_sequence,
             free_segment_count,
             may_use_spare_segments,
         ) = {
             let mut state = shared.space.lock();
-            let may_use_spare_segments = std::mem::take(&mut state.needs_spare);
+            let may_use_spare_segments = std::mem::take(&mut state.needs_spare_segment);
             let spare_segment_count = if may_use_spare_segments {
                 0
             } else {
@@ -359,7 +362,7 @@ impl<D: Disk> Maintenance<D> {
             };
             let recyclable_segments = state.recyclable_segments();
             let free_segment_count =
-                state.count_free_segments_with(&shared.space, &recyclable_segments);
+                state.count_free_given_recyclable(&shared.space, &recyclable_segments);
             state.free_segment_count = state.free_segment_count.max(free_segment_count);
             if free_segment_count <= spare_segment_count {
                 drop(state);
@@ -367,8 +370,8 @@ impl<D: Disk> Maintenance<D> {
                 return Ok(());
             }
             // Prefer a segment that has not been truncated, since its blocks are still allocated.
-            let is_released = |number: &u32| state.truncated_segments.contains(number);
-            let recycled_number = recyclable_segments.iter().copied().min_by_key(is_released);
+            let is_truncated = |number: &u32| state.truncated_segments.contains(number);
+            let recycled_number = recyclable_segments.iter().copied().min_by_key(is_truncated);
             let unused_number = (0..)
                 .find(|number| !state.segments.contains_key(number))
                 .unwrap_or(u32::MAX);
@@ -387,12 +390,11 @@ impl<D: Disk> Maintenance<D> {
             min_sequence,
             disk_generation: shared.superblock_file.superblock.generation,
             segment_bytes: shared.space.segment_bytes,
-            number,
+            number: segment_number,
         };
-        let journal_result = self
-            .journal
-            .as_mut()
-            .map_or(Ok(()), |journal| journal.record(&mut self.engine, &header));
+        let journal_result = self.journal.as_mut().map_or(Ok(()), |journal| {
+            journal.record_generation(&mut self.engine, &header)
+        });
         let result = journal_result.and_then(|()| match recycled_number {
             Some(_) => self.recycle_segment(&header),
             None => self.create_segment(&header),
@@ -406,14 +408,14 @@ impl<D: Disk> Maintenance<D> {
         match result {
             Ok(head) => self.publish_segment(header, head, free_segment_count - 1),
             Err(error) if is_no_space(&error) => {
-                let name = file_name(number);
+                let name = segment_file_name(segment_number);
                 if recycled_number.is_none() && shared.disk.list()?.contains(&name) {
                     shared.disk.remove(&name)?;
                 }
                 self.mark_full(may_use_spare_segments);
             }
             Err(error) => {
-                shared.space.lock().needs_spare |= may_use_spare_segments;
+                shared.space.lock().needs_spare_segment |= may_use_spare_segments;
                 return Err(error);
             }
         }
@@ -447,7 +449,7 @@ impl<D: Disk> Maintenance<D> {
 
     fn create_segment(&mut self, header: &SegmentHeader) -> io::Result<WriteHead<D::File>> {
         let shared = &self.shared;
-        let name = file_name(header.number);
+        let name = segment_file_name(header.number);
         let file = shared.disk.create(&name)?;
         header.write(&mut self.engine, &file)?;
         if !is_planted(Bug::DirectoryNotFsynced)
@@ -494,9 +496,10 @@ impl<D: Disk> Maintenance<D> {
         free_segment_count: u64,
     ) {
         let mut state = self.shared.space.lock();
-        let was_released = state.truncated_segments.remove(&header.number);
-        let needs_new_space = !state.start_generation(header) || was_released;
-        state.creatable_file_count -= u64::from(needs_new_space).min(state.creatable_file_count);
+        let was_truncated = state.truncated_segments.remove(&header.number);
+        let needs_new_space = !state.start_generation(header) || was_truncated;
+        state.creatable_segment_count -=
+            u64::from(needs_new_space).min(state.creatable_segment_count);
         state.cache_file(header.number, Arc::clone(&head.file));
         state.next_head = Some(head);
         state.free_segment_count = free_segment_count;
@@ -505,10 +508,10 @@ impl<D: Disk> Maintenance<D> {
 
     fn mark_full(&self, is_completely_full: bool) {
         let mut state = self.shared.space.lock();
-        if !state.is_full {
+        if !state.is_full_for_shards {
             tracing::warn!(target_id = %self.shared.health.disk_id, "the disk is full: no space for another segment file");
         }
-        state.is_full = true;
+        state.is_full_for_shards = true;
         state.is_completely_full |= is_completely_full;
         self.shared.space.space_ready.notify_all();
     }
@@ -525,12 +528,12 @@ impl<D: Disk> Maintenance<D> {
                  slower, because it must read all segment headers"
             );
         }
-        let is_written = has_space && self.try_write_index(&frozen_rows);
+        let is_written = has_space && self.try_write_checkpoint(&frozen_rows);
         let mut state = self.shared.space.lock();
         if is_written {
             (state.checkpointed_order, state.checkpointed_gap) =
                 (frozen_rows.position.order, frozen_rows.meta.gap);
-            state.update_free_count(&self.shared.space);
+            state.raise_free_segment_count(&self.shared.space);
         } else {
             (state.pending_checkpoint, state.is_checkpoint_blocked) = (Some(frozen_rows), true);
         }
@@ -540,10 +543,10 @@ impl<D: Disk> Maintenance<D> {
 
     /// Writes the rows to fjall, and returns whether that succeeded. If the previous write failed,
     /// reopens the index first, because fjall does not recover from errors such as a full disk.
-    fn try_write_index(&mut self, frozen_rows: &FrozenRows) -> bool {
+    fn try_write_checkpoint(&mut self, frozen_rows: &FrozenRows) -> bool {
         let index = &self.shared.index;
         let reopen_result = if self.index_failing_since.is_some() {
-            index.reopen()
+            index.reopen_and_verify()
         } else {
             Ok(())
         };
@@ -581,28 +584,32 @@ fn is_index_error_transient(error: &fjall::Error, failure_duration: Duration) ->
 /// Returns a task that zeroes the next range of the segment, if fewer than `ahead_bytes` bytes are
 /// zeroed beyond its last record. If little zeroed space is left, the range is kept small, since
 /// the appender may be waiting for it.
-fn next_zeroing_task<F>(head: &Option<WriteHead<F>>, ahead_bytes: u32) -> Option<MaintenanceTask> {
-    let head = head.as_ref()?;
-    let target_offset = head
+fn next_zeroing_task<F>(
+    write_head: &Option<WriteHead<F>>,
+    ahead_bytes: u32,
+) -> Option<MaintenanceTask> {
+    let write_head = write_head.as_ref()?;
+    let target_offset = write_head
         .end_offset
         .saturating_add(ahead_bytes)
-        .min(head.limit_offset);
-    if head.ready_end_offset >= target_offset {
+        .min(write_head.limit_offset);
+    if write_head.ready_end_offset >= target_offset {
         return None;
     }
     let max_step_bytes = ZERO_STEP_BYTES_MIN.max(ahead_bytes / 4);
-    let step_bytes = head
+    let step_bytes = write_head
         .ready_end_offset
-        .saturating_sub(head.end_offset)
+        .saturating_sub(write_head.end_offset)
         .clamp(ZERO_STEP_BYTES_MIN, max_step_bytes);
     let (start_offset, end_offset) = (
-        head.ready_end_offset,
-        head.ready_end_offset
+        write_head.ready_end_offset,
+        write_head
+            .ready_end_offset
             .saturating_add(step_bytes)
-            .min(head.limit_offset),
+            .min(write_head.limit_offset),
     );
     Some(MaintenanceTask::ZeroRange {
-        segment_number: head.segment_number,
+        segment_number: write_head.segment_number,
         start_offset,
         end_offset,
     })

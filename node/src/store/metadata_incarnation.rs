@@ -15,7 +15,7 @@
 //! Invariant: the file is replaced atomically, by a rename.
 
 use super::fields::FieldReader;
-use crate::disk::{AlignedBuffer, BLOCK_BYTES, Disk, read_one};
+use crate::disk::{AlignedBuffer, BLOCK_BYTES, Disk, read_one_range};
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use tenfour_erasure::crc64;
@@ -87,7 +87,7 @@ impl MetadataIncarnation {
             file => file?,
         };
         let mut block = AlignedBuffer::zeroed(BLOCK_BYTES);
-        read_one(&mut disk.engine()?, &file, 0, &mut block)?;
+        read_one_range(&mut disk.engine()?, &file, 0, &mut block)?;
         Self::from_bytes(&block)
             .map(Some)
             .ok_or_else(|| ErrorKind::InvalidData.into())
@@ -95,7 +95,7 @@ impl MetadataIncarnation {
 
     /// Replaces the incarnation file, atomically and durably.
     pub(super) fn write<D: Disk>(&self, disk: &D) -> io::Result<()> {
-        super::small_file::replace(disk, FILE_NAME, TEMP_FILE_NAME, &self.to_bytes())
+        super::small_file::replace_atomically(disk, FILE_NAME, TEMP_FILE_NAME, &self.to_bytes())
     }
 }
 
@@ -141,8 +141,11 @@ mod tests {
             HEADER_BYTES + GROUPS_MAX * GROUP_ENTRY_BYTES + 7,
         ] {
             let disk = disk.after_power_cut(0, dir.path());
-            disk.corrupt(FILE_NAME, |bytes| bytes[offset] ^= 1);
-            assert!(MetadataIncarnation::read(&disk).is_err(), "a flipped bit at offset {offset} should make the read fail");
+            disk.corrupt_file(FILE_NAME, |bytes| bytes[offset] ^= 1);
+            assert!(
+                MetadataIncarnation::read(&disk).is_err(),
+                "a flipped bit at offset {offset} should make the read fail"
+            );
         }
     }
 }

@@ -47,23 +47,23 @@ pub use errors::OpenError;
 pub use index::{CopyPage, StoredCopy};
 pub use metadata_incarnation::MetadataIncarnation;
 pub use offline::OfflineDiskStore;
-pub use progress::Progress;
+pub use progress::ScanProgress;
 pub use reader::{FetchCallback, FetchRange, FetchedBlocks, VerifyCallback, fetch_buffer_bytes};
 pub use record::{RecordMemory, ShardKey, VerifiedRecord};
-pub use segment::{FIRST_RECORD_OFFSET, SegmentHeader, file_name};
+pub use segment::{FIRST_RECORD_OFFSET, SegmentHeader, segment_file_name};
 pub use shared::OnPoison;
-pub use superblock::{SUPERBLOCK_FILE_NAME, Superblock, read_superblock_in};
+pub use superblock::{SUPERBLOCK_FILE_NAME, Superblock, read_superblock_from_dir};
 pub(crate) use topology::TOPOLOGY_BYTES_MAX;
-pub use topology::read_topology_in;
+pub use topology::read_topology_from_dir;
 
 use crate::disk::{BLOCK_BYTES, Disk, IoMode};
 use appender::{AppendJob, Appender};
 use compact::Compactor;
-use maintenance::Maintenance;
+use maintenance::MaintenanceWorker;
 use parking_lot::Mutex;
-use queue::{PushError, Queue};
+use queue::{JobQueue, PushError};
 use reader::{ReadFailures, ReadJob, ReadLanes, Reader};
-use shared::{Health, Shared, spawn};
+use shared::{DiskHealth, SharedDiskState, spawn_storage_thread};
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -73,7 +73,7 @@ use tenfour_types::metrics::DiskMetrics;
 use tenfour_types::shard_service::{DiskStatus, ShardError, Topology};
 use tenfour_types::{ClusterId, DiskId, Level, NodeId};
 use tokio::sync::{RwLock, RwLockReadGuard, RwLockWriteGuard};
-use view::StoreView;
+use view::ErasedDiskState;
 
 /// Capacity of each of a disk's job queues (appender and readers), per priority.
 const QUEUE_JOBS_MAX: usize = 4096;
@@ -106,9 +106,9 @@ pub struct ReadOptions {
 
 /// The shard store of one open disk. Dropping it closes the disk cleanly.
 pub struct DiskStore<M> {
-    append_queue: Arc<Queue<AppendJob<M>>>,
-    read_queues: Arc<ReadLanes<M>>,
-    view: Arc<dyn StoreView>,
+    append_queue: Arc<JobQueue<AppendJob<M>>>,
+    read_lanes: Arc<ReadLanes<M>>,
+    view: Arc<dyn ErasedDiskState>,
     threads: Mutex<StorageThreads>,
     settings: DiskSettings,
     /// Read-locked to keep shard copies from being deleted. Write-locked while copies are
@@ -143,12 +143,12 @@ impl<M: RecordMemory> DiskStore<M> {
             segment_bytes: settings.segment_bytes,
         };
         let superblock_file = superblock::create(&disk, superblock)?;
-        Self::start(
+        Self::recover_and_start_threads(
             disk,
             superblock_file,
             settings,
             on_poison,
-            &Progress::default(),
+            &ScanProgress::default(),
             usize::MAX,
         )
     }
@@ -160,7 +160,13 @@ impl<M: RecordMemory> DiskStore<M> {
         settings: DiskSettings,
         on_poison: OnPoison,
     ) -> Result<Self, OpenError> {
-        Self::open_with_progress(disk, settings, on_poison, &Progress::default(), usize::MAX)
+        Self::open_with_progress(
+            disk,
+            settings,
+            on_poison,
+            &ScanProgress::default(),
+            usize::MAX,
+        )
     }
 
     /// Like `open`, but reports progress. If more than `foreground_segments_max` segments need
@@ -170,13 +176,13 @@ impl<M: RecordMemory> DiskStore<M> {
         disk: D,
         settings: DiskSettings,
         on_poison: OnPoison,
-        progress: &Progress,
+        progress: &ScanProgress,
         foreground_segments_max: usize,
     ) -> Result<Self, OpenError> {
         check_settings(&settings)?;
         let superblock_file =
             superblock::open(&disk, (settings.cluster, settings.node, settings.disk_id))?;
-        Self::start(
+        Self::recover_and_start_threads(
             disk,
             superblock_file,
             settings,
@@ -186,18 +192,18 @@ impl<M: RecordMemory> DiskStore<M> {
         )
     }
 
-    fn start<D: Disk>(
+    fn recover_and_start_threads<D: Disk>(
         disk: D,
         superblock_file: superblock::OpenSuperblock<D::File>,
         settings: DiskSettings,
         on_poison: OnPoison,
-        progress: &Progress,
+        progress: &ScanProgress,
         foreground_segments_max: usize,
     ) -> Result<Self, OpenError> {
         let open::RecoveredState {
             index,
             space,
-            torn_offsets,
+            torn_record_offsets: torn_offsets,
         } = open::recover(
             &disk,
             &superblock_file.superblock,
@@ -206,33 +212,33 @@ impl<M: RecordMemory> DiskStore<M> {
             foreground_segments_max,
         )?;
         let topology = Mutex::new(topology::read(&disk).map(Arc::new));
-        let health = Arc::new(Health::new(settings.disk_id, disk.dir(), on_poison));
-        let shared = Arc::new(Shared {
+        let health = Arc::new(DiskHealth::new(settings.disk_id, disk.dir(), on_poison));
+        let shared = Arc::new(SharedDiskState {
             disk,
             superblock_file,
             index,
             space,
             health,
-            rebuild_progress: Progress::default(),
+            rebuild_progress: ScanProgress::default(),
         });
-        shared.update_free_segments()?;
-        let append_queue = Arc::new(Queue::new(QUEUE_JOBS_MAX));
-        let read_queues = Arc::new(ReadLanes::new(QUEUE_JOBS_MAX));
-        let view: Arc<dyn StoreView> = Arc::new(Arc::clone(&shared));
+        shared.update_free_segment_count()?;
+        let append_queue = Arc::new(JobQueue::new(QUEUE_JOBS_MAX));
+        let read_lanes = Arc::new(ReadLanes::new(QUEUE_JOBS_MAX));
+        let view: Arc<dyn ErasedDiskState> = Arc::new(Arc::clone(&shared));
         let threads = Mutex::default();
         let store = Self {
             append_queue: Arc::clone(&append_queue),
-            read_queues: Arc::clone(&read_queues),
+            read_lanes: Arc::clone(&read_lanes),
             view,
             threads,
             settings,
             tombstone_lock: RwLock::new(()),
             topology,
         };
-        let maintenance = Maintenance::new(Arc::clone(&shared))?;
+        let maintenance = MaintenanceWorker::new(Arc::clone(&shared))?;
         let compactor = Compactor::new(Arc::clone(&shared), Arc::clone(&append_queue))?;
         let appender = Appender::new(Arc::clone(&shared), append_queue, torn_offsets)?;
-        let new_reader = |queue: &Arc<Queue<ReadJob<M>>>| {
+        let new_reader = |queue: &Arc<JobQueue<ReadJob<M>>>| {
             let (shared, queue, read_failures) = (
                 Arc::clone(&shared),
                 Arc::clone(queue),
@@ -248,34 +254,37 @@ impl<M: RecordMemory> DiskStore<M> {
             })
         };
         let readers = [
-            ("read", new_reader(&read_queues.long_lane)?),
-            ("read-short", new_reader(&read_queues.short_lane)?),
+            ("read", new_reader(&read_lanes.long_lane)?),
+            ("read-short", new_reader(&read_lanes.short_lane)?),
         ];
         let health = store.view.health();
         let mut threads = store.threads.lock();
-        let on_panic = |name| store.panic_handler(name);
-        threads.maintenance = Some(spawn(
+        let panic_handler_for = |name| store.panic_handler(name);
+        threads.maintenance = Some(spawn_storage_thread(
             "zero",
             health,
             move || maintenance.run(),
-            on_panic("zero"),
+            panic_handler_for("zero"),
         )?);
-        threads.appender = Some(spawn(
+        threads.appender = Some(spawn_storage_thread(
             "append",
             health,
             move || appender.run(),
-            on_panic("append"),
+            panic_handler_for("append"),
         )?);
         for (name, reader) in readers {
-            threads
-                .readers
-                .push(spawn(name, health, move || reader.run(), on_panic(name))?);
+            threads.readers.push(spawn_storage_thread(
+                name,
+                health,
+                move || reader.run(),
+                panic_handler_for(name),
+            )?);
         }
-        threads.compactor = Some(spawn(
+        threads.compactor = Some(spawn_storage_thread(
             "compact",
             health,
             move || compactor.run(),
-            on_panic("compact"),
+            panic_handler_for("compact"),
         )?);
         drop(threads);
         Ok(store)
@@ -284,24 +293,24 @@ impl<M: RecordMemory> DiskStore<M> {
     /// Returns the handler for a storage thread's panic. The handler rejects all queued and future
     /// jobs, so that no caller waits for the dead thread.
     fn panic_handler(&self, thread_name: &'static str) -> impl FnOnce(&str) + Send + 'static {
-        let (view, append_queue, read_queues) = (
+        let (view, append_queue, read_lanes) = (
             Arc::clone(&self.view),
             Arc::clone(&self.append_queue),
-            Arc::clone(&self.read_queues),
+            Arc::clone(&self.read_lanes),
         );
         move |reason| {
             view.health().poison(
                 "a storage thread panicked",
                 &format_args!("{thread_name}: {reason}"),
             );
-            view.stop();
+            view.signal_threads_to_stop();
             append_queue.close();
-            read_queues.close();
+            read_lanes.close();
             append_queue
                 .drain()
                 .into_iter()
                 .for_each(|job| job.reject(ShardError::DiskOutOfService));
-            read_queues
+            read_lanes
                 .drain()
                 .for_each(|job| job.reject(ShardError::DiskOutOfService));
         }
@@ -313,7 +322,7 @@ impl<M: RecordMemory> DiskStore<M> {
 
     /// Appends a record in the next group commit. A shard that is already durable is acknowledged
     /// without being written again.
-    pub fn store(&self, record: VerifiedRecord<M>, callback: StoreCallback<M>) {
+    pub fn store_record(&self, record: VerifiedRecord<M>, callback: StoreCallback<M>) {
         self.view
             .health()
             .request_count
@@ -347,11 +356,11 @@ impl<M: RecordMemory> DiskStore<M> {
     /// Reads and verifies blocks of a shard into `memory`, which must be at least
     /// [`fetch_buffer_bytes`] long.
     pub fn fetch(&self, range: FetchRange, memory: M, callback: FetchCallback<M>) {
-        self.fetch_with(ReadOptions::default(), range, memory, callback);
+        self.fetch_with_options(ReadOptions::default(), range, memory, callback);
     }
 
     /// Like [`Self::fetch`], with options.
-    pub fn fetch_with(
+    pub fn fetch_with_options(
         &self,
         options: ReadOptions,
         range: FetchRange,
@@ -379,7 +388,7 @@ impl<M: RecordMemory> DiskStore<M> {
 
     /// Queues several fetches at once, at foreground priority. The blocks are not verified; the
     /// caller must do that.
-    pub fn fetch_many(&self, fetches: Vec<(FetchRange, M, FetchCallback<M>)>) {
+    pub fn fetch_many_unverified(&self, fetches: Vec<(FetchRange, M, FetchCallback<M>)>) {
         let request_count = &self.view.health().request_count;
         request_count.fetch_add(fetches.len() as u64, Ordering::Relaxed);
         let to_job = |(request, memory, callback)| ReadJob::Fetch {
@@ -389,7 +398,7 @@ impl<M: RecordMemory> DiskStore<M> {
             callback,
         };
         let jobs = fetches.into_iter().map(to_job).collect();
-        self.read_queues
+        self.read_lanes
             .push_all(jobs)
             .into_iter()
             .for_each(Self::reject_read);
@@ -401,7 +410,7 @@ impl<M: RecordMemory> DiskStore<M> {
     }
 
     fn submit_read(&self, job: ReadJob<M>, is_background: bool) {
-        if let Err(error) = self.read_queues.push(job, is_background) {
+        if let Err(error) = self.read_lanes.push(job, is_background) {
             Self::reject_read(error);
         }
     }
@@ -448,11 +457,11 @@ impl<M> DiskStore<M> {
     ///
     /// Garbage collection first waits for these guards in `lock_for_tombstoning`, and then fetches
     /// the cluster map again. So its map is at least as new as the map that repair used.
-    pub async fn pin(&self) -> RwLockReadGuard<'_, ()> {
+    pub async fn block_tombstoning(&self) -> RwLockReadGuard<'_, ()> {
         self.tombstone_lock.read().await
     }
 
-    /// Acquires the exclusive tombstoning lock, after all guards from `pin` are dropped. The caller
+    /// Acquires the exclusive tombstoning lock, after all guards from `block_tombstoning` are dropped. The caller
     /// must take the lock before it last asks the metadata service whether the shards are
     /// referenced. It must hold the lock until the tombstones are written.
     pub async fn lock_for_tombstoning(&self) -> RwLockWriteGuard<'_, ()> {
@@ -467,8 +476,8 @@ impl<M> DiskStore<M> {
     }
 
     /// Durably stores the metadata incarnation. Blocks on disk I/O.
-    pub fn save_incarnation(&self, incarnation: &MetadataIncarnation) -> io::Result<()> {
-        self.view.save_incarnation(incarnation)
+    pub fn save_metadata_incarnation(&self, incarnation: &MetadataIncarnation) -> io::Result<()> {
+        self.view.save_metadata_incarnation(incarnation)
     }
 
     /// Returns the cluster topology stored on this disk.
@@ -477,19 +486,23 @@ impl<M> DiskStore<M> {
     }
 
     /// Stores the cluster topology durably. Blocks on disk I/O.
-    pub(crate) fn store_topology(&self, topology: Arc<Topology>) -> io::Result<()> {
-        self.view.write_topology(&topology)?;
+    pub(crate) fn save_topology(&self, topology: Arc<Topology>) -> io::Result<()> {
+        self.view.save_topology(&topology)?;
         *self.topology.lock() = Some(topology);
         Ok(())
     }
 
     /// Returns a page of at most `limit` copies with keys greater than `cursor`, in stripe order.
     /// Blocks on disk reads.
-    pub fn copies(&self, cursor: Option<ShardKey>, limit: usize) -> Result<CopyPage, ShardError> {
+    pub fn list_copies(
+        &self,
+        cursor: Option<ShardKey>,
+        limit: usize,
+    ) -> Result<CopyPage, ShardError> {
         if self.is_poisoned() {
             return Err(ShardError::DiskOutOfService);
         }
-        self.view.copies(cursor, limit.max(1))
+        self.view.list_copies(cursor, limit.max(1))
     }
 
     /// Returns the bytes that tombstoned copies still occupy in closed segments. Updated every half
@@ -499,7 +512,7 @@ impl<M> DiskStore<M> {
     }
 
     /// Returns the bytes moved by compaction since the disk was opened.
-    pub fn moved_bytes(&self) -> u64 {
+    pub fn compaction_moved_bytes(&self) -> u64 {
         self.view
             .compaction_rate_and_moved_bytes()
             .1
@@ -544,10 +557,12 @@ impl<M> DiskStore<M> {
             writes: timers.writes.latencies(),
             flushes: timers.flushes.latencies(),
             reads: timers.reads.latencies(),
-            waiting: (self.append_queue.len() + self.read_queues.len()) as u64,
+            waiting: (self.append_queue.len() + self.read_lanes.len()) as u64,
             busy_ms: timers.oldest_operation_age_ms(),
-            errors: timers.errors.load(Ordering::Relaxed),
-            unread_segments: self.rebuild_progress().map_or(0, Progress::remaining),
+            errors: timers.error_count.load(Ordering::Relaxed),
+            unread_segments: self
+                .rebuild_progress()
+                .map_or(0, ScanProgress::remaining_segment_count),
         }
     }
 
@@ -560,11 +575,11 @@ impl<M> DiskStore<M> {
             compactor,
         } = std::mem::take(&mut *self.threads.lock());
         self.append_queue.close();
-        self.read_queues.close();
+        self.read_lanes.close();
         for thread in appender.into_iter().chain(readers) {
             join_thread(thread);
         }
-        self.view.stop();
+        self.view.signal_threads_to_stop();
         for thread in [maintenance, compactor].into_iter().flatten() {
             join_thread(thread);
         }

@@ -9,16 +9,16 @@
 use super::errors::OpenError;
 use super::index::{CopyPage, Index, REBUILD_MESSAGE};
 use super::open::{RecoveredState, recover};
-use super::progress::Progress;
+use super::progress::ScanProgress;
 use super::record::ShardKey;
-use super::segment::{SegmentHeader, file_name};
-use super::superblock::{self, Superblock, read_superblock_in};
-use crate::disk::{AlignedBuffer, Disk, RealDisk, RealFile, read_one};
+use super::segment::{SegmentHeader, segment_file_name};
+use super::superblock::{self, Superblock, read_superblock_from_dir};
+use crate::disk::{AlignedBuffer, Disk, RealDisk, RealFile, read_one_range};
 use std::collections::BTreeMap;
 use std::path::Path;
 use tenfour_erasure::{crc64, verify_blocks};
 use tenfour_types::ClusterId;
-use tenfour_types::record::{ShardHeader, Stamp, payload_offset_bytes, record_bytes};
+use tenfour_types::record::{RecordStamp, ShardHeader, payload_offset_bytes, record_bytes};
 use tenfour_types::shard_service::ShardError;
 
 /// A disk opened without its node.
@@ -26,13 +26,13 @@ pub struct OfflineDiskStore {
     disk: RealDisk,
     superblock_file: superblock::OpenSuperblock<RealFile>,
     index: Index,
-    segment_headers_by_number: BTreeMap<u32, SegmentHeader>,
+    segment_headers: BTreeMap<u32, SegmentHeader>,
 }
 
 impl OfflineDiskStore {
     /// Opens the disk in `dir`, which must belong to `cluster`. Blocks on disk I/O.
     pub fn open(dir: &Path, cluster: ClusterId) -> Result<Self, OpenError> {
-        let superblock = read_superblock_in(dir)?.ok_or(OpenError::Missing)?;
+        let superblock = read_superblock_from_dir(dir)?.ok_or(OpenError::Missing)?;
         let disk = RealDisk::open(dir)?;
         let superblock_file =
             superblock::open(&disk, (cluster, superblock.node, superblock.disk_id))?;
@@ -42,7 +42,7 @@ impl OfflineDiskStore {
                 &disk,
                 &superblock_file.superblock,
                 0,
-                &Progress::default(),
+                &ScanProgress::default(),
                 usize::MAX,
             )
         };
@@ -52,7 +52,7 @@ impl OfflineDiskStore {
             ..
         } = run_recovery()?;
         // Verify the whole index now, since no maintenance thread is running to rebuild it later.
-        if let Err(error) = index.read_all() {
+        if let Err(error) = index.check_readable() {
             tracing::warn!(directory = %dir.display(), %error, "{REBUILD_MESSAGE}");
             drop(index.recreate()?);
             RecoveredState { index, space, .. } = run_recovery()?;
@@ -67,7 +67,7 @@ impl OfflineDiskStore {
             disk,
             superblock_file,
             index,
-            segment_headers_by_number: segment_headers,
+            segment_headers,
         })
     }
 
@@ -77,8 +77,12 @@ impl OfflineDiskStore {
 
     /// Returns a page of at most `limit` copies with keys greater than `cursor`, in key order.
     /// Blocks on disk I/O.
-    pub fn copies(&self, cursor: Option<ShardKey>, limit: usize) -> Result<CopyPage, fjall::Error> {
-        self.index.page(cursor, limit)
+    pub fn list_copies(
+        &self,
+        cursor: Option<ShardKey>,
+        limit: usize,
+    ) -> Result<CopyPage, fjall::Error> {
+        self.index.list_copies(cursor, limit)
     }
 
     /// Reads and verifies a shard's payload. Blocks on disk I/O.
@@ -89,25 +93,28 @@ impl OfflineDiskStore {
             .map_err(|_| ShardError::DiskIo)?
             .ok_or(ShardError::NotFound)?;
         let segment_header = self
-            .segment_headers_by_number
+            .segment_headers
             .get(&row.segment)
             .ok_or(ShardError::Damaged)?;
         if row.sequence < segment_header.min_sequence {
             return Err(ShardError::NotFound);
         }
         let mut record = AlignedBuffer::zeroed(record_bytes(row.payload_bytes as usize));
-        let read_result = self.disk.open(&file_name(row.segment)).and_then(|file| {
-            read_one(
-                &mut self.disk.engine()?,
-                &file,
-                u64::from(row.offset),
-                &mut record,
-            )
-        });
+        let read_result = self
+            .disk
+            .open(&segment_file_name(row.segment))
+            .and_then(|file| {
+                read_one_range(
+                    &mut self.disk.engine()?,
+                    &file,
+                    u64::from(row.offset),
+                    &mut record,
+                )
+            });
         read_result.map_err(|_| ShardError::DiskIo)?;
-        let stamp = Stamp::read(&record, crc64).map_err(|_| ShardError::Damaged)?;
+        let stamp = RecordStamp::read(&record, crc64).map_err(|_| ShardError::Damaged)?;
         let header = ShardHeader::read(&record, crc64).map_err(|_| ShardError::Damaged)?;
-        let is_expected_record = (stamp.segment, stamp.sequence)
+        let is_expected_record = (stamp.segment_generation, stamp.sequence_number)
             == (segment_header.generation_id, row.sequence)
             && ShardKey::from(&header) == *key
             && header.disk == self.superblock_file.superblock.disk_id;

@@ -14,13 +14,13 @@
 use super::errors::{OpenError, is_out_of_descriptors};
 use super::generation_journal::GenerationJournal;
 use super::index::{Index, REBUILD_MESSAGE};
-use super::progress::Progress;
+use super::progress::ScanProgress;
 use super::replay::{LogEnd, Replay};
-use super::segment::{FIRST_RECORD_OFFSET, SegmentHeader, file_name, parse_segment_number};
+use super::segment::{FIRST_RECORD_OFFSET, SegmentHeader, parse_segment_number, segment_file_name};
 use super::shared::disk_span;
-use super::space::{Segment, Space, WriteHead};
+use super::space::{Segment, SpaceAccounting, WriteHead};
 use super::superblock::Superblock;
-use crate::disk::{AlignedBuffer, BLOCK_BYTES, Disk, read_one};
+use crate::disk::{AlignedBuffer, BLOCK_BYTES, Disk, read_one_range};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
@@ -34,10 +34,10 @@ const RESTART_SEQUENCE_SKIP: u64 = 1 << 20;
 /// A disk's recovered state.
 pub(super) struct RecoveredState<D: Disk> {
     pub(super) index: Index,
-    pub(super) space: Space<D::File>,
+    pub(super) space: SpaceAccounting<D::File>,
     /// Offsets of unacknowledged or corrupt records in the active segment. They must be erased
     /// before anything is appended.
-    pub(super) torn_offsets: Vec<u32>,
+    pub(super) torn_record_offsets: Vec<u32>,
 }
 
 /// Number of segment headers read concurrently.
@@ -56,7 +56,7 @@ pub(super) fn recover<D: Disk>(
     disk: &D,
     superblock: &Superblock,
     capacity_bytes: u64,
-    progress: &Progress,
+    progress: &ScanProgress,
     foreground_segments_max: usize,
 ) -> Result<RecoveredState<D>, OpenError> {
     let _span = disk_span(superblock.disk_id, &disk.dir()).entered();
@@ -87,7 +87,7 @@ pub(super) fn recover<D: Disk>(
     let Replay {
         index,
         mut state,
-        torn_offsets,
+        torn_record_offsets: torn_offsets,
         ..
     } = replay;
     state.next_sequence += RESTART_SEQUENCE_SKIP;
@@ -96,7 +96,7 @@ pub(super) fn recover<D: Disk>(
         offset,
     }) = log_end
     {
-        let file = Arc::new(disk.open(&file_name(segment_number))?);
+        let file = Arc::new(disk.open(&segment_file_name(segment_number))?);
         state.cache_file(segment_number, Arc::clone(&file));
         // Do not assume that the space past the log's end is zeroed. The appender zeroes space
         // ahead of its writes, but may have crashed before it flushed those zeroes.
@@ -108,11 +108,11 @@ pub(super) fn recover<D: Disk>(
             limit_offset: superblock.segment_bytes,
         });
     }
-    let space = Space::new(superblock.segment_bytes, capacity_bytes, state);
+    let space = SpaceAccounting::new(superblock.segment_bytes, capacity_bytes, state);
     Ok(RecoveredState {
         index,
         space,
-        torn_offsets,
+        torn_record_offsets: torn_offsets,
     })
 }
 
@@ -124,7 +124,7 @@ fn load_segments<D: Disk>(
     disk: &D,
     superblock: &Superblock,
     index: Option<&Index>,
-    progress: &Progress,
+    progress: &ScanProgress,
 ) -> Result<BTreeMap<u32, Segment>, OpenError> {
     let mut engine = disk.engine()?;
     let mut needs_dir_flush = false;
@@ -145,18 +145,18 @@ fn load_segments<D: Disk>(
         .copied()
         .filter(|number| !headers_from_checkpoint.contains_key(number))
         .collect();
-    let mut read_result = read_headers(disk, &mut engine, &segments_to_read, progress);
+    let mut header_read_result = read_headers(disk, &mut engine, &segments_to_read, progress);
     if !headers_from_checkpoint.is_empty()
-        && !read_result
+        && !header_read_result
             .as_ref()
             .is_ok_and(|(_, unreadable_segments)| unreadable_segments.is_empty())
     {
         // A few recent headers cannot show whether the whole disk is failing, so read all of them.
         tracing::warn!("failed to read recently written segment headers; reading all headers");
         headers_from_checkpoint.clear();
-        read_result = read_headers(disk, &mut engine, &segment_numbers, progress);
+        header_read_result = read_headers(disk, &mut engine, &segment_numbers, progress);
     }
-    let (headers, unreadable_segments) = read_result?;
+    let (headers, unreadable_segments) = header_read_result?;
     let mut segments: BTreeMap<u32, Segment> = headers_from_checkpoint
         .into_iter()
         .map(|(segment_number, header)| (segment_number, Segment::new(header)))
@@ -167,7 +167,7 @@ fn load_segments<D: Disk>(
             %error,
             "failed to read a segment header; quarantining the segment"
         );
-        quarantine(disk, &mut file_names, segment_number)?;
+        quarantine_segment(disk, &mut file_names, segment_number)?;
         needs_dir_flush = true;
     }
     for (segment_number, header) in headers {
@@ -179,8 +179,8 @@ fn load_segments<D: Disk>(
             }
             None => {
                 needs_dir_flush = true;
-                let name = file_name(segment_number);
-                if header.is_none() && is_blank(disk, &mut engine, &disk.open(&name)?)? {
+                let name = segment_file_name(segment_number);
+                if header.is_none() && is_segment_blank(disk, &mut engine, &disk.open(&name)?)? {
                     disk.remove(&name)?;
                 } else {
                     tracing::error!(
@@ -188,7 +188,7 @@ fn load_segments<D: Disk>(
                         "a segment header is damaged or belongs to another disk; quarantining the \
                          segment"
                     );
-                    quarantine(disk, &mut file_names, segment_number)?;
+                    quarantine_segment(disk, &mut file_names, segment_number)?;
                 }
             }
         }
@@ -206,13 +206,13 @@ fn checkpointed_headers<D: Disk>(
     superblock: &Superblock,
     index: &Index,
 ) -> Result<BTreeMap<u32, SegmentHeader>, OpenError> {
-    let load_result = index.load_checkpoint().and_then(|checkpoint| {
+    let checkpoint_load_result = index.load_checkpoint().and_then(|checkpoint| {
         let headers_below_order = checkpoint.and_then(|checkpoint| checkpoint.headers_below_order);
         headers_below_order
             .map(|headers_below_order| Ok((headers_below_order, index.segment_summaries()?)))
             .transpose()
     });
-    let (headers_below_order, summaries) = match load_result {
+    let (headers_below_order, summaries) = match checkpoint_load_result {
         Ok(Some(checkpoint_data)) => checkpoint_data,
         Err(error) if is_out_of_descriptors(&error) => return Err(error.into()),
         // If the index is unreadable, replay will rebuild it.
@@ -247,13 +247,13 @@ fn checkpointed_headers<D: Disk>(
 /// `UNREADABLE_SEGMENTS_MAX`, are unreadable: the disk is then probably failing.
 fn read_headers<D: Disk>(
     disk: &D,
-    engine: &mut D::Engine,
+    engine: &mut D::IoEngine,
     segment_numbers: &[u32],
-    progress: &Progress,
+    progress: &ScanProgress,
 ) -> Result<HeaderReadResults, OpenError> {
     let (mut headers, mut unreadable_segments) = (Vec::new(), Vec::new());
     for batch in segment_numbers.chunks(HEADER_BATCH_SIZE) {
-        progress.record_step()?;
+        progress.record_disk_response()?;
         for (number, header) in read_headers_with_retries(disk, engine, batch)? {
             match header {
                 Ok(header) => headers.push((number, header)),
@@ -273,16 +273,16 @@ fn read_headers<D: Disk>(
 /// an intact segment because of a transient fault.
 fn read_headers_with_retries<D: Disk>(
     disk: &D,
-    engine: &mut D::Engine,
+    engine: &mut D::IoEngine,
     segment_numbers: &[u32],
 ) -> io::Result<BTreeMap<u32, io::Result<Option<SegmentHeader>>>> {
-    let mut read_batch = |numbers: &[u32]| {
-        let files = numbers
+    let mut read_batch = |batch_segment_numbers: &[u32]| {
+        let files = batch_segment_numbers
             .iter()
-            .map(|number| disk.open(&file_name(*number)))
+            .map(|number| disk.open(&segment_file_name(*number)))
             .collect::<io::Result<Vec<_>>>()?;
         io::Result::Ok(
-            numbers
+            batch_segment_numbers
                 .iter()
                 .copied()
                 .zip(SegmentHeader::read(engine, &files))
@@ -308,32 +308,36 @@ fn read_headers_with_retries<D: Disk>(
 
 /// Renames a segment to a unique name that recovery ignores. The segment's number can then be
 /// reused.
-fn quarantine<D: Disk>(
+fn quarantine_segment<D: Disk>(
     disk: &D,
     file_names: &mut BTreeSet<String>,
     segment_number: u32,
 ) -> io::Result<()> {
-    let name = file_name(segment_number);
-    let mut new_name = format!("damaged-{name}");
+    let old_name = segment_file_name(segment_number);
+    let mut new_name = format!("damaged-{old_name}");
     for suffix in 2.. {
         if !file_names.contains(&new_name) {
             break;
         }
-        new_name = format!("damaged-{name}-{suffix}");
+        new_name = format!("damaged-{old_name}-{suffix}");
     }
-    disk.rename(&name, &new_name)?;
+    disk.rename(&old_name, &new_name)?;
     file_names.insert(new_name);
     Ok(())
 }
 
 /// Returns whether the segment has no data after its header, as after a crash during segment
 /// creation.
-fn is_blank<D: Disk>(disk: &D, engine: &mut D::Engine, file: &D::File) -> Result<bool, OpenError> {
+fn is_segment_blank<D: Disk>(
+    disk: &D,
+    engine: &mut D::IoEngine,
+    file: &D::File,
+) -> Result<bool, OpenError> {
     if disk.length(file)? <= u64::from(FIRST_RECORD_OFFSET) {
         return Ok(true);
     }
     let mut first_block = AlignedBuffer::zeroed(BLOCK_BYTES);
-    let read_result = read_one(
+    let read_result = read_one_range(
         engine,
         file,
         u64::from(FIRST_RECORD_OFFSET),

@@ -6,14 +6,14 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 /// Progress counters of one segment scan. They keep advancing as long as the disk responds.
 #[derive(Debug, Default)]
-pub struct Progress {
+pub struct ScanProgress {
     segments_scanned: AtomicU64,
     segments_total: AtomicU64,
-    step_count: AtomicU64,
+    disk_response_count: AtomicU64,
     is_cancelled: AtomicBool,
 }
 
-impl Progress {
+impl ScanProgress {
     /// Returns `(segments scanned, total segments)`. The total is zero until it is known.
     pub fn segment_counts(&self) -> (u64, u64) {
         (
@@ -23,17 +23,17 @@ impl Progress {
     }
 
     /// Returns the number of segments left to scan.
-    pub fn remaining(&self) -> u64 {
-        let (segments_scanned, total) = self.segment_counts();
-        total.saturating_sub(segments_scanned)
+    pub fn remaining_segment_count(&self) -> u64 {
+        let (segments_scanned, segments_total) = self.segment_counts();
+        segments_total.saturating_sub(segments_scanned)
     }
 
     /// Returns a counter that advances whenever the disk responds.
-    pub fn step_count(&self) -> u64 {
-        self.step_count.load(Ordering::Relaxed)
+    pub fn disk_response_count(&self) -> u64 {
+        self.disk_response_count.load(Ordering::Relaxed)
     }
 
-    /// Cancels the scan. The next call to `record_step` then fails.
+    /// Cancels the scan. The next call to `record_disk_response` then fails.
     pub fn cancel(&self) {
         self.is_cancelled.store(true, Ordering::Relaxed);
     }
@@ -49,8 +49,8 @@ impl Progress {
     }
 
     /// Records that the disk has responded. Fails if the scan was cancelled.
-    pub(super) fn record_step(&self) -> io::Result<()> {
-        self.step_count.fetch_add(1, Ordering::Relaxed);
+    pub(super) fn record_disk_response(&self) -> io::Result<()> {
+        self.disk_response_count.fetch_add(1, Ordering::Relaxed);
         match self.is_cancelled.load(Ordering::Relaxed) {
             true => Err(io::Error::new(
                 ErrorKind::Interrupted,

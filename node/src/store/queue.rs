@@ -23,16 +23,16 @@ const BACKGROUND_SHARE_DIVISOR: usize = 8;
 const BUSY_WINDOW: Duration = Duration::from_millis(100);
 
 /// Jobs waiting for one thread.
-pub(super) struct Queue<T> {
-    state: Mutex<State<T>>,
+pub(super) struct JobQueue<T> {
+    state: Mutex<QueueState<T>>,
     job_available: Condvar,
     capacity_per_priority: usize,
     /// Another queue for the same disk. While that queue has foreground jobs, this one also counts
     /// as busy.
-    sibling: Option<Arc<Queue<T>>>,
+    sibling: Option<Arc<JobQueue<T>>>,
 }
 
-struct State<T> {
+struct QueueState<T> {
     foreground_jobs: VecDeque<T>,
     background_jobs: VecDeque<T>,
     /// When the last foreground job was taken.
@@ -40,9 +40,9 @@ struct State<T> {
     is_closed: bool,
 }
 
-impl<T> Queue<T> {
-    pub(super) fn new(capacity: usize) -> Self {
-        let state = State {
+impl<T> JobQueue<T> {
+    pub(super) fn new(capacity_per_priority: usize) -> Self {
+        let state = QueueState {
             foreground_jobs: VecDeque::new(),
             background_jobs: VecDeque::new(),
             last_foreground_at: None,
@@ -51,7 +51,7 @@ impl<T> Queue<T> {
         Self {
             state: Mutex::new(state),
             job_available: Condvar::new(),
-            capacity_per_priority: capacity,
+            capacity_per_priority,
             sibling: None,
         }
     }
@@ -67,7 +67,7 @@ impl<T> Queue<T> {
 
     /// Adds a foreground job. If the queue is full or closed, returns the job inside the error.
     pub(super) fn push(&self, job: T) -> Result<(), PushError<T>> {
-        self.add(job, |state| &mut state.foreground_jobs)
+        self.push_to_deque(job, |state| &mut state.foreground_jobs)
     }
 
     /// Like `push` for each job, but wakes the consumer only once, so that it takes the jobs as one
@@ -93,13 +93,13 @@ impl<T> Queue<T> {
 
     /// Like `push`, for a background job.
     pub(super) fn push_background(&self, job: T) -> Result<(), PushError<T>> {
-        self.add(job, |state| &mut state.background_jobs)
+        self.push_to_deque(job, |state| &mut state.background_jobs)
     }
 
-    fn add(
+    fn push_to_deque(
         &self,
         job: T,
-        select_deque: impl FnOnce(&mut State<T>) -> &mut VecDeque<T>,
+        select_deque: impl FnOnce(&mut QueueState<T>) -> &mut VecDeque<T>,
     ) -> Result<(), PushError<T>> {
         let mut state = self.state.lock();
         if state.is_closed {
@@ -180,7 +180,7 @@ impl<T> Queue<T> {
     }
 }
 
-impl<T> State<T> {
+impl<T> QueueState<T> {
     fn take_batch(
         &mut self,
         batch: &mut Vec<T>,
@@ -219,12 +219,12 @@ mod tests {
 
     #[test]
     fn background_jobs_yield_but_never_starve() {
-        let queue = Queue::new(100);
+        let queue = JobQueue::new(100);
         let push_jobs = |background_count: u32, foreground_count: u32| {
             (0..background_count).for_each(|job| assert!(queue.push_background(job).is_ok()));
             (0..foreground_count).for_each(|job| assert!(queue.push(1000 + job).is_ok()));
         };
-        let take_batch_at = |now: Instant| {
+        let take_batch_counts_at = |now: Instant| {
             let mut batch = Vec::new();
             queue.state.lock().take_batch(&mut batch, 32, now, false);
             let foreground_count = batch.iter().filter(|job| **job >= 1000).count();
@@ -240,22 +240,25 @@ mod tests {
         assert!(queue.had_recent_foreground_job(Duration::ZERO));
         let started_at = Instant::now();
         assert_eq!(
-            (take_batch_at(started_at), take_batch_at(started_at)),
+            (
+                take_batch_counts_at(started_at),
+                take_batch_counts_at(started_at)
+            ),
             ((32, 8), (8, 7)),
             "the background share grows with the backlog"
         );
         assert_eq!(
-            take_batch_at(started_at),
+            take_batch_counts_at(started_at),
             (0, 6),
             "the queue still counts as busy"
         );
         assert_eq!(
-            take_batch_at(started_at + BUSY_WINDOW),
+            take_batch_counts_at(started_at + BUSY_WINDOW),
             (0, BACKGROUND_BATCH_MAX)
         );
         push_jobs(0, 1);
         while queue.len() > 1 {
-            assert!(take_batch_at(started_at + 2 * BUSY_WINDOW).1 > 0);
+            assert!(take_batch_counts_at(started_at + 2 * BUSY_WINDOW).1 > 0);
         }
         assert_eq!(queue.drain().len(), 1);
         assert!(
@@ -266,8 +269,8 @@ mod tests {
 
     #[test]
     fn background_jobs_yield_to_sibling_queue() {
-        let sibling = Arc::new(Queue::new(100));
-        let queue = Queue::with_sibling(&sibling);
+        let sibling = Arc::new(JobQueue::new(100));
+        let queue = JobQueue::with_sibling(&sibling);
         assert!((0..20).all(|job| queue.push_background(job).is_ok()));
         let take_batch_len = || {
             let mut batch = Vec::new();
@@ -286,7 +289,7 @@ mod tests {
 
     #[test]
     fn background_jobs_do_not_use_foreground_capacity() {
-        let queue = Queue::new(2);
+        let queue = JobQueue::new(2);
         assert!((0..2).all(|job| queue.push_background(job).is_ok()));
         assert!(matches!(queue.push_background(2), Err(PushError::Full(2))));
         assert!(queue.push(3).is_ok());

@@ -10,9 +10,9 @@
 use super::DiskStore;
 use super::errors::{OpenError, is_out_of_descriptors};
 use super::index::Index;
-use super::progress::Progress;
-use super::shared::Shared;
-use super::space::Space;
+use super::progress::ScanProgress;
+use super::shared::SharedDiskState;
+use super::space::SpaceAccounting;
 use crate::disk::Disk;
 use std::io::{self, ErrorKind};
 use std::time::{Duration, Instant};
@@ -37,7 +37,10 @@ impl RebuildLimiter {
 
     /// Tries to start a rebuild. Returns `Ok` also after a failure that can be retried. An error
     /// means that the disk must be taken out of service.
-    pub(super) fn try_rebuild<D: Disk>(&mut self, shared: &Shared<D>) -> Result<(), OpenError> {
+    pub(super) fn try_start_rebuild<D: Disk>(
+        &mut self,
+        shared: &SharedDiskState<D>,
+    ) -> Result<(), OpenError> {
         let now = Instant::now();
         self.start_times
             .retain(|started_at| now.saturating_duration_since(*started_at) < REBUILD_WINDOW);
@@ -56,7 +59,7 @@ impl RebuildLimiter {
                 );
                 Ok(())
             }
-            Err(error) if is_transient(&error) => {
+            Err(error) if is_resource_exhausted(&error) => {
                 tracing::warn!(%target_id, %error, "failed to start rebuilding the disk's shard index; will retry");
                 self.start_times.pop();
                 self.retry_at = Some(Instant::now() + RETRY_INTERVAL);
@@ -72,26 +75,26 @@ impl RebuildLimiter {
     }
 }
 
-fn is_transient(error: &OpenError) -> bool {
+fn is_resource_exhausted(error: &OpenError) -> bool {
     let io_error = match error {
-        OpenError::Disk(error) | OpenError::Index(fjall::Error::Io(error)) => Some(error),
+        OpenError::Io(error) | OpenError::Index(fjall::Error::Io(error)) => Some(error),
         OpenError::Index(fjall::Error::Storage(error)) => {
             std::error::Error::source(error).and_then(|source| source.downcast_ref::<io::Error>())
         }
         _ => None,
     };
-    let is_full = io_error.is_some_and(|error| {
+    let is_disk_full = io_error.is_some_and(|error| {
         matches!(
             error.kind(),
             ErrorKind::StorageFull | ErrorKind::QuotaExceeded
         )
     });
-    is_full || is_out_of_descriptors(error)
+    is_disk_full || is_out_of_descriptors(error)
 }
 
 /// Creates an empty index. `compact/backfill.rs` then fills it by scanning the segments while the
 /// disk serves requests.
-fn start_rebuild<D: Disk>(shared: &Shared<D>) -> Result<(), OpenError> {
+fn start_rebuild<D: Disk>(shared: &SharedDiskState<D>) -> Result<(), OpenError> {
     shared.index.close();
     let new_index = Index::create(
         &shared.disk.index_dir(),
@@ -109,14 +112,14 @@ impl<M> DiskStore<M> {
     /// Returns the progress of an index rebuild, if one is running. During a rebuild the disk still
     /// stores and reads shards. Reading a shard that is not indexed yet returns a retryable error.
     /// Shards cannot be deleted or listed until the rebuild ends.
-    pub fn rebuild_progress(&self) -> Option<&Progress> {
+    pub fn rebuild_progress(&self) -> Option<&ScanProgress> {
         self.view.rebuild_progress()
     }
 
     /// Returns whether the disk accepts requests. Requests are briefly rejected while a damaged
     /// index is being replaced.
-    pub fn is_available(&self) -> bool {
-        self.view.is_available()
+    pub fn is_accepting_requests(&self) -> bool {
+        self.view.is_accepting_requests()
     }
 
     /// Returns whether the disk is fully functional: it has not been taken out of service, and is
@@ -126,7 +129,7 @@ impl<M> DiskStore<M> {
     }
 }
 
-impl<F> Space<F> {
+impl<F> SpaceAccounting<F> {
     /// Starts an append, unless the index is being replaced. On success, the index is not replaced
     /// until [`Self::end_append`] is called.
     pub(super) fn try_start_append(&self) -> bool {

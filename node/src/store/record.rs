@@ -19,7 +19,7 @@ use super::fields::FieldReader;
 use crate::disk::{AlignedBuffer, BLOCK_BYTES};
 use std::ops::DerefMut;
 use tenfour_erasure::{crc64, verify_blocks};
-use tenfour_types::record::{ShardHeader, Stamp, TABLE_OFFSET, payload_offset_bytes};
+use tenfour_types::record::{BLOCK_TABLE_OFFSET, RecordStamp, ShardHeader, payload_offset_bytes};
 use tenfour_types::shard_service::{CopyKey, ShardError, ShardRef};
 use tenfour_types::{Digest, ShardIndex, StripeId};
 
@@ -137,18 +137,19 @@ impl<M: RecordMemory> VerifiedRecord<M> {
 
     /// Builds a record around a payload that is already in `memory`, after the space for the
     /// header. This function does not check the payload: the caller must have verified it against
-    /// `block_sums`. The header's digest must also derive from `block_sums`. Returns `None` if the
+    /// `block_checksums`. The header's digest must also derive from `block_checksums`. Returns `None` if the
     /// lengths are inconsistent.
     pub(crate) fn from_verified_payload(
         mut memory: M,
         header: ShardHeader,
-        block_sums: &[u64],
+        block_checksums: &[u64],
     ) -> Option<Self> {
         if memory.len() < header.record_bytes() {
             return None;
         }
-        let header_data = memory.get_mut(..payload_offset_bytes(header.payload_bytes as usize))?;
-        if !header.write(block_sums, crc64, header_data) {
+        let header_buffer =
+            memory.get_mut(..payload_offset_bytes(header.payload_bytes as usize))?;
+        if !header.write(block_checksums, crc64, header_buffer) {
             return None;
         }
         zero_padding(&header, &mut memory);
@@ -165,7 +166,7 @@ impl<M: RecordMemory> VerifiedRecord<M> {
 
     /// Writes the stamp. Returns false if it does not fit, in which case the record must not be
     /// written.
-    pub(super) fn write_stamp(&mut self, stamp: Stamp) -> bool {
+    pub(super) fn write_stamp(&mut self, stamp: RecordStamp) -> bool {
         stamp.write(crc64, &mut self.memory)
     }
 
@@ -180,12 +181,12 @@ impl<M: RecordMemory> VerifiedRecord<M> {
     }
 }
 
-fn payload_end(header: &ShardHeader) -> usize {
+fn payload_end_in_record(header: &ShardHeader) -> usize {
     payload_offset_bytes(header.payload_bytes as usize) + header.payload_bytes as usize
 }
 
 fn zero_padding(header: &ShardHeader, memory: &mut [u8]) {
-    if let Some(padding) = memory.get_mut(payload_end(header)..header.record_bytes()) {
+    if let Some(padding) = memory.get_mut(payload_end_in_record(header)..header.record_bytes()) {
         padding.fill(0);
     }
 }
@@ -193,7 +194,7 @@ fn zero_padding(header: &ShardHeader, memory: &mut [u8]) {
 fn verify_record(memory: &[u8], received_bytes: usize) -> Result<ShardHeader, ShardError> {
     let record = memory.get(..received_bytes).ok_or(ShardError::Malformed)?;
     let header = ShardHeader::read(record, crc64).map_err(|_| ShardError::Malformed)?;
-    let payload_end_offset = payload_end(&header);
+    let payload_end_offset = payload_end_in_record(&header);
     if (received_bytes != payload_end_offset && received_bytes != header.record_bytes())
         || memory.len() < header.record_bytes()
     {
@@ -214,26 +215,27 @@ fn verify_record(memory: &[u8], received_bytes: usize) -> Result<ShardHeader, Sh
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Tombstone {
     pub key: ShardKey,
-    pub generation: u64,
+    pub segment_generation_id: u64,
     pub sequence: u64,
 }
 
-const MAGIC: [u8; 8] = *b"10-4gone";
-const FORMAT_VERSION: u16 = 1;
-const HEADER_RANGE: std::ops::Range<usize> = 64..TABLE_OFFSET;
-const ENTRY_BYTES: usize = 56;
+const TOMBSTONE_MAGIC: [u8; 8] = *b"10-4gone";
+const TOMBSTONE_FORMAT_VERSION: u16 = 1;
+const TOMBSTONE_HEADER_RANGE: std::ops::Range<usize> = 64..BLOCK_TABLE_OFFSET;
+const TOMBSTONE_ENTRY_BYTES: usize = 56;
 /// Maximum number of entries per tombstone record.
-pub const TOMBSTONES_PER_RECORD_MAX: usize = (BLOCK_BYTES - TABLE_OFFSET) / ENTRY_BYTES;
+pub const TOMBSTONES_PER_RECORD_MAX: usize =
+    (BLOCK_BYTES - BLOCK_TABLE_OFFSET) / TOMBSTONE_ENTRY_BYTES;
 
 impl Tombstone {
-    fn to_bytes(self) -> [u8; ENTRY_BYTES] {
-        let mut entry = Vec::with_capacity(ENTRY_BYTES);
+    fn to_bytes(self) -> [u8; TOMBSTONE_ENTRY_BYTES] {
+        let mut entry = Vec::with_capacity(TOMBSTONE_ENTRY_BYTES);
         entry.extend_from_slice(&self.key.stripe.to_bytes());
         entry.extend_from_slice(&[u8::from(self.key.index), 0, 0, 0, 0, 0, 0, 0]);
         entry.extend_from_slice(&self.key.digest.0);
-        entry.extend_from_slice(&self.generation.to_le_bytes());
+        entry.extend_from_slice(&self.segment_generation_id.to_le_bytes());
         entry.extend_from_slice(&self.sequence.to_le_bytes());
-        entry.try_into().unwrap_or([0; ENTRY_BYTES])
+        entry.try_into().unwrap_or([0; TOMBSTONE_ENTRY_BYTES])
     }
 
     fn from_bytes(entry: &[u8]) -> Option<Self> {
@@ -245,13 +247,13 @@ impl Tombstone {
             index: ShardIndex::new(usize::from(index))?,
             digest: Digest(fields.take()?),
         };
-        let (generation, sequence) = (
+        let (segment_generation_id, sequence) = (
             u64::from_le_bytes(fields.take()?),
             u64::from_le_bytes(fields.take()?),
         );
         Some(Self {
             key,
-            generation,
+            segment_generation_id,
             sequence,
         })
     }
@@ -262,19 +264,19 @@ impl Tombstone {
 pub fn encode_tombstones(entries: &[Tombstone]) -> AlignedBuffer {
     let mut block = AlignedBuffer::zeroed(BLOCK_BYTES);
     let entries = entries.get(..TOMBSTONES_PER_RECORD_MAX).unwrap_or(entries);
-    let body: Vec<u8> = entries.iter().flat_map(|entry| entry.to_bytes()).collect();
+    let encoded_entries: Vec<u8> = entries.iter().flat_map(|entry| entry.to_bytes()).collect();
     let mut header_data = Vec::with_capacity(64);
-    header_data.extend_from_slice(&MAGIC);
-    header_data.extend_from_slice(&FORMAT_VERSION.to_le_bytes());
+    header_data.extend_from_slice(&TOMBSTONE_MAGIC);
+    header_data.extend_from_slice(&TOMBSTONE_FORMAT_VERSION.to_le_bytes());
     header_data.extend_from_slice(&(entries.len() as u16).to_le_bytes());
     header_data.extend_from_slice(&[0, 0, 0, 0, 0xff, 0, 0, 0, 0, 0, 0, 0]);
-    header_data.extend_from_slice(&crc64(&body).to_le_bytes());
+    header_data.extend_from_slice(&crc64(&encoded_entries).to_le_bytes());
     header_data.extend_from_slice(&[0; 24]);
     header_data.extend_from_slice(&crc64(&header_data).to_le_bytes());
     for (dest, byte) in block
         .iter_mut()
-        .skip(HEADER_RANGE.start)
-        .zip(header_data.into_iter().chain(body))
+        .skip(TOMBSTONE_HEADER_RANGE.start)
+        .zip(header_data.into_iter().chain(encoded_entries))
     {
         *dest = byte;
     }
@@ -283,7 +285,7 @@ pub fn encode_tombstones(entries: &[Tombstone]) -> AlignedBuffer {
 
 /// Decodes a tombstone record. Returns `None` if `record` is not a valid tombstone record.
 pub fn decode_tombstones(record: &[u8]) -> Option<Vec<Tombstone>> {
-    let (header_data, crc) = record.get(HEADER_RANGE)?.split_at_checked(56)?;
+    let (header_data, crc) = record.get(TOMBSTONE_HEADER_RANGE)?.split_at_checked(56)?;
     if crc64(header_data).to_le_bytes() != crc {
         return None;
     }
@@ -293,12 +295,17 @@ pub fn decode_tombstones(record: &[u8]) -> Option<Vec<Tombstone>> {
     let entry_count = usize::from(u16::from_le_bytes(fields.take()?));
     fields.take::<12>()?;
     let entries_crc = u64::from_le_bytes(fields.take()?);
-    let body = record
-        .get(TABLE_OFFSET..TABLE_OFFSET.checked_add(entry_count.checked_mul(ENTRY_BYTES)?)?)?;
-    if (magic, format_version) != (MAGIC, FORMAT_VERSION) || crc64(body) != entries_crc {
+    let encoded_entries = record.get(
+        BLOCK_TABLE_OFFSET
+            ..BLOCK_TABLE_OFFSET.checked_add(entry_count.checked_mul(TOMBSTONE_ENTRY_BYTES)?)?,
+    )?;
+    if (magic, format_version) != (TOMBSTONE_MAGIC, TOMBSTONE_FORMAT_VERSION)
+        || crc64(encoded_entries) != entries_crc
+    {
         return None;
     }
-    body.chunks(ENTRY_BYTES)
+    encoded_entries
+        .chunks(TOMBSTONE_ENTRY_BYTES)
         .map(Tombstone::from_bytes)
         .collect()
 }
@@ -312,33 +319,33 @@ mod tests {
     use tenfour_types::record::{record_bytes, shard_digest};
     use tenfour_types::{DiskId, Epoch, LeaseId, MetaGroupId};
 
-    fn tombstone(number: u64) -> Tombstone {
+    fn sample_tombstone(seed: u64) -> Tombstone {
         let stripe = StripeId {
             meta_group: MetaGroupId(1),
             lease: LeaseId(2),
-            counter: number,
+            counter: seed,
         };
-        let index = ShardIndex::new((number % 14) as usize).unwrap();
+        let index = ShardIndex::new((seed % 14) as usize).unwrap();
         let key = ShardKey {
             stripe,
             index,
-            digest: Digest([number as u8; 16]),
+            digest: Digest([seed as u8; 16]),
         };
         Tombstone {
             key,
-            generation: number * 3,
-            sequence: number * 5,
+            segment_generation_id: seed * 3,
+            sequence: seed * 5,
         }
     }
 
     proptest! {
         #[test]
         fn tombstones_round_trip_and_bit_flips_are_detected(count in 0..=TOMBSTONES_PER_RECORD_MAX, position: usize, bit in 0..8u32) {
-            let entries: Vec<_> = (0..count as u64).map(tombstone).collect();
+            let entries: Vec<_> = (0..count as u64).map(sample_tombstone).collect();
             let mut block = encode_tombstones(&entries);
             prop_assert_eq!(decode_tombstones(&block), Some(entries));
             prop_assert!(ShardHeader::read(&block, crc64).is_err(), "a tombstone must not decode as a shard");
-            let flip_offset = 64 + position % (64 + count * ENTRY_BYTES);
+            let flip_offset = 64 + position % (64 + count * TOMBSTONE_ENTRY_BYTES);
             block[flip_offset] ^= 1 << bit;
             prop_assert_eq!(decode_tombstones(&block), None);
         }
@@ -350,7 +357,7 @@ mod tests {
             let mut memory = vec![0xaa; record_bytes(bytes)];
             memory[start..start + bytes].iter_mut().zip(1u8..=251).for_each(|(byte, value)| *byte = value);
             let sums = block_sums(&memory[start..start + bytes]).to_vec();
-            let (stripe, index) = (tombstone(7).key.stripe, ShardIndex::new(3).unwrap());
+            let (stripe, index) = (sample_tombstone(7).key.stripe, ShardIndex::new(3).unwrap());
             let digest = shard_digest(stripe, index, bytes as u32, &sums);
             let (epoch, disk_id) = (Epoch(9), DiskId(5));
             let header = ShardHeader { stripe, index, payload_bytes: bytes as u32, epoch, disk: disk_id, digest };

@@ -62,9 +62,11 @@ impl RedoChanges {
                         .tombstoned_rows
                         .extend(row.map(|row| (tombstone.key, row)));
                 }
-                changes
-                    .tombstoned_generations
-                    .extend(tombstones.iter().map(|tombstone| tombstone.generation));
+                changes.tombstoned_generations.extend(
+                    tombstones
+                        .iter()
+                        .map(|tombstone| tombstone.segment_generation_id),
+                );
             }
             Entry::Torn(_) => {}
         }
@@ -91,6 +93,6 @@ impl RedoChanges {
             state.add_tombstone_refs(segment_number, tombstoned_generations.into_iter());
         }
         let removals = tombstoned_rows.into_keys().map(|key| (key, None));
-        index.apply(removals.chain(added_row.map(|(key, row)| (key, Some(row)))));
+        index.apply_row_changes(removals.chain(added_row.map(|(key, row)| (key, Some(row)))));
     }
 }

@@ -8,9 +8,9 @@
 //! loses nothing that is needed.
 
 use super::errors::{is_no_space, is_out_of_descriptors};
-use super::segment::{FIRST_RECORD_OFFSET, file_name};
-use super::shared::Shared;
-use crate::disk::{Disk, Engine};
+use super::segment::{FIRST_RECORD_OFFSET, segment_file_name};
+use super::shared::SharedDiskState;
+use crate::disk::{Disk, IoEngine};
 use std::collections::HashMap;
 use std::io;
 use std::time::{Duration, Instant};
@@ -30,24 +30,25 @@ const PASS_DURATION_MAX: Duration = Duration::from_millis(50);
 /// Maps the generation id of each free, untruncated segment to the time when it was first seen
 /// free.
 #[derive(Default)]
-pub(super) struct SegmentReleaser(HashMap<u64, Instant>);
+pub(super) struct SegmentTruncator(HashMap<u64, Instant>);
 
-impl SegmentReleaser {
+impl SegmentTruncator {
     /// Truncates the segments that have been free for `TRUNCATE_DELAY`, except for a small reserve.
     /// Must run on the maintenance thread, the only one that recycles segments.
-    pub(super) fn run<D: Disk>(
+    pub(super) fn truncate_free_segments<D: Disk>(
         &mut self,
-        shared: &Shared<D>,
-        engine: &mut D::Engine,
+        shared: &SharedDiskState<D>,
+        engine: &mut D::IoEngine,
     ) -> io::Result<()> {
         let started_at = Instant::now();
-        let live_segments = shared.space.live_totals().1 / u64::from(shared.space.segment_bytes);
-        let retained_count = (live_segments / LIVE_SEGMENTS_PER_RETAINED_SEGMENT)
+        let live_segment_count =
+            shared.space.live_records_and_bytes().1 / u64::from(shared.space.segment_bytes);
+        let retained_count = (live_segment_count / LIVE_SEGMENTS_PER_RETAINED_SEGMENT)
             .min(RETAINED_SEGMENTS_MAX) as usize;
         let free_segments: Vec<(u32, u64)> = {
             let state = shared.space.lock();
-            let numbers = state.recyclable_segments().into_iter();
-            numbers
+            let recyclable_segment_numbers = state.recyclable_segments().into_iter();
+            recyclable_segment_numbers
                 .filter(|number| !state.truncated_segments.contains(number))
                 .filter_map(|number| {
                     Some((number, state.segments.get(&number)?.header.generation_id))
@@ -55,16 +56,16 @@ impl SegmentReleaser {
                 .collect()
         };
         let free_since_by_generation = std::mem::take(&mut self.0);
-        for (position, (number, generation)) in free_segments.into_iter().enumerate() {
-            let free_since = free_since_by_generation.get(&generation).copied();
-            self.0.extend(free_since.map(|time| (generation, time)));
+        for (position, (number, generation_id)) in free_segments.into_iter().enumerate() {
+            let free_since = free_since_by_generation.get(&generation_id).copied();
+            self.0.extend(free_since.map(|time| (generation_id, time)));
             let should_truncate = position >= retained_count
                 && free_since.is_some_and(|time| time.elapsed() >= TRUNCATE_DELAY.scaled());
             if free_since.is_some() && !should_truncate || started_at.elapsed() > PASS_DURATION_MAX
             {
                 continue;
             }
-            let file = match shared.disk.open(&file_name(number)) {
+            let file = match shared.disk.open(&segment_file_name(number)) {
                 Err(error) if is_out_of_descriptors(&error) => return Err(error),
                 // Skip the segment. The error is reported when the segment is next recycled.
                 Err(_) => continue,
@@ -82,7 +83,7 @@ impl SegmentReleaser {
             if shared.disk.length(&file)? <= u64::from(FIRST_RECORD_OFFSET) {
                 shared.space.lock().truncated_segments.insert(number);
             } else {
-                self.0.entry(generation).or_insert(started_at);
+                self.0.entry(generation_id).or_insert(started_at);
             }
         }
         Ok(())

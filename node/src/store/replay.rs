@@ -8,12 +8,12 @@
 use super::appender::BATCH_BYTES_MAX;
 use super::errors::OpenError;
 use super::index::{Index, LogPosition, ROWS_BEFORE_CHECKPOINT, SegmentSummary, UnindexedRange};
-use super::progress::Progress;
+use super::progress::ScanProgress;
 use super::redo::RedoChanges;
 use super::scan::{Entry, ScannedRecord, SegmentScanner};
-use super::segment::{FIRST_RECORD_OFFSET, SegmentHeader, file_name};
+use super::segment::{FIRST_RECORD_OFFSET, SegmentHeader, segment_file_name};
 use super::space::{Segment, State};
-use crate::disk::{AlignedBuffer, Disk, Engine, read_one};
+use crate::disk::{AlignedBuffer, Disk, IoEngine, read_one_range};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use tenfour_types::record::RECORD_BYTES_MAX;
@@ -32,17 +32,17 @@ pub(super) struct LogEnd {
 /// Reads a range, writes it back and flushes it, to make it durable. A flush alone is not enough:
 /// after a failed flush the kernel marks the pages as clean, so a later flush would succeed without
 /// writing them.
-fn rewrite_range<E: Engine>(
+fn rewrite_range<E: IoEngine>(
     engine: &mut E,
     file: &E::File,
     range_start: u32,
     range_end: u32,
 ) -> Result<(), OpenError> {
-    let mut memory = AlignedBuffer::zeroed(REWRITE_CHUNK_BYTES as usize);
+    let mut chunk_buffer = AlignedBuffer::zeroed(REWRITE_CHUNK_BYTES as usize);
     for chunk_start in (range_start..range_end).step_by(REWRITE_CHUNK_BYTES as usize) {
         let chunk_len = (range_end - chunk_start).min(REWRITE_CHUNK_BYTES) as usize;
-        let chunk = memory.get_mut(..chunk_len).unwrap_or_default();
-        match read_one(engine, file, chunk_start.into(), chunk) {
+        let chunk = chunk_buffer.get_mut(..chunk_len).unwrap_or_default();
+        match read_one_range(engine, file, chunk_start.into(), chunk) {
             Ok(()) => engine.write(file, chunk_start.into(), &[chunk])?,
             Err(error) => {
                 tracing::warn!(start = chunk_start, %error, "failed to read the most recent shard records during crash recovery; skipping \
@@ -66,7 +66,8 @@ fn has_segment_without_summary<D: Disk>(
     for (number, segment) in segments {
         if segment.header.order <= checkpoint_position.order
             && !summaries.contains_key(number)
-            && disk.length(&disk.open(&file_name(*number))?)? > u64::from(FIRST_RECORD_OFFSET)
+            && disk.length(&disk.open(&segment_file_name(*number))?)?
+                > u64::from(FIRST_RECORD_OFFSET)
         {
             return Ok(true);
         }
@@ -88,12 +89,12 @@ enum ReplayRange {
 /// The state of a log replay.
 pub(super) struct Replay<'a, D: Disk> {
     disk: &'a D,
-    engine: D::Engine,
+    engine: D::IoEngine,
     pub(super) index: Index,
     pub(super) state: State<D::File>,
     start_position: LogPosition,
-    pub(super) torn_offsets: Vec<u32>,
-    progress: &'a Progress,
+    pub(super) torn_record_offsets: Vec<u32>,
+    progress: &'a ScanProgress,
 }
 
 impl<'a, D: Disk> Replay<'a, D> {
@@ -102,7 +103,7 @@ impl<'a, D: Disk> Replay<'a, D> {
         disk: &'a D,
         mut index: Index,
         mut segments: BTreeMap<u32, Segment>,
-        progress: &'a Progress,
+        progress: &'a ScanProgress,
     ) -> Result<Self, OpenError> {
         let highest_order = segments
             .values()
@@ -124,7 +125,7 @@ impl<'a, D: Disk> Replay<'a, D> {
             (checkpoint, summaries, start_position) =
                 (None, BTreeMap::new(), LogPosition::default());
         }
-        let mut unsummarised_segments = BTreeSet::new();
+        let mut segments_without_summary = BTreeSet::new();
         for (number, segment) in &mut segments {
             let order = segment.header.order;
             // Ignore a summary that describes another generation of the segment.
@@ -139,14 +140,14 @@ impl<'a, D: Disk> Replay<'a, D> {
                         .extend(summary.generations_referenced_by_tombstones);
                 }
                 None => {
-                    unsummarised_segments.insert(*number);
+                    segments_without_summary.insert(*number);
                 }
             }
         }
         let headers_below_order = checkpoint.and_then(|checkpoint| checkpoint.headers_below_order);
         let mut state = State::new(segments, start_position.next_sequence);
         (state.dirty_segments, state.includes_headers_in_checkpoints) =
-            (unsummarised_segments, headers_below_order.is_some());
+            (segments_without_summary, headers_below_order.is_some());
         let gap = checkpoint.and_then(|checkpoint| checkpoint.gap);
         (state.gap, state.checkpointed_gap) = (gap, gap);
         // On a full disk, `order` values may have been assigned to segment generations that were
@@ -159,7 +160,7 @@ impl<'a, D: Disk> Replay<'a, D> {
             index,
             state,
             start_position,
-            torn_offsets: Vec::new(),
+            torn_record_offsets: Vec::new(),
             progress,
         })
     }
@@ -186,31 +187,31 @@ impl<'a, D: Disk> Replay<'a, D> {
         // Find the segment that may hold a torn write. It is the last one with records: any later
         // segments are preallocated and empty. If all segments started since the checkpoint are
         // empty, use the segment that was active at the checkpoint.
-        let checkpoint_segment_position = headers
+        let checkpoint_header_index = headers
             .iter()
             .position(|header| header.order == self.start_position.order)
             .unwrap_or(0);
-        let mut last_written_position = checkpoint_segment_position;
-        for (position, header) in headers
+        let mut last_written_header_index = checkpoint_header_index;
+        for (header_index, header) in headers
             .iter()
             .enumerate()
-            .skip(checkpoint_segment_position + 1)
+            .skip(checkpoint_header_index + 1)
             .rev()
         {
             if self.holds_records(header)? {
-                last_written_position = position;
+                last_written_header_index = header_index;
                 break;
             }
         }
-        let min_sequence = headers
+        let highest_min_sequence = headers
             .iter()
             .map(|header| header.min_sequence)
             .max()
             .unwrap_or(0);
-        self.state.next_sequence = self.state.next_sequence.max(min_sequence);
+        self.state.next_sequence = self.state.next_sequence.max(highest_min_sequence);
         let gap = self.state.gap;
         let is_in_gap = |order: u64| gap.is_some_and(|gap| gap.contains(order));
-        headers.truncate(last_written_position + 1);
+        headers.truncate(last_written_header_index + 1);
         // If the segment that was active at the checkpoint is lost, and nothing was written since,
         // the log ends with the previous segment. The log must have an end: otherwise the next
         // checkpoint would precede all segments, and the following startup would treat them as
@@ -291,8 +292,8 @@ impl<'a, D: Disk> Replay<'a, D> {
     }
 
     fn holds_records(&mut self, header: &SegmentHeader) -> Result<bool, OpenError> {
-        self.progress.record_step()?;
-        let file = self.disk.open(&file_name(header.number))?;
+        self.progress.record_disk_response()?;
+        let file = self.disk.open(&segment_file_name(header.number))?;
         let file_bytes = self.disk.length(&file)?;
         let mut scanner = SegmentScanner::new(
             &mut self.engine,
@@ -312,7 +313,7 @@ impl<'a, D: Disk> Replay<'a, D> {
         range: ReplayRange,
         may_be_torn: bool,
     ) -> Result<u32, OpenError> {
-        let file = self.disk.open(&file_name(header.number))?;
+        let file = self.disk.open(&segment_file_name(header.number))?;
         let file_bytes = self.disk.length(&file)?;
         let mut engine = self.disk.engine()?;
         engine.flush(&file)?;
@@ -332,7 +333,7 @@ impl<'a, D: Disk> Replay<'a, D> {
         );
         let mut end_offset = start_offset;
         while let Some(record) = scanner.next_record() {
-            self.progress.record_step()?;
+            self.progress.record_disk_response()?;
             let is_torn = matches!(record.content, Entry::Torn(_));
             if !is_torn {
                 end_offset = record.offset + record.record_bytes;
@@ -388,7 +389,7 @@ impl<'a, D: Disk> Replay<'a, D> {
                 offset,
                 "erasing a partly written or corrupt shard record found during recovery"
             );
-            self.torn_offsets.push(offset);
+            self.torn_record_offsets.push(offset);
             // Bit rot in an acknowledged record looks like a torn write, so mark the shard as
             // damaged. Repair rebuilds it if a stripe still refers to it.
             if self.index.get(key)?.is_none() {
@@ -406,10 +407,12 @@ impl<'a, D: Disk> Replay<'a, D> {
 
     fn write_checkpoint(&mut self, position: LogPosition) -> Result<(), OpenError> {
         let state = &mut self.state;
-        if let Some(frozen_rows) = self.index.freeze(position, || state.take_checkpoint_meta()) {
-            self.index.write(&frozen_rows)?;
+        if let Some(checkpoint_snapshot) =
+            self.index.freeze(position, || state.take_checkpoint_meta())
+        {
+            self.index.write(&checkpoint_snapshot)?;
             (self.state.checkpointed_order, self.state.checkpointed_gap) =
-                (position.order, frozen_rows.meta.gap);
+                (position.order, checkpoint_snapshot.meta.gap);
         }
         Ok(())
     }
@@ -426,13 +429,17 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let disk = FaultyDisk::new(dir.path());
         let index = Index::open(&dir.path().join("index"), 1).unwrap().unwrap();
-        let make_meta = || CheckpointMeta {
-            segments: Vec::new(),
+        let make_checkpoint_meta = || CheckpointMeta {
+            segment_summaries: Vec::new(),
             headers_below_order: Some(9),
             gap: None,
         };
         index
-            .write(&index.freeze(LogPosition::default(), make_meta).unwrap())
+            .write(
+                &index
+                    .freeze(LogPosition::default(), make_checkpoint_meta)
+                    .unwrap(),
+            )
             .unwrap();
         let header = SegmentHeader {
             generation_id: 5,
@@ -443,7 +450,7 @@ mod tests {
             number: 0,
         };
         let segments = BTreeMap::from([(0, Segment::new(header))]);
-        let progress = Progress::default();
+        let progress = ScanProgress::default();
         let replay = Replay::<FaultyDisk>::new(&disk, index, segments, &progress).unwrap();
         assert_eq!(replay.state.next_order, 9);
     }

@@ -20,9 +20,9 @@
 
 use super::record::{ShardKey, Tombstone, decode_tombstones};
 use super::segment::{FIRST_RECORD_OFFSET, SegmentHeader};
-use crate::disk::{AlignedBuffer, BLOCK_BYTES, Engine, read_one};
+use crate::disk::{AlignedBuffer, BLOCK_BYTES, IoEngine, read_one_range};
 use tenfour_erasure::{crc64, verify_blocks};
-use tenfour_types::record::{RECORD_BYTES_MAX, ShardHeader, Stamp, payload_offset_bytes};
+use tenfour_types::record::{RECORD_BYTES_MAX, RecordStamp, ShardHeader, payload_offset_bytes};
 
 /// Read size when only headers are needed.
 const HEADER_WINDOW_BYTES: u32 = 64 << 10;
@@ -47,13 +47,13 @@ pub(super) enum Entry {
     Torn(ShardKey),
 }
 
-pub(super) struct SegmentScanner<'a, E: Engine> {
+pub(super) struct SegmentScanner<'a, E: IoEngine> {
     engine: &'a mut E,
     file: &'a E::File,
     segment_header: SegmentHeader,
     /// End of the file or of the segment, whichever comes first.
     end_offset: u32,
-    offset: u32,
+    scan_offset: u32,
     last_sequence: Option<u64>,
     /// Whether a block after the last record found is unreadable. That block may hold another
     /// record.
@@ -66,7 +66,7 @@ pub(super) struct SegmentScanner<'a, E: Engine> {
     window_bytes: u32,
 }
 
-impl<'a, E: Engine> SegmentScanner<'a, E> {
+impl<'a, E: IoEngine> SegmentScanner<'a, E> {
     pub(super) fn new(
         engine: &'a mut E,
         file: &'a E::File,
@@ -78,20 +78,20 @@ impl<'a, E: Engine> SegmentScanner<'a, E> {
         let end_offset = u32::try_from(file_bytes)
             .unwrap_or(u32::MAX)
             .min(segment_header.segment_bytes);
-        let window = AlignedBuffer::zeroed(RECORD_BYTES_MAX.max(HEADER_WINDOW_BYTES as usize));
-        let offset = start_offset.max(FIRST_RECORD_OFFSET);
+        let read_window = AlignedBuffer::zeroed(RECORD_BYTES_MAX.max(HEADER_WINDOW_BYTES as usize));
+        let scan_offset = start_offset.max(FIRST_RECORD_OFFSET);
         let (window_start, window_bytes, last_sequence) = (0, 0, None);
         Self {
             engine,
             file,
             segment_header,
             end_offset,
-            offset,
+            scan_offset,
             last_sequence,
             is_tail_unreadable: false,
             has_unreadable_blocks: false,
             verify_payloads,
-            read_window: window,
+            read_window,
             window_start,
             window_bytes,
         }
@@ -100,22 +100,22 @@ impl<'a, E: Engine> SegmentScanner<'a, E> {
     /// Returns the next record, which may be torn.
     pub(super) fn next_record(&mut self) -> Option<ScannedRecord> {
         while self
-            .offset
+            .scan_offset
             .checked_add(BLOCK_BYTES_U32)
             .is_some_and(|end| end <= self.end_offset)
         {
             match self.try_decode_record() {
                 Some(record) if matches!(record.content, Entry::Torn(_)) => {
-                    self.offset += BLOCK_BYTES_U32;
+                    self.scan_offset += BLOCK_BYTES_U32;
                     return Some(record);
                 }
                 Some(record) => {
-                    self.offset = record.offset + record.record_bytes;
+                    self.scan_offset = record.offset + record.record_bytes;
                     self.last_sequence = Some(record.sequence);
                     self.is_tail_unreadable = false;
                     return Some(record);
                 }
-                None => self.offset += BLOCK_BYTES_U32,
+                None => self.scan_offset += BLOCK_BYTES_U32,
             }
         }
         None
@@ -133,24 +133,24 @@ impl<'a, E: Engine> SegmentScanner<'a, E> {
 
     /// Decodes the record at the current offset, if there is one.
     fn try_decode_record(&mut self) -> Option<ScannedRecord> {
-        let offset = self.offset;
+        let offset = self.scan_offset;
         let Some(first_block) = self.read_range(offset, BLOCK_BYTES_U32) else {
             (self.is_tail_unreadable, self.has_unreadable_blocks) = (true, true);
             return None;
         };
-        let stamp = Stamp::read(first_block, crc64).ok()?;
+        let stamp = RecordStamp::read(first_block, crc64).ok()?;
         let tombstones = decode_tombstones(first_block);
         let shard_header = ShardHeader::read(first_block, crc64)
             .ok()
             .filter(|shard| shard.read_block_crcs(first_block).is_ok());
         let is_in_order = self.last_sequence.map_or(
-            stamp.sequence >= self.segment_header.min_sequence,
-            |previous_sequence| stamp.sequence > previous_sequence,
+            stamp.sequence_number >= self.segment_header.min_sequence,
+            |previous_sequence| stamp.sequence_number > previous_sequence,
         );
         let fits_in_segment = offset
             .checked_add(stamp.record_bytes)
             .is_some_and(|end| end <= self.end_offset);
-        if stamp.segment != self.segment_header.generation_id
+        if stamp.segment_generation != self.segment_header.generation_id
             || !stamp.matches_offset(offset)
             || !is_in_order
             || !fits_in_segment
@@ -159,7 +159,7 @@ impl<'a, E: Engine> SegmentScanner<'a, E> {
         }
         let record_bytes = stamp.record_bytes;
         let mut is_unreadable = false;
-        let entry_content = match (tombstones, shard_header) {
+        let content = match (tombstones, shard_header) {
             (Some(tombstones), _) if record_bytes == BLOCK_BYTES_U32 => {
                 Entry::Tombstones(tombstones)
             }
@@ -181,8 +181,8 @@ impl<'a, E: Engine> SegmentScanner<'a, E> {
         Some(ScannedRecord {
             offset,
             record_bytes,
-            sequence: stamp.sequence,
-            content: entry_content,
+            sequence: stamp.sequence_number,
+            content,
             is_unreadable,
         })
     }
@@ -211,14 +211,14 @@ impl<'a, E: Engine> SegmentScanner<'a, E> {
         let is_in_window =
             offset >= self.window_start && offset + length <= self.window_start + self.window_bytes;
         if !is_in_window {
-            let read_bytes = if self.verify_payloads {
+            let preferred_read_bytes = if self.verify_payloads {
                 self.read_window.len() as u32
             } else {
                 HEADER_WINDOW_BYTES
             };
-            let max_bytes = (self.end_offset - offset) / BLOCK_BYTES_U32 * BLOCK_BYTES_U32;
-            let read_bytes = read_bytes.max(length).min(max_bytes);
-            self.load_window(offset, read_bytes)
+            let remaining_bytes = (self.end_offset - offset) / BLOCK_BYTES_U32 * BLOCK_BYTES_U32;
+            let preferred_read_bytes = preferred_read_bytes.max(length).min(remaining_bytes);
+            self.load_window(offset, preferred_read_bytes)
                 .or_else(|| self.load_window(offset, length))?;
         }
         let offset_in_window = (offset - self.window_start) as usize;
@@ -229,7 +229,7 @@ impl<'a, E: Engine> SegmentScanner<'a, E> {
     fn load_window(&mut self, offset: u32, length: u32) -> Option<()> {
         self.window_bytes = 0;
         let buffer = self.read_window.get_mut(..length as usize)?;
-        match read_one(self.engine, self.file, u64::from(offset), buffer) {
+        match read_one_range(self.engine, self.file, u64::from(offset), buffer) {
             Ok(()) => {
                 (self.window_start, self.window_bytes) = (offset, length);
                 Some(())

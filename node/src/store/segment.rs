@@ -17,7 +17,7 @@
 //! turn, so one of them is always intact.
 
 use super::fields::FieldReader;
-use crate::disk::{AlignedBuffer, BLOCK_BYTES, Engine, Read};
+use crate::disk::{AlignedBuffer, BLOCK_BYTES, IoEngine, Read};
 use std::io::{self, ErrorKind};
 use tenfour_erasure::crc64;
 
@@ -45,7 +45,7 @@ pub struct SegmentHeader {
     pub number: u32,
 }
 
-pub fn file_name(number: u32) -> String {
+pub fn segment_file_name(number: u32) -> String {
     format!("{FILE_PREFIX}{number:08}")
 }
 
@@ -110,7 +110,7 @@ impl SegmentHeader {
 
     /// Writes and flushes the two copies in turn, so that a crash leaves at least one intact copy,
     /// of either the old or the new header.
-    pub(super) fn write<E: Engine>(&self, engine: &mut E, file: &E::File) -> io::Result<()> {
+    pub(super) fn write<E: IoEngine>(&self, engine: &mut E, file: &E::File) -> io::Result<()> {
         let mut block = AlignedBuffer::zeroed(BLOCK_BYTES);
         for (dest, byte) in block.iter_mut().zip(self.to_bytes()) {
             *dest = byte;
@@ -125,15 +125,15 @@ impl SegmentHeader {
     /// Reads the files' headers concurrently, and returns the newer valid copy for each file. If a
     /// file has no valid copy, its result is `Ok(None)`. If one of its reads also failed, the
     /// result is that error instead, since the unread copy may be intact.
-    pub(super) fn read<E: Engine>(
+    pub(super) fn read<E: IoEngine>(
         engine: &mut E,
         files: &[E::File],
     ) -> Vec<io::Result<Option<Self>>> {
         let mut blocks = AlignedBuffer::zeroed(2 * files.len() * BLOCK_BYTES);
-        let copies = files
+        let copy_locations = files
             .iter()
             .flat_map(|file| [(file, 0), (file, BLOCK_BYTES as u64)]);
-        let mut reads: Vec<_> = copies
+        let mut reads: Vec<_> = copy_locations
             .zip(blocks.chunks_exact_mut(BLOCK_BYTES))
             .map(|((file, offset), buffer)| Read {
                 file,
@@ -143,12 +143,12 @@ impl SegmentHeader {
             })
             .collect();
         engine.read(&mut reads);
-        let select_newest_header = |copies: &mut [Read<'_, E::File>]| {
-            let readable_copies = copies.iter().filter(|copy| copy.result.is_ok());
-            let newest_valid_header = readable_copies
+        let select_newest_header = |copy_locations: &mut [Read<'_, E::File>]| {
+            let successful_reads = copy_locations.iter().filter(|copy| copy.result.is_ok());
+            let newest_valid_header = successful_reads
                 .filter_map(|copy| Self::from_bytes(copy.buffer))
                 .max_by_key(|header| header.order);
-            let errors = copies
+            let errors = copy_locations
                 .iter_mut()
                 .filter_map(|copy| std::mem::replace(&mut copy.result, Ok(())).err());
             match errors
@@ -192,7 +192,7 @@ mod tests {
 
     #[test]
     fn only_exact_file_names_parse() {
-        assert_eq!(parse_segment_number(&file_name(42)), Some(42));
+        assert_eq!(parse_segment_number(&segment_file_name(42)), Some(42));
         assert_eq!(parse_segment_number("segment-42"), None);
         assert_eq!(parse_segment_number("segment-0000004x"), None);
         assert_eq!(parse_segment_number("segment-+0000042"), None);

@@ -6,9 +6,9 @@
 
 use super::errors::{OpenError, is_out_of_descriptors};
 use super::index::{Index, IndexRow, REBUILD_MESSAGE};
-use super::progress::Progress;
+use super::progress::ScanProgress;
 use super::record::ShardKey;
-use super::space::Space;
+use super::space::SpaceAccounting;
 use super::superblock::{OpenSuperblock, SUPERBLOCK_FILE_NAME};
 use super::timing::DiskTimers;
 use crate::disk::{Disk, FileIdentity};
@@ -24,18 +24,18 @@ use tenfour_types::shard_service::ShardError;
 /// Called once, from a storage thread, when a disk is poisoned.
 pub type OnPoison = Arc<dyn Fn(DiskId) + Send + Sync>;
 
-pub(super) struct Shared<D: Disk> {
+pub(super) struct SharedDiskState<D: Disk> {
     pub(super) disk: D,
     pub(super) superblock_file: OpenSuperblock<D::File>,
     pub(super) index: Index,
-    pub(super) space: Space<D::File>,
-    pub(super) health: Arc<Health>,
+    pub(super) space: SpaceAccounting<D::File>,
+    pub(super) health: Arc<DiskHealth>,
     /// Progress of the current index rebuild.
-    pub(super) rebuild_progress: Progress,
+    pub(super) rebuild_progress: ScanProgress,
 }
 
 /// Whether the disk is in service, plus its request counters and I/O timers.
-pub(super) struct Health {
+pub(super) struct DiskHealth {
     pub(super) disk_id: DiskId,
     dir: PathBuf,
     pub(super) flush_count: AtomicU64,
@@ -47,16 +47,16 @@ pub(super) struct Health {
     pub(super) request_count: AtomicU64,
 }
 
-impl Health {
+impl DiskHealth {
     pub(super) fn new(disk_id: DiskId, dir: PathBuf, on_poison: OnPoison) -> Self {
         let (flush_count, request_count) = (AtomicU64::new(0), AtomicU64::new(0));
-        let (timers, reason) = (DiskTimers::default(), OnceLock::new());
+        let (timers, poison_reason) = (DiskTimers::default(), OnceLock::new());
         Self {
             disk_id,
             dir,
             flush_count,
             timers,
-            poison_reason: reason,
+            poison_reason,
             on_poison,
             request_count,
         }
@@ -104,32 +104,32 @@ pub(super) enum SuperblockError {
     Missing(io::Error),
 }
 
-impl<D: Disk> Shared<D> {
+impl<D: Disk> SharedDiskState<D> {
     /// Checks that the directory is still the one that was opened, using the superblock's inode and
     /// link count.
-    pub(super) fn check_dir(&self) -> Result<(), SuperblockError> {
+    pub(super) fn check_dir_unchanged(&self) -> Result<(), SuperblockError> {
         match self.disk.identity(SUPERBLOCK_FILE_NAME) {
             Ok(identity)
-                if identity == self.superblock_file.identity && identity.link_count == 1 =>
+                if identity == self.superblock_file.file_identity && identity.link_count == 1 =>
             {
                 Ok(())
             }
             Ok(identity) => Err(SuperblockError::Replaced {
                 actual: identity,
-                expected: self.superblock_file.identity,
+                expected: self.superblock_file.file_identity,
             }),
             Err(error) => Err(SuperblockError::Missing(error)),
         }
     }
 
     /// Recomputes how many more segment files fit on the disk.
-    pub(super) fn update_creatable_files(&self) -> io::Result<()> {
+    pub(super) fn update_creatable_segment_count(&self) -> io::Result<()> {
         let free_bytes = self.disk.free_bytes()?;
         let segment_bytes = u64::from(self.space.segment_bytes);
         let index_bytes = self.index.disk_bytes();
         // A closed or incomplete index is smaller on disk than the complete index will be.
         let is_index_incomplete =
-            index_bytes == 0 || self.index.is_broken() || self.index.is_partial();
+            index_bytes == 0 || self.index.is_broken() || self.index.is_incomplete();
         let mut state = self.space.lock();
         if !is_index_incomplete {
             state.complete_index_bytes = Some(index_bytes);
@@ -139,23 +139,23 @@ impl<D: Disk> Shared<D> {
         // ends.
         let last_complete_index_bytes = state.complete_index_bytes;
         let expected_index_bytes = last_complete_index_bytes
-            .unwrap_or_else(|| index_bytes + state.unindexed_rows_bytes(segment_bytes));
+            .unwrap_or_else(|| index_bytes + state.estimate_missing_index_bytes(segment_bytes));
         // The index grows with the data, and temporarily needs twice its size while it merges
         // files.
         let mut reserved_bytes = segment_bytes + index_bytes.max(expected_index_bytes);
-        for head in [&state.active_head, &state.next_head].into_iter().flatten() {
-            reserved_bytes +=
-                u64::from(head.limit_offset).saturating_sub(self.disk.length(&head.file)?);
+        for open_segment in [&state.active_head, &state.next_head].into_iter().flatten() {
+            reserved_bytes += u64::from(open_segment.limit_offset)
+                .saturating_sub(self.disk.length(&open_segment.file)?);
         }
-        state.creatable_file_count =
+        state.creatable_segment_count =
             free_bytes.saturating_sub(reserved_bytes) / segment_bytes.max(1);
         Ok(())
     }
 
     /// Updates the number of free segments, taking free disk space into account.
-    pub(super) fn update_free_segments(&self) -> io::Result<()> {
-        self.update_creatable_files()?;
-        self.space.lock().update_free_count(&self.space);
+    pub(super) fn update_free_segment_count(&self) -> io::Result<()> {
+        self.update_creatable_segment_count()?;
+        self.space.lock().raise_free_segment_count(&self.space);
         Ok(())
     }
 
@@ -205,7 +205,7 @@ impl<D: Disk> Shared<D> {
     /// it, or if the row's segment has since been recycled. While the index is incomplete, such a
     /// shard may still exist, so the retryable `Overloaded` is returned instead.
     pub(super) fn locate(&self, key: &ShardKey) -> Result<IndexRow, ShardError> {
-        let index_generation = self.index.generation();
+        let index_generation = self.index.rebuild_generation();
         match self.locate_indexed(key) {
             Err(ShardError::NotFound) if !self.index.was_complete_since(index_generation) => {
                 Err(ShardError::Overloaded)
@@ -232,7 +232,7 @@ impl<D: Disk> Shared<D> {
 
     /// Like `locate`, but returns `None` if the shard or its segment does not exist. Fails if the
     /// index is unavailable.
-    pub(super) fn find_copy(&self, key: &ShardKey) -> Result<Option<IndexRow>, ShardError> {
+    pub(super) fn locate_if_present(&self, key: &ShardKey) -> Result<Option<IndexRow>, ShardError> {
         match self.locate(key) {
             Ok(row) => Ok(Some(row)),
             Err(ShardError::NotFound | ShardError::Damaged) => Ok(None),
@@ -242,31 +242,34 @@ impl<D: Disk> Shared<D> {
 
     /// Returns whether the segment file still has this generation id. The id changes when the file
     /// is recycled, so a match means that none of its records has been overwritten.
-    pub(super) fn is_current_generation(&self, segment_number: u32, generation: u64) -> bool {
+    pub(super) fn is_current_generation(&self, segment_number: u32, generation_id: u64) -> bool {
         self.space
             .lock()
             .segments
             .get(&segment_number)
-            .is_some_and(|segment| segment.header.generation_id == generation)
+            .is_some_and(|segment| segment.header.generation_id == generation_id)
     }
 
     /// Returns the segment's file and its current generation id.
     pub(super) fn open_segment(&self, segment_number: u32) -> io::Result<(Arc<D::File>, u64)> {
-        let generation = self
+        let generation_id = self
             .space
             .lock()
             .segments
             .get(&segment_number)
             .map(|segment| segment.header.generation_id);
-        let generation = generation.ok_or(io::ErrorKind::NotFound)?;
+        let generation_id = generation_id.ok_or(io::ErrorKind::NotFound)?;
         if let Some(file) = self.space.cached_file(segment_number) {
-            return Ok((file, generation));
+            return Ok((file, generation_id));
         }
-        let file = Arc::new(self.disk.open(&super::segment::file_name(segment_number))?);
+        let file = Arc::new(
+            self.disk
+                .open(&super::segment::segment_file_name(segment_number))?,
+        );
         self.space
             .lock()
             .cache_file(segment_number, Arc::clone(&file));
-        Ok((file, generation))
+        Ok((file, generation_id))
     }
 }
 
@@ -276,9 +279,9 @@ pub(super) fn disk_span(disk_id: DiskId, dir: &Path) -> tracing::Span {
 }
 
 /// Spawns a named storage thread. If it panics, `on_panic` receives the panic message.
-pub(super) fn spawn(
+pub(super) fn spawn_storage_thread(
     name: &str,
-    health: &Health,
+    health: &DiskHealth,
     thread_main: impl FnOnce() + Send + 'static,
     on_panic: impl FnOnce(&str) + Send + 'static,
 ) -> Result<std::thread::JoinHandle<()>, OpenError> {

@@ -1,11 +1,11 @@
 //! Atomic replacement of a disk's small files.
 
-use crate::disk::{AlignedBuffer, BLOCK_BYTES, Disk, Engine};
+use crate::disk::{AlignedBuffer, BLOCK_BYTES, Disk, IoEngine};
 use std::io;
 
 /// Writes `bytes`, zero-padded to whole blocks, to the file `temp_name`, and renames it to `name`.
 /// A crash leaves either the old file or the new one.
-pub(super) fn replace<D: Disk>(
+pub(super) fn replace_atomically<D: Disk>(
     disk: &D,
     name: &str,
     temp_name: &str,

@@ -15,7 +15,9 @@
 use super::errors::OpenError;
 use super::fields::FieldReader;
 use super::segment::has_segment_prefix;
-use crate::disk::{AlignedBuffer, BLOCK_BYTES, Disk, Engine, FileIdentity, RealDisk, read_one};
+use crate::disk::{
+    AlignedBuffer, BLOCK_BYTES, Disk, FileIdentity, IoEngine, RealDisk, read_one_range,
+};
 use std::io::ErrorKind;
 use std::path::Path;
 use tenfour_erasure::crc64;
@@ -44,7 +46,7 @@ pub struct Superblock {
 /// An open and locked superblock file.
 pub(super) struct OpenSuperblock<F> {
     pub(super) superblock: Superblock,
-    pub(super) identity: FileIdentity,
+    pub(super) file_identity: FileIdentity,
     /// Holds the lock, and keeps the inode number from being reused.
     _file: F,
 }
@@ -78,7 +80,7 @@ impl Superblock {
             return Ok(None);
         }
         let mut fields = FieldReader(body);
-        let mut parse = || {
+        let mut parse_fields = || {
             fields.take::<8>()?;
             let version = u16::from_le_bytes(fields.take()?);
             fields.take::<6>()?;
@@ -91,7 +93,7 @@ impl Superblock {
             };
             Some((version, superblock))
         };
-        match parse() {
+        match parse_fields() {
             Some((FORMAT_VERSION, superblock)) => Ok(Some(superblock)),
             Some((version, _)) => Err(OpenError::UnsupportedVersion {
                 found: version,
@@ -104,13 +106,13 @@ impl Superblock {
 
 /// Reads the superblock in `dir`, or returns `None` if there is none. Takes no lock, so it works
 /// even while a node has the disk open.
-pub fn read_superblock_in(dir: &Path) -> Result<Option<Superblock>, OpenError> {
+pub fn read_superblock_from_dir(dir: &Path) -> Result<Option<Superblock>, OpenError> {
     let try_read = || {
         let disk = RealDisk::open_buffered(dir)?;
-        read(&disk, &disk.open(SUPERBLOCK_FILE_NAME)?)
+        read_first_valid_copy(&disk, &disk.open(SUPERBLOCK_FILE_NAME)?)
     };
     match try_read() {
-        Err(OpenError::Disk(error)) if error.kind() == ErrorKind::NotFound => Ok(None),
+        Err(OpenError::Io(error)) if error.kind() == ErrorKind::NotFound => Ok(None),
         result => result,
     }
 }
@@ -124,7 +126,8 @@ pub(super) fn create<D: Disk>(
     let file_names = disk.list()?;
     let has_superblock = file_names.iter().any(|name| name == SUPERBLOCK_FILE_NAME);
     if has_superblock
-        && let Some(existing_superblock) = read(disk, &disk.open(SUPERBLOCK_FILE_NAME)?)?
+        && let Some(existing_superblock) =
+            read_first_valid_copy(disk, &disk.open(SUPERBLOCK_FILE_NAME)?)?
     {
         return Err(OpenError::Exists {
             disk: existing_superblock.disk_id,
@@ -148,16 +151,16 @@ pub(super) fn create<D: Disk>(
     disk.flush_dir()?;
     Ok(OpenSuperblock {
         superblock,
-        identity: disk.identity(SUPERBLOCK_FILE_NAME)?,
+        file_identity: disk.identity(SUPERBLOCK_FILE_NAME)?,
         _file: file,
     })
 }
 
 /// Opens and locks the superblock of an existing disk. Fails unless its cluster, node and disk ids
-/// match `expected`.
+/// match `expected_ids`.
 pub(super) fn open<D: Disk>(
     disk: &D,
-    expected: (ClusterId, NodeId, DiskId),
+    expected_ids: (ClusterId, NodeId, DiskId),
 ) -> Result<OpenSuperblock<D::File>, OpenError> {
     let file = match disk.open(SUPERBLOCK_FILE_NAME) {
         Ok(file) => file,
@@ -165,8 +168,8 @@ pub(super) fn open<D: Disk>(
         Err(error) => return Err(error.into()),
     };
     disk.lock(&file).map_err(|_| OpenError::InUse)?;
-    let superblock = read(disk, &file)?.ok_or(OpenError::SuperblockDamaged)?;
-    let (cluster, node, disk_id) = expected;
+    let superblock = read_first_valid_copy(disk, &file)?.ok_or(OpenError::SuperblockDamaged)?;
+    let (cluster, node, disk_id) = expected_ids;
     if superblock.cluster != cluster {
         return Err(OpenError::WrongCluster {
             found: superblock.cluster,
@@ -174,27 +177,30 @@ pub(super) fn open<D: Disk>(
         });
     }
     if (superblock.node, superblock.disk_id) != (node, disk_id) {
-        let actual = (superblock.node, superblock.disk_id);
+        let actual_ids = (superblock.node, superblock.disk_id);
         return Err(OpenError::WrongDisk {
-            found: actual,
+            found: actual_ids,
             expected: (node, disk_id),
         });
     }
     Ok(OpenSuperblock {
         superblock,
-        identity: disk.identity(SUPERBLOCK_FILE_NAME)?,
+        file_identity: disk.identity(SUPERBLOCK_FILE_NAME)?,
         _file: file,
     })
 }
 
 /// Returns the first valid copy. If there is none and a read failed, returns that error, since the
 /// unread copy may be intact.
-fn read<D: Disk>(disk: &D, file: &D::File) -> Result<Option<Superblock>, OpenError> {
+fn read_first_valid_copy<D: Disk>(
+    disk: &D,
+    file: &D::File,
+) -> Result<Option<Superblock>, OpenError> {
     let mut engine = disk.engine()?;
     let mut block = AlignedBuffer::zeroed(BLOCK_BYTES);
     let mut read_error = None;
     for copy_index in 0..COPY_COUNT {
-        match read_one(
+        match read_one_range(
             &mut engine,
             file,
             (copy_index * BLOCK_BYTES) as u64,

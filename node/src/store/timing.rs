@@ -28,16 +28,16 @@ fn now_ms() -> u64 {
 impl OpTimer {
     pub(super) fn time<T>(&self, operation: impl FnOnce() -> T) -> T {
         let now = now_ms();
-        let try_claim_slot = |started_ms: &&AtomicU64| {
+        let try_claim = |started_ms: &&AtomicU64| {
             started_ms
                 .compare_exchange(0, now, Ordering::Relaxed, Ordering::Relaxed)
                 .is_ok()
         };
-        let slot = self.start_times_ms.iter().find(try_claim_slot);
+        let claimed_start_time = self.start_times_ms.iter().find(try_claim);
         let started_at = Instant::now();
         let result = operation();
         self.latencies.record(started_at.elapsed());
-        if let Some(started_ms) = slot {
+        if let Some(started_ms) = claimed_start_time {
             started_ms.store(0, Ordering::Relaxed);
         }
         result
@@ -70,7 +70,7 @@ pub(super) struct DiskTimers {
     pub(super) lookups: OpTimer,
     /// Time spent waiting for zeroed space or for a new segment.
     pub(super) space_waits: OpTimer,
-    pub(super) errors: AtomicU64,
+    pub(super) error_count: AtomicU64,
 }
 
 impl DiskTimers {
@@ -91,12 +91,12 @@ impl DiskTimers {
 
     /// Increments the error counter if `result` is a disk error, and returns `result` unchanged.
     /// Reading past the end of a file is not counted.
-    pub(super) fn count_errors(&self, result: io::Result<()>) -> io::Result<()> {
+    pub(super) fn count_if_error(&self, result: io::Result<()>) -> io::Result<()> {
         if result
             .as_ref()
             .is_err_and(|error| error.kind() != io::ErrorKind::UnexpectedEof)
         {
-            self.errors.fetch_add(1, Ordering::Relaxed);
+            self.error_count.fetch_add(1, Ordering::Relaxed);
         }
         result
     }
@@ -127,10 +127,10 @@ mod tests {
         );
         assert!(
             timers
-                .count_errors(Err(io::ErrorKind::UnexpectedEof.into()))
+                .count_if_error(Err(io::ErrorKind::UnexpectedEof.into()))
                 .is_err()
         );
-        assert!(timers.count_errors(Err(io::Error::other("no"))).is_err());
-        assert_eq!(timers.errors.into_inner(), 1);
+        assert!(timers.count_if_error(Err(io::Error::other("no"))).is_err());
+        assert_eq!(timers.error_count.into_inner(), 1);
     }
 }

@@ -8,8 +8,8 @@
 //! The file is replaced atomically, by a rename.
 
 use super::fields::FieldReader;
-use super::superblock::read_superblock_in;
-use crate::disk::{AlignedBuffer, BLOCK_BYTES, Disk, RealDisk, read_one};
+use super::superblock::read_superblock_from_dir;
+use crate::disk::{AlignedBuffer, BLOCK_BYTES, Disk, RealDisk, read_one_range};
 use std::io::{self, ErrorKind};
 use std::path::Path;
 use tenfour_erasure::crc64;
@@ -23,8 +23,8 @@ const MAGIC: [u8; 8] = *b"10-4topo";
 pub(crate) const TOPOLOGY_BYTES_MAX: usize = 16 << 20;
 
 /// Returns the topology stored in `dir`, if `dir` is a disk of `cluster`. Blocks on disk I/O.
-pub fn read_topology_in(dir: &Path, cluster: ClusterId) -> Option<Topology> {
-    read_superblock_in(dir)
+pub fn read_topology_from_dir(dir: &Path, cluster: ClusterId) -> Option<Topology> {
+    read_superblock_from_dir(dir)
         .ok()?
         .filter(|superblock| superblock.cluster == cluster)?;
     read(&RealDisk::open_buffered(dir).ok()?)
@@ -35,12 +35,14 @@ pub fn read_topology_in(dir: &Path, cluster: ClusterId) -> Option<Topology> {
 pub(super) fn read<D: Disk>(disk: &D) -> Option<Topology> {
     let try_read = || {
         let file = disk.open(FILE_NAME)?;
-        let length = disk.length(&file)? as usize;
-        if !(1..=TOPOLOGY_BYTES_MAX).contains(&length) || !length.is_multiple_of(BLOCK_BYTES) {
+        let file_bytes = disk.length(&file)? as usize;
+        if !(1..=TOPOLOGY_BYTES_MAX).contains(&file_bytes)
+            || !file_bytes.is_multiple_of(BLOCK_BYTES)
+        {
             return Err(ErrorKind::InvalidData.into());
         }
-        let mut bytes = AlignedBuffer::zeroed(length);
-        read_one(&mut disk.engine()?, &file, 0, &mut bytes)?;
+        let mut bytes = AlignedBuffer::zeroed(file_bytes);
+        read_one_range(&mut disk.engine()?, &file, 0, &mut bytes)?;
         decode(&bytes).ok_or_else(|| io::Error::from(ErrorKind::InvalidData))
     };
     let result: io::Result<Topology> = try_read();
@@ -81,7 +83,7 @@ pub(super) fn write<D: Disk>(disk: &D, topology: &Topology) -> io::Result<()> {
         &body,
     ]
     .concat();
-    super::small_file::replace(disk, FILE_NAME, TEMP_FILE_NAME, &bytes)
+    super::small_file::replace_atomically(disk, FILE_NAME, TEMP_FILE_NAME, &bytes)
 }
 
 #[cfg(test)]
@@ -96,7 +98,7 @@ mod tests {
         let disk = FaultyDisk::new(dir.path());
         assert_eq!(read(&disk), None);
         let topology = Topology {
-            changed_ms: 7,
+            first_seen_ms: 7,
             nodes: (1..=999)
                 .map(|id| (NodeId(id), vec![format!("tcp:storage-{id}.example:9201")]))
                 .collect(),
@@ -106,7 +108,7 @@ mod tests {
         assert_eq!(read(&disk.after_power_cut(0, dir.path())), Some(topology));
         for offset in [0, 9, 13, 20, 5000] {
             let disk = disk.after_power_cut(0, dir.path());
-            disk.corrupt(FILE_NAME, |bytes| bytes[offset] ^= 1);
+            disk.corrupt_file(FILE_NAME, |bytes| bytes[offset] ^= 1);
             assert_eq!(read(&disk), None, "{offset}");
         }
     }

@@ -1,11 +1,11 @@
 //! Type-erased access to a disk's shared state.
 
 use super::index::CopyPage;
-use super::inventory::Inventory;
+use super::inventory::ShardInventory;
 use super::metadata_incarnation::MetadataIncarnation;
-use super::progress::Progress;
+use super::progress::ScanProgress;
 use super::record::ShardKey;
-use super::shared::{Health, Shared};
+use super::shared::{DiskHealth, SharedDiskState};
 use crate::disk::{Disk, IoMode};
 use std::io;
 use std::sync::Arc;
@@ -14,30 +14,30 @@ use tenfour_types::shard_service::{ShardError, Topology};
 
 /// The part of the shared state that [`DiskStore`](super::DiskStore) uses, independent of the disk
 /// type.
-pub(super) trait StoreView: Inventory {
-    fn health(&self) -> &Health;
+pub(super) trait ErasedDiskState: ShardInventory {
+    fn health(&self) -> &DiskHealth;
     fn live_totals(&self) -> (u64, u64);
     fn shard_capacity_bytes(&self) -> u64;
     fn io_mode(&self) -> IoMode;
     fn damaged_keys(&self) -> Vec<ShardKey>;
-    fn copies(&self, cursor: Option<ShardKey>, limit: usize) -> Result<CopyPage, ShardError>;
+    fn list_copies(&self, cursor: Option<ShardKey>, limit: usize) -> Result<CopyPage, ShardError>;
     fn metadata_incarnation(&self) -> io::Result<Option<MetadataIncarnation>>;
-    fn save_incarnation(&self, incarnation: &MetadataIncarnation) -> io::Result<()>;
-    fn write_topology(&self, topology: &Topology) -> io::Result<()>;
-    fn rebuild_progress(&self) -> Option<&Progress>;
-    fn is_available(&self) -> bool;
+    fn save_metadata_incarnation(&self, incarnation: &MetadataIncarnation) -> io::Result<()>;
+    fn save_topology(&self, topology: &Topology) -> io::Result<()>;
+    fn rebuild_progress(&self) -> Option<&ScanProgress>;
+    fn is_accepting_requests(&self) -> bool;
     fn enable_header_checkpoints(&self);
-    fn stop(&self);
+    fn signal_threads_to_stop(&self);
     fn dead_bytes(&self) -> u64;
     fn compaction_rate_and_moved_bytes(&self) -> (&AtomicU64, &AtomicU64);
 }
 
-impl<D: Disk> StoreView for Arc<Shared<D>> {
-    fn health(&self) -> &Health {
+impl<D: Disk> ErasedDiskState for Arc<SharedDiskState<D>> {
+    fn health(&self) -> &DiskHealth {
         &self.health
     }
     fn live_totals(&self) -> (u64, u64) {
-        self.space.live_totals()
+        self.space.live_records_and_bytes()
     }
     fn shard_capacity_bytes(&self) -> u64 {
         self.space.shard_capacity_bytes()
@@ -48,11 +48,11 @@ impl<D: Disk> StoreView for Arc<Shared<D>> {
     fn damaged_keys(&self) -> Vec<ShardKey> {
         self.index.damaged_keys()
     }
-    fn copies(&self, cursor: Option<ShardKey>, limit: usize) -> Result<CopyPage, ShardError> {
-        let index_generation = self.index.generation();
+    fn list_copies(&self, cursor: Option<ShardKey>, limit: usize) -> Result<CopyPage, ShardError> {
+        let index_generation = self.index.rebuild_generation();
         let page = self
             .index
-            .page(cursor, limit)
+            .list_copies(cursor, limit)
             .map_err(|error| self.handle_index_error(&error))?;
         // Never return a page from an incomplete index: the caller would treat the unlisted shards
         // as lost.
@@ -65,26 +65,26 @@ impl<D: Disk> StoreView for Arc<Shared<D>> {
     fn metadata_incarnation(&self) -> io::Result<Option<MetadataIncarnation>> {
         MetadataIncarnation::read(&self.disk)
     }
-    fn save_incarnation(&self, incarnation: &MetadataIncarnation) -> io::Result<()> {
+    fn save_metadata_incarnation(&self, incarnation: &MetadataIncarnation) -> io::Result<()> {
         incarnation.write(&self.disk)
     }
-    fn write_topology(&self, topology: &Topology) -> io::Result<()> {
+    fn save_topology(&self, topology: &Topology) -> io::Result<()> {
         // Check that the superblock file still exists, so that nothing is written into the mount
         // point of a disk that was just unmounted.
         self.disk
             .identity(super::superblock::SUPERBLOCK_FILE_NAME)?;
         super::topology::write(&self.disk, topology)
     }
-    fn rebuild_progress(&self) -> Option<&Progress> {
-        (self.index.is_broken() || self.index.is_partial()).then_some(&self.rebuild_progress)
+    fn rebuild_progress(&self) -> Option<&ScanProgress> {
+        (self.index.is_broken() || self.index.is_incomplete()).then_some(&self.rebuild_progress)
     }
-    fn is_available(&self) -> bool {
+    fn is_accepting_requests(&self) -> bool {
         !self.index.is_broken()
     }
     fn enable_header_checkpoints(&self) {
         self.space.lock().include_headers_in_checkpoints();
     }
-    fn stop(&self) {
+    fn signal_threads_to_stop(&self) {
         self.rebuild_progress.cancel();
         self.space.lock().is_stopping = true;
         self.space.maintenance_wakeup.notify_all();
@@ -97,7 +97,7 @@ impl<D: Disk> StoreView for Arc<Shared<D>> {
     fn compaction_rate_and_moved_bytes(&self) -> (&AtomicU64, &AtomicU64) {
         (
             &self.space.compaction_bytes_per_second,
-            &self.space.moved_bytes,
+            &self.space.compaction_moved_bytes,
         )
     }
 }

@@ -12,7 +12,7 @@ use tenfour_types::shard_service::ShardError;
 const REBUILD_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Retries `operation` until the disk stops returning `Overloaded`.
-pub fn retry_while_busy<T>(
+pub fn retry_while_overloaded<T>(
     mut operation: impl FnMut() -> Result<T, ShardError>,
 ) -> Result<T, ShardError> {
     let started_at = Instant::now();
@@ -30,13 +30,13 @@ pub fn retry_while_busy<T>(
     }
 }
 
-/// Like `retry_while_busy`, but also retries until no index rebuild is running. During a rebuild,
+/// Like `retry_while_overloaded`, but also retries until no index rebuild is running. During a rebuild,
 /// reads of deleted shards may still succeed.
 pub fn retry_until_rebuilt<T>(
     disk_store: &TestStore,
     mut operation: impl FnMut() -> Result<T, ShardError>,
 ) -> Result<T, ShardError> {
-    retry_while_busy(|| {
+    retry_while_overloaded(|| {
         let is_rebuild_over =
             || disk_store.is_poisoned() || disk_store.rebuild_progress().is_none();
         let response = if is_rebuild_over() {
@@ -54,9 +54,9 @@ pub fn retry_until_rebuilt<T>(
 
 /// Flushes the memtables of fjall (the index's LSM store) to its table files, as would happen under
 /// load. Fails if the index is already damaged.
-pub fn flush_memtables(index_dir: &Path, keyspaces: &[&str]) -> Result<(), fjall::Error> {
+pub fn flush_memtables(index_dir: &Path, keyspace_names: &[&str]) -> Result<(), fjall::Error> {
     let database = Database::builder(index_dir).open()?;
-    for name in keyspaces {
+    for name in keyspace_names {
         let keyspace = database.keyspace(name, KeyspaceCreateOptions::default)?;
         keyspace.rotate_memtable_and_wait()?;
     }

@@ -3,11 +3,11 @@
 //! must be intact or absent, and no others may appear.
 
 use crate::damaged::{
-    flip_bytes, flush_memtables, list_files, retry_until_rebuilt, retry_while_busy,
+    flip_bytes, flush_memtables, list_files, retry_until_rebuilt, retry_while_overloaded,
 };
 use crate::support::{
-    Fixture, TestStore, copy_dir, create, delete, fetch, key, open, open_with_backfill, settings,
-    start_shard_write, verify, wait,
+    DiskFixture, TestStore, copy_dir, create_disk_store, delete, fetch_and_check, key, open,
+    open_with_backfill, start_shard_write, test_disk_settings, verify_on_disk, wait,
 };
 use proptest::prelude::*;
 use std::collections::BTreeMap;
@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::Receiver;
 use std::time::Duration;
 use tenfour_node::disk::Faults;
-use tenfour_node::store::file_name;
+use tenfour_node::store::segment_file_name;
 use tenfour_types::Level;
 use tenfour_types::shard_service::ShardError;
 
@@ -35,7 +35,7 @@ enum Step {
     CorruptIndex {
         file_choice: usize,
         offset: u64,
-        is_open: bool,
+        is_disk_open: bool,
     },
     /// A power cut while shard writes are in flight. Each unflushed block may or may not survive.
     PowerCut {
@@ -53,10 +53,10 @@ enum ShardState {
     Unknown,
 }
 
-struct Model {
-    fixture: Fixture,
+struct ModelTest {
+    fixture: DiskFixture,
     disk_store: Option<TestStore>,
-    shards: BTreeMap<u64, ShardState>,
+    expected_shard_states: BTreeMap<u64, ShardState>,
     saved_index_copy_dir: Option<PathBuf>,
     index_copy_count: u32,
     feature_level: Level,
@@ -72,11 +72,14 @@ fn shard_size(shard_number: u64) -> usize {
     [64, 3904, 20_032, 60_032][(shard_number % 4) as usize]
 }
 
-impl Model {
+impl ModelTest {
     fn new(feature_level: Level, foreground_segments_max: usize) -> Self {
-        let fixture = Fixture::new();
-        let disk_store =
-            create(fixture.disk.clone(), settings(SEGMENT_BYTES, SEGMENT_COUNT)).unwrap();
+        let fixture = DiskFixture::new();
+        let disk_store = create_disk_store(
+            fixture.disk.clone(),
+            test_disk_settings(SEGMENT_BYTES, SEGMENT_COUNT),
+        )
+        .unwrap();
         disk_store.set_feature_level(feature_level);
         let shards = (0..SHARD_COUNT)
             .map(|number| (number, ShardState::Absent))
@@ -84,7 +87,7 @@ impl Model {
         Self {
             fixture,
             disk_store: Some(disk_store),
-            shards,
+            expected_shard_states: shards,
             saved_index_copy_dir: None,
             index_copy_count: 0,
             feature_level,
@@ -95,7 +98,7 @@ impl Model {
     fn open_store(&self) -> Option<TestStore> {
         let disk_store = open_with_backfill(
             self.fixture.disk.clone(),
-            settings(SEGMENT_BYTES, SEGMENT_COUNT),
+            test_disk_settings(SEGMENT_BYTES, SEGMENT_COUNT),
             self.foreground_segments_max,
         )
         .unwrap();
@@ -107,8 +110,11 @@ impl Model {
         self.disk_store.as_ref().unwrap()
     }
 
-    fn start_shard_writes(&self, numbers: &[u64]) -> Vec<(u64, Receiver<Result<(), ShardError>>)> {
-        numbers
+    fn start_shard_writes(
+        &self,
+        shard_numbers: &[u64],
+    ) -> Vec<(u64, Receiver<Result<(), ShardError>>)> {
+        shard_numbers
             .iter()
             .map(|number| {
                 (
@@ -124,7 +130,7 @@ impl Model {
             Step::Store(numbers) => {
                 for (number, result_receiver) in self.start_shard_writes(numbers) {
                     let first_result = wait(&result_receiver);
-                    let retry = || {
+                    let retry_write = || {
                         wait(&start_shard_write(
                             self.disk_store(),
                             number,
@@ -132,12 +138,13 @@ impl Model {
                         ))
                     };
                     let result = if first_result == Err(ShardError::Overloaded) {
-                        retry_while_busy(retry)
+                        retry_while_overloaded(retry_write)
                     } else {
                         first_result
                     };
                     assert_eq!(result, Ok(()));
-                    self.shards.insert(number, ShardState::Present);
+                    self.expected_shard_states
+                        .insert(number, ShardState::Present);
                 }
             }
             Step::Delete(numbers) => {
@@ -146,10 +153,10 @@ impl Model {
                     .map(|number| key(*number, shard_size(*number)))
                     .collect();
                 assert_eq!(
-                    retry_while_busy(|| delete(self.disk_store(), keys.clone())),
+                    retry_while_overloaded(|| delete(self.disk_store(), keys.clone())),
                     Ok(())
                 );
-                self.shards
+                self.expected_shard_states
                     .extend(numbers.iter().map(|number| (*number, ShardState::Absent)));
             }
             Step::Reopen { keep_index } => {
@@ -162,10 +169,10 @@ impl Model {
                 self.disk_store = self.open_store();
             }
             Step::CorruptIndex {
-                file_choice: file_index,
+                file_choice,
                 offset,
-                is_open,
-            } => self.corrupt_index(*file_index, *offset, *is_open),
+                is_disk_open: is_open,
+            } => self.corrupt_index(*file_choice, *offset, *is_open),
             Step::PowerCut {
                 in_flight_shards,
                 seed,
@@ -174,18 +181,22 @@ impl Model {
         }
     }
 
-    fn corrupt_index(&mut self, file_index: usize, offset: u64, is_open: bool) {
+    fn corrupt_index(&mut self, file_choice: usize, offset: u64, is_disk_open: bool) {
         self.disk_store = None;
         let dir = self.fixture.index_dir();
         // Ignore errors: the flush fails if the index still has undetected damage from an earlier
         // step.
         let _ = flush_memtables(&dir, &["rows", "meta"]);
-        let store_opened_before_damage = if is_open { self.open_store() } else { None };
+        let store_opened_before_damage = if is_disk_open {
+            self.open_store()
+        } else {
+            None
+        };
         let files: Vec<_> = list_files(&dir)
             .into_iter()
             .filter(|path| file_length(path) > 0)
             .collect();
-        let path = &files[file_index % files.len()];
+        let path = &files[file_choice % files.len()];
         flip_bytes(path, offset % file_length(path));
         self.disk_store = store_opened_before_damage.or_else(|| self.open_store());
     }
@@ -210,31 +221,39 @@ impl Model {
         std::thread::sleep(Duration::from_micros(seed % 7 * 100));
         for (number, result_receiver) in &pending_writes {
             let is_acknowledged = result_receiver.try_recv() == Ok(Ok(()));
-            let state = self.shards.entry(*number).or_insert(ShardState::Absent);
+            let state = self
+                .expected_shard_states
+                .entry(*number)
+                .or_insert(ShardState::Absent);
             *state = match *state {
                 _ if is_acknowledged => ShardState::Present,
                 ShardState::Present => ShardState::Present,
                 _ => ShardState::Unknown,
             };
         }
-        let old_index = self
+        let stale_index_dir = self
             .saved_index_copy_dir
             .clone()
             .filter(|_| use_stale_index);
-        self.fixture.cut_power(seed, old_index.as_deref());
+        self.fixture.cut_power(seed, stale_index_dir.as_deref());
         self.disk_store = None;
         self.disk_store = self.open_store();
     }
 
     fn assert_store_matches_model(&mut self) {
         let mut present_count = 0;
-        for (number, state) in &mut self.shards {
+        for (number, state) in &mut self.expected_shard_states {
             let disk_store = self.disk_store.as_ref().unwrap();
             let payload_bytes = shard_size(*number);
-            let result =
-                retry_until_rebuilt(disk_store, || fetch(disk_store, *number, payload_bytes));
+            let result = retry_until_rebuilt(disk_store, || {
+                fetch_and_check(disk_store, *number, payload_bytes)
+            });
             assert_eq!(
-                retry_until_rebuilt(disk_store, || verify(disk_store, *number, payload_bytes)),
+                retry_until_rebuilt(disk_store, || verify_on_disk(
+                    disk_store,
+                    *number,
+                    payload_bytes
+                )),
                 result
             );
             let expected = match (*state, result) {
@@ -250,19 +269,20 @@ impl Model {
             present_count += u64::from(result.is_ok());
         }
         assert_eq!(self.disk_store().status().shards, present_count);
-        self.check_listing();
+        self.assert_listing_matches_model();
     }
 }
 
-impl Model {
+impl ModelTest {
     /// Checks that paging through the index lists exactly the present shards.
-    fn check_listing(&self) {
+    fn assert_listing_matches_model(&self) {
         let mut listed_keys = Vec::new();
         let mut cursor = None;
         loop {
-            let page =
-                retry_until_rebuilt(self.disk_store(), || self.disk_store().copies(cursor, 3))
-                    .unwrap();
+            let page = retry_until_rebuilt(self.disk_store(), || {
+                self.disk_store().list_copies(cursor, 3)
+            })
+            .unwrap();
             listed_keys.extend(page.copies.iter().map(|copy| copy.key));
             cursor = page.next;
             if cursor.is_none() {
@@ -271,7 +291,7 @@ impl Model {
         }
         let is_present = |(_, state): &(&u64, &ShardState)| matches!(state, ShardState::Present);
         let present_keys = self
-            .shards
+            .expected_shard_states
             .iter()
             .filter(is_present)
             .map(|(number, _)| key(*number, shard_size(*number)));
@@ -287,17 +307,17 @@ impl Model {
     }
 }
 
-fn shard_numbers() -> impl Strategy<Value = Vec<u64>> {
+fn shard_numbers_strategy() -> impl Strategy<Value = Vec<u64>> {
     prop::collection::vec(0..SHARD_COUNT, 1..8)
 }
 
 fn step_strategy() -> impl Strategy<Value = Step> {
     prop_oneof![
-        5 => shard_numbers().prop_map(Step::Store),
-        2 => shard_numbers().prop_map(Step::Delete),
+        5 => shard_numbers_strategy().prop_map(Step::Store),
+        2 => shard_numbers_strategy().prop_map(Step::Delete),
         1 => any::<bool>().prop_map(|keep_index| Step::Reopen { keep_index }),
-        1 => (any::<usize>(), any::<u64>(), any::<bool>()).prop_map(|(file, offset, open)| Step::CorruptIndex { file_choice: file, offset, is_open: open }),
-        2 => (shard_numbers(), any::<u64>(), any::<bool>())
+        1 => (any::<usize>(), any::<u64>(), any::<bool>()).prop_map(|(file, offset, open)| Step::CorruptIndex { file_choice: file, offset, is_disk_open: open }),
+        2 => (shard_numbers_strategy(), any::<u64>(), any::<bool>())
             .prop_map(|(in_flight, seed, stale_index)| Step::PowerCut { in_flight_shards: in_flight, seed, use_stale_index: stale_index }),
     ]
 }
@@ -311,7 +331,7 @@ proptest! {
         level in 2..=Level::NEWEST.0,
         foreground_segments in prop_oneof![Just(0), Just(3), Just(usize::MAX)],
     ) {
-        let mut model = Model::new(Level(level), foreground_segments);
+        let mut model = ModelTest::new(Level(level), foreground_segments);
         for step in &steps {
             model.apply_step(step);
             model.assert_store_matches_model();
@@ -323,13 +343,13 @@ proptest! {
         corruptions in prop::collection::vec((0..SEGMENT_BYTES as usize, 1..9000_usize, any::<u8>()), 1..5),
         should_rebuild_index: bool,
     ) {
-        let mut fixture = Fixture::new();
-        let disk_settings = settings(SEGMENT_BYTES, SEGMENT_COUNT);
-        let store_under_test = create(fixture.disk.clone(), disk_settings).unwrap();
+        let mut fixture = DiskFixture::new();
+        let disk_settings = test_disk_settings(SEGMENT_BYTES, SEGMENT_COUNT);
+        let store_under_test = create_disk_store(fixture.disk.clone(), disk_settings).unwrap();
         for number in 0..SHARD_COUNT {
             prop_assert_eq!(wait(&start_shard_write(&store_under_test, number, shard_size(number))), Ok(()));
         }
-        fixture.disk.corrupt(&file_name(0), |contents| {
+        fixture.disk.corrupt_file(&segment_file_name(0), |contents| {
             for (offset, bytes, fill_byte) in &corruptions {
                 let end = (offset + bytes).min(contents.len());
                 contents[(*offset).min(end)..end].fill(*fill_byte);
@@ -344,11 +364,11 @@ proptest! {
         };
         for number in 0..SHARD_COUNT {
             // `fetch` verifies the bytes it returns.
-            let result = fetch(&store_under_test, number, shard_size(number));
+            let result = fetch_and_check(&store_under_test, number, shard_size(number));
             prop_assert!(matches!(result, Ok(()) | Err(ShardError::NotFound | ShardError::Damaged)), "{:?}", result);
             if result.is_err() {
                 prop_assert_eq!(wait(&start_shard_write(&store_under_test, number, shard_size(number))), Ok(()));
-                prop_assert_eq!(fetch(&store_under_test, number, shard_size(number)), Ok(()));
+                prop_assert_eq!(fetch_and_check(&store_under_test, number, shard_size(number)), Ok(()));
             }
         }
     }

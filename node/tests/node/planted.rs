@@ -2,7 +2,10 @@
 //! acknowledging before fsync, and not syncing the directory. With either bug, the power cut must
 //! lose acknowledged shards. Without a bug, it must lose none.
 
-use crate::support::{Fixture, create, fetch, open, run_in_subprocess, settings, store};
+use crate::support::{
+    DiskFixture, create_disk_store, fetch_and_check, open, run_in_subprocess, store,
+    test_disk_settings,
+};
 use tenfour_types::bugs::{Bug, plant};
 
 const SHARD_BYTES: usize = 100_032;
@@ -13,21 +16,21 @@ const LOST_COUNT_PREFIX: &str = "acknowledged shards lost: ";
 #[test]
 #[ignore = "run as a subprocess by power_cut_loses_shards_only_with_early_ack_bugs"]
 fn power_cut_subprocess() {
-    let (fixture, settings) = (Fixture::new(), settings(256 << 10, 16));
-    let disk_store = create(fixture.disk.clone(), settings).unwrap();
-    let stored_shards: Vec<u64> = (0..SHARD_COUNT)
+    let (fixture, settings) = (DiskFixture::new(), test_disk_settings(256 << 10, 16));
+    let disk_store = create_disk_store(fixture.disk.clone(), settings).unwrap();
+    let stored_shard_numbers: Vec<u64> = (0..SHARD_COUNT)
         .filter(|number| store(&disk_store, *number, SHARD_BYTES) == Ok(()))
         .collect();
-    assert_eq!(stored_shards.len() as u64, SHARD_COUNT);
+    assert_eq!(stored_shard_numbers.len() as u64, SHARD_COUNT);
     let disk = fixture
         .disk
         .after_power_cut(0, &fixture.dir.path().join("index-after"));
     drop(disk_store);
     plant(None);
     let disk_store = open(disk, settings).unwrap();
-    let lost_count = stored_shards
+    let lost_count = stored_shard_numbers
         .into_iter()
-        .filter(|number| fetch(&disk_store, *number, SHARD_BYTES).is_err())
+        .filter(|number| fetch_and_check(&disk_store, *number, SHARD_BYTES).is_err())
         .count();
     println!("\n{LOST_COUNT_PREFIX}{lost_count}");
 }
@@ -35,10 +38,10 @@ fn power_cut_subprocess() {
 fn count_lost_shards(bug: Option<Bug>) -> usize {
     let env_var = ("TENFOUR_PLANTED_BUG", bug.map_or("", Bug::name));
     let output = run_in_subprocess("planted::power_cut_subprocess", &[env_var]);
-    let lost_count = output
+    let lost_count_text = output
         .lines()
         .find_map(|line| line.strip_prefix(LOST_COUNT_PREFIX));
-    lost_count
+    lost_count_text
         .unwrap_or_else(|| panic!("{output}"))
         .parse()
         .unwrap()

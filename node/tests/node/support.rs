@@ -8,7 +8,7 @@ use std::time::Duration;
 use tenfour_erasure::{block_sums, crc64};
 use tenfour_node::disk::{AlignedBuffer, Disk, FaultyDisk};
 use tenfour_node::store::{
-    DiskSettings, DiskStore, FetchRange, FetchedBlocks, OpenError, Progress, ShardKey,
+    DiskSettings, DiskStore, FetchRange, FetchedBlocks, OpenError, ScanProgress, ShardKey,
     VerifiedRecord, fetch_buffer_bytes,
 };
 use tenfour_types::record::{ShardHeader, payload_offset_bytes, record_bytes, shard_digest};
@@ -20,25 +20,25 @@ pub const CLUSTER: ClusterId = ClusterId([9; 16]);
 pub const NODE: NodeId = NodeId(3);
 
 /// Returns a pseudo-random payload that depends only on the arguments.
-pub fn payload(seed: u64, payload_bytes: usize) -> Vec<u8> {
-    let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
+pub fn test_payload(seed: u64, payload_bytes: usize) -> Vec<u8> {
+    let mut rng_state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
     let mut buffer = vec![0; payload_bytes];
     for word in buffer.chunks_mut(8) {
-        state ^= state << 13;
-        state ^= state >> 7;
-        state ^= state << 17;
-        word.copy_from_slice(&state.to_le_bytes()[..word.len()]);
+        rng_state ^= rng_state << 13;
+        rng_state ^= rng_state >> 7;
+        rng_state ^= rng_state << 17;
+        word.copy_from_slice(&rng_state.to_le_bytes()[..word.len()]);
     }
     buffer
 }
 
-pub fn header_for(number: u64, payload: &[u8], disk_id: DiskId) -> ShardHeader {
+pub fn test_shard_header(shard_number: u64, payload: &[u8], disk_id: DiskId) -> ShardHeader {
     let stripe = StripeId {
         meta_group: MetaGroupId(1),
         lease: LeaseId(5),
-        counter: number,
+        counter: shard_number,
     };
-    let index = ShardIndex::new((number % 14) as usize).unwrap();
+    let index = ShardIndex::new((shard_number % 14) as usize).unwrap();
     let digest = shard_digest(stripe, index, payload.len() as u32, &block_sums(payload));
     ShardHeader {
         stripe,
@@ -54,35 +54,42 @@ pub fn header_for(number: u64, payload: &[u8], disk_id: DiskId) -> ShardHeader {
 /// length.
 pub fn encode_record(
     out: &mut [u8],
-    number: u64,
+    shard_number: u64,
     payload_bytes: usize,
     disk_id: DiskId,
 ) -> (ShardHeader, usize) {
-    let payload = payload(number, payload_bytes);
-    let header = header_for(number, &payload, disk_id);
+    let payload = test_payload(shard_number, payload_bytes);
+    let header = test_shard_header(shard_number, &payload, disk_id);
     let payload_offset = payload_offset_bytes(payload_bytes);
     assert!(header.write(&block_sums(&payload), crc64, &mut out[..payload_offset]));
     out[payload_offset..payload_offset + payload_bytes].copy_from_slice(&payload);
     (header, payload_offset + payload_bytes)
 }
 
-/// Builds a verified record for test shard `number`, and returns it with its key.
-pub fn record(number: u64, shard_bytes: usize) -> (VerifiedRecord<AlignedBuffer>, ShardKey) {
-    let mut memory = AlignedBuffer::zeroed(record_bytes(shard_bytes));
-    memory.fill(0xee);
-    let (header, length) = encode_record(&mut memory, number, shard_bytes, DISK_ID);
+/// Builds a verified record for test shard `shard_number`, and returns it with its key.
+pub fn build_verified_record(
+    shard_number: u64,
+    shard_bytes: usize,
+) -> (VerifiedRecord<AlignedBuffer>, ShardKey) {
+    let mut record_buffer = AlignedBuffer::zeroed(record_bytes(shard_bytes));
+    record_buffer.fill(0xee);
+    let (header, length) = encode_record(&mut record_buffer, shard_number, shard_bytes, DISK_ID);
     let key = ShardKey::from(&header);
-    match VerifiedRecord::verify(memory, length) {
+    match VerifiedRecord::verify(record_buffer, length) {
         Ok(record) => (record, key),
         Err((_, error)) => panic!("a valid record was rejected: {error}"),
     }
 }
 
-pub fn key(number: u64, shard_bytes: usize) -> ShardKey {
-    ShardKey::from(&header_for(number, &payload(number, shard_bytes), DISK_ID))
+pub fn key(shard_number: u64, shard_bytes: usize) -> ShardKey {
+    ShardKey::from(&test_shard_header(
+        shard_number,
+        &test_payload(shard_number, shard_bytes),
+        DISK_ID,
+    ))
 }
 
-pub fn settings(segment_bytes: u32, segment_count: u64) -> DiskSettings {
+pub fn test_disk_settings(segment_bytes: u32, segment_count: u64) -> DiskSettings {
     let capacity_bytes = u64::from(segment_bytes) * segment_count;
     DiskSettings {
         cluster: CLUSTER,
@@ -95,7 +102,7 @@ pub fn settings(segment_bytes: u32, segment_count: u64) -> DiskSettings {
 
 pub type TestStore = DiskStore<AlignedBuffer>;
 
-pub fn create<D: Disk>(disk: D, settings: DiskSettings) -> Result<TestStore, OpenError> {
+pub fn create_disk_store<D: Disk>(disk: D, settings: DiskSettings) -> Result<TestStore, OpenError> {
     DiskStore::create(disk, settings, Arc::new(|_| {}))
 }
 
@@ -114,7 +121,7 @@ pub fn open_with_backfill<D: Disk>(
         disk,
         settings,
         Arc::new(|_| {}),
-        &Progress::default(),
+        &ScanProgress::default(),
         foreground_segments_max,
     )
 }
@@ -127,12 +134,12 @@ pub fn wait<T>(receiver: &Receiver<T>) -> T {
 
 pub fn start_shard_write(
     disk_store: &TestStore,
-    number: u64,
+    shard_number: u64,
     shard_bytes: usize,
 ) -> Receiver<Result<(), ShardError>> {
     let (sender, receiver) = channel();
-    let (record, _) = record(number, shard_bytes);
-    disk_store.store(
+    let (record, _) = build_verified_record(shard_number, shard_bytes);
+    disk_store.store_record(
         record,
         Box::new(move |outcome| {
             let _ = sender.send(outcome.result.map(drop));
@@ -141,9 +148,13 @@ pub fn start_shard_write(
     receiver
 }
 
-/// Stores test shard `number`, and waits for the result.
-pub fn store(disk_store: &TestStore, number: u64, shard_bytes: usize) -> Result<(), ShardError> {
-    wait(&start_shard_write(disk_store, number, shard_bytes))
+/// Stores test shard `shard_number`, and waits for the result.
+pub fn store(
+    disk_store: &TestStore,
+    shard_number: u64,
+    shard_bytes: usize,
+) -> Result<(), ShardError> {
+    wait(&start_shard_write(disk_store, shard_number, shard_bytes))
 }
 
 pub fn fetch_range(
@@ -153,7 +164,7 @@ pub fn fetch_range(
     bytes: u32,
 ) -> Result<Vec<u8>, ShardError> {
     let (sender, receiver) = channel();
-    let memory = AlignedBuffer::zeroed(fetch_buffer_bytes(bytes as usize));
+    let fetch_buffer = AlignedBuffer::zeroed(fetch_buffer_bytes(bytes as usize));
     let on_complete =
         move |result: Result<FetchedBlocks<AlignedBuffer>, (AlignedBuffer, ShardError)>| {
             let data = result
@@ -163,34 +174,47 @@ pub fn fetch_range(
         };
     disk_store.fetch(
         FetchRange { key, offset, bytes },
-        memory,
+        fetch_buffer,
         Box::new(on_complete),
     );
     wait(&receiver)
 }
 
 /// Fetches a whole shard and checks its contents.
-pub fn fetch(disk_store: &TestStore, number: u64, shard_bytes: usize) -> Result<(), ShardError> {
-    let data = fetch_range(disk_store, key(number, shard_bytes), 0, shard_bytes as u32)?;
+pub fn fetch_and_check(
+    disk_store: &TestStore,
+    shard_number: u64,
+    shard_bytes: usize,
+) -> Result<(), ShardError> {
+    let data = fetch_range(
+        disk_store,
+        key(shard_number, shard_bytes),
+        0,
+        shard_bytes as u32,
+    )?;
     assert!(
-        data == payload(number, shard_bytes),
-        "shard {number} has the wrong contents"
+        data == test_payload(shard_number, shard_bytes),
+        "shard {shard_number} has the wrong contents"
     );
     Ok(())
 }
 
-pub fn verify(disk_store: &TestStore, number: u64, shard_bytes: usize) -> Result<(), ShardError> {
-    wait(&start_verify(disk_store, number, shard_bytes))
+pub fn verify_on_disk(
+    disk_store: &TestStore,
+    shard_number: u64,
+    shard_bytes: usize,
+) -> Result<(), ShardError> {
+    wait(&start_verify(disk_store, shard_number, shard_bytes))
 }
 
 pub fn start_verify(
     disk_store: &TestStore,
-    number: u64,
+    shard_number: u64,
     shard_bytes: usize,
 ) -> Receiver<Result<(), ShardError>> {
     let (sender, receiver) = channel();
     disk_store.verify(
-        key(number, shard_bytes),
+        key(shard_number, shard_bytes),
         Box::new(move |result| {
             let _ = sender.send(result);
         }),
@@ -210,13 +234,13 @@ pub fn delete(disk_store: &TestStore, keys: Vec<ShardKey>) -> Result<(), ShardEr
 }
 
 /// An empty in-memory disk, with a temporary directory for the index.
-pub struct Fixture {
+pub struct DiskFixture {
     pub disk: FaultyDisk,
     pub dir: tempfile::TempDir,
     pub power_cut_count: u32,
 }
 
-impl Fixture {
+impl DiskFixture {
     pub fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let disk = FaultyDisk::new(&dir.path().join("index-0"));
@@ -228,14 +252,14 @@ impl Fixture {
     }
 
     /// Simulates a power cut; `seed` decides which unflushed blocks survive. The index starts
-    /// empty, or as a copy of `index_source`.
-    pub fn cut_power(&mut self, seed: u64, index_source: Option<&Path>) {
+    /// empty, or as a copy of `index_source_dir`.
+    pub fn cut_power(&mut self, seed: u64, index_source_dir: Option<&Path>) {
         self.power_cut_count += 1;
         let index_dir = self
             .dir
             .path()
             .join(format!("index-{}", self.power_cut_count));
-        if let Some(source) = index_source {
+        if let Some(source) = index_source_dir {
             copy_dir(source, &index_dir);
         }
         self.disk = self.disk.after_power_cut(seed, &index_dir);
@@ -271,7 +295,7 @@ pub fn wait_until_idle_for(disk: &FaultyDisk, idle_period: Duration) {
 }
 
 /// Removes the directory of an open disk, retrying if the store creates a file meanwhile.
-pub fn remove_dir(dir: &Path) {
+pub fn remove_dir_with_retries(dir: &Path) {
     while let Err(error) = std::fs::remove_dir_all(dir) {
         assert_eq!(
             error.kind(),

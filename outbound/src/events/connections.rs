@@ -76,12 +76,12 @@ impl<P: Protocol> ConnectionPool<P> {
             .await
             .map_err(wait_timeout_error)?;
         // After a failure, drop the idle connections too, because they are probably also dead.
-        with_send_timeout(self.publish(message))
+        with_send_timeout(self.publish_on_pooled_connection(message))
             .await
             .inspect_err(|_| self.idle_connections.lock().clear())
     }
 
-    async fn publish(&self, message: &P::Message) -> Result<(), SendError> {
+    async fn publish_on_pooled_connection(&self, message: &P::Message) -> Result<(), SendError> {
         let mut idle_connection = self.idle_connections.lock().pop();
         loop {
             let is_reused = idle_connection.is_some();
@@ -123,7 +123,7 @@ pub(super) async fn first_success<T>(
 }
 
 /// Connects to `HOST:PORT`.
-pub(super) async fn dial(address: &str) -> io::Result<TcpStream> {
+pub(super) async fn connect_tcp(address: &str) -> io::Result<TcpStream> {
     let connect_error = |error| io::Error::other(format!("cannot connect to {address}: {error}"));
     let stream = TcpStream::connect(address).await.map_err(connect_error)?;
     stream.set_nodelay(true)?;

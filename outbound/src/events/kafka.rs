@@ -3,7 +3,7 @@
 
 mod wire;
 
-use super::connections::{ConnectionPool, Protocol, dial, first_success};
+use super::connections::{ConnectionPool, Protocol, connect_tcp, first_success};
 use super::{SEND_TIMEOUT, SendError, with_send_timeout};
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -39,7 +39,7 @@ struct PartitionRoutes {
     /// Connection pools, keyed by `HOST:PORT`.
     broker_pools: BTreeMap<String, Arc<ConnectionPool<Broker>>>,
     /// Each partition's id, and the address of its leader if it has one.
-    partitions: Vec<(i32, Option<String>)>,
+    partition_leaders: Vec<(i32, Option<String>)>,
 }
 
 struct Broker {
@@ -62,20 +62,20 @@ impl KafkaProducer {
         }
     }
 
-    pub(super) async fn send(&self, key: &str, message: Bytes) -> Result<(), SendError> {
-        self.produce(key, &message)
+    pub(super) async fn send(&self, message_key: &str, message: Bytes) -> Result<(), SendError> {
+        self.produce(message_key, &message)
             .await
             .inspect_err(|_| *self.last_failure_at.lock() = Some(Instant::now()))
     }
 
-    async fn produce(&self, key: &str, message: &[u8]) -> Result<(), SendError> {
-        let (partition, leader_pool) =
-            with_send_timeout(self.route_to_partition_leader(key)).await?;
+    async fn produce(&self, message_key: &str, message: &[u8]) -> Result<(), SendError> {
+        let (partition_id, leader_pool) =
+            with_send_timeout(self.route_to_partition_leader(message_key)).await?;
         let time_since_epoch = SystemTime::now()
             .duration_since(SystemTime::UNIX_EPOCH)
             .unwrap_or_default();
         let batch = wire::encode_record_batch(
-            key.as_bytes(),
+            message_key.as_bytes(),
             message,
             i64::try_from(time_since_epoch.as_millis()).unwrap_or(0),
         );
@@ -83,7 +83,7 @@ impl KafkaProducer {
         // first, and the gateway can report the broker's error code.
         let request = wire::encode_produce_request(
             &self.topic,
-            partition,
+            partition_id,
             &batch,
             SEND_TIMEOUT.scaled() * 4 / 5,
         );
@@ -93,7 +93,7 @@ impl KafkaProducer {
     /// Returns the partition for a message key, and the connection pool of that partition's leader.
     async fn route_to_partition_leader(
         &self,
-        key: &str,
+        message_key: &str,
     ) -> Result<(i32, Arc<ConnectionPool<Broker>>), SendError> {
         let mut routes = self.routes.lock().await;
         let last_failure_at = *self.last_failure_at.lock();
@@ -116,14 +116,16 @@ impl KafkaProducer {
                 .into_iter()
                 .map(|address| self.fetch_metadata(address))
                 .collect();
-            routes.update(
+            routes.update_from_metadata(
                 first_success(metadata_fetches)
                     .await
                     .map_err(SendError::new)?,
             );
         }
-        let partition_index = xxh3_64(key.as_bytes()) % routes.partitions.len().max(1) as u64;
-        let Some((partition, leader_address)) = routes.partitions.get(partition_index as usize)
+        let partition_index =
+            xxh3_64(message_key.as_bytes()) % routes.partition_leaders.len().max(1) as u64;
+        let Some((partition_id, leader_address)) =
+            routes.partition_leaders.get(partition_index as usize)
         else {
             return Err(SendError::new(format!(
                 "the Kafka topic {:?} has no partitions",
@@ -134,9 +136,9 @@ impl KafkaProducer {
             .as_ref()
             .and_then(|address| routes.broker_pools.get(address))
         {
-            Some(leader_pool) => Ok((*partition, leader_pool.clone())),
+            Some(leader_pool) => Ok((*partition_id, leader_pool.clone())),
             None => Err(SendError::new(format!(
-                "partition {partition} of the Kafka topic {:?} has no leader",
+                "partition {partition_id} of the Kafka topic {:?} has no leader",
                 self.topic
             ))),
         }
@@ -147,18 +149,23 @@ impl KafkaProducer {
             mut stream,
             api_versions: versions,
         } = Connection::open(&address).await?;
-        let request = wire::encode_metadata_request(versions.metadata, &self.topic);
-        let response =
-            send_request(&mut stream, METADATA_API_KEY, versions.metadata, &request).await?;
-        wire::decode_metadata_response(versions.metadata, &self.topic, response)
+        let request = wire::encode_metadata_request(versions.metadata_version, &self.topic);
+        let response = send_request(
+            &mut stream,
+            METADATA_API_KEY,
+            versions.metadata_version,
+            &request,
+        )
+        .await?;
+        wire::decode_metadata_response(versions.metadata_version, &self.topic, response)
     }
 }
 
 impl PartitionRoutes {
-    fn update(
+    fn update_from_metadata(
         &mut self,
         TopicMetadata {
-            brokers,
+            broker_addresses: brokers,
             leaders_by_partition: leaders,
         }: TopicMetadata,
     ) {
@@ -174,8 +181,8 @@ impl PartitionRoutes {
             self.broker_pools.insert(address.clone(), pool);
         }
         let with_leader_address =
-            |(partition, leader_id)| (partition, brokers.get(&leader_id).cloned());
-        self.partitions = leaders.into_iter().map(with_leader_address).collect();
+            |(partition_id, leader_id)| (partition_id, brokers.get(&leader_id).cloned());
+        self.partition_leaders = leaders.into_iter().map(with_leader_address).collect();
         self.fetched_at = Some(Instant::now());
     }
 }
@@ -201,10 +208,15 @@ impl Protocol for Broker {
         connection: &mut Connection,
         request: &Vec<u8>,
     ) -> io::Result<Result<(), SendError>> {
-        let version = connection.api_versions.produce;
-        let response =
-            send_request(&mut connection.stream, PRODUCE_API_KEY, version, request).await?;
-        let response = wire::decode_produce_response(version, response)?;
+        let api_version = connection.api_versions.produce_version;
+        let response = send_request(
+            &mut connection.stream,
+            PRODUCE_API_KEY,
+            api_version,
+            request,
+        )
+        .await?;
+        let response = wire::decode_produce_response(api_version, response)?;
         let mut throttled_until = self.throttled_until.lock();
         *throttled_until = (Instant::now() + response.throttle_time).max(*throttled_until);
         Ok(wire::check_error_code(response.error_code).map_err(SendError::new))
@@ -213,13 +225,13 @@ impl Protocol for Broker {
 
 impl Connection {
     async fn open(address: &str) -> io::Result<Self> {
-        let mut stream = dial(address).await?;
-        let versions = wire::decode_api_versions_response(
+        let mut stream = connect_tcp(address).await?;
+        let api_versions = wire::decode_api_versions_response(
             send_request(&mut stream, API_VERSIONS_API_KEY, 0, &[]).await?,
         )?;
         Ok(Self {
             stream,
-            api_versions: versions,
+            api_versions,
         })
     }
 }
@@ -228,14 +240,14 @@ impl Connection {
 async fn send_request(
     stream: &mut TcpStream,
     api_key: i16,
-    version: i16,
+    api_version: i16,
     body: &[u8],
 ) -> io::Result<Bytes> {
     let correlation_id = i32::from(rand::random::<u16>());
     stream
         .write_all(&wire::encode_request_frame(
             api_key,
-            version,
+            api_version,
             correlation_id,
             body,
         ))

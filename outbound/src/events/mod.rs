@@ -22,7 +22,7 @@ use webhook::Webhook;
 
 /// Timeout for sending one message.
 const SEND_TIMEOUT: Duration = Duration::from_secs(10);
-const NAME_BYTES_MAX: usize = 64;
+const TARGET_NAME_BYTES_MAX: usize = 64;
 
 /// Configuration of event notifications.
 #[derive(Clone, Debug, Default)]
@@ -115,7 +115,7 @@ impl SendError {
         }
     }
 
-    fn rejected(error: impl fmt::Display) -> Self {
+    fn rejection(error: impl fmt::Display) -> Self {
         Self {
             is_rejection: true,
             ..Self::new(error)
@@ -129,7 +129,7 @@ impl SendError {
     }
 }
 
-enum Sender {
+enum TargetSender {
     Webhook(Webhook),
     Nats(ConnectionPool<NatsPublisher>),
     Kafka(KafkaProducer),
@@ -140,7 +140,7 @@ enum Sender {
 pub struct EventTargets {
     region: String,
     /// Each target's kind (see [`EventTarget::kind`]) and sender, by target name.
-    targets: BTreeMap<String, (&'static str, Sender)>,
+    targets: BTreeMap<String, (&'static str, TargetSender)>,
 }
 
 impl EventTargets {
@@ -148,20 +148,25 @@ impl EventTargets {
         let mut targets = BTreeMap::new();
         for (name, target) in &config.targets {
             let is_name_char = |ch: char| ch.is_ascii_alphanumeric() || "-_".contains(ch);
-            if name.is_empty() || name.len() > NAME_BYTES_MAX || !name.chars().all(is_name_char) {
+            if name.is_empty()
+                || name.len() > TARGET_NAME_BYTES_MAX
+                || !name.chars().all(is_name_char)
+            {
                 return Err(EventsConfigError::Name(name.clone()));
             }
             let sender = match target.clone() {
-                EventTarget::Webhook { url, token } => Sender::Webhook(Webhook::new(&url, token)?),
+                EventTarget::Webhook { url, token } => {
+                    TargetSender::Webhook(Webhook::new(&url, token)?)
+                }
                 EventTarget::Nats {
                     address,
                     subject,
                     jetstream,
-                } => Sender::Nats(ConnectionPool::new(NatsPublisher::new(
+                } => TargetSender::Nats(ConnectionPool::new(NatsPublisher::new(
                     address, subject, jetstream,
                 ))),
                 EventTarget::Kafka { brokers, topic } => {
-                    Sender::Kafka(KafkaProducer::new(brokers, topic))
+                    TargetSender::Kafka(KafkaProducer::new(brokers, topic))
                 }
             };
             if targets
@@ -216,9 +221,9 @@ impl EventTargets {
             )));
         };
         match sender {
-            Sender::Webhook(webhook) => with_send_timeout(webhook.send(message)).await,
-            Sender::Nats(nats) => nats.send(&message).await,
-            Sender::Kafka(kafka) => kafka.send(ordering_key, message).await,
+            TargetSender::Webhook(webhook) => with_send_timeout(webhook.send(message)).await,
+            TargetSender::Nats(nats) => nats.send(&message).await,
+            TargetSender::Kafka(kafka) => kafka.send(ordering_key, message).await,
         }
     }
 }

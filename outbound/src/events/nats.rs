@@ -10,7 +10,7 @@
 //! on a reply subject.
 
 use super::SendError;
-use super::connections::{Protocol, dial, first_success};
+use super::connections::{Protocol, connect_tcp, first_success};
 use crate::percent::percent_decode;
 use crate::tls_client;
 use bytes::Bytes;
@@ -36,11 +36,11 @@ pub(super) struct NatsPublisher {
     subject: String,
     uses_jetstream: bool,
     /// The NATS cluster members that a server advertised when the gateway last connected.
-    discovered_servers: Mutex<Vec<Server>>,
+    discovered_servers: Mutex<Vec<ServerEndpoint>>,
 }
 
 #[derive(Clone, PartialEq)]
-struct Server {
+struct ServerEndpoint {
     /// `HOST:PORT`.
     address: String,
     /// The name to verify in the server's TLS certificate.
@@ -62,20 +62,20 @@ struct ServerInfo {
 #[derive(Deserialize)]
 struct PublishAck {
     seq: Option<u64>,
-    error: Option<StreamError>,
+    error: Option<JetStreamError>,
 }
 
 #[derive(Deserialize)]
-struct StreamError {
+struct JetStreamError {
     #[serde(default)]
     description: String,
 }
 
-trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
-impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
+trait AsyncSocket: AsyncRead + AsyncWrite + Send + Unpin {}
+impl<S: AsyncRead + AsyncWrite + Send + Unpin> AsyncSocket for S {}
 
 pub(super) struct Connection {
-    stream: BufReader<Box<dyn Stream>>,
+    stream: BufReader<Box<dyn AsyncSocket>>,
     /// The prefix of the reply subjects on which JetStream sends its acknowledgements.
     inbox_prefix: String,
 }
@@ -89,7 +89,7 @@ enum Response {
     },
     /// A permissions violation. This is the only error after which the server keeps the connection
     /// open.
-    Denied(String),
+    PermissionDenied(String),
 }
 
 impl NatsPublisher {
@@ -104,18 +104,18 @@ impl NatsPublisher {
 
     async fn connect_to(
         &self,
-        server: &Server,
+        server: &ServerEndpoint,
         credentials: Option<&str>,
     ) -> io::Result<Connection> {
-        let mut tcp_stream = BufReader::new(dial(&server.address).await?);
+        let mut tcp_stream = BufReader::new(connect_tcp(&server.address).await?);
         let greeting = read_line(&mut tcp_stream).await?;
-        let info = greeting
+        let server_info = greeting
             .strip_prefix("INFO")
             .and_then(|json| serde_json::from_str(json).ok());
-        let info: ServerInfo = info
+        let server_info: ServerInfo = server_info
             .ok_or_else(|| io::Error::other(format!("{} is not a NATS server", server.address)))?;
-        let uses_tls = server.requires_tls || info.tls_required;
-        let stream: Box<dyn Stream> = if uses_tls {
+        let uses_tls = server.requires_tls || server_info.tls_required;
+        let stream: Box<dyn AsyncSocket> = if uses_tls {
             let server_name =
                 ServerName::try_from(server.tls_name.clone()).map_err(io::Error::other)?;
             let connector = TlsConnector::from(Arc::new(
@@ -129,15 +129,15 @@ impl NatsPublisher {
         } else {
             Box::new(tcp_stream)
         };
-        let inbox = format!("_INBOX.{:032x}", rand::random::<u128>());
+        let inbox_prefix = format!("_INBOX.{:032x}", rand::random::<u128>());
         let mut connection = Connection {
             stream: BufReader::new(stream),
-            inbox_prefix: inbox,
+            inbox_prefix,
         };
 
         let mut connect_options = json!({
             "name": "tenfour", "lang": "rust", "version": env!("CARGO_PKG_VERSION"), "protocol": 1, "verbose": false, "pedantic": false,
-            "tls_required": uses_tls, "headers": info.headers, "no_responders": info.headers,
+            "tls_required": uses_tls, "headers": server_info.headers, "no_responders": server_info.headers,
         });
         let decode = |text: &str| percent_decode(text, false).unwrap_or_else(|| text.to_owned());
         match credentials.map(|text| text.split_once(':').ok_or(text)) {
@@ -157,7 +157,9 @@ impl NatsPublisher {
             String::new()
         };
         connection
-            .write(format!("CONNECT {connect_options}\r\n{subscribe_command}PING\r\n").as_bytes())
+            .write_and_flush(
+                format!("CONNECT {connect_options}\r\n{subscribe_command}PING\r\n").as_bytes(),
+            )
             .await?;
         connection
             .wait_for_pong()
@@ -167,11 +169,11 @@ impl NatsPublisher {
         // A discovered server inherits this server's `tls_name` for certificate verification,
         // because NATS advertises servers by IP address, and certificates rarely contain IP
         // addresses.
-        let to_discovered_server = |address| Server {
+        let to_discovered_server = |address| ServerEndpoint {
             address,
             ..server.clone()
         };
-        *self.discovered_servers.lock() = info
+        *self.discovered_servers.lock() = server_info
             .connect_urls
             .into_iter()
             .map(to_discovered_server)
@@ -194,7 +196,7 @@ impl Protocol for NatsPublisher {
         let mut servers = self
             .urls
             .split(',')
-            .map(Server::parse)
+            .map(ServerEndpoint::parse)
             .collect::<io::Result<Vec<_>>>()?;
         let discovered_servers = self.discovered_servers.lock().clone();
         for discovered_server in discovered_servers {
@@ -226,18 +228,18 @@ impl Protocol for NatsPublisher {
         if !self.uses_jetstream {
             let pub_command = format!("PUB {subject} {payload_len}\r\n");
             connection
-                .write(&[pub_command.as_bytes(), message, b"\r\nPING\r\n"].concat())
+                .write_and_flush(&[pub_command.as_bytes(), message, b"\r\nPING\r\n"].concat())
                 .await?;
             return connection.wait_for_pong().await;
         }
         let reply_to = format!("{}.{}", connection.inbox_prefix, rand::random::<u64>());
         let pub_command = format!("PUB {subject} {reply_to} {payload_len}\r\n");
         connection
-            .write(&[pub_command.as_bytes(), message, b"\r\n"].concat())
+            .write_and_flush(&[pub_command.as_bytes(), message, b"\r\n"].concat())
             .await?;
         loop {
             match connection.read_response().await? {
-                Response::Denied(error) => return Ok(Err(SendError::new(error))),
+                Response::PermissionDenied(error) => return Ok(Err(SendError::new(error))),
                 Response::Message {
                     subject,
                     headers,
@@ -251,7 +253,7 @@ impl Protocol for NatsPublisher {
     }
 }
 
-impl Server {
+impl ServerEndpoint {
     /// Parses `[nats://|tls://][CREDENTIALS@]HOST[:PORT]`. Errors do not quote the URL, which may
     /// contain a password.
     fn parse(url: &str) -> io::Result<Self> {
@@ -266,8 +268,8 @@ impl Server {
             "tls" => true,
             _ => return Err(invalid_url_error()),
         };
-        let (credentials, host) = rest.rsplit_once('@').unwrap_or(("", rest));
-        let authority: Authority = host
+        let (credentials, host_and_port) = rest.rsplit_once('@').unwrap_or(("", rest));
+        let authority: Authority = host_and_port
             .trim_end_matches('/')
             .parse()
             .map_err(|_| invalid_url_error())?;
@@ -285,7 +287,7 @@ impl Server {
 }
 
 impl Connection {
-    async fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
+    async fn write_and_flush(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.stream.write_all(bytes).await?;
         self.stream.flush().await
     }
@@ -294,7 +296,7 @@ impl Connection {
         loop {
             match self.read_response().await? {
                 Response::Pong => return Ok(Ok(())),
-                Response::Denied(error) => return Ok(Err(SendError::new(error))),
+                Response::PermissionDenied(error) => return Ok(Err(SendError::new(error))),
                 Response::Message { .. } => {}
             }
         }
@@ -313,7 +315,7 @@ impl Connection {
             let (subject, header_len_text, total_len_text) = match words[..] {
                 ["PONG"] => return Ok(Response::Pong),
                 ["PING"] => {
-                    self.write(b"PONG\r\n").await?;
+                    self.write_and_flush(b"PONG\r\n").await?;
                     continue;
                 }
                 ["+OK" | "INFO", ..] => continue,
@@ -324,7 +326,7 @@ impl Connection {
                     );
                     let is_denied = error.to_lowercase().contains("permissions violation");
                     return if is_denied {
-                        Ok(Response::Denied(error))
+                        Ok(Response::PermissionDenied(error))
                     } else {
                         Err(io::Error::other(error))
                     };

@@ -15,7 +15,7 @@ const DRAINED_BODY_BYTES_MAX: usize = 64 << 10;
 /// An HTTP endpoint that receives messages as POST requests.
 pub struct Webhook {
     url: Uri,
-    authorization: Option<HeaderValue>,
+    authorization_header: Option<HeaderValue>,
     http_client: OnceLock<HttpClient>,
 }
 
@@ -25,14 +25,14 @@ impl Webhook {
         let is_http_url =
             |uri: &Uri| matches!(uri.scheme_str(), Some("http" | "https")) && uri.host().is_some();
         let parsed_url = url.parse().ok().filter(is_http_url);
-        let authorization = token.map(|Token(token)| {
+        let authorization_header = token.map(|Token(token)| {
             let mut value = HeaderValue::from_str(&format!("Bearer {token}"))?;
             value.set_sensitive(true);
             Ok::<_, hyper::header::InvalidHeaderValue>(value)
         });
         Ok(Self {
             url: parsed_url.ok_or_else(|| EventsConfigError::InvalidUrl(url.to_owned()))?,
-            authorization: authorization
+            authorization_header: authorization_header
                 .transpose()
                 .map_err(|_| EventsConfigError::Token(url.to_owned()))?,
             http_client: OnceLock::new(),
@@ -46,7 +46,7 @@ impl Webhook {
         let headers = request.headers_mut();
         headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
         headers.insert(USER_AGENT, HeaderValue::from_static("tenfour"));
-        if let Some(authorization) = &self.authorization {
+        if let Some(authorization) = &self.authorization_header {
             headers.insert(AUTHORIZATION, authorization.clone());
         }
         let http_client = match self.http_client.get() {
@@ -74,7 +74,7 @@ impl Webhook {
             StatusCode::REQUEST_TIMEOUT | StatusCode::TOO_EARLY | StatusCode::TOO_MANY_REQUESTS => {
                 Err(SendError::new(reason))
             }
-            _ if status.is_client_error() => Err(SendError::rejected(reason)),
+            _ if status.is_client_error() => Err(SendError::rejection(reason)),
             _ => Err(SendError::new(reason)),
         }
     }

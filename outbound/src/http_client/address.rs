@@ -16,7 +16,7 @@ const HOST_RELATIVE_NAMES: [&str; 4] = [
 ];
 
 /// The host of a URL, without the brackets of an IPv6 address.
-pub fn host(uri: &Uri) -> &str {
+pub fn unbracketed_host(uri: &Uri) -> &str {
     uri.host().unwrap_or_default().trim_matches(['[', ']'])
 }
 
@@ -51,8 +51,10 @@ pub fn is_host_relative(address: IpAddr) -> bool {
 
 /// Whether the URL's host is a name or address whose meaning depends on the machine that connects.
 /// Does not resolve the name, because DNS is often unavailable on machines behind a proxy.
-pub(super) fn has_host_relative_host(uri: &Uri) -> bool {
-    let host = host(uri).trim_end_matches('.').to_ascii_lowercase();
+pub(super) fn is_host_relative_url(uri: &Uri) -> bool {
+    let host = unbracketed_host(uri)
+        .trim_end_matches('.')
+        .to_ascii_lowercase();
     match host.parse() {
         Ok(address) => is_host_relative(address),
         Err(_) => HOST_RELATIVE_NAMES.contains(&host.as_str()) || host.ends_with(".localhost"),

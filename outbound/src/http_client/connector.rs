@@ -2,7 +2,7 @@
 //! TLS is layered on top of this stream, so the server's certificate is verified end to end even
 //! through a proxy.
 
-use super::address::{has_host_relative_host, is_host_relative};
+use super::address::{is_host_relative, is_host_relative_url};
 use hyper::Uri;
 use hyper::rt::{Read, ReadBufCursor, Write};
 use hyper_util::client::legacy::connect::proxy::Tunnel;
@@ -39,15 +39,15 @@ pub(super) fn root_cause<'a>(mut error: &'a (dyn Error + 'static)) -> &'a (dyn E
     error
 }
 
-pub(super) fn proxy_for(proxies: &Matcher, uri: &Uri) -> Option<Intercept> {
-    proxies
+pub(super) fn proxy_for(proxy_matcher: &Matcher, uri: &Uri) -> Option<Intercept> {
+    proxy_matcher
         .intercept(uri)
-        .filter(|_| !has_host_relative_host(uri))
+        .filter(|_| !is_host_relative_url(uri))
 }
 
 #[derive(Clone)]
 pub(super) struct Connector {
-    pub(super) proxies: Arc<Matcher>,
+    pub(super) proxy_matcher: Arc<Matcher>,
     /// If set, the only addresses to connect to. The URL's host is then not resolved.
     pub(super) pinned_addresses: Option<Arc<[SocketAddr]>>,
     pub(super) connect_timeout: Option<Duration>,
@@ -55,9 +55,9 @@ pub(super) struct Connector {
 
 impl Connector {
     pub(super) fn proxy_for(&self, uri: &Uri) -> Option<Intercept> {
-        let addresses = self.pinned_addresses.as_deref().unwrap_or_default();
-        proxy_for(&self.proxies, uri).filter(|_| {
-            !addresses
+        let pinned_addresses = self.pinned_addresses.as_deref().unwrap_or_default();
+        proxy_for(&self.proxy_matcher, uri).filter(|_| {
+            !pinned_addresses
                 .iter()
                 .any(|address| is_host_relative(address.ip()))
         })
@@ -75,15 +75,15 @@ impl Connector {
         uri: Uri,
         proxy: Option<&Intercept>,
     ) -> Result<ProxyAwareStream, BoxError> {
-        let Some(addresses) = &self.pinned_addresses else {
+        let Some(pinned_addresses) = &self.pinned_addresses else {
             return self.open_stream(uri, proxy).await;
         };
         let mut last_error = BoxError::from("the host name did not resolve to any address");
-        for address in addresses.iter() {
+        for address in pinned_addresses.iter() {
             let per_address_timeout = self
                 .connect_timeout
                 .map_or(Duration::MAX, |connect_timeout| {
-                    connect_timeout / addresses.len() as u32
+                    connect_timeout / pinned_addresses.len() as u32
                 });
             let address_uri: Uri = format!("http://{address}").parse()?;
             match timeout(per_address_timeout, self.open_stream(address_uri, proxy)).await {

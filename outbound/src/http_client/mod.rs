@@ -10,7 +10,7 @@ mod connector;
 #[cfg(test)]
 mod tests;
 
-pub use address::{host, is_host_relative, port};
+pub use address::{is_host_relative, port, unbracketed_host};
 
 use crate::tls_client::{self, TlsClientError};
 use bytes::Bytes;
@@ -29,8 +29,8 @@ use std::path::Path;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-static PROXIES: LazyLock<Arc<Matcher>> =
-    LazyLock::new(|| Arc::new(proxy_matcher(|name| std::env::var(name).ok())));
+static ENV_PROXY_MATCHER: LazyLock<Arc<Matcher>> =
+    LazyLock::new(|| Arc::new(build_proxy_matcher(|name| std::env::var(name).ok())));
 
 /// Settings of an [`HttpClient`].
 #[derive(Clone, Default)]
@@ -40,7 +40,7 @@ pub struct HttpClientOptions<'a> {
     /// If set, the client connects only to these addresses and does not resolve the URL's host.
     /// With a proxy, the client requests a tunnel to the IP address. Given the host name, the proxy
     /// could resolve it to an address that the caller has not checked.
-    pub addresses: Option<Vec<SocketAddr>>,
+    pub pinned_addresses: Option<Vec<SocketAddr>>,
     /// Total timeout for connecting, divided evenly among the host's addresses.
     pub connect_timeout: Option<Duration>,
 }
@@ -62,20 +62,20 @@ where
     /// Creates a client. Blocks while reading the CA certificates. Connections are opened on
     /// demand.
     pub fn new(options: HttpClientOptions<'_>) -> Result<Self, TlsClientError> {
-        Self::with_proxies(options, PROXIES.clone())
+        Self::with_proxy_matcher(options, ENV_PROXY_MATCHER.clone())
     }
 
-    fn with_proxies(
+    fn with_proxy_matcher(
         options: HttpClientOptions<'_>,
-        proxies: Arc<Matcher>,
+        proxy_matcher: Arc<Matcher>,
     ) -> Result<Self, TlsClientError> {
         let HttpClientOptions {
             ca_file,
-            addresses,
+            pinned_addresses: addresses,
             connect_timeout,
         } = options;
         let connector = Connector {
-            proxies,
+            proxy_matcher,
             pinned_addresses: addresses.map(Arc::from),
             connect_timeout,
         };
@@ -105,12 +105,12 @@ where
 
 /// Whether this process's environment selects a proxy for a URL.
 pub fn is_proxied(uri: &Uri) -> bool {
-    connector::proxy_for(&PROXIES, uri).is_some()
+    connector::proxy_for(&ENV_PROXY_MATCHER, uri).is_some()
 }
 
 /// Builds the proxy matcher from environment variables. Unlike `Matcher::from_env`, ignores
 /// `ALL_PROXY`, which usually names a SOCKS proxy.
-fn proxy_matcher(read_env: impl Fn(&str) -> Option<String>) -> Matcher {
+fn build_proxy_matcher(read_env: impl Fn(&str) -> Option<String>) -> Matcher {
     let env_value = |name: &str| {
         let value = read_env(name).filter(|value| !value.is_empty());
         value

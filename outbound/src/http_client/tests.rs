@@ -19,7 +19,7 @@ fn client_with_env(options: HttpClientOptions<'_>, env_vars: &[(&str, &str)]) ->
             .find(|pair| pair.0 == name)
             .map(|pair| pair.1.to_owned())
     };
-    HttpClient::with_proxies(options, Arc::new(proxy_matcher(read_env))).unwrap()
+    HttpClient::with_proxy_matcher(options, Arc::new(build_proxy_matcher(read_env))).unwrap()
 }
 
 /// Binds a listener for a mock proxy. Returns the listener and its URL, which includes a password.
@@ -35,23 +35,23 @@ async fn respond_to_request(
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
     status: &str,
 ) -> String {
-    let mut head = Vec::new();
-    while !head.ends_with(b"\r\n\r\n") {
-        head.push(stream.read_u8().await.unwrap());
+    let mut request_head = Vec::new();
+    while !request_head.ends_with(b"\r\n\r\n") {
+        request_head.push(stream.read_u8().await.unwrap());
     }
     stream
         .write_all(format!("HTTP/1.1 {status}\r\n\r\n").as_bytes())
         .await
         .unwrap();
     stream.flush().await.unwrap();
-    String::from_utf8(head).unwrap().to_lowercase()
+    String::from_utf8(request_head).unwrap().to_lowercase()
 }
 
 async fn serve_one_request(listener: &TcpListener, status: &str) -> String {
     respond_to_request(&mut listener.accept().await.unwrap().0, status).await
 }
 
-async fn get(client: &HttpClient, url: &str) -> Result<u16, RequestError> {
+async fn get_status(client: &HttpClient, url: &str) -> Result<u16, RequestError> {
     let response = client
         .send(Request::get(url).body(Full::default()).unwrap())
         .await?;
@@ -89,8 +89,10 @@ async fn https_is_tunnelled_and_verified_end_to_end() {
         ))
     };
 
-    let (request_heads, status) =
-        tokio::join!(serve_tunnel(), get(&client, "https://service.invalid/a"));
+    let (request_heads, status) = tokio::join!(
+        serve_tunnel(),
+        get_status(&client, "https://service.invalid/a")
+    );
     let (connect_head, request_head) = request_heads.unwrap();
     assert_eq!(status.unwrap(), 204);
     assert!(
@@ -103,8 +105,10 @@ async fn https_is_tunnelled_and_verified_end_to_end() {
         "{request_head}"
     );
 
-    let (request_heads, status) =
-        tokio::join!(serve_tunnel(), get(&client, "https://other.invalid/a"));
+    let (request_heads, status) = tokio::join!(
+        serve_tunnel(),
+        get_status(&client, "https://other.invalid/a")
+    );
     assert!(
         request_heads.is_none() && status.is_err(),
         "a certificate for another host name must be rejected"
@@ -115,14 +119,15 @@ async fn https_is_tunnelled_and_verified_end_to_end() {
 async fn http_is_forwarded_with_an_absolute_url() {
     let (proxy, proxy_url) = bind_mock_proxy().await;
     let client = client_with_env(HttpClientOptions::default(), &[("http_proxy", &proxy_url)]);
-    let (head, status) = tokio::join!(
+    let (request_head, status) = tokio::join!(
         serve_one_request(&proxy, "204 No Content"),
-        get(&client, "http://service.invalid/a?b")
+        get_status(&client, "http://service.invalid/a?b")
     );
     assert_eq!(status.unwrap(), 204);
     assert!(
-        head.starts_with("get http://service.invalid/a?b ") && head.contains(PROXY_CREDENTIALS),
-        "{head}"
+        request_head.starts_with("get http://service.invalid/a?b ")
+            && request_head.contains(PROXY_CREDENTIALS),
+        "{request_head}"
     );
 }
 
@@ -131,23 +136,23 @@ async fn loopback_bypasses_the_proxy_and_gets_no_credentials() {
     let ((_proxy, proxy_url), (server, _)) = (bind_mock_proxy().await, bind_mock_proxy().await);
     let client = client_with_env(HttpClientOptions::default(), &[("HTTP_PROXY", &proxy_url)]);
     let server_url = format!("http://{}/a", server.local_addr().unwrap());
-    let (head, status) = tokio::join!(
+    let (request_head, status) = tokio::join!(
         serve_one_request(&server, "204 No Content"),
-        get(&client, &server_url)
+        get_status(&client, &server_url)
     );
     assert_eq!(status.unwrap(), 204);
     assert!(
-        head.starts_with("get /a ") && !head.contains("proxy-authorization"),
-        "{head}"
+        request_head.starts_with("get /a ") && !request_head.contains("proxy-authorization"),
+        "{request_head}"
     );
 }
 
 #[tokio::test]
 async fn tunnel_is_requested_to_pinned_address() {
     let ((proxy, proxy_url), (server, _)) = (bind_mock_proxy().await, bind_mock_proxy().await);
-    let address = server.local_addr().unwrap();
+    let server_address = server.local_addr().unwrap();
     let options = HttpClientOptions {
-        addresses: Some(vec![address]),
+        pinned_addresses: Some(vec![server_address]),
         ..HttpClientOptions::default()
     };
     let connector = client_with_env(options, &[("HTTPS_PROXY", &proxy_url)]).connector;
@@ -158,26 +163,26 @@ async fn tunnel_is_requested_to_pinned_address() {
     );
     // The mock server listens on loopback, which normally bypasses the proxy. Select the proxy
     // explicitly to test the tunnel.
-    let selected_proxy = connector.proxies.intercept(&uri);
-    let (head, stream) = tokio::join!(
+    let selected_proxy = connector.proxy_matcher.intercept(&uri);
+    let (connect_head, stream) = tokio::join!(
         serve_one_request(&proxy, "200 OK"),
         connector.connect(uri, selected_proxy.as_ref())
     );
     assert!(
-        stream.is_ok() && head.starts_with(&format!("connect {address} ")),
-        "{head}"
+        stream.is_ok() && connect_head.starts_with(&format!("connect {server_address} ")),
+        "{connect_head}"
     );
 }
 
 #[tokio::test]
 async fn proxy_errors_name_the_proxy_without_its_password() {
     let (proxy, proxy_url) = bind_mock_proxy().await;
-    let address = proxy.local_addr().unwrap().to_string();
+    let proxy_address = proxy.local_addr().unwrap().to_string();
     let denied_client =
         client_with_env(HttpClientOptions::default(), &[("HTTPS_PROXY", &proxy_url)]);
     let (_, denied_result) = tokio::join!(
         serve_one_request(&proxy, "403 Forbidden"),
-        get(&denied_client, "https://service.invalid/")
+        get_status(&denied_client, "https://service.invalid/")
     );
     let socks_client = client_with_env(
         HttpClientOptions::default(),
@@ -185,11 +190,11 @@ async fn proxy_errors_name_the_proxy_without_its_password() {
     );
     for result in [
         denied_result,
-        get(&socks_client, "https://service.invalid/").await,
+        get_status(&socks_client, "https://service.invalid/").await,
     ] {
         let message = result.unwrap_err().message_with_stage();
         assert!(
-            message.contains(&address) && !message.contains("secret"),
+            message.contains(&proxy_address) && !message.contains("secret"),
             "{message}"
         );
     }
@@ -199,12 +204,12 @@ async fn proxy_errors_name_the_proxy_without_its_password() {
 #[test]
 fn no_proxy_entries_and_local_hosts_are_not_proxied() {
     let is_proxied = |no_proxy: &str, host: &str| {
-        let proxies = proxy_matcher(|name| match name {
+        let proxy_matcher = build_proxy_matcher(|name| match name {
             "HTTPS_PROXY" => Some("proxy.invalid:3128".to_owned()),
             "NO_PROXY" => Some(no_proxy.to_owned()),
             _ => None,
         });
-        connector::proxy_for(&proxies, &format!("https://{host}/").parse().unwrap()).is_some()
+        connector::proxy_for(&proxy_matcher, &format!("https://{host}/").parse().unwrap()).is_some()
     };
     let no_proxy = "corp.invalid, 192.0.2.0/24";
     for host in [

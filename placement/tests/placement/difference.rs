@@ -8,7 +8,7 @@ use tenfour_placement::{
 };
 use tenfour_types::{DiskId, Epoch, NodeId, Wire};
 
-fn node() -> impl Strategy<Value = Node> {
+fn any_node() -> impl Strategy<Value = Node> {
     let states = [NodeState::Up, NodeState::Down, NodeState::Out];
     (
         prop::collection::vec("tcp:[0-9]{1,3}", 0..3),
@@ -22,7 +22,7 @@ fn node() -> impl Strategy<Value = Node> {
         })
 }
 
-fn disk() -> impl Strategy<Value = Disk> {
+fn any_disk() -> impl Strategy<Value = Disk> {
     let states = [
         DiskState::Up,
         DiskState::Poisoned,
@@ -38,25 +38,25 @@ fn disk() -> impl Strategy<Value = Disk> {
     })
 }
 
-fn slot() -> impl Strategy<Value = Slot> {
+fn any_slot() -> impl Strategy<Value = Slot> {
     (0..300_u32, prop::collection::vec(0..300_u32, 0..2)).prop_map(|(disk, sources)| Slot {
         disk: DiskId(disk),
         sources: sources.into_iter().map(DiskId).collect(),
     })
 }
 
-fn placement_group() -> impl Strategy<Value = PlacementGroup> {
-    prop::array::uniform14(slot()).prop_map(|slots| PlacementGroup { slots })
+fn any_placement_group() -> impl Strategy<Value = PlacementGroup> {
+    prop::array::uniform14(any_slot()).prop_map(|slots| PlacementGroup { slots })
 }
 
-fn map() -> impl Strategy<Value = ClusterMap> {
-    let nodes = prop::collection::btree_map((0..9_u32).prop_map(NodeId), node(), 0..9);
-    let disks = prop::collection::btree_map((0..300_u32).prop_map(DiskId), disk(), 0..20);
+fn any_map() -> impl Strategy<Value = ClusterMap> {
+    let nodes = prop::collection::btree_map((0..9_u32).prop_map(NodeId), any_node(), 0..9);
+    let disks = prop::collection::btree_map((0..300_u32).prop_map(DiskId), any_disk(), 0..20);
     (
         0..400_u64,
         nodes,
         disks,
-        prop::collection::vec(placement_group(), 0..6),
+        prop::collection::vec(any_placement_group(), 0..6),
     )
         .prop_map(|(epoch, nodes, disks, groups)| ClusterMap {
             epoch: Epoch(epoch),
@@ -69,14 +69,19 @@ fn map() -> impl Strategy<Value = ClusterMap> {
 
 /// Generates a map that differs slightly from `old_map`.
 fn modified_map(old_map: ClusterMap) -> impl Strategy<Value = ClusterMap> {
-    let node_changes =
-        prop::collection::btree_map((0..12_u32).prop_map(NodeId), prop::option::of(node()), 0..3);
-    let slot_changes =
-        prop::collection::vec((any::<prop::sample::Index>(), 0..14_usize, slot()), 0..4);
+    let node_changes = prop::collection::btree_map(
+        (0..12_u32).prop_map(NodeId),
+        prop::option::of(any_node()),
+        0..3,
+    );
+    let slot_changes = prop::collection::vec(
+        (any::<prop::sample::Index>(), 0..14_usize, any_slot()),
+        0..4,
+    );
     (
         node_changes,
         slot_changes,
-        prop::collection::vec(placement_group(), 0..2),
+        prop::collection::vec(any_placement_group(), 0..2),
         0..3_usize,
     )
         .prop_map(
@@ -97,9 +102,9 @@ fn modified_map(old_map: ClusterMap) -> impl Strategy<Value = ClusterMap> {
                     };
                 }
                 if !new_map.groups.is_empty() {
-                    for (group_selector, index, slot) in slot_changes {
+                    for (group_selector, shard_index, slot) in slot_changes {
                         let group_index = group_selector.index(new_map.groups.len());
-                        new_map.groups[group_index].slots[index] = slot;
+                        new_map.groups[group_index].slots[shard_index] = slot;
                     }
                 }
                 new_map
@@ -113,13 +118,13 @@ fn modified_map(old_map: ClusterMap) -> impl Strategy<Value = ClusterMap> {
 
 proptest! {
     #[test]
-    fn delta_reproduces_any_later_map(old in map(), new in map()) {
+    fn delta_reproduces_any_later_map(old in any_map(), new in any_map()) {
         let delta = MapDelta::between(&old, &new);
         prop_assert_eq!(delta.apply(&old).unwrap().to_bytes(), new.to_bytes());
     }
 
     #[test]
-    fn chained_deltas_reproduce_the_final_map((first, second, third) in map().prop_flat_map(|old| {
+    fn chained_deltas_reproduce_the_final_map((first, second, third) in any_map().prop_flat_map(|old| {
         (Just(old.clone()), modified_map(old)).prop_flat_map(|(old, next)| (Just(old), Just(next.clone()), modified_map(next)))
     })) {
         let deltas = [MapDelta::between(&first, &second), MapDelta::between(&second, &third)];

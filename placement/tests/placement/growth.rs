@@ -11,10 +11,10 @@ use tenfour_types::{DiskId, Epoch, NodeId, Shape};
 
 const SHARDS_PER_STRIPE: usize = 14;
 
-fn add_node(map: &mut ClusterMap, id: u32, rack: u32, state: DiskState) {
+fn add_node(map: &mut ClusterMap, id: u32, rack_number: u32, state: DiskState) {
     let node = Node {
         endpoints: Vec::new(),
-        rack: format!("rack{rack}"),
+        rack: format!("rack{rack_number}"),
         state: NodeState::Up,
     };
     map.nodes.insert(NodeId(id), node);
@@ -28,12 +28,13 @@ fn add_node(map: &mut ClusterMap, id: u32, rack: u32, state: DiskState) {
     );
 }
 
-fn cluster(node_count: u32, rack_count: u32) -> ClusterMap {
+fn make_map(node_count: u32, rack_count: u32) -> ClusterMap {
     let mut map = ClusterMap {
         epoch: Epoch(1),
         ..ClusterMap::default()
     };
-    (0..node_count).for_each(|node| add_node(&mut map, node, node % rack_count, DiskState::Up));
+    (0..node_count)
+        .for_each(|node_id| add_node(&mut map, node_id, node_id % rack_count, DiskState::Up));
     map.groups = plan(&map, default_group_count(node_count as usize));
     map
 }
@@ -68,27 +69,30 @@ fn rebalance_in_batches(
 ) -> (usize, usize) {
     let (mut move_count, mut batch_count) = (0, 0);
     loop {
-        let moves = next_moves(map, max_concurrent);
-        if moves.next.is_empty() {
-            assert_eq!(moves.unstarted_count, 0, "the remaining moves never start");
+        let pending_moves = next_moves(map, max_concurrent);
+        if pending_moves.next.is_empty() {
+            assert_eq!(
+                pending_moves.unstarted_count, 0,
+                "the remaining moves never start"
+            );
             return (move_count, batch_count);
         }
         assert!(
-            moves.next.len() < max_concurrent + SHARDS_PER_STRIPE,
+            pending_moves.next.len() < max_concurrent + SHARDS_PER_STRIPE,
             "a batch of {} moves exceeds the concurrency limit",
-            moves.next.len()
+            pending_moves.next.len()
         );
         let tolerance_before = min_tolerance(map);
-        for slot_move in &moves.next {
-            let slot = &map.groups[slot_move.group.0 as usize].slots[slot_move.index.get()];
+        for slot_move in &pending_moves.next {
+            let slot = &map.groups[slot_move.group_id.0 as usize].slots[slot_move.index.get()];
             assert!(
                 slot.disk == slot_move.from
                     && slot.sources.is_empty()
-                    && map.accepts_shards(slot_move.to)
+                    && map.accepts_substitute_shards(slot_move.to_disk)
             );
-            let slot = slot.moved_to(slot_move.to, map);
+            let slot = slot.moved_to(slot_move.to_disk, map);
             assert_eq!(slot.sources, [slot_move.from]);
-            map.groups[slot_move.group.0 as usize].slots[slot_move.index.get()] = slot;
+            map.groups[slot_move.group_id.0 as usize].slots[slot_move.index.get()] = slot;
         }
         assert!(
             may_reduce_tolerance || min_tolerance(map) >= tolerance_before,
@@ -98,7 +102,7 @@ fn rebalance_in_batches(
             .iter_mut()
             .flat_map(|group| &mut group.slots)
             .for_each(|slot| slot.sources.clear());
-        (move_count, batch_count) = (move_count + moves.next.len(), batch_count + 1);
+        (move_count, batch_count) = (move_count + pending_moves.next.len(), batch_count + 1);
         assert!(batch_count < 1000, "rebalancing does not terminate");
     }
 }
@@ -116,7 +120,7 @@ fn assert_near_minimum(move_count: usize, min_moves: usize, label: &str) {
 
 #[test]
 fn incremental_growth_is_minimal_and_keeps_tolerance() {
-    for (initial_nodes, final_nodes, rack_count, max_concurrent) in [
+    for (initial_node_count, final_node_count, rack_count, max_concurrent) in [
         (1, 14, 1, 20),
         (3, 15, 1, 40),
         (3, 15, 1, 10_000),
@@ -128,20 +132,20 @@ fn incremental_growth_is_minimal_and_keeps_tolerance() {
         (60, 61, 1, 30),
     ] {
         let label = format!(
-            "{initial_nodes} to {final_nodes} nodes in {rack_count} racks, {max_concurrent} slots at once"
+            "{initial_node_count} to {final_node_count} nodes in {rack_count} racks, {max_concurrent} slots at once"
         );
-        let mut map = cluster(initial_nodes, rack_count);
-        (initial_nodes..final_nodes)
-            .for_each(|node| add_node(&mut map, node, node % rack_count, DiskState::Up));
+        let mut map = make_map(initial_node_count, rack_count);
+        (initial_node_count..final_node_count)
+            .for_each(|node_id| add_node(&mut map, node_id, node_id % rack_count, DiskState::Up));
         let (move_count, _) = rebalance_in_batches(&mut map, max_concurrent, false);
         let min_moves = slots_per_disk(&map)
-            .range(DiskId(initial_nodes)..)
+            .range(DiskId(initial_node_count)..)
             .map(|(_, slot_count)| slot_count)
             .sum();
         assert_near_minimum(move_count, min_moves, &label);
         assert_eq!(
             min_tolerance(&map),
-            min_tolerance(&cluster(final_nodes, rack_count)),
+            min_tolerance(&make_map(final_node_count, rack_count)),
             "{label}"
         );
         assert_eq!(
@@ -165,7 +169,7 @@ fn drain_moves_few_slots_other_than_those_of_the_drained_node() {
         let label = format!(
             "one of {node_count} nodes in {rack_count} racks, {max_concurrent} slots at once"
         );
-        let mut map = cluster(node_count, rack_count);
+        let mut map = make_map(node_count, rack_count);
         let slot_count = slots_per_disk(&map)[&DiskId(3)];
         map.disks
             .get_mut(&DiskId(3))
@@ -179,7 +183,7 @@ fn drain_moves_few_slots_other_than_those_of_the_drained_node() {
 
 #[test]
 fn held_disks_and_down_nodes_get_no_slots() {
-    let mut map = cluster(14, 1);
+    let mut map = make_map(14, 1);
     add_node(&mut map, 14, 0, DiskState::Held);
     assert_eq!(next_moves(&map, 100).unstarted_count, 0);
     map.disks
@@ -190,55 +194,55 @@ fn held_disks_and_down_nodes_get_no_slots() {
         .get_mut(&NodeId(14))
         .expect("the node should be in the map")
         .state = NodeState::Down;
-    let moves = next_moves(&map, 100);
+    let pending_moves = next_moves(&map, 100);
     assert!(
-        moves.unstarted_count > 0 && moves.next.is_empty(),
-        "{moves:?}"
+        pending_moves.unstarted_count > 0 && pending_moves.next.is_empty(),
+        "{pending_moves:?}"
     );
 }
 
 #[test]
 fn moving_slots_count_against_the_limit_and_are_not_moved_again() {
-    let mut map = cluster(14, 1);
+    let mut map = make_map(14, 1);
     add_node(&mut map, 14, 0, DiskState::Up);
     let first_batch = next_moves(&map, 30).next;
     for slot_move in &first_batch {
-        let slot = map.groups[slot_move.group.0 as usize].slots[slot_move.index.get()]
-            .moved_to(slot_move.to, &map);
-        map.groups[slot_move.group.0 as usize].slots[slot_move.index.get()] = slot;
+        let slot = map.groups[slot_move.group_id.0 as usize].slots[slot_move.index.get()]
+            .moved_to(slot_move.to_disk, &map);
+        map.groups[slot_move.group_id.0 as usize].slots[slot_move.index.get()] = slot;
     }
     assert_eq!(next_moves(&map, first_batch.len()).next, []);
     let moving_slots: BTreeSet<_> = first_batch
         .iter()
-        .map(|slot_move| (slot_move.group, slot_move.index))
+        .map(|slot_move| (slot_move.group_id, slot_move.index))
         .collect();
     let second_batch = next_moves(&map, first_batch.len() + 30).next;
     assert!((30..44).contains(&second_batch.len()));
     assert!(
         second_batch
             .iter()
-            .all(|slot_move| !moving_slots.contains(&(slot_move.group, slot_move.index)))
+            .all(|slot_move| !moving_slots.contains(&(slot_move.group_id, slot_move.index)))
     );
 }
 
 #[test]
 fn stuck_slots_do_not_block_other_moves() {
-    let (mut map, max_concurrent) = (cluster(14, 1), 64);
+    let (mut map, max_concurrent) = (make_map(14, 1), 64);
     for group in map.groups.iter_mut().take(max_concurrent) {
         group.slots[0].sources = vec![group.slots[1].disk];
     }
     let stuck_count = map.moving_slot_count();
-    (14..16).for_each(|node| add_node(&mut map, node, 0, DiskState::Up));
+    (14..16).for_each(|node_id| add_node(&mut map, node_id, 0, DiskState::Up));
     assert_eq!(next_moves(&map, max_concurrent).next, []);
     for _ in 0..100 {
         for slot_move in moves_beyond_limit(&map, max_concurrent).next {
             assert!(
-                slot_move.to >= DiskId(14),
+                slot_move.to_disk >= DiskId(14),
                 "move to a disk that already has many incoming slots: {slot_move:?}"
             );
-            let slot = map.groups[slot_move.group.0 as usize].slots[slot_move.index.get()]
-                .moved_to(slot_move.to, &map);
-            map.groups[slot_move.group.0 as usize].slots[slot_move.index.get()] = slot;
+            let slot = map.groups[slot_move.group_id.0 as usize].slots[slot_move.index.get()]
+                .moved_to(slot_move.to_disk, &map);
+            map.groups[slot_move.group_id.0 as usize].slots[slot_move.index.get()] = slot;
         }
     }
     let extra_count = map.moving_slot_count() - stuck_count;
@@ -250,7 +254,7 @@ fn stuck_slots_do_not_block_other_moves() {
 
 #[test]
 fn weight_or_rack_change_moves_few_slots() {
-    let mut map = cluster(20, 1);
+    let mut map = make_map(20, 1);
     let slots_before = slots_per_disk(&map)[&DiskId(7)];
     map.disks
         .get_mut(&DiskId(7))
@@ -267,7 +271,7 @@ fn weight_or_rack_change_moves_few_slots() {
         slots_before - slots_after,
         "after halving one disk's weight",
     );
-    let mut map = cluster(30, 3);
+    let mut map = make_map(30, 3);
     map.nodes
         .get_mut(&NodeId(4))
         .expect("the node should be in the map")
@@ -280,9 +284,9 @@ fn weight_or_rack_change_moves_few_slots() {
 }
 
 #[test]
-fn refill_after_node_loss_moves_only_the_lost_slots() {
+fn node_loss_moves_only_lost_slots() {
     for (node_count, draining_node) in [(15, None), (40, None), (16, Some(9)), (14, None)] {
-        let mut map = cluster(node_count, 1);
+        let mut map = make_map(node_count, 1);
         if let Some(node) = draining_node {
             map.disks
                 .get_mut(&DiskId(node))
@@ -294,15 +298,12 @@ fn refill_after_node_loss_moves_only_the_lost_slots() {
             .get_mut(&NodeId(3))
             .expect("the node should be in the map")
             .state = NodeState::Out;
-        let refilled_groups = reassign_lost_slots(&map.groups, &map);
-        let moves = diff(&map.groups, &refilled_groups);
+        let reassigned_groups = reassign_lost_slots(&map.groups, &map);
+        let moves = diff(&map.groups, &reassigned_groups);
         assert_eq!(moves.len(), slot_count, "{node_count} nodes");
-        assert!(
-            moves
-                .iter()
-                .all(|slot_move| slot_move.from == DiskId(3) && map.accepts_shards(slot_move.to))
-        );
-        map.groups = refilled_groups;
+        assert!(moves.iter().all(|slot_move| slot_move.from == DiskId(3)
+            && map.accepts_substitute_shards(slot_move.to_disk)));
+        map.groups = reassigned_groups;
         map.groups
             .iter_mut()
             .flat_map(|group| &mut group.slots)

@@ -57,11 +57,11 @@ fn shards_per_domain<D: Ord>(
     disks: impl IntoIterator<Item = DiskId>,
     domain_of_disk: impl Fn(DiskId) -> D,
 ) -> Vec<usize> {
-    let mut counts = BTreeMap::new();
+    let mut count_by_domain = BTreeMap::new();
     for disk in disks {
-        *counts.entry(domain_of_disk(disk)).or_insert(0) += 1;
+        *count_by_domain.entry(domain_of_disk(disk)).or_insert(0) += 1;
     }
-    let mut shard_counts: Vec<usize> = counts.into_values().collect();
+    let mut shard_counts: Vec<usize> = count_by_domain.into_values().collect();
     shard_counts.sort_unstable_by(|a, b| b.cmp(a));
     shard_counts
 }
@@ -72,11 +72,11 @@ fn group_disks(group: &PlacementGroup) -> Vec<DiskId> {
 
 /// Distributes `shard_count` shards over `domain_count` failure domains as evenly as possible.
 fn even_distribution(shard_count: usize, domain_count: usize) -> Vec<usize> {
-    let mut shards_per_domain: Vec<usize> = (0..domain_count)
+    let mut shard_counts: Vec<usize> = (0..domain_count)
         .map(|domain| shard_count / domain_count + usize::from(domain < shard_count % domain_count))
         .collect();
-    shards_per_domain.retain(|&count| count > 0);
-    shards_per_domain
+    shard_counts.retain(|&count| count > 0);
+    shard_counts
 }
 
 fn slots_per_disk(map: &ClusterMap, groups: &[PlacementGroup]) -> BTreeMap<DiskId, usize> {
@@ -198,10 +198,10 @@ fn hundred_disks_are_balanced_within_ten_percent() {
     ] {
         let map = build_cluster(&disk_counts, rack_count);
         let groups = plan(&map, default_group_count(map.disks.len()));
-        let deviation = max_imbalance(&map, &groups);
+        let imbalance = max_imbalance(&map, &groups);
         assert!(
-            deviation < 0.1,
-            "{disk_counts:?} in {rack_count} racks: {deviation}"
+            imbalance < 0.1,
+            "{disk_counts:?} in {rack_count} racks: {imbalance}"
         );
     }
 }
@@ -210,8 +210,8 @@ fn hundred_disks_are_balanced_within_ten_percent() {
 fn plans_and_rebalances_a_thousand_disks() {
     let mut map = build_cluster(&[10; 100], 20);
     let groups = plan(&map, default_group_count(map.disks.len()));
-    let deviation = max_imbalance(&map, &groups);
-    assert!(deviation < 0.1, "{deviation}");
+    let imbalance = max_imbalance(&map, &groups);
+    assert!(imbalance < 0.1, "{imbalance}");
     let min_moves: usize = slots_per_disk(&map, &groups)
         .values()
         .skip(500)
@@ -235,8 +235,8 @@ fn slot_counts_are_proportional_to_disk_weights() {
         disk.weight = [1000, 2000, 4000, 3700][(id.0 % 4) as usize];
     }
     let groups = plan(&map, default_group_count(map.disks.len()));
-    let deviation = max_imbalance(&map, &groups);
-    assert!(deviation < 0.1, "{deviation}");
+    let imbalance = max_imbalance(&map, &groups);
+    assert!(imbalance < 0.1, "{imbalance}");
 }
 
 #[test]
@@ -301,11 +301,11 @@ fn rebalance_and_check(
             "{label}: the spread over racks differs from a new plan"
         );
     }
-    let deviation = max_imbalance(map, &new_groups);
-    assert!(deviation < 0.1, "{label}: imbalance of {deviation}");
+    let imbalance = max_imbalance(map, &new_groups);
+    assert!(imbalance < 0.1, "{label}: imbalance of {imbalance}");
     let moves = diff(old_groups, &new_groups);
     for slot_move in &moves {
-        let slot = new_groups[slot_move.group.0 as usize].slot(slot_move.index);
+        let slot = new_groups[slot_move.group_id.0 as usize].slot(slot_move.index);
         let is_old_disk_in_map = map.disks.contains_key(&slot_move.from);
         assert_eq!(
             slot.sources.contains(&slot_move.from),
@@ -489,8 +489,8 @@ fn slot_with_many_previous_disks_is_not_moved_for_balance() {
     let mut map = build_cluster(&[1; 20], 1);
     let mut groups = plan(&map, 64);
     add_node(&mut map, 20, "rack0", 1);
-    let set_previous_disk_count = |groups: &mut Vec<PlacementGroup>, source_count: u32| {
-        let sources: Vec<DiskId> = (100..100 + source_count).map(DiskId).collect();
+    let set_previous_disk_count = |groups: &mut Vec<PlacementGroup>, previous_disk_count: u32| {
+        let sources: Vec<DiskId> = (100..100 + previous_disk_count).map(DiskId).collect();
         groups
             .iter_mut()
             .flat_map(|group| &mut group.slots)
@@ -554,7 +554,7 @@ fn default_group_count_is_a_bounded_power_of_two() {
 }
 
 /// Hashes the current and previous disks of all slots.
-fn digest(groups: &[PlacementGroup]) -> u64 {
+fn placement_digest(groups: &[PlacementGroup]) -> u64 {
     let slots = groups.iter().flat_map(|group| &group.slots);
     let ids = slots.flat_map(|slot| std::iter::once(&slot.disk).chain(&slot.sources));
     ids.fold(0xcbf2_9ce4_8422_2325, |hash: u64, id| {
@@ -611,21 +611,21 @@ fn plan_matches_first_release() {
                 .for_each(|(id, disk)| disk.weight += 17 * id.0);
         }
         map.groups = plan(&map, group_count);
-        let plan_digest = digest(&map.groups);
+        let plan_digest = placement_digest(&map.groups);
         map.disks
             .get_mut(&DiskId(1))
             .expect("the disk should be in the map")
             .state = DiskState::Poisoned;
         map.groups = reassign_lost_slots(&map.groups, &map);
-        let refill_digest = digest(&map.groups);
+        let reassignment_digest = placement_digest(&map.groups);
         map.disks
             .get_mut(&DiskId(1))
             .expect("the disk should be in the map")
             .state = DiskState::Up;
         let digests = [
             plan_digest,
-            refill_digest,
-            digest(&rebalance(&map.groups, &map)),
+            reassignment_digest,
+            placement_digest(&rebalance(&map.groups, &map)),
         ];
         assert_eq!(digests, expected_digests, "{} nodes", map.nodes.len());
     }
@@ -654,7 +654,7 @@ fn healthy_groups_are_chosen_uniformly() {
     let mut counts_by_group = BTreeMap::new();
     for seed in 0..6400 {
         let group_id = map
-            .choose_group(seed)
+            .choose_placement_group(seed)
             .expect("the map should have placement groups");
         assert!(
             map.groups[group_id.0 as usize]
@@ -682,13 +682,13 @@ fn healthy_groups_are_chosen_uniformly() {
 #[test]
 fn degraded_group_is_chosen_if_none_is_healthy() {
     let mut map = build_cluster(&[1; 14], 1);
-    assert_eq!(map.choose_group(1), None);
+    assert_eq!(map.choose_placement_group(1), None);
     map.groups = plan(&map, 64);
     map.nodes
         .get_mut(&NodeId(0))
         .expect("the node should be in the map")
         .state = NodeState::Down;
-    assert!(map.choose_group(1).is_some());
+    assert!(map.choose_placement_group(1).is_some());
 }
 
 fn shard_indexes(positions: &[usize]) -> Vec<ShardIndex> {
@@ -701,7 +701,7 @@ fn shard_indexes(positions: &[usize]) -> Vec<ShardIndex> {
 /// Chooses substitute disks for the `absent_shards` of a placement group. The disks that the group
 /// assigns to those shards are used only as a last resort. Disks in `avoided_disks` are never
 /// chosen, and their nodes count as holding one more shard.
-fn substitutes(
+fn substitutes_for_group(
     map: &ClusterMap,
     group_id: PlacementGroupId,
     absent_shards: &[ShardIndex],
@@ -737,15 +737,15 @@ fn single_disk_is_its_own_substitute_unless_avoided() {
     map.groups = plan(&map, 1);
     let shard_2 = shard_indexes(&[2]);
     assert_eq!(
-        substitutes(&map, PlacementGroupId(0), &shard_2, &[], 5),
+        substitutes_for_group(&map, PlacementGroupId(0), &shard_2, &[], 5),
         Some(vec![(shard_2[0], DiskId(0))])
     );
     assert_eq!(
-        substitutes(&map, PlacementGroupId(0), &shard_2, &[DiskId(0)], 5),
+        substitutes_for_group(&map, PlacementGroupId(0), &shard_2, &[DiskId(0)], 5),
         None
     );
     assert_eq!(
-        substitutes(&map, PlacementGroupId(1), &shard_2, &[], 5),
+        substitutes_for_group(&map, PlacementGroupId(1), &shard_2, &[], 5),
         None,
         "an unknown placement group must have no substitutes"
     );
@@ -754,7 +754,7 @@ fn single_disk_is_its_own_substitute_unless_avoided() {
         .expect("the node should be in the map")
         .state = NodeState::Down;
     assert_eq!(
-        substitutes(&map, PlacementGroupId(0), &shard_2, &[], 5),
+        substitutes_for_group(&map, PlacementGroupId(0), &shard_2, &[], 5),
         None
     );
 }
@@ -769,17 +769,17 @@ fn substitutes_spread_evenly_with_four_of_fourteen_nodes_down() {
             .expect("the node should be in the map")
             .state = NodeState::Down;
     }
-    for group in 0..128 {
-        let placement_group = map.groups[group as usize].clone();
+    for group_number in 0..128 {
+        let placement_group = map.groups[group_number as usize].clone();
         let absent_shards: Vec<ShardIndex> = ShardIndex::all()
             .filter(|&index| !map.is_usable(placement_group.slot(index).disk))
             .collect();
-        let substitutes = substitutes(
+        let substitutes = substitutes_for_group(
             &map,
-            PlacementGroupId(group),
+            PlacementGroupId(group_number),
             &absent_shards,
             &[],
-            u64::from(group),
+            u64::from(group_number),
         )
         .expect("ten nodes should still be usable");
         let remaining_disks = ShardIndex::all()
@@ -802,7 +802,7 @@ fn substitute_avoids_node_of_failed_disk() {
     add_node(&mut map, 14, "rack0", 2);
     add_node(&mut map, 15, "rack0", 1);
     for seed in 0..100 {
-        let choices = substitutes(
+        let substitutes = substitutes_for_group(
             &map,
             PlacementGroupId(0),
             &shard_indexes(&[4]),
@@ -811,7 +811,7 @@ fn substitute_avoids_node_of_failed_disk() {
         )
         .expect("two spare disks should be available");
         assert_eq!(
-            choices[0].1,
+            substitutes[0].1,
             DiskId(16),
             "the substitute must not be on the failed disk's node"
         );
@@ -836,7 +836,7 @@ fn new_stripes_use_new_nodes_before_slots_move() {
             "the planned groups are already evenly spread"
         );
         (initial_node_count..final_node_count)
-            .for_each(|node| add_node(&mut map, node as u32, "new", 1));
+            .for_each(|node_id| add_node(&mut map, node_id as u32, "new", 1));
         for group_index in 0..16 {
             let mut stripe_disks = home_disks(&map, group_index);
             let crowded_shards = map.overcrowded_shards(&stripe_disks, Shape::FULL, |_| true);
@@ -873,7 +873,7 @@ fn substitutes_are_chosen_in_proportion_to_disk_weights() {
         .expect("the disk should be in the map")
         .weight = 3000;
     let first_substitute = |seed| {
-        substitutes(&map, PlacementGroupId(0), &shard_indexes(&[4]), &[], seed)
+        substitutes_for_group(&map, PlacementGroupId(0), &shard_indexes(&[4]), &[], seed)
             .expect("two spare disks should be available")[0]
             .1
     };
@@ -958,7 +958,7 @@ proptest! {
         let placement_group = &map.groups[group as usize];
         let absent_shards: Vec<ShardIndex> = ShardIndex::all().filter(|&index| !map.is_usable(placement_group.slot(index).disk)).collect();
         let usable_disks: Vec<DiskId> = map.disks.keys().copied().filter(|&disk| map.is_usable(disk)).collect();
-        match substitutes(&map, PlacementGroupId(group), &absent_shards, &[], seed) {
+        match substitutes_for_group(&map, PlacementGroupId(group), &absent_shards, &[], seed) {
             None => prop_assert!(usable_disks.is_empty() && !absent_shards.is_empty()),
             Some(substitutes) => {
                 prop_assert_eq!(substitutes.iter().map(|&(index, _)| index).collect::<Vec<_>>(), absent_shards.clone());
@@ -986,7 +986,7 @@ proptest! {
 
     #[test]
     fn stripe_has_best_tolerance_that_nodes_with_space_allow(map in any_cluster(), group in 0u32..16, is_disk_full in prop::collection::vec(any::<bool>(), 180), seed: u64) {
-        let has_space = |disk: DiskId| map.accepts_shards(disk) && !is_disk_full[disk.0 as usize];
+        let has_space = |disk: DiskId| map.accepts_substitute_shards(disk) && !is_disk_full[disk.0 as usize];
         let mut stripe_disks = map.groups[group as usize].slots.each_ref().map(|slot| slot.disk);
         let absent_shards: Vec<ShardIndex> = ShardIndex::all().filter(|index| !has_space(stripe_disks[index.get()])).collect();
         let staying_disks: Vec<DiskId> = stripe_disks.iter().copied().filter(|disk| has_space(*disk)).collect();
@@ -1005,7 +1005,7 @@ proptest! {
     #[test]
     fn avoided_disks_are_never_chosen(map in any_cluster(), group in 0u32..16, seed: u64, avoided_disks in prop::collection::vec(0u32..90, 0..9)) {
         let avoided_disks: Vec<DiskId> = avoided_disks.into_iter().map(DiskId).collect();
-        if let Some(substitutes) = substitutes(&map, PlacementGroupId(group), &shard_indexes(&[0, 3, 13]), &avoided_disks, seed) {
+        if let Some(substitutes) = substitutes_for_group(&map, PlacementGroupId(group), &shard_indexes(&[0, 3, 13]), &avoided_disks, seed) {
             prop_assert!(substitutes.iter().all(|(_, disk)| map.is_usable(*disk) && !avoided_disks.contains(disk)));
         } else {
             prop_assert!(map.disks.keys().all(|disk| !map.is_usable(*disk) || avoided_disks.contains(disk)));

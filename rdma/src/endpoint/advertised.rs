@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn other_endpoints_have_no_host_id() {
+    fn host_id_is_optional_and_validated() {
         for text in [
             "tcp:127.0.0.1:7001",
             "verbs:10.77.0.1:7001",

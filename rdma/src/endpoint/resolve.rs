@@ -37,16 +37,16 @@ enum LookupError {
 
 /// The latest lookup of a name, and its last known addresses.
 struct CacheEntry {
-    lookup_result_rx: watch::Receiver<Option<LookupResult>>,
+    lookup_rx: watch::Receiver<Option<LookupResult>>,
     cached_addresses: Vec<IpAddr>,
 }
 
 /// Returns a host's addresses in the order to try them. The list is never empty.
 pub async fn resolve(name: &HostName) -> io::Result<Vec<SocketAddr>> {
-    resolve_with(name, system_lookup).await
+    resolve_with_resolver(name, system_lookup).await
 }
 
-async fn resolve_with<F: Future<Output = LookupResult> + Send + 'static>(
+async fn resolve_with_resolver<F: Future<Output = LookupResult> + Send + 'static>(
     name: &HostName,
     resolver: impl FnOnce(String) -> F,
 ) -> io::Result<Vec<SocketAddr>> {
@@ -136,16 +136,16 @@ fn listen_addresses_on_host(
         if first_label(local_hostname) != first_label(name) {
             return Err(error);
         }
-        let wildcard: IpAddr = match first_address {
+        let wildcard_address: IpAddr = match first_address {
             Some(IpAddr::V6(_)) => Ipv6Addr::UNSPECIFIED.into(),
             _ => Ipv4Addr::UNSPECIFIED.into(),
         };
         tracing::info!(
-            name, resolved = ?first_address, listen_address = %wildcard,
+            name, resolved = ?first_address, listen_address = %wildcard_address,
             "this machine's host name resolves to a loopback address; listening on all addresses \
              and advertising the name"
         );
-        Ok(vec![wildcard])
+        Ok(vec![wildcard_address])
     })
 }
 
@@ -213,10 +213,10 @@ fn join_or_start_lookup<F: Future<Output = LookupResult> + Send + 'static>(
     // A lookup whose tokio runtime has shut down will never finish, so it does not count as
     // running.
     let is_running = |entry: &&CacheEntry| {
-        entry.lookup_result_rx.borrow().is_none() && entry.lookup_result_rx.has_changed().is_ok()
+        entry.lookup_rx.borrow().is_none() && entry.lookup_rx.has_changed().is_ok()
     };
     if let Some(entry) = entry.filter(is_running) {
-        return (entry.lookup_result_rx.clone(), cached_addresses);
+        return (entry.lookup_rx.clone(), cached_addresses);
     }
     let (sender, receiver) = watch::channel(None);
     if cache.len() >= CACHE_ENTRIES_MAX {
@@ -225,7 +225,7 @@ fn join_or_start_lookup<F: Future<Output = LookupResult> + Send + 'static>(
     cache.insert(
         name.to_owned(),
         CacheEntry {
-            lookup_result_rx: receiver.clone(),
+            lookup_rx: receiver.clone(),
             cached_addresses: cached_addresses.clone(),
         },
     );
@@ -338,7 +338,7 @@ mod tests {
         let name = parse_host_name("host-that-moves:9101");
         let test_address = |last_octet| IpAddr::from([10, 0, 0, last_octet]);
         let resolve_with_mock_result =
-            async |result: LookupResult| resolve_with(&name, |_| async { result }).await;
+            async |result: LookupResult| resolve_with_resolver(&name, |_| async { result }).await;
         let unknown_host = || {
             Err(LookupError::Resolver(
                 io::Error::other("no such host").into(),
@@ -366,7 +366,7 @@ mod tests {
         );
         // A hung lookup falls back to the cached address after a short delay. The next call joins
         // the hung lookup instead of starting another, so it never sees the new address 10.0.0.3.
-        let fallback_addresses = resolve_with(&name, |_| std::future::pending())
+        let fallback_addresses = resolve_with_resolver(&name, |_| std::future::pending())
             .await
             .unwrap();
         assert_eq!(fallback_addresses, [SocketAddr::new(test_address(2), 9101)]);

@@ -27,7 +27,7 @@ mod handles;
 pub use handles::{DeviceGrant, Grant, Open, ReadGrant, SealedBuffer};
 pub(crate) use handles::{grant_gpu_memory, grant_read, grant_write, random_key};
 
-use super::guard::{Permission, RevocationHandle};
+use super::guard::{DevicePermission, RevocationHandle};
 use crate::config::GRANTS_MAX;
 use crate::memory::{Buffer, Frozen, Keepalive};
 use crate::wire::payload::{EncryptedWrite, WriteDecryptionKey, WriteNotice};
@@ -51,14 +51,14 @@ const ENCRYPTED_WRITES_MAX: usize = 4096;
 /// table.
 #[derive(Default)]
 pub(crate) struct GrantTable {
-    state: Mutex<State>,
+    state: Mutex<GrantTableState>,
     /// Notified when a grant is revoked while an incoming WRITE is using it, and when the table is
     /// closed.
     pub(crate) revoked_during_write: Notify,
 }
 
 #[derive(Default)]
-struct State {
+struct GrantTableState {
     entries_by_key: HashMap<u64, GrantEntry>,
     is_closed: bool,
 }
@@ -85,7 +85,10 @@ impl GrantEntry {
     /// Returns `Ok` with the memory if it is available now. Returns `Err` with a receiver if the
     /// RDMA device must invalidate the key first. After the invalidation, the receiver gets the
     /// buffer if `is_sealing` is set and the grant is writable. Otherwise the channel just closes.
-    fn reclaim(self, is_sealing: bool) -> Result<Option<GrantedMemory>, oneshot::Receiver<Buffer>> {
+    fn reclaim_memory(
+        self,
+        is_sealing: bool,
+    ) -> Result<Option<GrantedMemory>, oneshot::Receiver<Buffer>> {
         let Self {
             revocation, memory, ..
         } = self;
@@ -109,7 +112,7 @@ pub(crate) enum GrantKey {
     Random,
     /// Assigned and checked by the RDMA device.
     #[cfg_attr(not(feature = "verbs"), allow(dead_code))]
-    Device(u64, Box<dyn Permission>),
+    Device(u64, Box<dyn DevicePermission>),
     /// A key that a test supplies. Unlike a `Device` key, it has no revocation handle.
     #[cfg(test)]
     Fixed(u64),
@@ -150,22 +153,22 @@ impl GrantTable {
         address: u64,
         bytes: u32,
         ttl: Duration,
-        key: GrantKey,
+        key_source: GrantKey,
     ) -> Result<GrantHandle, (GrantError, GrantedMemory)> {
         let expires_at = Instant::now().checked_add(ttl);
-        let (device_key, permission) = match key {
+        let (assigned_key, permission) = match key_source {
             GrantKey::Random => (None, None),
-            GrantKey::Device(key, permission) => (Some(key), Some(permission)),
+            GrantKey::Device(key_source, permission) => (Some(key_source), Some(permission)),
             #[cfg(test)]
-            GrantKey::Fixed(key) => (Some(key), None),
+            GrantKey::Fixed(key_source) => (Some(key_source), None),
         };
         let mut state = self.state.lock();
         let error = match (state.is_closed, state.entries_by_key.len()) {
             (true, _) => GrantError::Disconnected,
             (false, GRANTS_MAX..) => GrantError::TooMany,
             _ => loop {
-                let key = device_key.unwrap_or_else(rand::random::<u64>);
-                match state.entries_by_key.entry(key) {
+                let key_source = assigned_key.unwrap_or_else(rand::random::<u64>);
+                match state.entries_by_key.entry(key_source) {
                     MapEntry::Vacant(vacant_entry) => {
                         let revocation = permission.map(RevocationHandle::new);
                         vacant_entry.insert(GrantEntry {
@@ -179,7 +182,7 @@ impl GrantTable {
                         let remote = Remote {
                             address,
                             bytes,
-                            key,
+                            key: key_source,
                         };
                         return Ok(GrantHandle {
                             table: self.clone(),
@@ -189,7 +192,9 @@ impl GrantTable {
                     }
                     // An RDMA device should never reissue a key that is in use. If it does, fail:
                     // the device would not accept a random key instead.
-                    MapEntry::Occupied(_) if device_key.is_some() => break GrantError::NoResources,
+                    MapEntry::Occupied(_) if assigned_key.is_some() => {
+                        break GrantError::NoResources;
+                    }
                     MapEntry::Occupied(_) => {}
                 }
             },
@@ -257,21 +262,21 @@ impl GrantTable {
     /// the grant is sealed. Does nothing if the grant is no longer in the table.
     pub(crate) fn record_encrypted_write(
         &self,
-        notice: &WriteNotice,
-        write_key: WriteDecryptionKey,
+        write_notice: &WriteNotice,
+        decryption_key: WriteDecryptionKey,
     ) -> Result<(), OperationError> {
         let mut state = self.state.lock();
-        let Some(entry) = state.entries_by_key.get_mut(&notice.key) else {
+        let Some(entry) = state.entries_by_key.get_mut(&write_notice.key) else {
             return Ok(());
         };
-        let offset = notice.address.checked_sub(entry.address);
-        let offset =
-            offset.filter(|offset| offset + u64::from(notice.bytes) <= u64::from(entry.bytes));
+        let offset = write_notice.address.checked_sub(entry.address);
+        let offset = offset
+            .filter(|offset| offset + u64::from(write_notice.bytes) <= u64::from(entry.bytes));
         let offset = offset.filter(|_| entry.encrypted_writes.len() < ENCRYPTED_WRITES_MAX);
         let offset = offset.ok_or(OperationError::RemoteOperation)? as usize;
         entry
             .encrypted_writes
-            .push(write_key.into_encrypted_write(offset, notice));
+            .push(decryption_key.into_encrypted_write(offset, write_notice));
         Ok(())
     }
 
@@ -340,10 +345,10 @@ impl GrantTable {
             return Ok(None);
         };
         if !matches!(occupied_entry.get().memory, GrantedMemory::InUse(_)) {
-            // `reclaim` may have to revoke the key on the device, so unlock the table first.
+            // `reclaim_memory` may have to revoke the key on the device, so unlock the table first.
             let entry = occupied_entry.remove();
             drop(state);
-            return entry.reclaim(is_sealing);
+            return entry.reclaim_memory(is_sealing);
         }
         let (sender, receiver) = oneshot::channel();
         let next_owner = if is_sealing {
@@ -384,8 +389,8 @@ impl GrantTable {
         else {
             return None;
         };
-        let alias = buffer.duplicate_part_unsound()?;
-        Some(std::mem::replace(buffer, alias))
+        let aliased_buffer = buffer.duplicate_part_unsound()?;
+        Some(std::mem::replace(buffer, aliased_buffer))
     }
 
     fn finish_write(&self, key: u64, buffer: Buffer) {
@@ -410,7 +415,7 @@ impl GrantTable {
     }
 }
 
-impl State {
+impl GrantTableState {
     fn check_access(
         &mut self,
         key: u64,
@@ -427,10 +432,10 @@ impl State {
         let offset = address
             .checked_sub(entry.address)
             .ok_or(OperationError::RemoteAccess)?;
-        let end = offset
+        let end_offset = offset
             .checked_add(u64::from(bytes))
             .ok_or(OperationError::RemoteAccess)?;
-        if end > u64::from(entry.bytes) || entry.has_expired(Instant::now()) {
+        if end_offset > u64::from(entry.bytes) || entry.has_expired(Instant::now()) {
             return Err(OperationError::RemoteAccess);
         }
         Ok(entry)
@@ -506,10 +511,10 @@ impl GrantHandle {
         #[cfg(feature = "planted-bugs")]
         if !self.is_revoked
             && tenfour_types::bugs::is_planted(tenfour_types::bugs::Bug::DirectGrantNotRevoked)
-            && let Some(part) = self.table.take_part_without_revoking(self.remote.key)
+            && let Some(buffer_part) = self.table.take_part_without_revoking(self.remote.key)
         {
             self.is_revoked = true;
-            return Ok(Some(GrantedMemory::Writable(part)));
+            return Ok(Some(GrantedMemory::Writable(buffer_part)));
         }
         match std::mem::replace(&mut self.is_revoked, true) {
             true => Ok(None),

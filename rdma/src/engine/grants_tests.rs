@@ -25,9 +25,13 @@ fn new_table_with_write_grant(range: Range<usize>) -> (Pool, Arc<GrantTable>, Gr
 #[tokio::test]
 async fn seal_waits_for_current_write_and_blocks_new_ones() {
     let (_pool, table, grant) = new_table_with_write_grant(100..200);
-    let remote = grant.remote();
+    let granted_range = grant.remote();
     let mut incoming_write = table
-        .begin_write(remote.key, remote.address, remote.bytes)
+        .begin_write(
+            granted_range.key,
+            granted_range.address,
+            granted_range.bytes,
+        )
         .unwrap();
     incoming_write.bytes_mut().fill(7);
     let mut seal_future = Box::pin(grant.seal());
@@ -37,7 +41,11 @@ async fn seal_waits_for_current_write_and_blocks_new_ones() {
             .is_err()
     );
     assert!(!incoming_write.is_permitted());
-    assert!(table.begin_write(remote.key, remote.address, 1).is_err());
+    assert!(
+        table
+            .begin_write(granted_range.key, granted_range.address, 1)
+            .is_err()
+    );
     drop(incoming_write);
     let sealed_buffer = seal_future.await;
     assert_eq!(&sealed_buffer[..], &[7; 100]);
@@ -47,9 +55,13 @@ async fn seal_waits_for_current_write_and_blocks_new_ones() {
 #[tokio::test]
 async fn grant_dropped_during_write_keeps_buffer_quarantined() {
     let (pool, table, grant) = new_table_with_write_grant(0..4096);
-    let remote = grant.remote();
+    let granted_range = grant.remote();
     let incoming_write = table
-        .begin_write(remote.key, remote.address, remote.bytes)
+        .begin_write(
+            granted_range.key,
+            granted_range.address,
+            granted_range.bytes,
+        )
         .unwrap();
     drop(grant);
     assert_eq!(
@@ -60,14 +72,20 @@ async fn grant_dropped_during_write_keeps_buffer_quarantined() {
     assert!(!incoming_write.is_permitted());
     drop(incoming_write);
     assert_eq!(pool.free_bytes(), pool.capacity_bytes());
-    assert!(table.begin_write(remote.key, remote.address, 1).is_err());
+    assert!(
+        table
+            .begin_write(granted_range.key, granted_range.address, 1)
+            .is_err()
+    );
 }
 
 #[tokio::test]
 async fn cancelled_seal_returns_buffer_to_pool() {
     let (pool, table, grant) = new_table_with_write_grant(0..4096);
-    let remote = grant.remote();
-    let incoming_write = table.begin_write(remote.key, remote.address, 1).unwrap();
+    let granted_range = grant.remote();
+    let incoming_write = table
+        .begin_write(granted_range.key, granted_range.address, 1)
+        .unwrap();
     {
         let seal_future = grant.seal();
         assert!(
@@ -145,10 +163,12 @@ async fn seal_does_not_revoke_newer_grant_with_same_key() {
 #[tokio::test]
 async fn closed_table_rejects_access_and_hands_buffers_back() {
     let (pool, table, grant) = new_table_with_write_grant(0..10);
-    let remote = grant.remote();
+    let granted_range = grant.remote();
     table.close();
     assert_eq!(
-        table.begin_write(remote.key, remote.address, 1).err(),
+        table
+            .begin_write(granted_range.key, granted_range.address, 1)
+            .err(),
         Some(OperationError::Flushed)
     );
     let grant_error = grant_write(

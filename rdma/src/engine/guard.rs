@@ -15,24 +15,24 @@ pub(crate) type RevocationCallback = Box<dyn FnOnce() + Send>;
 
 /// A peer's right to access memory, as enforced by the RDMA device. Dropping a permission without
 /// calling `revoke` also revokes it, and blocks until the rkey is invalid.
-pub(crate) trait Permission: Send {
+pub(crate) trait DevicePermission: Send {
     /// Revokes the permission, and calls `on_revoked` once the rkey has been invalidated. The
     /// callback may run before this method returns.
     fn revoke(self: Box<Self>, on_revoked: RevocationCallback);
 }
 
-/// A shared handle through which a `Permission` can be revoked.
+/// A shared handle through which a `DevicePermission` can be revoked.
 pub(super) struct RevocationHandle(Arc<Mutex<State>>);
 
 enum State {
-    Active(Box<dyn Permission>),
+    Active(Box<dyn DevicePermission>),
     /// Revocation is in progress; these callbacks are waiting for it.
     Revoking(Vec<RevocationCallback>),
     Revoked,
 }
 
 impl RevocationHandle {
-    pub(super) fn new(permission: Box<dyn Permission>) -> Self {
+    pub(super) fn new(permission: Box<dyn DevicePermission>) -> Self {
         Self(Arc::new(Mutex::new(State::Active(permission))))
     }
 
@@ -86,7 +86,7 @@ mod tests {
     /// A mock permission whose revocation completes only when the test runs the stored callback.
     struct DeferredPermission(Arc<Mutex<Option<RevocationCallback>>>);
 
-    impl Permission for DeferredPermission {
+    impl DevicePermission for DeferredPermission {
         fn revoke(self: Box<Self>, on_revoked: RevocationCallback) {
             *self.0.lock() = Some(on_revoked);
         }

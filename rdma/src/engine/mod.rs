@@ -75,7 +75,7 @@ impl QueuePair {
             *error = Some(reason);
         }
         self.grants.close();
-        let pending_operations = self.send_queue.fail(oldest_operation_error);
+        let outstanding_operations = self.send_queue.fail(oldest_operation_error);
         self.receive_queue.close(reason);
         self.failure_notify.notify_waiters();
         if reason == ConnectionError::Closed || reason == ConnectionError::PeerClosed {
@@ -83,7 +83,7 @@ impl QueuePair {
         } else {
             tracing::info!(connection = self.id, %reason, "fabric connection failed");
         }
-        Some(pending_operations)
+        Some(outstanding_operations)
     }
 
     /// Returns the payload cipher of an encrypted `shm` or `verbs` connection.

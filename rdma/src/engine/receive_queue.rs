@@ -28,14 +28,14 @@ pub enum Received {
 
 #[derive(Default)]
 pub(crate) struct ReceiveQueue {
-    state: Mutex<State>,
+    state: Mutex<ReceiveQueueState>,
     entry_available: Notify,
     space_available: Notify,
 }
 
 #[derive(Default)]
-struct State {
-    queue: VecDeque<Received>,
+struct ReceiveQueueState {
+    entries: VecDeque<Received>,
     close_reason: Option<ConnectionError>,
     is_producer_waiting: bool,
 }
@@ -47,7 +47,7 @@ impl ReceiveQueue {
             let notified = self.entry_available.notified();
             {
                 let mut state = self.state.lock();
-                if let Some(received) = state.queue.pop_front() {
+                if let Some(received) = state.entries.pop_front() {
                     if std::mem::take(&mut state.is_producer_waiting) {
                         self.space_available.notify_one();
                     }
@@ -71,7 +71,7 @@ impl ReceiveQueue {
                 if state.close_reason.is_some() {
                     return Err(OperationError::Flushed);
                 }
-                if state.queue.len() < RECEIVE_QUEUE_ENTRIES_MAX {
+                if state.entries.len() < RECEIVE_QUEUE_ENTRIES_MAX {
                     return Ok(());
                 }
                 state.is_producer_waiting = true;
@@ -93,7 +93,7 @@ impl ReceiveQueue {
             let notified = self.space_available.notified();
             {
                 let mut state = self.state.lock();
-                if state.close_reason.is_some() || state.queue.len() < RECEIVE_QUEUE_ENTRIES_MAX {
+                if state.close_reason.is_some() || state.entries.len() < RECEIVE_QUEUE_ENTRIES_MAX {
                     return;
                 }
                 state.is_producer_waiting = true;
@@ -103,17 +103,17 @@ impl ReceiveQueue {
     }
 
     pub(crate) fn has_space(&self) -> bool {
-        self.state.lock().queue.len() < RECEIVE_QUEUE_ENTRIES_MAX
+        self.state.lock().entries.len() < RECEIVE_QUEUE_ENTRIES_MAX
     }
 
     /// Adds an entry, after `wait_for_space` has succeeded.
     pub(crate) fn push(&self, received: Received) {
-        self.state.lock().queue.push_back(received);
+        self.state.lock().entries.push_back(received);
         self.entry_available.notify_one();
     }
 
-    pub(crate) fn close(&self, error: ConnectionError) {
-        self.state.lock().close_reason.get_or_insert(error);
+    pub(crate) fn close(&self, reason: ConnectionError) {
+        self.state.lock().close_reason.get_or_insert(reason);
         self.entry_available.notify_waiters();
         self.entry_available.notify_one();
         self.space_available.notify_one();

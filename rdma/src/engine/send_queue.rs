@@ -42,9 +42,9 @@ pub(crate) enum Completer {
 
 #[derive(Debug)]
 pub(crate) struct PendingOperation {
-    pub(crate) sequence: u64,
+    pub(crate) sequence_number: u64,
     pub(crate) operation: Operation,
-    pub(crate) completer: Completer,
+    pub(crate) completion_sender: Completer,
     /// `shm` only: the position just past this operation's descriptor in the shared-memory ring
     /// that carries operations to the peer. `None` until the descriptor has been written.
     pub(crate) ring_end: Option<u64>,
@@ -53,10 +53,10 @@ pub(crate) struct PendingOperation {
 impl PendingOperation {
     /// Reports success to the waiter. For a READ, the waiter gets the buffer back. For a WRITE or
     /// SEND, the memory is released before the waiter is notified.
-    pub(crate) fn succeed(self) {
+    pub(crate) fn report_success(self) {
         // If the waiter is gone, `send` fails, and a READ's buffer is dropped and returns to its
         // pool.
-        match (self.completer, self.operation) {
+        match (self.completion_sender, self.operation) {
             (Completer::Unit(sender), operation) => {
                 drop(operation);
                 let _ = sender.send(Ok(()));
@@ -69,7 +69,7 @@ impl PendingOperation {
     }
 
     fn report_failure(self, error: OperationError) -> Operation {
-        match self.completer {
+        match self.completion_sender {
             Completer::Unit(sender) => drop(sender.send(Err(error))),
             Completer::Buffer(sender) => drop(sender.send(Err(error))),
             Completer::Unsignaled => {}
@@ -80,14 +80,14 @@ impl PendingOperation {
 
 pub(crate) struct SendQueue {
     free_entries: Semaphore,
-    state: Mutex<SendState>,
+    state: Mutex<SendQueueState>,
 }
 
-pub(crate) struct SendState {
+pub(crate) struct SendQueueState {
     /// Oldest first.
     pub(crate) pending: VecDeque<PendingOperation>,
     /// Sequence number of the newest posted operation; the first is 1.
-    pub(crate) last_sequence: u64,
+    pub(crate) last_sequence_number: u64,
     pub(crate) is_failed: bool,
     /// Sequence number of the operation that `oldest_operation_age` last saw at the head of the
     /// queue, and the time when it first saw that operation there.
@@ -96,9 +96,9 @@ pub(crate) struct SendState {
 
 impl Default for SendQueue {
     fn default() -> Self {
-        let state = SendState {
+        let state = SendQueueState {
             pending: VecDeque::new(),
-            last_sequence: 0,
+            last_sequence_number: 0,
             is_failed: false,
             head_first_seen: None,
         };
@@ -144,7 +144,7 @@ impl SendQueue {
         })
     }
 
-    pub(crate) fn lock(&self) -> MutexGuard<'_, SendState> {
+    pub(crate) fn lock(&self) -> MutexGuard<'_, SendQueueState> {
         self.state.lock()
     }
 
@@ -156,23 +156,23 @@ impl SendQueue {
         }
     }
 
-    /// Completes all operations up to and including `sequence`, which the peer has acknowledged.
-    /// Fails if `sequence` was never posted, or if one of the operations is a READ, because an
+    /// Completes all operations up to and including `sequence_number`, which the peer has acknowledged.
+    /// Fails if `sequence_number` was never posted, or if one of the operations is a READ, because an
     /// acknowledgement carries no data.
-    pub(crate) fn complete_through(&self, sequence: u64) -> Result<(), OperationError> {
+    pub(crate) fn complete_through(&self, sequence_number: u64) -> Result<(), OperationError> {
         let mut completed_count = 0;
         let mut state = self.state.lock();
-        if sequence > state.last_sequence {
+        if sequence_number > state.last_sequence_number {
             return Err(OperationError::RemoteOperation);
         }
         while let Some(front) = state.pending.front()
-            && front.sequence <= sequence
+            && front.sequence_number <= sequence_number
         {
             if matches!(front.operation, Operation::Read { .. }) {
                 return Err(OperationError::RemoteOperation);
             }
             if let Some(front) = state.pending.pop_front() {
-                front.succeed();
+                front.report_success();
                 completed_count += 1;
             }
         }
@@ -181,23 +181,23 @@ impl SendQueue {
         Ok(())
     }
 
-    /// Completes all operations up to and including `sequence`. These may include READs, because
+    /// Completes all operations up to and including `sequence_number`. These may include READs, because
     /// the RDMA device has already written their data to the buffers.
     #[cfg(feature = "verbs")]
-    pub(crate) fn complete_through_including_reads(&self, sequence: u64) {
+    pub(crate) fn complete_through_including_reads(&self, sequence_number: u64) {
         let completed_operations = {
             let mut state = self.state.lock();
             let completed_count = state
                 .pending
                 .iter()
-                .take_while(|entry| entry.sequence <= sequence)
+                .take_while(|entry| entry.sequence_number <= sequence_number)
                 .count();
             state.pending.drain(..completed_count).collect::<Vec<_>>()
         };
         let completed_count = completed_operations.len();
         completed_operations
             .into_iter()
-            .for_each(PendingOperation::succeed);
+            .for_each(PendingOperation::report_success);
         self.release(completed_count);
     }
 
@@ -214,7 +214,7 @@ impl SendQueue {
         let mut error = oldest_operation_error;
         let mut operations = Vec::with_capacity(pending_operations.len());
         for entry in pending_operations {
-            let has_completion = !matches!(entry.completer, Completer::Unsignaled);
+            let has_completion = !matches!(entry.completion_sender, Completer::Unsignaled);
             operations.push(entry.report_failure(error));
             if has_completion {
                 error = OperationError::Flushed;
@@ -228,12 +228,12 @@ impl SendQueue {
     /// connection that keeps making progress does not time out.
     pub(crate) fn oldest_operation_age(&self) -> Option<Duration> {
         let mut state = self.state.lock();
-        let (head_sequence, now) = (state.pending.front()?.sequence, Instant::now());
+        let (head_sequence_number, now) = (state.pending.front()?.sequence_number, Instant::now());
         let first_seen_at = state
             .head_first_seen
-            .filter(|(sequence, _)| *sequence == head_sequence)
+            .filter(|(sequence_number, _)| *sequence_number == head_sequence_number)
             .map_or(now, |(_, first_seen_at)| first_seen_at);
-        state.head_first_seen = Some((head_sequence, first_seen_at));
+        state.head_first_seen = Some((head_sequence_number, first_seen_at));
         Some(now - first_seen_at)
     }
 }
@@ -258,27 +258,27 @@ impl Drop for SendQueueReservation<'_> {
     }
 }
 
-impl SendState {
+impl SendQueueState {
     /// Appends an operation and returns its sequence number. The caller must have reserved a queue
     /// entry. The transport must send operations to the peer in the order in which they were
     /// appended.
     pub(crate) fn push(
         &mut self,
         operation: Operation,
-        completer: Completer,
+        completion_sender: Completer,
     ) -> Result<u64, OperationError> {
         if self.is_failed {
             return Err(OperationError::Flushed);
         }
-        self.last_sequence += 1;
-        let sequence = self.last_sequence;
+        self.last_sequence_number += 1;
+        let sequence_number = self.last_sequence_number;
         self.pending.push_back(PendingOperation {
-            sequence,
+            sequence_number,
             operation,
-            completer,
+            completion_sender,
             ring_end: None,
         });
-        Ok(sequence)
+        Ok(sequence_number)
     }
 }
 
@@ -300,8 +300,8 @@ mod tests {
                 .push(send_operation, Completer::Unit(oneshot::channel().0))
                 .unwrap();
         }
-        for sequence in 0..3 {
-            queue.complete_through(sequence).unwrap();
+        for sequence_number in 0..3 {
+            queue.complete_through(sequence_number).unwrap();
             assert_eq!(queue.oldest_operation_age(), Some(Duration::ZERO));
             sleep(DELAY);
             assert!(queue.oldest_operation_age() >= Some(DELAY));

@@ -21,17 +21,17 @@ impl ClusterKey {
 
     /// Parses 64 hexadecimal digits, ignoring surrounding whitespace.
     pub fn from_hex(text: &str) -> Result<Self, KeyError> {
-        let digits = text.trim().as_bytes();
-        if digits.len() != 64 {
+        let hex_digits = text.trim().as_bytes();
+        if hex_digits.len() != 64 {
             return Err(KeyError);
         }
         let mut key = Self([0; 32]);
-        for (byte, digit_pair) in key.0.iter_mut().zip(digits.chunks_exact(2)) {
-            let text = std::str::from_utf8(digit_pair).map_err(|_| KeyError)?;
+        for (byte, digit_pair) in key.0.iter_mut().zip(hex_digits.chunks_exact(2)) {
+            let pair_text = std::str::from_utf8(digit_pair).map_err(|_| KeyError)?;
             if !digit_pair.iter().all(u8::is_ascii_hexdigit) {
                 return Err(KeyError);
             }
-            *byte = u8::from_str_radix(text, 16).map_err(|_| KeyError)?;
+            *byte = u8::from_str_radix(pair_text, 16).map_err(|_| KeyError)?;
         }
         Ok(key)
     }

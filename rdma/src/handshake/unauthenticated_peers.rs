@@ -10,16 +10,16 @@ use tokio::sync::Notify;
 
 /// A server's peers that have not authenticated yet.
 pub struct UnauthenticatedPeers {
-    limit: usize,
-    state: Mutex<State>,
+    max_peers: usize,
+    state: Mutex<RegistryState>,
 }
 
 #[derive(Default)]
-struct State {
-    next_sequence: u64,
+struct RegistryState {
+    next_activity_sequence: u64,
     /// Each peer's eviction signal, keyed by a sequence number that orders the peers by last
     /// activity, oldest first.
-    peers: BTreeMap<u64, Arc<Notify>>,
+    eviction_signals: BTreeMap<u64, Arc<Notify>>,
 }
 
 /// A guard that counts one peer against the limit, until the guard is dropped or the peer is
@@ -34,7 +34,7 @@ impl UnauthenticatedPeers {
     /// Creates a registry for up to `max_peers` peers (at least one).
     pub fn new(max_peers: usize) -> Arc<Self> {
         Arc::new(Self {
-            limit: max_peers.max(1),
+            max_peers: max_peers.max(1),
             state: Mutex::default(),
         })
     }
@@ -42,28 +42,29 @@ impl UnauthenticatedPeers {
     /// Admits a peer. At the limit, evicts the least recently active one.
     pub fn admit(self: &Arc<Self>) -> UnauthenticatedPeer {
         let mut state = self.state.lock();
-        if state.peers.len() >= self.limit
-            && let Some((_, oldest_peer_notify)) = state.peers.pop_first()
+        if state.eviction_signals.len() >= self.max_peers
+            && let Some((_, oldest_peer_notify)) = state.eviction_signals.pop_first()
         {
             oldest_peer_notify.notify_one();
         }
         let eviction_notify = Arc::<Notify>::default();
-        let sequence = state.add(eviction_notify.clone()).into();
+        let activity_sequence = state.add_as_most_recent(eviction_notify.clone()).into();
         UnauthenticatedPeer {
             registry: self.clone(),
-            activity_sequence: sequence,
+            activity_sequence,
             eviction_notify,
         }
     }
 }
 
-impl State {
+impl RegistryState {
     /// Registers a peer as the most recently active, and returns its sequence number.
-    fn add(&mut self, eviction_notify: Arc<Notify>) -> u64 {
-        let sequence = self.next_sequence;
-        self.next_sequence += 1;
-        self.peers.insert(sequence, eviction_notify);
-        sequence
+    fn add_as_most_recent(&mut self, eviction_notify: Arc<Notify>) -> u64 {
+        let activity_sequence = self.next_activity_sequence;
+        self.next_activity_sequence += 1;
+        self.eviction_signals
+            .insert(activity_sequence, eviction_notify);
+        activity_sequence
     }
 }
 
@@ -72,11 +73,11 @@ impl UnauthenticatedPeer {
     pub fn mark_active(&self) {
         let mut state = self.registry.state.lock();
         if let Some(eviction_notify) = state
-            .peers
+            .eviction_signals
             .remove(&self.activity_sequence.load(Ordering::Relaxed))
         {
             self.activity_sequence
-                .store(state.add(eviction_notify), Ordering::Relaxed);
+                .store(state.add_as_most_recent(eviction_notify), Ordering::Relaxed);
         }
     }
 
@@ -95,7 +96,7 @@ impl Drop for UnauthenticatedPeer {
         self.registry
             .state
             .lock()
-            .peers
+            .eviction_signals
             .remove(self.activity_sequence.get_mut());
     }
 }
@@ -129,7 +130,7 @@ mod tests {
         assert!(is_still_admitted(&fourth).await);
         assert_eq!(second.unless_evicted(pending::<()>()).await, None);
         drop((first, second));
-        assert_eq!(peers.state.lock().peers.len(), 2);
+        assert_eq!(peers.state.lock().eviction_signals.len(), 2);
     }
 
     #[tokio::test]
@@ -142,6 +143,6 @@ mod tests {
         assert_eq!(second.unless_evicted(pending::<()>()).await, None);
         second.mark_active();
         drop((first, second, third));
-        assert!(peers.state.lock().peers.is_empty());
+        assert!(peers.state.lock().eviction_signals.is_empty());
     }
 }

@@ -16,7 +16,7 @@ use std::ops::Range;
 const SCAN_RUNS_MAX: usize = 64;
 
 #[derive(Debug)]
-pub(crate) struct Allocator {
+pub(crate) struct PageAllocator {
     /// Maps each run's first page to its length in pages.
     runs_by_page: BTreeMap<u32, u32>,
     /// Each run as (length in pages, first page).
@@ -24,7 +24,7 @@ pub(crate) struct Allocator {
     free_page_count: u32,
 }
 
-impl Allocator {
+impl PageAllocator {
     /// Creates an allocator with `page_count` free pages.
     pub(crate) fn new(page_count: u32) -> Self {
         let mut allocator = Self {
@@ -53,14 +53,14 @@ impl Allocator {
             .runs_by_size
             .range((page_count, 0)..)
             .take(SCAN_RUNS_MAX);
-        let (run, start) = runs.find_map(|&(run_len, first_page)| {
-            let (start, end) = (
+        let (run, start_page) = runs.find_map(|&(run_len, first_page)| {
+            let (start, end_page) = (
                 first_page.max(page_range.start),
                 (first_page + run_len).min(page_range.end),
             );
-            (end.saturating_sub(start) >= page_count).then_some(((run_len, first_page), start))
+            (end_page.saturating_sub(start) >= page_count).then_some(((run_len, first_page), start))
         })?;
-        Some(self.allocate_from_run(run, start, page_count))
+        Some(self.allocate_from_run(run, start_page, page_count))
     }
 
     /// Takes `page_count` pages out of a free run, beginning at `start_page`.
@@ -70,16 +70,16 @@ impl Allocator {
         start_page: u32,
         page_count: u32,
     ) -> u32 {
-        self.remove(first_page, run_len);
+        self.remove_run(first_page, run_len);
         let (pages_before, pages_after) = (
             start_page - first_page,
             first_page + run_len - start_page - page_count,
         );
         if pages_before > 0 {
-            self.insert(first_page, pages_before);
+            self.insert_run(first_page, pages_before);
         }
         if pages_after > 0 {
-            self.insert(start_page + page_count, pages_after);
+            self.insert_run(start_page + page_count, pages_after);
         }
         self.free_page_count -= page_count;
         start_page
@@ -92,30 +92,30 @@ impl Allocator {
         }
         self.free_page_count += page_count;
         let (mut first_page, mut page_count) = (first_page, page_count);
-        if let Some((&previous_start, &previous_len)) =
+        if let Some((&previous_first_page, &previous_len)) =
             self.runs_by_page.range(..first_page).next_back()
-            && previous_start + previous_len == first_page
+            && previous_first_page + previous_len == first_page
         {
-            self.remove(previous_start, previous_len);
-            (first_page, page_count) = (previous_start, previous_len + page_count);
+            self.remove_run(previous_first_page, previous_len);
+            (first_page, page_count) = (previous_first_page, previous_len + page_count);
         }
         if let Some(&next_len) = self.runs_by_page.get(&(first_page + page_count)) {
-            self.remove(first_page + page_count, next_len);
+            self.remove_run(first_page + page_count, next_len);
             page_count += next_len;
         }
-        self.insert(first_page, page_count);
+        self.insert_run(first_page, page_count);
     }
 
-    pub(crate) fn free_pages(&self) -> u32 {
+    pub(crate) fn free_page_count(&self) -> u32 {
         self.free_page_count
     }
 
-    fn insert(&mut self, first_page: u32, page_count: u32) {
+    fn insert_run(&mut self, first_page: u32, page_count: u32) {
         self.runs_by_page.insert(first_page, page_count);
         self.runs_by_size.insert((page_count, first_page));
     }
 
-    fn remove(&mut self, first_page: u32, page_count: u32) {
+    fn remove_run(&mut self, first_page: u32, page_count: u32) {
         self.runs_by_page.remove(&first_page);
         self.runs_by_size.remove(&(page_count, first_page));
     }
@@ -130,7 +130,7 @@ mod tests {
         /// Compares the allocator with a model that has one bit per page.
         #[test]
         fn allocator_matches_bitmap_model(steps in prop::collection::vec((any::<bool>(), 1u32..40, any::<prop::sample::Index>()), 1..200)) {
-            let mut allocator = Allocator::new(256);
+            let mut allocator = PageAllocator::new(256);
             let mut used_pages = [false; 256];
             let mut allocations: Vec<(u32, u32)> = Vec::new();
             for (should_allocate, page_count, index) in steps {
@@ -157,7 +157,7 @@ mod tests {
                     used_pages[first_page as usize..(first_page + page_count) as usize].fill(false);
                     allocator.release(first_page, page_count);
                 }
-                prop_assert_eq!(allocator.free_pages() as usize, used_pages.iter().filter(|used| !**used).count());
+                prop_assert_eq!(allocator.free_page_count() as usize, used_pages.iter().filter(|used| !**used).count());
             }
             for (first_page, page_count) in allocations {
                 allocator.release(first_page, page_count);

@@ -4,7 +4,7 @@
 #![allow(unsafe_code)] // Only this module creates slices over registered memory.
 
 use super::host::AdoptedMemory;
-use super::pages::{PagePool, Pages};
+use super::pages::{LeasedPages, PagePool};
 use std::fmt;
 use std::ops::{Deref, DerefMut, Range};
 use std::sync::Arc;
@@ -24,7 +24,7 @@ pub(crate) type Keepalive = Arc<dyn Send + Sync>;
 
 /// The owner of a buffer's memory.
 enum Backing {
-    Pool(Pages),
+    Pool(LeasedPages),
     /// Externally owned memory. If `is_writable` is false, the buffer may leave this module only
     /// inside a `Frozen`.
     Adopted {
@@ -35,26 +35,26 @@ enum Backing {
     },
     /// A range of a buffer that was divided by [`super::BufferParts`].
     Part {
-        whole: Arc<Buffer>,
+        whole_buffer: Arc<Buffer>,
         start: usize,
     },
 }
 
 impl Buffer {
     /// Creates a buffer of length `bytes` that owns `pages`.
-    pub(super) fn from_pool(pages: Pages, bytes: usize) -> Self {
+    pub(super) fn from_pool(pages: LeasedPages, bytes: usize) -> Self {
         Self {
             backing: Backing::Pool(pages),
             bytes,
         }
     }
 
-    /// Creates a buffer of length `bytes` at offset `start` in externally owned memory. The caller
+    /// Creates a buffer of length `bytes` at offset `start_offset` in externally owned memory. The caller
     /// must ensure that this range is in bounds and not accessed elsewhere. If `is_writable` is
     /// false, the caller must freeze the buffer immediately.
     pub(super) fn from_adopted_memory(
         memory: Arc<AdoptedMemory>,
-        start: usize,
+        start_offset: usize,
         bytes: usize,
         is_writable: bool,
         keepalive: Option<Keepalive>,
@@ -62,7 +62,7 @@ impl Buffer {
         Self {
             backing: Backing::Adopted {
                 memory,
-                start,
+                start: start_offset,
                 is_writable,
                 _keepalive: keepalive,
             },
@@ -70,12 +70,12 @@ impl Buffer {
         }
     }
 
-    /// Creates a buffer for `range` of `whole`, or returns `None` if the range is out of bounds.
+    /// Creates a buffer for `range` of `whole_buffer`, or returns `None` if the range is out of bounds.
     /// The caller must ensure that nothing else accesses these bytes while the new buffer exists.
-    pub(super) fn from_part(whole: Arc<Buffer>, range: Range<usize>) -> Option<Self> {
-        (range.end <= whole.bytes).then(|| Self {
+    pub(super) fn from_part(whole_buffer: Arc<Buffer>, range: Range<usize>) -> Option<Self> {
+        (range.end <= whole_buffer.bytes).then(|| Self {
             backing: Backing::Part {
-                whole,
+                whole_buffer,
                 start: range.start,
             },
             bytes: range.len(),
@@ -103,7 +103,10 @@ impl Buffer {
         match &self.backing {
             Backing::Pool(pages) => pages.offset(),
             Backing::Adopted { memory, start, .. } => memory.offset() + start,
-            Backing::Part { whole, start } => whole.pool_offset() + start,
+            Backing::Part {
+                whole_buffer: whole,
+                start,
+            } => whole.pool_offset() + start,
         }
     }
 
@@ -112,7 +115,10 @@ impl Buffer {
         match &self.backing {
             Backing::Pool(_) => None,
             Backing::Adopted { memory, .. } => Some(memory),
-            Backing::Part { whole, .. } => whole.adopted_memory(),
+            Backing::Part {
+                whole_buffer: whole,
+                ..
+            } => whole.adopted_memory(),
         }
     }
 
@@ -134,7 +140,10 @@ impl Buffer {
         match &self.backing {
             Backing::Pool(pages) => pages.pool(),
             Backing::Adopted { memory, .. } => &memory.pool,
-            Backing::Part { whole, .. } => whole.pool(),
+            Backing::Part {
+                whole_buffer: whole,
+                ..
+            } => whole.pool(),
         }
     }
 
@@ -151,7 +160,11 @@ impl Buffer {
     /// Like `duplicate_unsound`, for a part of a divided buffer.
     #[cfg(feature = "planted-bugs")]
     pub(crate) fn duplicate_part_unsound(&self) -> Option<Self> {
-        let Backing::Part { whole, start } = &self.backing else {
+        let Backing::Part {
+            whole_buffer: whole,
+            start,
+        } = &self.backing
+        else {
             return None;
         };
         Self::from_part(
@@ -164,15 +177,25 @@ impl Buffer {
         match &self.backing {
             // SAFETY: the allocator hands out only pages that lie inside the pool's mapping.
             Backing::Pool(pages) => unsafe {
-                pages.pool().mapping.base().as_ptr().add(pages.offset())
+                pages
+                    .pool()
+                    .mapping
+                    .base_address()
+                    .as_ptr()
+                    .add(pages.offset())
             },
             // SAFETY: the constructor's caller guarantees that the buffer lies inside the adopted
             // memory.
             Backing::Adopted { memory, start, .. } => unsafe {
                 memory.start().as_ptr().add(*start)
             },
-            // SAFETY: the range lies inside the whole buffer.
-            Backing::Part { whole, start } => unsafe { whole.base_ptr().add(*start) },
+            Backing::Part {
+                whole_buffer,
+                start,
+            } => {
+                // SAFETY: the range lies inside the whole buffer.
+                unsafe { whole_buffer.base_ptr().add(*start) }
+            }
         }
     }
 }

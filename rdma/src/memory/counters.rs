@@ -23,8 +23,8 @@ pub struct HostCounters {
 pub(crate) struct AdoptedMemoryCounters {
     adopted_bytes: AtomicU64,
     registrations: AtomicU64,
-    device_transfers: AtomicU64,
-    device_bytes: AtomicU64,
+    zero_copy_transfer_count: AtomicU64,
+    zero_copy_bytes: AtomicU64,
 }
 
 impl AdoptedMemoryCounters {
@@ -39,17 +39,19 @@ impl AdoptedMemoryCounters {
     }
 
     pub(crate) fn record_zero_copy_transfer(&self, bytes: usize) {
-        self.device_transfers.fetch_add(1, Ordering::Relaxed);
-        self.device_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+        self.zero_copy_transfer_count
+            .fetch_add(1, Ordering::Relaxed);
+        self.zero_copy_bytes
+            .fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
     pub(super) fn snapshot(&self) -> HostCounters {
-        let load = |count: &AtomicU64| count.load(Ordering::Relaxed);
+        let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         HostCounters {
             adopted_bytes: load(&self.adopted_bytes),
             registrations: load(&self.registrations),
-            device_transfers: load(&self.device_transfers),
-            device_bytes: load(&self.device_bytes),
+            device_transfers: load(&self.zero_copy_transfer_count),
+            device_bytes: load(&self.zero_copy_bytes),
         }
     }
 }

@@ -56,7 +56,7 @@ impl Pool {
             offset,
         };
         let adopted_memory = AdoptedMemory::for_device_memory(
-            self.shared().clone(),
+            self.page_pool().clone(),
             (address, bytes, is_writable),
             dma_buf,
             owner,
@@ -68,7 +68,7 @@ impl Pool {
     }
 
     pub(crate) fn has_adopted_region(&self, region: &DeviceRegion) -> bool {
-        Arc::ptr_eq(self.shared(), &region.memory.pool)
+        Arc::ptr_eq(self.page_pool(), &region.memory.pool)
     }
 }
 

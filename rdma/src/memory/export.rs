@@ -6,7 +6,7 @@
 //! keeps its mapping therefore never sees any other data.
 #![allow(unsafe_code)] // Creates slices over the mapping.
 
-use super::{Frozen, HostMemory, Mapping, PAGE_BYTES, Pool};
+use super::{Frozen, HostMemory, PAGE_BYTES, Pool, SealedMapping};
 use parking_lot::Mutex;
 use std::io;
 use std::ops::{Deref, DerefMut};
@@ -16,12 +16,12 @@ use std::sync::Arc;
 use tenfour_types::bugs::{Bug, is_planted};
 
 /// An export that is being filled. It starts zeroed, and its size is a multiple of the page size.
-pub struct ExportBuffer(Arc<Mapping>);
+pub struct ExportBuffer(Arc<SealedMapping>);
 
 /// A filled export. Clones share the memory.
 #[derive(Clone)]
 pub struct Export {
-    mapping: Arc<Mapping>,
+    mapping: Arc<SealedMapping>,
     data: Frozen,
 }
 
@@ -30,9 +30,9 @@ impl ExportBuffer {
     pub fn new(bytes: usize) -> io::Result<Self> {
         let bytes = bytes.max(1).next_multiple_of(PAGE_BYTES);
         let create_mapping =
-            || Mapping::create_with_transparent_huge_pages("tenfour-export", bytes);
+            || SealedMapping::create_with_transparent_huge_pages("tenfour-export", bytes);
         if is_planted(Bug::LoadedCopyReused) {
-            static LAST_MAPPING: Mutex<Option<Arc<Mapping>>> = Mutex::new(None);
+            static LAST_MAPPING: Mutex<Option<Arc<SealedMapping>>> = Mutex::new(None);
             let previous_mapping = LAST_MAPPING.lock().take();
             let mapping = match previous_mapping.filter(|mapping| mapping.bytes() >= bytes) {
                 Some(mapping) => mapping,
@@ -47,9 +47,9 @@ impl ExportBuffer {
     /// Makes the memory immutable. The domain that owns `pool` can then grant its peers read access
     /// to the memory.
     pub fn freeze(self, pool: &Pool) -> Export {
-        let region = pool.adopt(ReadOnlyMapping(self.0.clone()));
+        let host_region = pool.adopt(ReadOnlyMapping(self.0.clone()));
         // SAFETY: the only writer was `self`, which this method consumes.
-        let Some(data) = (unsafe { region.frozen(0..region.bytes()) }) else {
+        let Some(data) = (unsafe { host_region.frozen(0..host_region.bytes()) }) else {
             unreachable!("the range of a whole region is always in bounds")
         };
         Export {
@@ -64,14 +64,14 @@ impl Deref for ExportBuffer {
 
     fn deref(&self) -> &[u8] {
         // SAFETY: the mapping is initialised, lives as long as `self`, and has no other user yet.
-        unsafe { std::slice::from_raw_parts(self.0.base().as_ptr(), self.0.bytes()) }
+        unsafe { std::slice::from_raw_parts(self.0.base_address().as_ptr(), self.0.bytes()) }
     }
 }
 
 impl DerefMut for ExportBuffer {
     fn deref_mut(&mut self) -> &mut [u8] {
         // SAFETY: as in `deref`; `&mut self` makes this the only reference.
-        unsafe { std::slice::from_raw_parts_mut(self.0.base().as_ptr(), self.0.bytes()) }
+        unsafe { std::slice::from_raw_parts_mut(self.0.base_address().as_ptr(), self.0.bytes()) }
     }
 }
 
@@ -86,12 +86,12 @@ impl Export {
     }
 }
 
-struct ReadOnlyMapping(Arc<Mapping>);
+struct ReadOnlyMapping(Arc<SealedMapping>);
 
 // SAFETY: the mapping is initialised, and stays mapped until its last reference is dropped.
 unsafe impl HostMemory for ReadOnlyMapping {
     fn start(&self) -> NonNull<u8> {
-        self.0.base()
+        self.0.base_address()
     }
 
     fn bytes(&self) -> usize {

@@ -101,8 +101,8 @@ unsafe impl Sync for AdoptedMemory {}
 
 impl AdoptedMemory {
     pub(super) fn new(pool: Arc<PagePool>, memory: impl HostMemory) -> Arc<Self> {
-        let parts = (memory.start(), memory.bytes(), memory.is_writable());
-        Self::from_parts(pool, parts, None, Box::new(memory))
+        let memory_range = (memory.start(), memory.bytes(), memory.is_writable());
+        Self::from_parts(pool, memory_range, None, Box::new(memory))
     }
 
     /// Adopts GPU or other device memory. It cannot back a buffer, and can only be granted to
@@ -114,8 +114,8 @@ impl AdoptedMemory {
         owner: Box<dyn Any + Send + Sync>,
     ) -> Arc<Self> {
         let start = NonNull::new(std::ptr::without_provenance_mut(address as usize));
-        let parts = (start.unwrap_or(NonNull::dangling()), bytes, is_writable);
-        Self::from_parts(pool, parts, Some(dma_buf), owner)
+        let memory_range = (start.unwrap_or(NonNull::dangling()), bytes, is_writable);
+        Self::from_parts(pool, memory_range, Some(dma_buf), owner)
     }
 
     fn from_parts(
@@ -124,7 +124,7 @@ impl AdoptedMemory {
         dma_buf: Option<DmaBuf>,
         owner: Box<dyn Any + Send + Sync>,
     ) -> Arc<Self> {
-        pool.host_counters.record_adopted(bytes);
+        pool.adopted_memory_counters.record_adopted(bytes);
         Arc::new(Self {
             #[cfg(feature = "verbs")]
             registrations: Mutex::default(),
@@ -161,12 +161,14 @@ impl AdoptedMemory {
     }
 
     pub(crate) fn counters(&self) -> &AdoptedMemoryCounters {
-        &self.pool.host_counters
+        &self.pool.adopted_memory_counters
     }
 }
 
 impl Drop for AdoptedMemory {
     fn drop(&mut self) {
-        self.pool.host_counters.record_released(self.bytes);
+        self.pool
+            .adopted_memory_counters
+            .record_released(self.bytes);
     }
 }

@@ -25,19 +25,19 @@ const HUGE_PAGE_BYTES: usize = 2 << 20;
 
 /// Shared memory that only this process can write to.
 #[derive(Debug)]
-pub(crate) struct Mapping {
-    base: NonNull<u8>,
+pub(crate) struct SealedMapping {
+    base_address: NonNull<u8>,
     bytes: usize,
-    file: OwnedFd,
+    memfd: OwnedFd,
 }
 
 // SAFETY: the mapping is plain memory, valid on every thread until `drop` unmaps it. Access to each
 // byte is controlled by the type that wraps it (`Buffer`, `LocalControlBlock`, `PeerControlBlock`).
-unsafe impl Send for Mapping {}
-// SAFETY: as above; `Mapping` itself hands out only the base address.
-unsafe impl Sync for Mapping {}
+unsafe impl Send for SealedMapping {}
+// SAFETY: as above; `SealedMapping` itself hands out only the base address.
+unsafe impl Sync for SealedMapping {}
 
-impl Mapping {
+impl SealedMapping {
     /// Maps `bytes` bytes of zeroed memory, shown as `name` in `/proc/PID/maps`. `bytes` must be a
     /// positive multiple of the page size. Pages become resident on first access.
     pub(crate) fn create(name: &str, bytes: usize) -> io::Result<Self> {
@@ -68,7 +68,7 @@ impl Mapping {
         let mapping = Self::create_with_transparent_huge_pages(name, bytes)?;
         partitions
             .iter()
-            .for_each(|partition| mapping.set_preferred_node(partition));
+            .for_each(|partition| mapping.set_preferred_numa_node(partition));
         Ok(mapping)
     }
 
@@ -105,7 +105,7 @@ impl Mapping {
         }
         partitions
             .iter()
-            .for_each(|partition| mapping.set_preferred_node(partition));
+            .for_each(|partition| mapping.set_preferred_numa_node(partition));
         mapping.populate()?;
         Ok(mapping)
     }
@@ -118,7 +118,7 @@ impl Mapping {
         // SAFETY: the range is this mapping, and the advice changes no contents.
         unsafe {
             madvise(
-                self.base.as_ptr().cast(),
+                self.base_address.as_ptr().cast(),
                 self.bytes,
                 Advice::LinuxPopulateWrite,
             )?;
@@ -138,7 +138,7 @@ impl Mapping {
                 self.bytes,
                 protection,
                 MapFlags::SHARED,
-                &self.file,
+                &self.memfd,
                 0,
             )
         }) else {
@@ -152,34 +152,44 @@ impl Mapping {
     }
 
     fn create_with_flags(name: &str, bytes: usize, extra_flags: MemfdFlags) -> io::Result<Self> {
-        let file = memfd_create(
+        let memfd = memfd_create(
             name,
             MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING | extra_flags,
         )?;
-        ftruncate(&file, bytes as u64)?;
+        ftruncate(&memfd, bytes as u64)?;
         // SAFETY: this creates a fresh mapping at an address that the kernel chooses, so no
         // existing mapping is replaced.
-        let base = unsafe {
+        let base_address = unsafe {
             mmap(
                 null_mut(),
                 bytes,
                 ProtFlags::READ | ProtFlags::WRITE,
                 MapFlags::SHARED,
-                &file,
+                &memfd,
                 0,
             )?
         };
-        let base = NonNull::new(base.cast::<u8>()).ok_or(io::ErrorKind::OutOfMemory)?;
-        let mapping = Self { base, bytes, file };
-        fcntl_add_seals(&mapping.file, REQUIRED_SEALS)?;
+        let base_address =
+            NonNull::new(base_address.cast::<u8>()).ok_or(io::ErrorKind::OutOfMemory)?;
+        let mapping = Self {
+            base_address,
+            bytes,
+            memfd,
+        };
+        fcntl_add_seals(&mapping.memfd, REQUIRED_SEALS)?;
         Ok(mapping)
     }
 
     /// Requests transparent huge pages. Failure only costs performance.
     fn advise_huge_pages(&self) {
         // SAFETY: the range is this mapping, and the advice changes no contents.
-        let result =
-            unsafe { madvise(self.base.as_ptr().cast(), self.bytes, Advice::LinuxHugepage) };
+        let result = unsafe {
+            madvise(
+                self.base_address.as_ptr().cast(),
+                self.bytes,
+                Advice::LinuxHugepage,
+            )
+        };
         if let Err(error) = result {
             tracing::debug!(%error, "failed to enable huge pages for registered memory");
         }
@@ -188,41 +198,41 @@ impl Mapping {
     /// Sets the preferred NUMA node for a partition. The partition's pages must not be resident
     /// yet. Failure only costs performance.
     #[cfg(feature = "verbs")]
-    fn set_preferred_node(&self, partition: &NumaPartition) {
+    fn set_preferred_numa_node(&self, partition: &NumaPartition) {
         const MPOL_PREFERRED: libc::c_long = 1; // From linux/mempolicy.h.
         let mut node_mask = [0u64; 16];
-        let (node, range) = (partition.node, partition.bytes());
-        let Some(mask_word) = node_mask.get_mut(node / 64) else {
+        let (node_id, byte_range) = (partition.node_id, partition.bytes());
+        let Some(mask_word) = node_mask.get_mut(node_id / 64) else {
             return;
         };
-        *mask_word = 1 << (node % 64);
-        let mask_bits = node_mask.len() * 64 + 1;
-        debug_assert!(range.end <= self.bytes);
-        let start = self.base.as_ptr().wrapping_add(range.start);
-        // SAFETY: the range is inside this mapping, `mask_bits` describes `node_mask`, and setting
+        *mask_word = 1 << (node_id % 64);
+        let mask_bit_count = node_mask.len() * 64 + 1;
+        debug_assert!(byte_range.end <= self.bytes);
+        let start_address = self.base_address.as_ptr().wrapping_add(byte_range.start);
+        // SAFETY: the range is inside this mapping, `mask_bit_count` describes `node_mask`, and setting
         // a NUMA policy does not change the memory's contents.
         let result = unsafe {
             libc::syscall(
                 libc::SYS_mbind,
-                start,
-                range.len(),
+                start_address,
+                byte_range.len(),
                 MPOL_PREFERRED,
                 node_mask.as_ptr(),
-                mask_bits,
+                mask_bit_count,
                 0,
             )
         };
         if result != 0 {
             tracing::debug!(
-                node,
+                node = node_id,
                 error = %io::Error::last_os_error(),
                 "failed to set the preferred NUMA node"
             );
         }
     }
 
-    pub(crate) fn base(&self) -> NonNull<u8> {
-        self.base
+    pub(crate) fn base_address(&self) -> NonNull<u8> {
+        self.base_address
     }
 
     pub(crate) fn bytes(&self) -> usize {
@@ -231,14 +241,17 @@ impl Mapping {
 
     /// Returns the memfd, which is passed to `shm` peers.
     pub(crate) fn file(&self) -> BorrowedFd<'_> {
-        self.file.as_fd()
+        self.memfd.as_fd()
     }
 }
 
 /// If huge pages are disabled for shared memory, logs how to enable them.
 fn log_huge_page_hint() {
-    let setting = std::fs::read_to_string("/sys/kernel/mm/transparent_hugepage/shmem_enabled");
-    if setting.is_ok_and(|setting| setting.contains("[never]") || setting.contains("[deny]")) {
+    let shmem_enabled =
+        std::fs::read_to_string("/sys/kernel/mm/transparent_hugepage/shmem_enabled");
+    if shmem_enabled.is_ok_and(|shmem_enabled| {
+        shmem_enabled.contains("[never]") || shmem_enabled.contains("[deny]")
+    }) {
         tracing::info!(
             "registered memory is not using huge pages; enable them with: echo advise > \
              /sys/kernel/mm/transparent_hugepage/shmem_enabled"
@@ -246,11 +259,11 @@ fn log_huge_page_hint() {
     }
 }
 
-impl Drop for Mapping {
+impl Drop for SealedMapping {
     fn drop(&mut self) {
         // SAFETY: the memory was mapped in `create_with_flags` with this base and length. It is
         // unmapped only here, after all its buffers are gone.
-        if let Err(error) = unsafe { munmap(self.base.as_ptr().cast(), self.bytes) } {
+        if let Err(error) = unsafe { munmap(self.base_address.as_ptr().cast(), self.bytes) } {
             tracing::error!(%error, "failed to unmap registered memory");
         }
     }
@@ -264,44 +277,44 @@ mod tests {
     fn mapping_is_sealed_and_zeroed_with_or_without_huge_pages() {
         for bytes in [4096, HUGE_PAGE_BYTES, HUGE_PAGE_BYTES + 4096] {
             let mapping =
-                Mapping::create_with_transparent_huge_pages("tenfour-test", bytes).unwrap();
+                SealedMapping::create_with_transparent_huge_pages("tenfour-test", bytes).unwrap();
             assert!(mapping.rejects_writable_mappings() && mapping.bytes() == bytes);
             // SAFETY: the address is inside the mapping, and there are no writers.
-            assert_eq!(unsafe { mapping.base().add(bytes - 1).read() }, 0);
+            assert_eq!(unsafe { mapping.base_address().add(bytes - 1).read() }, 0);
         }
         #[cfg(feature = "verbs")]
         for bytes in [HUGE_PAGE_BYTES, HUGE_PAGE_BYTES + 4096] {
-            let pages = (bytes / 4096) as u32;
-            let mapping = Mapping::create_for_devices(
+            let page_count = (bytes / 4096) as u32;
+            let mapping = SealedMapping::create_for_devices(
                 "tenfour-test",
                 bytes,
                 &[NumaPartition {
-                    node: 0,
-                    pages: 0..pages,
+                    node_id: 0,
+                    page_range: 0..page_count,
                 }],
             )
             .unwrap();
             assert!(mapping.rejects_writable_mappings() && mapping.bytes() == bytes);
             // SAFETY: the address is inside the mapping, and there are no writers.
-            assert_eq!(unsafe { mapping.base().add(bytes - 1).read() }, 0);
+            assert_eq!(unsafe { mapping.base_address().add(bytes - 1).read() }, 0);
         }
         // SAFETY: this creates a fresh mapping that is never accessed.
         let unsealed_mapping = unsafe {
-            let file = memfd_create("tenfour-open", MemfdFlags::CLOEXEC).unwrap();
-            ftruncate(&file, 4096).unwrap();
-            let base = mmap(
+            let memfd = memfd_create("tenfour-open", MemfdFlags::CLOEXEC).unwrap();
+            ftruncate(&memfd, 4096).unwrap();
+            let base_address = mmap(
                 null_mut(),
                 4096,
                 ProtFlags::READ,
                 MapFlags::SHARED,
-                &file,
+                &memfd,
                 0,
             )
             .unwrap();
-            Mapping {
-                base: NonNull::new(base.cast()).unwrap(),
+            SealedMapping {
+                base_address: NonNull::new(base_address.cast()).unwrap(),
                 bytes: 4096,
-                file,
+                memfd,
             }
         };
         assert!(
@@ -312,7 +325,7 @@ mod tests {
 
     #[test]
     fn sealed_memory_can_be_neither_truncated_nor_written_through_the_file() {
-        let mapping = Mapping::create("tenfour-test", 8192).unwrap();
+        let mapping = SealedMapping::create("tenfour-test", 8192).unwrap();
         assert!(ftruncate(mapping.file(), 4096).is_err());
         assert!(ftruncate(mapping.file(), 16384).is_err());
         assert!(rustix::io::pwrite(mapping.file(), b"x", 0).is_err());

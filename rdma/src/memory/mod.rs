@@ -31,7 +31,7 @@ pub(crate) use host::AdoptedMemory;
 #[cfg(feature = "verbs")]
 pub(crate) use host::DmaBuf;
 pub use host::HostMemory;
-pub(crate) use mapping::{Mapping, REQUIRED_SEALS};
+pub(crate) use mapping::{REQUIRED_SEALS, SealedMapping};
 pub use pages::LeaseError;
 pub use parts::BufferParts;
 pub use pool::Pool;

@@ -5,9 +5,9 @@
 //! would fit. A large request therefore cannot starve.
 
 use super::PAGE_BYTES;
-use super::allocator::Allocator;
+use super::allocator::PageAllocator;
 use super::counters::AdoptedMemoryCounters;
-use super::mapping::Mapping;
+use super::mapping::SealedMapping;
 use super::partitions::{NumaPartition, partition_pages};
 use crate::numa::NumaTopology;
 use parking_lot::Mutex;
@@ -43,34 +43,34 @@ impl LeaseError {
 
 /// State shared by a pool and all its buffers.
 pub(super) struct PagePool {
-    pub(super) mapping: Mapping,
+    pub(super) mapping: SealedMapping,
     partitions: Vec<NumaPartition>,
-    state: Mutex<State>,
+    state: Mutex<PagePoolState>,
     /// Whether `state.waiters` is non-empty; readable without the lock.
     has_waiters: AtomicBool,
     reclaim_callback: OnceLock<Box<dyn Fn() + Send + Sync>>,
     /// Counters for the externally owned memory that is used alongside this pool.
-    pub(super) host_counters: AdoptedMemoryCounters,
+    pub(super) adopted_memory_counters: AdoptedMemoryCounters,
 }
 
-struct State {
-    allocator: Allocator,
-    waiters: VecDeque<Waiter>,
+struct PagePoolState {
+    allocator: PageAllocator,
+    waiters: VecDeque<WaitingRequest>,
 }
 
-struct Waiter {
+struct WaitingRequest {
     page_count: u32,
-    sender: oneshot::Sender<Pages>,
+    pages_tx: oneshot::Sender<LeasedPages>,
 }
 
 /// A range of consecutive pages with a single owner, returned to the pool on drop.
-pub(super) struct Pages {
+pub(super) struct LeasedPages {
     pool: Arc<PagePool>,
     first_page: u32,
     page_count: u32,
 }
 
-impl Pages {
+impl LeasedPages {
     pub(super) fn pool(&self) -> &Arc<PagePool> {
         &self.pool
     }
@@ -92,9 +92,10 @@ impl Pages {
     }
 }
 
-impl Drop for Pages {
+impl Drop for LeasedPages {
     fn drop(&mut self) {
-        self.pool.release(self.first_page, self.page_count);
+        self.pool
+            .release_and_serve_waiters(self.first_page, self.page_count);
     }
 }
 
@@ -104,17 +105,18 @@ impl PagePool {
     pub(super) fn create(
         bytes: usize,
         numa_nodes: &[usize],
-        create_mapping: impl FnOnce(usize, &[NumaPartition]) -> io::Result<Mapping>,
+        create_mapping: impl FnOnce(usize, &[NumaPartition]) -> io::Result<SealedMapping>,
     ) -> io::Result<Arc<Self>> {
-        let pages = bytes.div_ceil(PAGE_BYTES).max(1);
-        let page_count = u32::try_from(pages).map_err(|_| io::ErrorKind::InvalidInput)?;
-        let bytes = pages
+        let unchecked_page_count = bytes.div_ceil(PAGE_BYTES).max(1);
+        let page_count =
+            u32::try_from(unchecked_page_count).map_err(|_| io::ErrorKind::InvalidInput)?;
+        let bytes = unchecked_page_count
             .checked_mul(PAGE_BYTES)
             .ok_or(io::ErrorKind::InvalidInput)?;
         let partitions = partition_pages(page_count, numa_nodes);
         let mapping = create_mapping(bytes, &partitions)?;
-        let state = Mutex::new(State {
-            allocator: Allocator::new(page_count),
+        let state = Mutex::new(PagePoolState {
+            allocator: PageAllocator::new(page_count),
             waiters: VecDeque::new(),
         });
         let (has_waiters, reclaim_callback) = (AtomicBool::new(false), OnceLock::new());
@@ -124,7 +126,7 @@ impl PagePool {
             state,
             has_waiters,
             reclaim_callback,
-            host_counters: AdoptedMemoryCounters::default(),
+            adopted_memory_counters: AdoptedMemoryCounters::default(),
         }))
     }
 
@@ -134,29 +136,34 @@ impl PagePool {
         self: &Arc<Self>,
         page_count: u32,
         numa_node: Option<usize>,
-    ) -> Option<Pages> {
-        self.try_allocate(page_count, numa_node).or_else(|| {
-            self.reclaim();
-            self.try_allocate(page_count, numa_node)
-        })
+    ) -> Option<LeasedPages> {
+        self.try_lease_without_reclaim(page_count, numa_node)
+            .or_else(|| {
+                self.run_reclaim_callback();
+                self.try_lease_without_reclaim(page_count, numa_node)
+            })
     }
 
-    fn try_allocate(self: &Arc<Self>, page_count: u32, numa_node: Option<usize>) -> Option<Pages> {
+    fn try_lease_without_reclaim(
+        self: &Arc<Self>,
+        page_count: u32,
+        numa_node: Option<usize>,
+    ) -> Option<LeasedPages> {
         let mut state = self.state.lock();
         if !state.waiters.is_empty() {
             return None;
         }
-        let first_page = self.allocate(&mut state, page_count, numa_node)?;
-        Some(Pages {
+        let first_page = self.allocate_preferring_node(&mut state, page_count, numa_node)?;
+        Some(LeasedPages {
             pool: self.clone(),
             first_page,
             page_count,
         })
     }
 
-    fn allocate(
+    fn allocate_preferring_node(
         &self,
-        state: &mut State,
+        state: &mut PagePoolState,
         page_count: u32,
         numa_node: Option<usize>,
     ) -> Option<u32> {
@@ -164,7 +171,7 @@ impl PagePool {
             self.preferred_partition(numa_node).and_then(|partition| {
                 state
                     .allocator
-                    .allocate_within(page_count, &partition.pages)
+                    .allocate_within(page_count, &partition.page_range)
             });
         first_page_on_preferred_node.or_else(|| state.allocator.allocate(page_count))
     }
@@ -173,10 +180,10 @@ impl PagePool {
         if self.partitions.len() < 2 {
             return None;
         }
-        let node = numa_node.or_else(|| NumaTopology::for_process().current_node())?;
+        let node_id = numa_node.or_else(|| NumaTopology::for_process().current_node())?;
         self.partitions
             .iter()
-            .find(|partition| partition.node == node)
+            .find(|partition| partition.node_id == node_id)
     }
 
     /// Leases `page_count` pages, waiting in FIFO order. Dropping the future removes the request
@@ -185,13 +192,14 @@ impl PagePool {
         self: &Arc<Self>,
         page_count: u32,
         numa_node: Option<usize>,
-    ) -> Result<Pages, LeaseError> {
+    ) -> Result<LeasedPages, LeaseError> {
         let receiver = {
             let mut state = self.state.lock();
             if state.waiters.is_empty()
-                && let Some(first_page) = self.allocate(&mut state, page_count, numa_node)
+                && let Some(first_page) =
+                    self.allocate_preferring_node(&mut state, page_count, numa_node)
             {
-                return Ok(Pages {
+                return Ok(LeasedPages {
                     pool: self.clone(),
                     first_page,
                     page_count,
@@ -201,7 +209,10 @@ impl PagePool {
                 return Err(LeaseError::Overloaded);
             }
             let (sender, receiver) = oneshot::channel();
-            state.waiters.push_back(Waiter { page_count, sender });
+            state.waiters.push_back(WaitingRequest {
+                page_count,
+                pages_tx: sender,
+            });
             self.has_waiters.store(true, Ordering::Release);
             receiver
         };
@@ -209,7 +220,7 @@ impl PagePool {
             pool: self,
             receiver: Some(receiver),
         };
-        self.reclaim();
+        self.run_reclaim_callback();
         match guard.receiver.as_mut() {
             // Awaiting `receiver` cannot fail: the sender stays in the pool's queue until it sends,
             // and `self` keeps the pool alive.
@@ -220,7 +231,7 @@ impl PagePool {
 
     /// Returns the number of free pages, which need not be contiguous.
     pub(super) fn free_page_count(&self) -> u32 {
-        self.state.lock().allocator.free_pages()
+        self.state.lock().allocator.free_page_count()
     }
 
     /// Returns whether any allocation request is waiting for memory.
@@ -236,14 +247,14 @@ impl PagePool {
     }
 
     /// Runs the reclaim callback. Must be called with no lock held, since the callback frees pages
-    /// through `release`, which takes the state lock.
-    fn reclaim(&self) {
+    /// through `release_and_serve_waiters`, which takes the state lock.
+    fn run_reclaim_callback(&self) {
         if let Some(callback) = self.reclaim_callback.get() {
             callback();
         }
     }
 
-    fn release(self: &Arc<Self>, first_page: u32, page_count: u32) {
+    fn release_and_serve_waiters(self: &Arc<Self>, first_page: u32, page_count: u32) {
         let served_waiters = {
             let mut state = self.state.lock();
             state.allocator.release(first_page, page_count);
@@ -254,18 +265,18 @@ impl PagePool {
 
     fn allocate_for_waiters(
         self: &Arc<Self>,
-        state: &mut State,
-    ) -> Vec<(oneshot::Sender<Pages>, Pages)> {
+        state: &mut PagePoolState,
+    ) -> Vec<(oneshot::Sender<LeasedPages>, LeasedPages)> {
         let mut served_waiters = Vec::new();
         while let Some(waiter) = state.waiters.pop_front() {
-            if waiter.sender.is_closed() {
+            if waiter.pages_tx.is_closed() {
                 continue;
             }
             match state.allocator.allocate(waiter.page_count) {
                 Some(first_page) => {
                     served_waiters.push((
-                        waiter.sender,
-                        Pages {
+                        waiter.pages_tx,
+                        LeasedPages {
                             pool: self.clone(),
                             first_page,
                             page_count: waiter.page_count,
@@ -286,7 +297,7 @@ impl PagePool {
 
 /// Sends each waiter its pages. The caller must not hold the state lock: if a waiter was cancelled,
 /// its pages are dropped here, and dropping them takes that lock.
-fn send_pages_to_waiters(served_waiters: Vec<(oneshot::Sender<Pages>, Pages)>) {
+fn send_pages_to_waiters(served_waiters: Vec<(oneshot::Sender<LeasedPages>, LeasedPages)>) {
     for (sender, pages) in served_waiters {
         drop(sender.send(pages));
     }
@@ -295,7 +306,7 @@ fn send_pages_to_waiters(served_waiters: Vec<(oneshot::Sender<Pages>, Pages)>) {
 /// Cancels a waiting request when dropped, and then serves the requests that it was blocking.
 struct WaiterGuard<'a> {
     pool: &'a Arc<PagePool>,
-    receiver: Option<oneshot::Receiver<Pages>>,
+    receiver: Option<oneshot::Receiver<LeasedPages>>,
 }
 
 impl Drop for WaiterGuard<'_> {

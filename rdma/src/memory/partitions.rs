@@ -14,14 +14,14 @@ const PAGES_PER_HUGE_PAGE: u32 = 512;
 /// The pages of a pool that are placed on one NUMA node.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct NumaPartition {
-    pub(super) node: usize,
-    pub(super) pages: Range<u32>,
+    pub(super) node_id: usize,
+    pub(super) page_range: Range<u32>,
 }
 
 impl NumaPartition {
     #[cfg(feature = "verbs")]
     pub(super) fn bytes(&self) -> Range<usize> {
-        self.pages.start as usize * PAGE_BYTES..self.pages.end as usize * PAGE_BYTES
+        self.page_range.start as usize * PAGE_BYTES..self.page_range.end as usize * PAGE_BYTES
     }
 }
 
@@ -33,9 +33,9 @@ pub(super) fn partition_pages(page_count: u32, numa_nodes: &[usize]) -> Vec<Numa
     let partition_start = |index: u32| index.saturating_mul(pages_per_node).min(page_count);
     (0..)
         .zip(numa_nodes)
-        .map(|(index, node)| NumaPartition {
-            node: *node,
-            pages: partition_start(index)..partition_start(index + 1),
+        .map(|(index, node_id)| NumaPartition {
+            node_id: *node_id,
+            page_range: partition_start(index)..partition_start(index + 1),
         })
         .collect()
 }
@@ -46,7 +46,10 @@ mod tests {
 
     #[test]
     fn partitions_are_huge_page_aligned() {
-        let new_partition = |node, pages| NumaPartition { node, pages };
+        let new_partition = |node_id, page_range| NumaPartition {
+            node_id,
+            page_range,
+        };
         assert_eq!(
             partition_pages(4096, &[0, 2]),
             [new_partition(0, 0..2048), new_partition(2, 2048..4096)]

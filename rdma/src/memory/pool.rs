@@ -3,7 +3,7 @@
 
 use super::PAGE_BYTES;
 use super::buffer::{Buffer, Frozen};
-use super::mapping::Mapping;
+use super::mapping::SealedMapping;
 use super::pages::{LeaseError, PagePool};
 use super::partitions::NumaPartition;
 use std::fmt;
@@ -17,13 +17,13 @@ use std::sync::Arc;
 pub struct Pool {
     page_pool: Arc<PagePool>,
     /// The preferred NUMA node; `None` means the node that the calling thread runs on.
-    preferred_node: Option<usize>,
+    preferred_numa_node: Option<usize>,
 }
 
 impl Pool {
     pub(crate) fn create(name: &str, bytes: usize) -> io::Result<Self> {
         Self::with_partitions(bytes, [], |bytes, _| {
-            Mapping::create_with_transparent_huge_pages(name, bytes)
+            SealedMapping::create_with_transparent_huge_pages(name, bytes)
         })
     }
 
@@ -34,7 +34,7 @@ impl Pool {
         numa_nodes: impl IntoIterator<Item = usize>,
     ) -> io::Result<Self> {
         Self::with_partitions(bytes, numa_nodes, |bytes, partitions| {
-            Mapping::create_on_numa_nodes(name, bytes, partitions)
+            SealedMapping::create_on_numa_nodes(name, bytes, partitions)
         })
     }
 
@@ -47,19 +47,19 @@ impl Pool {
         numa_nodes: impl IntoIterator<Item = usize>,
     ) -> io::Result<Self> {
         Self::with_partitions(bytes, numa_nodes, |bytes, partitions| {
-            Mapping::create_for_devices(name, bytes, partitions)
+            SealedMapping::create_for_devices(name, bytes, partitions)
         })
     }
 
     fn with_partitions(
         bytes: usize,
         numa_nodes: impl IntoIterator<Item = usize>,
-        create_mapping: impl FnOnce(usize, &[NumaPartition]) -> io::Result<Mapping>,
+        create_mapping: impl FnOnce(usize, &[NumaPartition]) -> io::Result<SealedMapping>,
     ) -> io::Result<Self> {
         let numa_nodes: Vec<usize> = numa_nodes.into_iter().collect();
         Ok(Self {
             page_pool: PagePool::create(bytes, &numa_nodes, create_mapping)?,
-            preferred_node: None,
+            preferred_numa_node: None,
         })
     }
 
@@ -68,7 +68,7 @@ impl Pool {
     pub(crate) fn with_preferred_node(&self, numa_node: Option<usize>) -> Self {
         Self {
             page_pool: self.page_pool.clone(),
-            preferred_node: numa_node,
+            preferred_numa_node: numa_node,
         }
     }
 
@@ -77,7 +77,8 @@ impl Pool {
     pub fn try_lease(&self, bytes: usize) -> Option<Buffer> {
         let page_count = self.page_count_for(bytes)?;
         Some(Buffer::from_pool(
-            self.page_pool.try_lease(page_count, self.preferred_node)?,
+            self.page_pool
+                .try_lease(page_count, self.preferred_numa_node)?,
             bytes,
         ))
     }
@@ -92,7 +93,7 @@ impl Pool {
         let page_count = self.page_count_for(bytes).ok_or(too_large_error)?;
         Ok(Buffer::from_pool(
             self.page_pool
-                .lease(page_count, self.preferred_node)
+                .lease(page_count, self.preferred_numa_node)
                 .await?,
             bytes,
         ))
@@ -106,7 +107,7 @@ impl Pool {
 
     /// Returns the pool's virtual address range, which is valid while any clone exists.
     pub fn address_range(&self) -> Range<usize> {
-        let start = self.page_pool.mapping.base().addr().get();
+        let start = self.page_pool.mapping.base_address().addr().get();
         start..start + self.capacity_bytes()
     }
 
@@ -130,15 +131,15 @@ impl Pool {
         self.page_pool.set_reclaim_callback(callback);
     }
 
-    pub(crate) fn mapping(&self) -> &Mapping {
+    pub(crate) fn mapping(&self) -> &SealedMapping {
         &self.page_pool.mapping
     }
 
-    pub(super) fn shared(&self) -> &Arc<PagePool> {
+    pub(super) fn page_pool(&self) -> &Arc<PagePool> {
         &self.page_pool
     }
 
-    pub(crate) fn owns(&self, buffer: &Buffer) -> bool {
+    pub(crate) fn owns_buffer(&self, buffer: &Buffer) -> bool {
         Arc::ptr_eq(&self.page_pool, buffer.pool())
     }
 
@@ -210,7 +211,7 @@ mod tests {
             pool.with_preferred_node(Some(0)),
             pool.with_preferred_node(Some(1)),
         );
-        let mut buffers = Vec::new();
+        let mut held_buffers = Vec::new();
         for (node_pool, expected_partition) in [
             (&node_1_pool, 1),
             (&node_0_pool, 0),
@@ -219,10 +220,10 @@ mod tests {
         ] {
             let buffer = node_pool.lease(PARTITION_BYTES / 2).await.unwrap();
             assert_eq!(buffer.pool_offset() / PARTITION_BYTES, expected_partition);
-            buffers.push(buffer);
+            held_buffers.push(buffer);
         }
         assert_eq!(pool.free_bytes(), 0);
-        drop(buffers);
+        drop(held_buffers);
         assert_eq!(
             node_1_pool.try_lease(2 * PARTITION_BYTES).unwrap().len(),
             2 * PARTITION_BYTES,
@@ -244,20 +245,20 @@ mod tests {
         let mut buffer = pool.lease(100).await.unwrap();
         buffer.fill(7);
         let frozen = buffer.freeze();
-        let part = frozen.slice(10..20).unwrap();
-        assert_eq!(&part[..], &[7; 10]);
-        assert!(part.slice(0..11).is_none() && part.slice(usize::MAX..usize::MAX).is_none());
+        let slice = frozen.slice(10..20).unwrap();
+        assert_eq!(&slice[..], &[7; 10]);
+        assert!(slice.slice(0..11).is_none() && slice.slice(usize::MAX..usize::MAX).is_none());
         let frozen = frozen.try_unfreeze().unwrap_err();
         drop(frozen);
-        assert_eq!(part.try_unfreeze().unwrap().len(), 100);
+        assert_eq!(slice.try_unfreeze().unwrap().len(), 100);
         assert_eq!(pool.free_bytes(), PAGE_BYTES);
     }
 
     /// Returns the resident size of the pool's mapping, from `/proc/self/smaps`.
     fn resident_bytes(pool: &Pool) -> usize {
-        let maps = std::fs::read_to_string("/proc/self/smaps").unwrap();
-        let address_prefix = format!("{:x}-", pool.mapping().base().as_ptr() as usize);
-        let entry_lines = maps
+        let smaps = std::fs::read_to_string("/proc/self/smaps").unwrap();
+        let address_prefix = format!("{:x}-", pool.mapping().base_address().as_ptr() as usize);
+        let entry_lines = smaps
             .lines()
             .skip_while(|line| !line.starts_with(&address_prefix));
         let rss_line = entry_lines

@@ -24,7 +24,7 @@ impl Pool {
     /// registered with the RDMA device on first use.
     pub fn adopt(&self, memory: impl HostMemory) -> HostRegion {
         HostRegion {
-            memory: AdoptedMemory::new(self.shared().clone(), memory),
+            memory: AdoptedMemory::new(self.page_pool().clone(), memory),
             keepalive: None,
         }
     }
@@ -41,7 +41,7 @@ impl Pool {
 
     /// Returns the counters for externally owned memory.
     pub fn host_counters(&self) -> HostCounters {
-        self.shared().host_counters.snapshot()
+        self.page_pool().adopted_memory_counters.snapshot()
     }
 }
 
@@ -169,7 +169,7 @@ mod tests {
 
     /// Host memory that sets a flag when it is dropped.
     struct DropTrackedMemory {
-        bytes: RawBox,
+        allocation: RawBox,
         is_writable: bool,
         is_dropped: Arc<AtomicBool>,
     }
@@ -177,11 +177,11 @@ mod tests {
     // SAFETY: as for `RawBox`.
     unsafe impl HostMemory for DropTrackedMemory {
         fn start(&self) -> NonNull<u8> {
-            self.bytes.start()
+            self.allocation.start()
         }
 
         fn bytes(&self) -> usize {
-            self.bytes.bytes()
+            self.allocation.bytes()
         }
 
         fn is_writable(&self) -> bool {
@@ -197,10 +197,10 @@ mod tests {
 
     fn tracked_memory(is_writable: bool) -> (DropTrackedMemory, Arc<AtomicBool>) {
         let is_dropped = Arc::new(AtomicBool::new(false));
-        let bytes = RawBox(NonNull::from(Box::leak(vec![3u8; 100].into_boxed_slice())));
+        let allocation = RawBox(NonNull::from(Box::leak(vec![3u8; 100].into_boxed_slice())));
         (
             DropTrackedMemory {
-                bytes,
+                allocation,
                 is_writable,
                 is_dropped: is_dropped.clone(),
             },
@@ -219,11 +219,11 @@ mod tests {
         drop(region);
         buffer.fill(7);
         let frozen = buffer.freeze();
-        let part = frozen.slice(5..20).unwrap();
+        let slice = frozen.slice(5..20).unwrap();
         drop(frozen);
-        assert_eq!(&part[..], &[7; 15]);
+        assert_eq!(&slice[..], &[7; 15]);
         assert!(!is_dropped.load(Ordering::Acquire));
-        let buffer = part.try_unfreeze().unwrap();
+        let buffer = slice.try_unfreeze().unwrap();
         assert_eq!(buffer.len(), 20);
         drop(buffer);
         assert!(is_dropped.load(Ordering::Acquire) && pool.host_counters().adopted_bytes == 0);
@@ -276,14 +276,14 @@ mod tests {
     }
 
     #[test]
-    fn boxed_bytes_become_a_domain_buffer() {
+    fn boxed_bytes_become_adopted_buffer() {
         let (pool, other_pool) = (
             Pool::create("test", 4096).unwrap(),
             Pool::create("other", 4096).unwrap(),
         );
         let buffer = pool.adopt_bytes(Box::from(*b"hello"));
         assert_eq!(&buffer[..], b"hello");
-        assert!(pool.owns(&buffer) && !other_pool.owns(&buffer));
+        assert!(pool.owns_buffer(&buffer) && !other_pool.owns_buffer(&buffer));
         assert!(pool.adopt_bytes(Box::default()).is_empty());
     }
 }

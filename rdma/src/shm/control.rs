@@ -19,7 +19,7 @@
 //! It has no consumer index: a ring entry is free once its operation has completed.
 
 use super::peer::PeerMapping;
-use crate::memory::Mapping;
+use crate::memory::SealedMapping;
 use std::io;
 use std::os::fd::BorrowedFd;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -28,7 +28,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 /// messages, or a full send queue of READs and WRITEs.
 pub(super) const RING_BYTES: u64 = 64 << 10;
 /// Size of a control block.
-pub(super) const CONTROL_BYTES: usize = RING_OFFSET + RING_BYTES as usize;
+pub(super) const CONTROL_BLOCK_BYTES: usize = RING_OFFSET + RING_BYTES as usize;
 /// Value of the `Closed` word while this end is in the error state, but may still access the peer's
 /// memory.
 pub(super) const CLOSING: u64 = 1;
@@ -52,41 +52,48 @@ pub(super) enum ControlWord {
 
 /// This end's control block, which the peer can only read.
 pub(super) struct LocalControlBlock {
-    mapping: Mapping,
+    mapping: SealedMapping,
 }
 
 impl LocalControlBlock {
     pub(super) fn create() -> io::Result<Self> {
         Ok(Self {
-            mapping: Mapping::create("tenfour-connection", CONTROL_BYTES)?,
+            mapping: SealedMapping::create("tenfour-connection", CONTROL_BLOCK_BYTES)?,
         })
     }
 
     pub(super) fn load(&self, word: ControlWord) -> u64 {
-        self.word(word).load(Ordering::Acquire)
+        self.atomic_word(word).load(Ordering::Acquire)
     }
 
     /// Stores with release ordering, so that a reader that sees this value also sees all earlier
     /// writes.
     pub(super) fn store(&self, word: ControlWord, value: u64) {
-        self.word(word).store(value, Ordering::Release);
+        self.atomic_word(word).store(value, Ordering::Release);
     }
 
     pub(super) fn store_max(&self, word: ControlWord, value: u64) {
-        self.word(word).fetch_max(value, Ordering::AcqRel);
+        self.atomic_word(word).fetch_max(value, Ordering::AcqRel);
     }
 
     /// Copies `bytes` into the ring at `position`. The caller must hold the `RingProducer` lock,
     /// and must have checked that the peer has consumed the bytes that are overwritten.
     pub(super) fn write_ring(&self, position: u64, bytes: &[u8]) {
-        let start = (position % RING_BYTES) as usize;
-        let (head, tail) = bytes.split_at(bytes.len().min(RING_BYTES as usize - start));
-        for (ring_offset, part) in [(start, head), (0, &tail[..tail.len().min(start)])] {
+        let start_offset = (position % RING_BYTES) as usize;
+        let (head, tail) = bytes.split_at(bytes.len().min(RING_BYTES as usize - start_offset));
+        for (ring_offset, part) in [
+            (start_offset, head),
+            (0, &tail[..tail.len().min(start_offset)]),
+        ] {
             // SAFETY: the split ensures `ring_offset + part.len() <= RING_BYTES`, so the
             // destination lies in this end's mapping. Neither process holds a Rust reference to the
             // ring's bytes (the peer copies them out through raw pointers).
             unsafe {
-                let destination = self.mapping.base().as_ptr().add(RING_OFFSET + ring_offset);
+                let destination = self
+                    .mapping
+                    .base_address()
+                    .as_ptr()
+                    .add(RING_OFFSET + ring_offset);
                 std::ptr::copy_nonoverlapping(part.as_ptr(), destination, part.len());
             }
         }
@@ -96,10 +103,18 @@ impl LocalControlBlock {
         self.mapping.file()
     }
 
-    fn word(&self, word: ControlWord) -> &AtomicU64 {
+    fn atomic_word(&self, word: ControlWord) -> &AtomicU64 {
         // SAFETY: every `ControlWord` is an 8-byte aligned offset inside the mapping, which lives
         // as long as `self`, and these bytes are accessed as atomics only.
-        unsafe { AtomicU64::from_ptr(self.mapping.base().as_ptr().add(word as usize).cast()) }
+        unsafe {
+            AtomicU64::from_ptr(
+                self.mapping
+                    .base_address()
+                    .as_ptr()
+                    .add(word as usize)
+                    .cast(),
+            )
+        }
     }
 }
 
@@ -109,25 +124,35 @@ pub(super) struct PeerControlBlock {
 }
 
 impl PeerControlBlock {
-    pub(super) fn map(file: BorrowedFd<'_>) -> io::Result<Self> {
+    pub(super) fn map(memfd: BorrowedFd<'_>) -> io::Result<Self> {
         Ok(Self {
-            mapping: PeerMapping::map(file, CONTROL_BYTES)?,
+            mapping: PeerMapping::map(memfd, CONTROL_BLOCK_BYTES)?,
         })
     }
 
     pub(super) fn load(&self, word: ControlWord) -> u64 {
-        // SAFETY: as in `LocalControlBlock::word`; the memory is mapped read-only, which an atomic load of
+        // SAFETY: as in `LocalControlBlock::atomic_word`; the memory is mapped read-only, which an atomic load of
         // 8 bytes allows.
-        unsafe { AtomicU64::from_ptr(self.mapping.base().as_ptr().add(word as usize).cast()) }
-            .load(Ordering::Acquire)
+        unsafe {
+            AtomicU64::from_ptr(
+                self.mapping
+                    .base_address()
+                    .as_ptr()
+                    .add(word as usize)
+                    .cast(),
+            )
+        }
+        .load(Ordering::Acquire)
     }
 
     /// Copies bytes out of the ring. The peer may change the ring at any time, so callers must
     /// validate and use the copy, and never read the same bytes again.
     pub(super) fn read_ring(&self, position: u64, buffer: &mut [u8]) {
-        let start = position % RING_BYTES;
-        let (head, tail) = buffer.split_at_mut(buffer.len().min((RING_BYTES - start) as usize));
-        self.mapping.copy_out(RING_OFFSET as u64 + start, head);
+        let start_offset = position % RING_BYTES;
+        let (head, tail) =
+            buffer.split_at_mut(buffer.len().min((RING_BYTES - start_offset) as usize));
+        self.mapping
+            .copy_out(RING_OFFSET as u64 + start_offset, head);
         self.mapping.copy_out(RING_OFFSET as u64, tail);
     }
 }

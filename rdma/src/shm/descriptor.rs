@@ -39,7 +39,7 @@ impl Descriptor {
     }
 
     pub(crate) fn encode(self) -> [u8; DESCRIPTOR_BYTES] {
-        let (kind, flags, bytes, key, address, offset, immediate_data) = match self {
+        let (kind_code, flags, bytes, key, address, source_offset, immediate_data) = match self {
             Self::Write {
                 key,
                 address,
@@ -63,30 +63,30 @@ impl Descriptor {
             Self::Send { bytes } => (3, 0, bytes, 0, 0, 0, 0),
         };
         let mut encoded = [0; DESCRIPTOR_BYTES];
-        encoded[0] = kind;
+        encoded[0] = kind_code;
         encoded[1] = flags;
         encoded[4..8].copy_from_slice(&u32::to_le_bytes(bytes));
         encoded[8..16].copy_from_slice(&u64::to_le_bytes(key));
         encoded[16..24].copy_from_slice(&u64::to_le_bytes(address));
-        encoded[24..32].copy_from_slice(&u64::to_le_bytes(offset));
+        encoded[24..32].copy_from_slice(&u64::to_le_bytes(source_offset));
         encoded[32..36].copy_from_slice(&u32::to_le_bytes(immediate_data));
         encoded
     }
 
     /// Returns `None` for any input that `encode` does not produce.
     pub(crate) fn decode(encoded: &[u8; DESCRIPTOR_BYTES]) -> Option<Self> {
-        let [kind, flags, ..] = *encoded;
+        let [kind_code, flags, ..] = *encoded;
         let bytes = u32::from_le_bytes(*encoded.get(4..)?.first_chunk()?);
         let key = u64::from_le_bytes(*encoded.get(8..)?.first_chunk()?);
         let address = u64::from_le_bytes(*encoded.get(16..)?.first_chunk()?);
-        let offset = u64::from_le_bytes(*encoded.get(24..)?.first_chunk()?);
+        let source_offset = u64::from_le_bytes(*encoded.get(24..)?.first_chunk()?);
         let immediate_data = u32::from_le_bytes(*encoded.get(32..)?.first_chunk()?);
-        let descriptor = match kind {
+        let descriptor = match kind_code {
             1 => Self::Write {
                 key,
                 address,
                 bytes,
-                offset,
+                offset: source_offset,
                 immediate: (flags == 1).then_some(immediate_data),
             },
             2 => Self::Read {

@@ -11,7 +11,7 @@ use tokio::io::unix::AsyncFd;
 
 /// Wakes the reactor of this end.
 pub(super) struct WakeEvent {
-    event: AsyncFd<OwnedFd>,
+    event_fd: AsyncFd<OwnedFd>,
 }
 
 impl WakeEvent {
@@ -19,7 +19,7 @@ impl WakeEvent {
         let event_fd = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;
         Ok(Self {
             // SAFETY: the `AsyncFd` now owns the eventfd, and nothing else closes or replaces it.
-            event: unsafe { AsyncFd::register_with_interest(event_fd, Interest::READABLE)? },
+            event_fd: unsafe { AsyncFd::register_with_interest(event_fd, Interest::READABLE)? },
         })
     }
 
@@ -28,29 +28,29 @@ impl WakeEvent {
     /// The eventfd's counter is never read, which saves a system call per wake-up. Edge-triggered
     /// epoll reports every write anyway, and the counter would take over 500 years to overflow.
     pub(super) async fn wait(&self) {
-        if let Ok(mut ready_guard) = self.event.readable().await {
+        if let Ok(mut ready_guard) = self.event_fd.readable().await {
             ready_guard.clear_ready();
         }
     }
 
     /// Returns the file descriptor, to pass to the peer.
     pub(super) fn file(&self) -> BorrowedFd<'_> {
-        self.event.as_fd()
+        self.event_fd.as_fd()
     }
 }
 
 /// Wakes the reactor of the other end.
 pub(super) struct Doorbell {
-    event: OwnedFd,
+    event_fd: OwnedFd,
     /// The peer's sleep counter (`ControlWord::Sleeping`) when this end last woke the peer.
-    last_sleep_count: AtomicU64,
+    last_sleep_counter: AtomicU64,
 }
 
 impl Doorbell {
     pub(super) fn new(event_fd: OwnedFd) -> Self {
         Self {
-            event: event_fd,
-            last_sleep_count: AtomicU64::new(0),
+            event_fd,
+            last_sleep_counter: AtomicU64::new(0),
         }
     }
 
@@ -59,11 +59,14 @@ impl Doorbell {
     /// No wake-up is lost. This end publishes new work, executes a memory fence, and then loads the
     /// peer's sleep counter. The peer stores its sleep counter, executes a memory fence, and then
     /// checks for work again. At least one of the two therefore sees the other's store.
-    pub(super) fn ring(&self, peer_control: &PeerControlBlock) {
+    pub(super) fn ring_if_asleep(&self, peer_control: &PeerControlBlock) {
         fence(Ordering::SeqCst);
-        let sleep_count = peer_control.load(ControlWord::Sleeping);
-        if sleep_count & 1 == 1
-            && self.last_sleep_count.swap(sleep_count, Ordering::Relaxed) != sleep_count
+        let sleep_counter = peer_control.load(ControlWord::Sleeping);
+        if sleep_counter & 1 == 1
+            && self
+                .last_sleep_counter
+                .swap(sleep_counter, Ordering::Relaxed)
+                != sleep_counter
         {
             self.ring_unconditionally();
         }
@@ -71,6 +74,6 @@ impl Doorbell {
 
     pub(super) fn ring_unconditionally(&self) {
         // Ignore errors: a full or invalid eventfd harms only the peer.
-        let _ = rustix::io::write(&self.event, &1u64.to_ne_bytes());
+        let _ = rustix::io::write(&self.event_fd, &1u64.to_ne_bytes());
     }
 }

@@ -15,7 +15,7 @@ use std::os::fd::AsFd;
 
 /// Maximum number of received exports that have not been mapped yet. When another arrives, the
 /// oldest one's file descriptor is closed.
-const UNCLAIMED_EXPORTS_MAX: usize = 64;
+const UNMAPPED_EXPORTS_MAX: usize = 64;
 
 impl ShmLink {
     pub(crate) async fn send_export(&self, export: &Export) -> io::Result<u64> {
@@ -28,7 +28,7 @@ impl ShmLink {
     /// the connection stores them; the other end discards them. Returns the number of bytes read,
     /// which is 0 if the peer has closed the socket.
     pub(super) fn receive_export(&self) -> io::Result<usize> {
-        let mut token = [0; size_of::<u64>()];
+        let mut token_bytes = [0; size_of::<u64>()];
         let mut cmsg_buffer = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
         let mut ancillary_data = RecvAncillaryBuffer::new(&mut cmsg_buffer);
         // Lock before reading. Otherwise `map_export` could miss a file descriptor that has left
@@ -36,24 +36,24 @@ impl ShmLink {
         let mut received_exports = self.received_exports.lock();
         let result = recvmsg(
             &self.socket,
-            &mut [IoSliceMut::new(&mut token)],
+            &mut [IoSliceMut::new(&mut token_bytes)],
             &mut ancillary_data,
             RecvFlags::CMSG_CLOEXEC | RecvFlags::DONTWAIT,
         )?;
         if let Some(exports) = &mut *received_exports
-            && let Some(RecvAncillaryMessage::ScmRights(mut files)) = ancillary_data.drain().next()
-            && let Some(file) = files.next()
+            && let Some(RecvAncillaryMessage::ScmRights(mut fds)) = ancillary_data.drain().next()
+            && let Some(memfd) = fds.next()
         {
-            if exports.len() == UNCLAIMED_EXPORTS_MAX {
+            if exports.len() == UNMAPPED_EXPORTS_MAX {
                 exports.pop_front();
             }
-            exports.push_back((u64::from_le_bytes(token), file));
+            exports.push_back((u64::from_le_bytes(token_bytes), memfd));
         }
         Ok(result.bytes)
     }
 
     pub(crate) async fn map_export(&self, token: u64, bytes: usize) -> io::Result<Bytes> {
-        for _ in 0..UNCLAIMED_EXPORTS_MAX {
+        for _ in 0..UNMAPPED_EXPORTS_MAX {
             if !matches!(self.receive_export(), Ok(1..)) {
                 break;
             }
@@ -64,12 +64,12 @@ impl ShmLink {
                 .position(|(received_token, _)| *received_token == token)?;
             exports.remove(index)
         });
-        let (_, file) = export.ok_or_else(|| {
+        let (_, memfd) = export.ok_or_else(|| {
             io::Error::other(
                 "did not receive the shared memory file descriptor from the peer; check the limit on open files",
             )
         })?;
-        let mapping = PeerMapping::map(file.as_fd(), bytes)?;
+        let mapping = PeerMapping::map(memfd.as_fd(), bytes)?;
         Ok(tokio::task::spawn_blocking(move || mapping.into_immutable_bytes()).await?)
     }
 }

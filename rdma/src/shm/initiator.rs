@@ -6,7 +6,7 @@ use super::ShmLink;
 use super::control::{ControlWord, RING_BYTES};
 use super::descriptor::{DESCRIPTOR_BYTES, Descriptor};
 use crate::engine::grants::ADDRESS_BASE;
-use crate::engine::send_queue::{Completer, Operation, PendingOperation, SendState};
+use crate::engine::send_queue::{Completer, Operation, PendingOperation, SendQueueState};
 use crate::{ConnectionError, OperationError};
 use std::sync::atomic::{Ordering, fence};
 
@@ -18,10 +18,10 @@ pub(super) struct RingProducer {
     /// Total ring bytes of completed operations. These bytes can be reused.
     freed_bytes: u64,
     /// Sequence number of the newest operation in the ring.
-    last_sequence: u64,
+    last_sequence_number: u64,
     /// Number of operations at the tail of the send queue that did not fit in the ring.
     backlog_len: usize,
-    copied_read_count: u64,
+    finished_read_count: u64,
 }
 
 impl ShmLink {
@@ -32,35 +32,36 @@ impl ShmLink {
     /// completion, so that the space is freed promptly.
     pub(crate) fn post(
         &self,
-        chain: impl Iterator<Item = (Operation, Completer)>,
+        operations: impl Iterator<Item = (Operation, Completer)>,
     ) -> Result<u64, OperationError> {
-        let mut last_sequence = 0;
+        let mut last_sequence_number = 0;
         let needs_wakeup = {
-            let mut state = self.queue_pair.send_queue.lock();
+            let mut send_state = self.queue_pair.send_queue.lock();
             let mut ring = self.ring_producer.lock();
-            for (operation, completer) in chain {
-                last_sequence = state.push(operation, completer)?;
+            for (operation, completion_sender) in operations {
+                last_sequence_number = send_state.push(operation, completion_sender)?;
                 ring.backlog_len += 1;
             }
-            self.flush_backlog(&mut state, &mut ring);
+            self.flush_backlog(&mut send_state, &mut ring);
             ring.backlog_len > 0 || self.queue_pair.pool.has_waiters()
         };
-        self.doorbell.ring(&self.peer_control);
+        self.doorbell.ring_if_asleep(&self.peer_control);
         if needs_wakeup {
-            self.request_completion(last_sequence);
+            self.request_completion(last_sequence_number);
         }
-        Ok(last_sequence)
+        Ok(last_sequence_number)
     }
 
-    /// Asks the peer to wake this end when operation `sequence` completes. `u64::MAX` means all
+    /// Asks the peer to wake this end when operation `sequence_number` completes. `u64::MAX` means all
     /// posted operations.
-    pub(crate) fn request_completion(&self, sequence: u64) {
-        let sequence = if sequence == u64::MAX {
-            self.queue_pair.send_queue.lock().last_sequence
+    pub(crate) fn request_completion(&self, sequence_number: u64) {
+        let sequence_number = if sequence_number == u64::MAX {
+            self.queue_pair.send_queue.lock().last_sequence_number
         } else {
-            sequence
+            sequence_number
         };
-        self.own_control.store_max(ControlWord::Awaited, sequence);
+        self.own_control
+            .store_max(ControlWord::Awaited, sequence_number);
         // The memory fence ensures that no completion is missed. Either the peer sees this request
         // when it completes the operation, or the load below sees the completion.
         fence(Ordering::SeqCst);
@@ -74,20 +75,20 @@ impl ShmLink {
     /// Processes the operations that the peer has completed or rejected.
     pub(super) fn reap_completions(&self) {
         // Load the error code first: once the peer has set it, the peer's completed count is final.
-        let status = self.peer_control.load(ControlWord::Status);
+        let error_code = self.peer_control.load(ControlWord::Status);
         let completed_count = self.peer_control.load(ControlWord::Completed);
         let (reap_result, should_wake_peer) = {
-            let mut state = self.queue_pair.send_queue.lock();
+            let mut send_state = self.queue_pair.send_queue.lock();
             let mut ring = self.ring_producer.lock();
-            if state.is_failed {
+            if send_state.is_failed {
                 return;
             }
-            let previous_counters = (ring.produced_bytes, ring.copied_read_count);
-            let reap_result = self.complete_through(&mut state, &mut ring, completed_count);
-            self.flush_backlog(&mut state, &mut ring);
+            let previous_counters = (ring.produced_bytes, ring.finished_read_count);
+            let reap_result = self.complete_through(&mut send_state, &mut ring, completed_count);
+            self.flush_backlog(&mut send_state, &mut ring);
             (
                 reap_result,
-                previous_counters != (ring.produced_bytes, ring.copied_read_count),
+                previous_counters != (ring.produced_bytes, ring.finished_read_count),
             )
         };
         match reap_result {
@@ -96,10 +97,11 @@ impl ShmLink {
         }
         // Wake the peer only if there are new descriptors or finished READs for it to process.
         if should_wake_peer {
-            self.doorbell.ring(&self.peer_control);
+            self.doorbell.ring_if_asleep(&self.peer_control);
         }
-        if status != 0 {
-            let error = OperationError::from_wire_code(u32::try_from(status).unwrap_or_default());
+        if error_code != 0 {
+            let error =
+                OperationError::from_wire_code(u32::try_from(error_code).unwrap_or_default());
             self.fail(ConnectionError::Operation(error), error);
         }
     }
@@ -108,30 +110,30 @@ impl ShmLink {
     /// copying the data of READs from the peer's pool. Returns the number of operations completed.
     fn complete_through(
         &self,
-        state: &mut SendState,
+        send_state: &mut SendQueueState,
         ring: &mut RingProducer,
         completed_count: u64,
     ) -> Result<usize, OperationError> {
-        if completed_count > ring.last_sequence {
+        if completed_count > ring.last_sequence_number {
             return Err(OperationError::RemoteOperation);
         }
         let mut reaped_count = 0;
-        while let Some(mut oldest_operation) = state
+        while let Some(mut oldest_operation) = send_state
             .pending
-            .pop_front_if(|oldest_operation| oldest_operation.sequence <= completed_count)
+            .pop_front_if(|oldest_operation| oldest_operation.sequence_number <= completed_count)
         {
             if let Operation::Read { buffer, source } = &mut oldest_operation.operation {
                 let destination = buffer.get_mut(..source.bytes as usize).unwrap_or_default();
-                let offset = source.address.wrapping_sub(ADDRESS_BASE);
-                if !self.peer_pool.copy_out(offset, destination) {
+                let peer_pool_offset = source.address.wrapping_sub(ADDRESS_BASE);
+                if !self.peer_pool.copy_out(peer_pool_offset, destination) {
                     return Err(OperationError::RemoteOperation);
                 }
-                ring.copied_read_count += 1;
+                ring.finished_read_count += 1;
                 self.own_control
-                    .store(ControlWord::ReadsDone, ring.copied_read_count);
+                    .store(ControlWord::ReadsDone, ring.finished_read_count);
             }
             ring.freed_bytes = oldest_operation.ring_end.unwrap_or(ring.freed_bytes);
-            oldest_operation.succeed();
+            oldest_operation.report_success();
             reaped_count += 1;
         }
         self.reaped_count
@@ -140,9 +142,9 @@ impl ShmLink {
     }
 
     /// Moves backlogged operations into the ring, in order, while they fit.
-    fn flush_backlog(&self, state: &mut SendState, ring: &mut RingProducer) {
-        let backlog_start = state.pending.len().saturating_sub(ring.backlog_len);
-        for entry in state.pending.range_mut(backlog_start..) {
+    fn flush_backlog(&self, send_state: &mut SendQueueState, ring: &mut RingProducer) {
+        let backlog_start = send_state.pending.len().saturating_sub(ring.backlog_len);
+        for entry in send_state.pending.range_mut(backlog_start..) {
             let (descriptor, message) = to_descriptor(entry);
             let ring_end = ring.produced_bytes + descriptor.ring_bytes();
             if ring_end - ring.freed_bytes > RING_BYTES {
@@ -153,7 +155,7 @@ impl ShmLink {
             self.own_control
                 .write_ring(ring.produced_bytes + DESCRIPTOR_BYTES as u64, message);
             ring.produced_bytes = ring_end;
-            ring.last_sequence = entry.sequence;
+            ring.last_sequence_number = entry.sequence_number;
             ring.backlog_len -= 1;
             entry.ring_end = Some(ring_end);
         }
@@ -169,14 +171,14 @@ fn to_descriptor(entry: &PendingOperation) -> (Descriptor, &[u8]) {
             destination,
             immediate,
         } => {
-            let (bytes, offset) = (source.len() as u32, source.pool_offset() as u64);
+            let (bytes, source_offset) = (source.len() as u32, source.pool_offset() as u64);
             let (key, address, immediate) = (destination.key, destination.address, *immediate);
             (
                 Descriptor::Write {
                     key,
                     address,
                     bytes,
-                    offset,
+                    offset: source_offset,
                     immediate,
                 },
                 &[],

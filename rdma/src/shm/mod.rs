@@ -85,7 +85,7 @@ pub(crate) struct ShmLink {
     /// Number of this end's operations whose completions have been processed.
     reaped_count: AtomicU64,
     /// Failed WRITEs, kept because the peer may still be copying from their buffers.
-    quarantine: Mutex<Vec<Operation>>,
+    quarantined_operations: Mutex<Vec<Operation>>,
     failure_notify: Notify,
 }
 
@@ -115,10 +115,10 @@ impl ShmLink {
             received_exports: Mutex::new(matches!(role, Role::Initiator).then(VecDeque::new)),
             ring_producer: Mutex::default(),
             reaped_count: AtomicU64::new(0),
-            quarantine: Mutex::default(),
+            quarantined_operations: Mutex::default(),
             failure_notify: Notify::new(),
         });
-        tokio::spawn(reactor::run(link.clone()));
+        tokio::spawn(reactor::run_reactor(link.clone()));
         link
     }
 
@@ -129,12 +129,12 @@ impl ShmLink {
     /// Puts the connection in the error state. The buffers of outstanding WRITEs are quarantined
     /// (not reused) until the reactor knows that the peer has stopped copying from them.
     pub(crate) fn fail(&self, reason: ConnectionError, oldest_operation_error: OperationError) {
-        let Some(mut quarantined_operations) = self.queue_pair.fail(reason, oldest_operation_error)
+        let Some(mut failed_operations) = self.queue_pair.fail(reason, oldest_operation_error)
         else {
             return;
         };
-        quarantined_operations.retain(|operation| matches!(operation, Operation::Write { .. }));
-        self.quarantine.lock().extend(quarantined_operations);
+        failed_operations.retain(|operation| matches!(operation, Operation::Write { .. }));
+        self.quarantined_operations.lock().extend(failed_operations);
         self.own_control
             .store(ControlWord::Closed, control::CLOSING);
         self.doorbell.ring_unconditionally();
@@ -146,7 +146,7 @@ impl Drop for ShmLink {
     /// Leaks any quarantined buffers that a live peer may still be copying from. The reactor
     /// normally frees them, so they remain only if the runtime shut down first.
     fn drop(&mut self) {
-        let quarantined_operations = std::mem::take(self.quarantine.get_mut());
+        let quarantined_operations = std::mem::take(self.quarantined_operations.get_mut());
         if !quarantined_operations.is_empty()
             && self.peer_control.load(ControlWord::Closed) != control::PEER_ACCESS_STOPPED
         {

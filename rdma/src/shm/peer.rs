@@ -23,7 +23,7 @@ const RESIDENT_BYTES_MAX: usize = 16 << 20;
 const FAULT_AROUND_BYTES: usize = 64 << 10;
 
 pub(super) struct PeerMapping {
-    base: NonNull<u8>,
+    base_address: NonNull<u8>,
     bytes: usize,
     /// The indexes of the `FAULT_AROUND_BYTES` blocks that were read since the pages were last released.
     resident_blocks: Mutex<BTreeSet<usize>>,
@@ -38,41 +38,42 @@ unsafe impl Sync for PeerMapping {}
 impl PeerMapping {
     /// Maps a memfd after checking that it is exactly `bytes` long, sealed, and backed by normal
     /// pages. These checks ensure that accessing the mapping cannot raise SIGBUS.
-    pub(super) fn map(file: BorrowedFd<'_>, bytes: usize) -> io::Result<Self> {
+    pub(super) fn map(memfd: BorrowedFd<'_>, bytes: usize) -> io::Result<Self> {
         let invalid_data = |reason| io::Error::new(io::ErrorKind::InvalidData, reason);
-        if bytes == 0 || i128::from(fstat(file)?.st_size) != bytes as i128 {
+        if bytes == 0 || i128::from(fstat(memfd)?.st_size) != bytes as i128 {
             return Err(invalid_data(
                 "the size of the peer's shared memory differs from the size that the peer announced",
             ));
         }
-        if !fcntl_get_seals(file)?.contains(REQUIRED_SEALS)
-            || i128::from(fstatfs(file)?.f_type) != TMPFS_MAGIC
+        if !fcntl_get_seals(memfd)?.contains(REQUIRED_SEALS)
+            || i128::from(fstatfs(memfd)?.f_type) != TMPFS_MAGIC
         {
             return Err(invalid_data(
                 "the peer's shared memory is not a sealed tmpfs memfd",
             ));
         }
         // SAFETY: a fresh read-only mapping at an address that the kernel chooses.
-        let base = unsafe {
+        let base_address = unsafe {
             mmap(
                 null_mut(),
                 bytes,
                 ProtFlags::READ,
                 MapFlags::SHARED,
-                file,
+                memfd,
                 0,
             )?
         };
-        let base = NonNull::new(base.cast::<u8>()).ok_or(io::ErrorKind::OutOfMemory)?;
+        let base_address =
+            NonNull::new(base_address.cast::<u8>()).ok_or(io::ErrorKind::OutOfMemory)?;
         Ok(Self {
-            base,
+            base_address,
             bytes,
             resident_blocks: Mutex::default(),
         })
     }
 
-    pub(super) fn base(&self) -> NonNull<u8> {
-        self.base
+    pub(super) fn base_address(&self) -> NonNull<u8> {
+        self.base_address
     }
 
     /// Copies a range of the peer's memory into `buffer`, or returns `false` if the range is out of
@@ -94,17 +95,17 @@ impl PeerMapping {
         // another process may write to it, and any value that we read is acceptable.
         unsafe {
             std::ptr::copy_nonoverlapping(
-                self.base.as_ptr().add(offset),
+                self.base_address.as_ptr().add(offset),
                 buffer.as_mut_ptr(),
                 buffer.len(),
             );
         };
-        let mut blocks = self.resident_blocks.lock();
-        blocks.extend(
+        let mut resident_blocks = self.resident_blocks.lock();
+        resident_blocks.extend(
             offset / FAULT_AROUND_BYTES..(offset + buffer.len()).div_ceil(FAULT_AROUND_BYTES),
         );
-        if blocks.len() * FAULT_AROUND_BYTES > RESIDENT_BYTES_MAX {
-            blocks.clear();
+        if resident_blocks.len() * FAULT_AROUND_BYTES > RESIDENT_BYTES_MAX {
+            resident_blocks.clear();
             self.release_pages();
         }
         true
@@ -115,7 +116,8 @@ impl PeerMapping {
     pub(super) fn into_immutable_bytes(self) -> Bytes {
         let advice = Advice::LinuxPopulateRead;
         // SAFETY: the range is this mapping, and the advice changes no contents.
-        if let Err(error) = unsafe { madvise(self.base.as_ptr().cast(), self.bytes, advice) } {
+        let result = unsafe { madvise(self.base_address.as_ptr().cast(), self.bytes, advice) };
+        if let Err(error) = result {
             tracing::debug!(%error, "failed to prefault an shm peer's export");
         }
         Bytes::from_owner(ExportMapping(self))
@@ -124,8 +126,13 @@ impl PeerMapping {
     fn release_pages(&self) {
         // SAFETY: the range is this mapping. It is shared and read-only, so dropping its pages
         // loses nothing; the next access maps them again.
-        let result =
-            unsafe { madvise(self.base.as_ptr().cast(), self.bytes, Advice::LinuxDontNeed) };
+        let result = unsafe {
+            madvise(
+                self.base_address.as_ptr().cast(),
+                self.bytes,
+                Advice::LinuxDontNeed,
+            )
+        };
         if let Err(error) = result {
             tracing::debug!(%error, "failed to release the resident pages of an shm peer's memory");
         }
@@ -139,14 +146,14 @@ impl AsRef<[u8]> for ExportMapping {
         // SAFETY: the mapping lives as long as `self`, and is sealed against shrinking and against
         // new writers. The authenticated peer that created the export never writes to it after
         // sending it.
-        unsafe { std::slice::from_raw_parts(self.0.base.as_ptr(), self.0.bytes) }
+        unsafe { std::slice::from_raw_parts(self.0.base_address.as_ptr(), self.0.bytes) }
     }
 }
 
 impl Drop for PeerMapping {
     fn drop(&mut self) {
         // SAFETY: mapped in `map` with this base and length, and unmapped only here.
-        if let Err(error) = unsafe { munmap(self.base.as_ptr().cast(), self.bytes) } {
+        if let Err(error) = unsafe { munmap(self.base_address.as_ptr().cast(), self.bytes) } {
             tracing::error!(%error, "failed to unmap an shm peer's memory");
         }
     }
@@ -155,13 +162,13 @@ impl Drop for PeerMapping {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::memory::{Mapping, Pool};
+    use crate::memory::{Pool, SealedMapping};
     use rustix::fs::{MemfdFlags, ftruncate, memfd_create};
     use std::os::fd::AsFd;
 
     #[test]
     fn only_sealed_memory_of_the_announced_size_is_mapped() {
-        let sealed_mapping = Mapping::create("test", 8192).unwrap();
+        let sealed_mapping = SealedMapping::create("test", 8192).unwrap();
         assert!(PeerMapping::map(sealed_mapping.file(), 8192).is_ok());
         assert!(PeerMapping::map(sealed_mapping.file(), 4096).is_err());
         assert!(PeerMapping::map(sealed_mapping.file(), 1 << 40).is_err());
@@ -181,7 +188,7 @@ mod tests {
 
     #[test]
     fn copies_are_bounds_checked() {
-        let sealed_mapping = Mapping::create("test", 8192).unwrap();
+        let sealed_mapping = SealedMapping::create("test", 8192).unwrap();
         let peer_mapping = PeerMapping::map(sealed_mapping.file(), 8192).unwrap();
         assert!(peer_mapping.copy_out(8191, &mut [0; 1]) && peer_mapping.copy_out(8192, &mut []));
         assert!(
@@ -194,15 +201,15 @@ mod tests {
     #[test]
     fn copied_pages_do_not_stay_resident() {
         const MAPPING_BYTES: usize = 64 << 20;
-        let sealed_mapping = Mapping::create("test", MAPPING_BYTES).unwrap();
+        let sealed_mapping = SealedMapping::create("test", MAPPING_BYTES).unwrap();
         let peer_mapping = PeerMapping::map(sealed_mapping.file(), MAPPING_BYTES).unwrap();
         let mut buffer = vec![0; 1 << 20];
         for offset in (0..MAPPING_BYTES).step_by(buffer.len()) {
             assert!(peer_mapping.copy_out(offset as u64, &mut buffer));
         }
-        let maps = std::fs::read_to_string("/proc/self/smaps").unwrap();
-        let address_prefix = format!("{:x}-", peer_mapping.base().as_ptr() as usize);
-        let mut entry_lines = maps
+        let smaps = std::fs::read_to_string("/proc/self/smaps").unwrap();
+        let address_prefix = format!("{:x}-", peer_mapping.base_address().as_ptr() as usize);
+        let mut entry_lines = smaps
             .lines()
             .skip_while(|line| !line.starts_with(&address_prefix));
         let rss_line = entry_lines.find(|line| line.starts_with("Rss:")).unwrap();

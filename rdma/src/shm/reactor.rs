@@ -28,9 +28,9 @@ const OPERATION_COST_BYTES: usize = 4 << 10;
 /// Number of checks for work between yields to the runtime while spinning.
 const POLLS_PER_YIELD: u32 = 8;
 
-pub(super) async fn run(link: Arc<ShmLink>) {
+pub(super) async fn run_reactor(link: Arc<ShmLink>) {
     let mut reactor = Reactor::new(&link);
-    while !reactor.run_once().await {
+    while !reactor.process_pending_work().await {
         reactor.wait_for_work().await;
     }
     reactor.stop().await;
@@ -44,7 +44,7 @@ struct Reactor<'a> {
     /// Number of the peer's operations that have been executed.
     completed_count: u64,
     /// The value of `completed_count` when `notify_peer` last ran.
-    notified_count: u64,
+    last_notified_count: u64,
     /// Local memory that the peer's READs may still be copying from, oldest first. These references
     /// keep it from being reused.
     pinned_read_sources: VecDeque<Frozen>,
@@ -58,30 +58,30 @@ struct Reactor<'a> {
 
 impl<'a> Reactor<'a> {
     fn new(link: &'a ShmLink) -> Self {
-        let pinned_sources = VecDeque::new();
+        let pinned_read_sources = VecDeque::new();
         let (
             consumed_bytes,
             completed_count,
-            notified_count,
+            last_notified_count,
             unpinned_count,
-            sleep_count,
+            sleep_counter,
             bytes_since_yield,
         ) = (0, 0, 0, 0, 0, 0);
         Self {
             link,
             consumed_bytes,
             completed_count,
-            notified_count,
-            pinned_read_sources: pinned_sources,
+            last_notified_count,
+            pinned_read_sources,
             unpinned_count,
-            sleep_counter: sleep_count,
+            sleep_counter,
             bytes_since_yield,
             is_peer_gone: false,
         }
     }
 
     /// Does all pending work. Returns `true` once the connection has ended.
-    async fn run_once(&mut self) -> bool {
+    async fn process_pending_work(&mut self) -> bool {
         let link = self.link;
         // Load the peer's close state before reading the ring, so that every operation that the
         // peer posted before it closed or died is executed.
@@ -123,7 +123,7 @@ impl<'a> Reactor<'a> {
                 if self.link.queue_pair.error().is_some() {
                     return Ok(());
                 }
-                self.execute_next(produced_bytes - self.consumed_bytes)
+                self.execute_next_operation(produced_bytes - self.consumed_bytes)
                     .await?;
                 self.completed_count += 1;
                 self.link
@@ -140,7 +140,7 @@ impl<'a> Reactor<'a> {
     }
 
     /// `available_bytes` is the number of unconsumed bytes in the peer's ring.
-    async fn execute_next(&mut self, available_bytes: u64) -> Result<(), OperationError> {
+    async fn execute_next_operation(&mut self, available_bytes: u64) -> Result<(), OperationError> {
         let protocol_error = OperationError::RemoteOperation;
         let mut encoded_descriptor = [0; DESCRIPTOR_BYTES];
         if available_bytes < DESCRIPTOR_BYTES as u64 {
@@ -270,14 +270,14 @@ impl<'a> Reactor<'a> {
     /// Wakes the peer if it is asleep and awaits an operation that has completed since the previous
     /// call to this method.
     fn notify_peer(&mut self) {
-        if self.completed_count == self.notified_count {
+        if self.completed_count == self.last_notified_count {
             return;
         }
         fence(Ordering::SeqCst);
-        if self.link.peer_control.load(ControlWord::Awaited) > self.notified_count {
-            self.link.doorbell.ring(&self.link.peer_control);
+        if self.link.peer_control.load(ControlWord::Awaited) > self.last_notified_count {
+            self.link.doorbell.ring_if_asleep(&self.link.peer_control);
         }
-        self.notified_count = self.completed_count;
+        self.last_notified_count = self.completed_count;
     }
 
     /// Releases the memory of the READs that the peer has finished copying.
@@ -288,7 +288,7 @@ impl<'a> Reactor<'a> {
         }
     }
 
-    /// Whether `run_once` has work to do. A peer counter that has decreased does not count as work,
+    /// Whether `process_pending_work` has work to do. A peer counter that has decreased does not count as work,
     /// because a faulty peer could otherwise cause a busy loop.
     fn has_work(&self) -> bool {
         let peer_control = &self.link.peer_control;
@@ -358,7 +358,7 @@ impl<'a> Reactor<'a> {
                 () = wait_for_hangup(link) => self.is_peer_gone = true,
             }
         }
-        link.quarantine.lock().clear();
+        link.quarantined_operations.lock().clear();
         self.pinned_read_sources.clear();
     }
 }

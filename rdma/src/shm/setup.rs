@@ -64,9 +64,9 @@ pub(crate) async fn connect(
     let mut socket = UnixStream::connect(path).await?;
     let session = local_end.authenticate_as_initiator(&mut socket).await?;
     let (own_control, wake_event) = (LocalControlBlock::create()?, WakeEvent::new()?);
-    let offer = local_end.payload_encryption_offer();
+    let encryption_offer = local_end.payload_encryption_offer();
     let request = Setup {
-        encryption: offer,
+        encryption: encryption_offer,
         ..local_end.setup_message(SetupKind::Request, Provider::Shm, private_data)
     };
     let request_bytes = request
@@ -82,12 +82,16 @@ pub(crate) async fn connect(
         ],
     )
     .await?;
-    let (response, exported_fds) = receive_setup(&socket, &session.key, Role::Acceptor).await?;
-    let protection = session
-        .into_encryption_state(&mut socket, offer, response.check_response(offer)?)
+    let (response, setup_fds) = receive_setup(&socket, &session.key, Role::Acceptor).await?;
+    let encryption_state = session
+        .into_encryption_state(
+            &mut socket,
+            encryption_offer,
+            response.check_response(encryption_offer)?,
+        )
         .await?;
-    let peer_resources = map_peer_resources(&response, exported_fds)?;
-    let queue_pair = local_end.new_queue_pair(response.private_data, protection);
+    let peer_resources = map_peer_resources(&response, setup_fds)?;
+    let queue_pair = local_end.new_queue_pair(response.private_data, encryption_state);
     Ok(ShmLink::start(
         queue_pair,
         own_control,
@@ -101,13 +105,13 @@ pub(crate) async fn connect(
 pub(crate) async fn accept(
     local_end: &LocalEnd,
     mut socket: UnixStream,
-    exported_fds: SetupFds,
+    setup_fds: SetupFds,
     session: Session,
     request: Setup,
     private_data: Vec<u8>,
 ) -> Result<Arc<ShmLink>, ConnectError> {
-    let offer = local_end.payload_encryption_offer();
-    let is_encrypted = match offer.negotiate(request.encryption) {
+    let encryption_offer = local_end.payload_encryption_offer();
+    let is_encrypted = match encryption_offer.negotiate(request.encryption) {
         Ok(is_encrypted) => is_encrypted,
         Err(error) => {
             write_reject(
@@ -119,7 +123,7 @@ pub(crate) async fn accept(
             return Err(error.into());
         }
     };
-    let peer_resources = match map_peer_resources(&request, exported_fds) {
+    let peer_resources = match map_peer_resources(&request, setup_fds) {
         Ok(peer_resources) => peer_resources,
         Err(error) => {
             write_reject(
@@ -146,10 +150,10 @@ pub(crate) async fn accept(
         ],
     )
     .await?;
-    let protection = session
-        .into_encryption_state(&mut socket, offer, is_encrypted)
+    let encryption_state = session
+        .into_encryption_state(&mut socket, encryption_offer, is_encrypted)
         .await?;
-    let queue_pair = local_end.new_queue_pair(request.private_data, protection);
+    let queue_pair = local_end.new_queue_pair(request.private_data, encryption_state);
     Ok(ShmLink::start(
         queue_pair,
         own_control,
@@ -162,27 +166,24 @@ pub(crate) async fn accept(
 
 pub(crate) async fn read_request(
     socket: &UnixStream,
-    key: &ClusterKey,
+    session_key: &ClusterKey,
 ) -> Result<(Setup, SetupFds), ConnectError> {
-    receive_setup(socket, key, Role::Initiator).await
+    receive_setup(socket, session_key, Role::Initiator).await
 }
 
 pub(crate) async fn write_reject(
     socket: &UnixStream,
-    setup: &Setup,
-    key: &ClusterKey,
+    rejection: &Setup,
+    session_key: &ClusterKey,
 ) -> Result<(), ConnectError> {
-    let bytes = setup
-        .encode(key, Role::Acceptor)
+    let bytes = rejection
+        .encode(session_key, Role::Acceptor)
         .ok_or(ConnectError::PrivateDataTooLong)?;
     Ok(send_with_fds(socket, &bytes, &[]).await?)
 }
 
-fn map_peer_resources(
-    setup: &Setup,
-    exported_fds: SetupFds,
-) -> Result<PeerResources, ConnectError> {
-    let Ok([control_fd, pool_fd, event_fd]) = <[OwnedFd; SETUP_FD_COUNT]>::try_from(exported_fds.0)
+fn map_peer_resources(setup: &Setup, setup_fds: SetupFds) -> Result<PeerResources, ConnectError> {
+    let Ok([control_fd, pool_fd, event_fd]) = <[OwnedFd; SETUP_FD_COUNT]>::try_from(setup_fds.0)
     else {
         return Err(ConnectError::Setup(
             "the shm setup message must carry three file descriptors (control block, pool and eventfd)",
@@ -202,16 +203,14 @@ fn map_peer_resources(
 pub(super) async fn send_with_fds(
     socket: &UnixStream,
     bytes: &[u8],
-    exported_fds: &[BorrowedFd<'_>],
+    fds: &[BorrowedFd<'_>],
 ) -> io::Result<()> {
     let sent_bytes = socket
         .async_io(Interest::WRITABLE, || {
             let mut cmsg_buffer =
                 [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(SETUP_FD_COUNT))];
             let mut ancillary_data = SendAncillaryBuffer::new(&mut cmsg_buffer);
-            if !exported_fds.is_empty()
-                && !ancillary_data.push(SendAncillaryMessage::ScmRights(exported_fds))
-            {
+            if !fds.is_empty() && !ancillary_data.push(SendAncillaryMessage::ScmRights(fds)) {
                 return Err(io::ErrorKind::InvalidInput.into());
             }
             Ok(sendmsg(
@@ -231,11 +230,11 @@ pub(super) async fn send_with_fds(
 
 async fn receive_setup(
     socket: &UnixStream,
-    key: &ClusterKey,
+    session_key: &ClusterKey,
     sender_role: Role,
 ) -> Result<(Setup, SetupFds), ConnectError> {
     let mut bytes = [0; SETUP_BYTES];
-    let mut exported_fds = Vec::new();
+    let mut received_fds = Vec::new();
     let mut total_received_bytes = 0;
     while let Some(rest) = bytes
         .get_mut(total_received_bytes..)
@@ -254,7 +253,7 @@ async fn receive_setup(
                 )?;
                 for message in ancillary_data.drain() {
                     if let RecvAncillaryMessage::ScmRights(fds) = message {
-                        exported_fds.extend(fds);
+                        received_fds.extend(fds);
                     }
                 }
                 Ok(result.bytes)
@@ -264,13 +263,13 @@ async fn receive_setup(
             return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
         }
         total_received_bytes += received_bytes;
-        if exported_fds.len() > SETUP_FD_COUNT {
+        if received_fds.len() > SETUP_FD_COUNT {
             return Err(ConnectError::Setup(
                 "too many file descriptors were attached to the shm setup message",
             ));
         }
     }
-    let setup = Setup::decode(&bytes, key, sender_role)
+    let setup = Setup::decode(&bytes, session_key, sender_role)
         .ok_or(ConnectError::Setup("malformed setup message"))?;
-    Ok((setup, SetupFds(exported_fds)))
+    Ok((setup, SetupFds(received_fds)))
 }

@@ -4,7 +4,7 @@
 #![cfg(test)]
 
 use super::control::{
-    CONTROL_BYTES, ControlWord, LocalControlBlock, PEER_ACCESS_STOPPED, RING_BYTES,
+    CONTROL_BLOCK_BYTES, ControlWord, LocalControlBlock, PEER_ACCESS_STOPPED, RING_BYTES,
 };
 use super::descriptor::Descriptor;
 use super::peer::PeerMapping;
@@ -13,7 +13,7 @@ use crate::config::Tunables;
 use crate::domain::OpenLink;
 use crate::engine::grants::{grant_read, grant_write};
 use crate::link::Link;
-use crate::memory::{Mapping, Pool};
+use crate::memory::{Pool, SealedMapping};
 use crate::{ClusterKey, Connection, Domain, DomainConfig, Provider, Remote};
 use proptest::prelude::*;
 use rustix::event::{EventfdFlags, eventfd};
@@ -42,21 +42,21 @@ impl MaliciousPeer {
     fn new(pool: &Pool) -> Self {
         let (control, peer_pool) = (
             LocalControlBlock::create().unwrap(),
-            Mapping::create("malicious-peer", 1 << 16).unwrap(),
+            SealedMapping::create("malicious-peer", 1 << 16).unwrap(),
         );
         let peer_resources = setup::PeerResources {
             control: PeerControlBlock::map(control.file()).unwrap(),
             pool: PeerMapping::map(peer_pool.file(), 1 << 16).unwrap(),
             doorbell: Doorbell::new(eventfd(0, EventfdFlags::NONBLOCK).unwrap()),
         };
-        let (local_socket, socket) = UnixStream::pair().unwrap();
+        let (honest_socket, socket) = UnixStream::pair().unwrap();
         let queue_pair = QueuePair::new(1, pool.clone(), Tunables::default());
         let link = ShmLink::start(
             queue_pair,
             LocalControlBlock::create().unwrap(),
             WakeEvent::new().unwrap(),
             peer_resources,
-            local_socket,
+            honest_socket,
             Role::Acceptor,
         );
         let config = DomainConfig::new(
@@ -218,7 +218,7 @@ async fn each_protocol_violation_yields_the_expected_error() {
         connection_error_after_tampering(|peer| peer.control.store(ControlWord::Closed, 1)).await,
         ConnectionError::PeerClosed
     );
-    assert_eq!(CONTROL_BYTES, 4096 + RING_BYTES as usize);
+    assert_eq!(CONTROL_BLOCK_BYTES, 4096 + RING_BYTES as usize);
 }
 
 /// A WRITE whose source range lies outside the initiator's pool is rejected, even with a valid
@@ -226,7 +226,7 @@ async fn each_protocol_violation_yields_the_expected_error() {
 #[tokio::test]
 async fn write_from_beyond_peer_pool_is_rejected() {
     let pool = Pool::create("test", 8192).unwrap();
-    for (offset, is_valid) in [
+    for (source_offset, is_valid) in [
         (0, true),
         ((1 << 16) - 64, true),
         ((1 << 16) - 63, false),
@@ -251,17 +251,17 @@ async fn write_from_beyond_peer_pool_is_rejected() {
             key,
             address,
             bytes,
-            offset,
+            offset: source_offset,
             immediate: Some(3),
         };
         peer.control.write_ring(0, &descriptor.encode());
         peer.control
             .store(ControlWord::Produced, descriptor.ring_bytes());
         peer.wake_honest_end();
-        let received = tokio::time::timeout(Duration::from_secs(5), peer.connection.recv())
+        let recv_result = tokio::time::timeout(Duration::from_secs(5), peer.connection.recv())
             .await
             .unwrap();
-        assert_eq!(received.is_ok(), is_valid, "offset {offset}");
+        assert_eq!(recv_result.is_ok(), is_valid, "offset {source_offset}");
     }
 }
 
@@ -270,7 +270,7 @@ async fn write_from_beyond_peer_pool_is_rejected() {
 async fn failed_write_buffer_is_held_until_peer_stops() {
     let pool = Pool::create("test", 4096).unwrap();
     let peer = MaliciousPeer::new(&pool);
-    let invalid_remote = Remote {
+    let invalid_destination = Remote {
         address: 0,
         bytes: 4096,
         key: 0,
@@ -278,7 +278,7 @@ async fn failed_write_buffer_is_held_until_peer_stops() {
     let source = pool.try_lease(4096).unwrap().freeze();
     let completion = peer
         .connection
-        .post_write(source, invalid_remote, None)
+        .post_write(source, invalid_destination, None)
         .await
         .unwrap();
     peer.link
@@ -304,14 +304,14 @@ async fn failed_write_buffer_is_held_until_peer_stops() {
 async fn decreasing_counters_do_not_cause_busy_loop() {
     let pool = Pool::create("test", 8192).unwrap();
     let peer = MaliciousPeer::new(&pool);
-    let remote = Remote {
+    let read_source = Remote {
         address: crate::engine::grants::ADDRESS_BASE,
         bytes: 64,
         key: 0,
     };
     let read_completion = peer
         .connection
-        .post_read(pool.try_lease(64).unwrap(), remote)
+        .post_read(pool.try_lease(64).unwrap(), read_source)
         .await
         .unwrap();
     let source = pool.try_lease(64).unwrap().freeze();

@@ -46,7 +46,7 @@ pub(crate) enum Frame {
 
 impl Frame {
     pub(crate) fn encode(self) -> [u8; HEADER_BYTES] {
-        let (kind, flags, bytes, sequence, key, address, immediate_or_code) = match self {
+        let (kind_code, flags, bytes, sequence, key, address, immediate_or_code) = match self {
             Self::Write {
                 sequence,
                 key,
@@ -75,7 +75,7 @@ impl Frame {
             Self::Bye => (7, 0, 0, 0, 0, 0, 0),
         };
         let mut header = [0; HEADER_BYTES];
-        header[0] = kind;
+        header[0] = kind_code;
         header[1] = flags;
         header[4..8].copy_from_slice(&bytes.to_le_bytes());
         header[8..16].copy_from_slice(&sequence.to_le_bytes());
@@ -87,13 +87,13 @@ impl Frame {
 
     /// Returns `None` for any input that `encode` does not produce.
     pub(crate) fn decode(header: &[u8; HEADER_BYTES]) -> Option<Self> {
-        let [kind, flags, ..] = *header;
+        let [kind_code, flags, ..] = *header;
         let bytes = u32::from_le_bytes(*header.get(4..)?.first_chunk()?);
         let sequence = u64::from_le_bytes(*header.get(8..)?.first_chunk()?);
         let key = u64::from_le_bytes(*header.get(16..)?.first_chunk()?);
         let address = u64::from_le_bytes(*header.get(24..)?.first_chunk()?);
         let immediate_or_code = u32::from_le_bytes(*header.get(32..)?.first_chunk()?);
-        let frame = match kind {
+        let frame = match kind_code {
             1 => Self::Write {
                 sequence,
                 key,

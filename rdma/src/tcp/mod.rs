@@ -24,7 +24,7 @@ mod setup;
 mod tests;
 mod writer;
 
-pub(crate) use setup::{PendingConnection, connect, handshake};
+pub(crate) use setup::{PendingConnection, authenticate_and_read_request, connect};
 
 use crate::engine::send_queue::{Completer, Operation};
 use crate::engine::{QueuePair, ShutdownSignal};
@@ -56,14 +56,14 @@ pub(crate) struct TcpLink {
 }
 
 impl TcpLink {
-    /// Starts the connection's reader and writer. `channel` is `None` for a plaintext connection.
+    /// Starts the connection's reader and writer. `ciphers` is `None` for a plaintext connection.
     fn start(
         queue_pair: QueuePair,
         stream: TcpStream,
-        channel: Option<StreamCiphers>,
+        ciphers: Option<StreamCiphers>,
     ) -> Arc<Self> {
-        let (sealer, opener) = channel
-            .map(|channel| (channel.sealer, channel.opener))
+        let (sealer, opener) = ciphers
+            .map(|ciphers| (ciphers.sealer, ciphers.opener))
             .unzip();
         let (shutdown, outbox) = (ShutdownSignal::default(), Outbox::new(sealer));
         let link = Arc::new(Self {
@@ -74,7 +74,10 @@ impl TcpLink {
         });
         let task_link = link.clone();
         tokio::spawn(async move {
-            tokio::join!(reader::run(&task_link, opener), writer::run(&task_link));
+            tokio::join!(
+                reader::run(&task_link, opener),
+                writer::run_writer(&task_link)
+            );
             task_link.shutdown.set();
         });
         link
@@ -84,20 +87,20 @@ impl TcpLink {
     /// without blocking. Returns the last operation's sequence number.
     pub(crate) fn post(
         &self,
-        chain: impl Iterator<Item = (Operation, Completer)>,
+        operations: impl Iterator<Item = (Operation, Completer)>,
     ) -> Result<u64, OperationError> {
-        let mut last_sequence = 0;
+        let mut last_sequence_number = 0;
         {
-            let mut state = self.queue_pair.send_queue.lock();
-            for (operation, completer) in chain {
-                let sequence = state.last_sequence + 1;
-                let (frame, payload) = request_frame(sequence, &operation);
-                last_sequence = state.push(operation, completer)?;
+            let mut send_state = self.queue_pair.send_queue.lock();
+            for (operation, completion_sender) in operations {
+                let sequence = send_state.last_sequence_number + 1;
+                let (frame, payload) = build_request_frame(sequence, &operation);
+                last_sequence_number = send_state.push(operation, completion_sender)?;
                 self.outbox.push(frame, payload);
             }
         }
         self.flush();
-        Ok(last_sequence)
+        Ok(last_sequence_number)
     }
 
     pub(crate) fn liveness_fd(&self) -> BorrowedFd<'_> {
@@ -128,7 +131,7 @@ impl TcpLink {
     }
 }
 
-fn request_frame(sequence: u64, operation: &Operation) -> (Frame, Payload) {
+fn build_request_frame(sequence: u64, operation: &Operation) -> (Frame, Payload) {
     match operation {
         Operation::Write {
             source,

@@ -52,8 +52,8 @@ enum StopReason {
 
 /// Reads and handles frames until the connection ends. `decryptor` is `None` for a plaintext
 /// connection.
-pub(super) async fn run(link: &TcpLink, opener: Option<Opener>) {
-    let mut reader = Reader::new(link, opener);
+pub(super) async fn run(link: &TcpLink, decryptor: Option<Opener>) {
+    let mut reader = Reader::new(link, decryptor);
     let reason = loop {
         if let Err(reason) = reader.process_frame().await {
             break reason;
@@ -101,11 +101,11 @@ struct Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
-    fn new(link: &'a TcpLink, opener: Option<Opener>) -> Self {
+    fn new(link: &'a TcpLink, decryptor: Option<Opener>) -> Self {
         let read_buffer = vec![0; READ_BUFFER_BYTES].into_boxed_slice();
         Self {
             link,
-            decryptor: opener,
+            decryptor,
             read_buffer,
             buffered_start: 0,
             buffered_end: 0,
@@ -148,15 +148,17 @@ impl<'a> Reader<'a> {
                 bytes,
             } => {
                 self.check_sequence(sequence)?;
-                let source = self.link.queue_pair.grants.begin_read(key, address, bytes);
-                let source = source.map_err(|error| StopReason::RejectRequest(sequence, error))?;
+                let begin_result = self.link.queue_pair.grants.begin_read(key, address, bytes);
+                let begin_result =
+                    begin_result.map_err(|error| StopReason::RejectRequest(sequence, error))?;
                 // The `ReadData` frame also acknowledges this request and all earlier ones, so no
                 // `Ack` is needed.
                 (self.last_executed_sequence, self.last_acknowledged_sequence) =
                     (sequence, sequence);
-                self.link
-                    .outbox
-                    .push(Frame::ReadData { sequence, bytes }, Payload::Frozen(source));
+                self.link.outbox.push(
+                    Frame::ReadData { sequence, bytes },
+                    Payload::Frozen(begin_result),
+                );
                 self.link.flush();
             }
             Frame::Ack { sequence } => {
@@ -206,11 +208,11 @@ impl<'a> Reader<'a> {
     fn mark_executed(&mut self, sequence: u64) {
         self.last_executed_sequence = sequence;
         if self.last_executed_sequence - self.last_acknowledged_sequence >= REQUESTS_PER_ACK_MAX {
-            self.acknowledge();
+            self.acknowledge_executed_requests();
         }
     }
 
-    fn acknowledge(&mut self) {
+    fn acknowledge_executed_requests(&mut self) {
         if self.last_executed_sequence > self.last_acknowledged_sequence {
             self.last_acknowledged_sequence = self.last_executed_sequence;
             self.link.outbox.push(
@@ -269,11 +271,11 @@ impl<'a> Reader<'a> {
                     OperationError::RemoteAccess,
                 ));
             }
-            let rest = incoming_write
+            let unfilled_part = incoming_write
                 .bytes_mut()
                 .get_mut(filled_bytes..)
                 .unwrap_or_default();
-            match try_read(self.link, &mut self.decryptor, rest) {
+            match try_read(self.link, &mut self.decryptor, unfilled_part) {
                 Ok(0) => return Err(StopReason::Disconnected),
                 Ok(read_bytes) => {
                     filled_bytes += read_bytes;
@@ -328,7 +330,7 @@ impl<'a> Reader<'a> {
     /// Waits for space in the receive queue, acknowledging executed requests before it blocks.
     async fn wait_for_receive_queue_space(&mut self) -> Result<(), OperationError> {
         if !self.link.queue_pair.receive_queue.has_space() {
-            self.acknowledge();
+            self.acknowledge_executed_requests();
         }
         self.link
             .queue_pair
@@ -348,14 +350,14 @@ impl<'a> Reader<'a> {
             .complete_through(previous_sequence)
             .map_err(StopReason::RejectedByPeer)?;
         let pending_read = {
-            let mut state = send_queue.lock();
-            let matching_read = state.pending.pop_front_if(|oldest_operation| {
+            let mut send_state = send_queue.lock();
+            let matching_read = send_state.pending.pop_front_if(|oldest_operation| {
                 let Operation::Read { source, .. } = &oldest_operation.operation else {
                     return false;
                 };
-                oldest_operation.sequence == sequence && source.bytes == bytes
+                oldest_operation.sequence_number == sequence && source.bytes == bytes
             });
-            if matching_read.is_none() && state.is_failed {
+            if matching_read.is_none() && send_state.is_failed {
                 return Err(StopReason::LocalFailure);
             }
             matching_read
@@ -369,7 +371,7 @@ impl<'a> Reader<'a> {
             // `OperationError::Flushed`.
             self.read_exact(destination).await?;
         }
-        pending_read.succeed();
+        pending_read.report_success();
         send_queue.release(1);
         Ok(())
     }
@@ -449,7 +451,7 @@ impl<'a> Reader<'a> {
         &mut self,
         incoming_write: Option<(u64, &IncomingWrite)>,
     ) -> Result<(), StopReason> {
-        self.acknowledge();
+        self.acknowledge_executed_requests();
         let revocation = self.link.queue_pair.grants.revoked_during_write.notified();
         tokio::pin!(revocation);
         revocation.as_mut().enable();
@@ -496,11 +498,15 @@ impl<'a> Reader<'a> {
 }
 
 /// Reads without blocking, and decrypts if the stream is encrypted.
-fn try_read(link: &TcpLink, opener: &mut Option<Opener>, buffer: &mut [u8]) -> io::Result<usize> {
-    let Some(opener) = opener else {
+fn try_read(
+    link: &TcpLink,
+    decryptor: &mut Option<Opener>,
+    buffer: &mut [u8],
+) -> io::Result<usize> {
+    let Some(decryptor) = decryptor else {
         return link.stream.try_read(buffer);
     };
-    let result = opener.read(buffer, |records| link.stream.try_read(records));
+    let result = decryptor.read(buffer, |records| link.stream.try_read(records));
     if let Err(error) = &result
         && error.kind() == io::ErrorKind::InvalidData
     {

@@ -22,9 +22,9 @@ pub(crate) async fn connect(
     let mut stream = TcpStream::connect(address).await?;
     configure_socket(&stream)?;
     let session = local_end.authenticate_as_initiator(&mut stream).await?;
-    let offer = EncryptionOffer::for_stream(&stream, local_end.config.encryption)?;
+    let encryption_offer = EncryptionOffer::for_stream(&stream, local_end.config.encryption)?;
     let request = Setup {
-        encryption: offer,
+        encryption: encryption_offer,
         ..local_end.setup_message(SetupKind::Request, Provider::Tcp, private_data)
     };
     let request_bytes = request
@@ -32,9 +32,9 @@ pub(crate) async fn connect(
         .ok_or(ConnectError::PrivateDataTooLong)?;
     stream.write_all(&request_bytes).await?;
     let response = read_setup(&mut stream, &session.key, Role::Acceptor).await?;
-    let is_encrypted = response.check_response(offer)?;
-    let channel = if is_encrypted {
-        Some(session.into_channel(&mut stream).await?)
+    let is_encrypted = response.check_response(encryption_offer)?;
+    let ciphers = if is_encrypted {
+        Some(session.into_stream_ciphers(&mut stream).await?)
     } else {
         None
     };
@@ -42,8 +42,8 @@ pub(crate) async fn connect(
         local_end,
         stream,
         response.private_data,
-        offer,
-        channel,
+        encryption_offer,
+        ciphers,
     ))
 }
 
@@ -56,22 +56,22 @@ pub(crate) struct PendingConnection {
 
 /// Authenticates a peer and reads its connection request. Rejects the peer if this end requires
 /// encryption and the peer offers only plaintext.
-pub(crate) async fn handshake(
+pub(crate) async fn authenticate_and_read_request(
     local_end: &LocalEnd,
     mut stream: TcpStream,
-    key: &ClusterKey,
+    cluster_key: &ClusterKey,
 ) -> Result<(Session, Setup, PendingConnection), ConnectError> {
     configure_socket(&stream)?;
-    let session = accept_session(&mut stream, key, b"fabric").await?;
+    let session = accept_session(&mut stream, cluster_key, b"fabric").await?;
     let request = read_setup(&mut stream, &session.key, Role::Initiator).await?;
-    let offer = EncryptionOffer::for_stream(&stream, local_end.config.encryption)?;
-    match offer.negotiate(request.encryption) {
+    let encryption_offer = EncryptionOffer::for_stream(&stream, local_end.config.encryption)?;
+    match encryption_offer.negotiate(request.encryption) {
         Ok(is_encrypted) => Ok((
             session,
             request,
             PendingConnection {
                 stream,
-                local_encryption_offer: offer,
+                local_encryption_offer: encryption_offer,
                 is_encrypted,
             },
         )),
@@ -98,8 +98,8 @@ impl PendingConnection {
         debug_assert!(private_data.len() <= PRIVATE_DATA_BYTES_MAX);
         let response = local_end.accept_message(Provider::Tcp, self.is_encrypted, private_data);
         write_setup_response(&mut self.stream, &response, &session.key).await?;
-        let channel = if self.is_encrypted {
-            Some(session.into_channel(&mut self.stream).await?)
+        let ciphers = if self.is_encrypted {
+            Some(session.into_stream_ciphers(&mut self.stream).await?)
         } else {
             None
         };
@@ -108,16 +108,16 @@ impl PendingConnection {
             self.stream,
             request.private_data,
             self.local_encryption_offer,
-            channel,
+            ciphers,
         ))
     }
 
     pub(crate) async fn reject(
         mut self,
-        setup: &Setup,
-        key: &ClusterKey,
+        rejection: &Setup,
+        session_key: &ClusterKey,
     ) -> Result<(), ConnectError> {
-        write_setup_response(&mut self.stream, setup, key).await
+        write_setup_response(&mut self.stream, rejection, session_key).await
     }
 }
 
@@ -125,40 +125,41 @@ fn start_link(
     local_end: &LocalEnd,
     stream: TcpStream,
     peer_private_data: Vec<u8>,
-    offer: EncryptionOffer,
-    channel: Option<StreamCiphers>,
+    encryption_offer: EncryptionOffer,
+    ciphers: Option<StreamCiphers>,
 ) -> Arc<TcpLink> {
-    let channel_binding = channel.as_ref().map(|channel| channel.channel_binding);
-    let protection = ConnectionEncryption {
+    let channel_binding = ciphers.as_ref().map(|ciphers| ciphers.channel_binding);
+    let encryption_state = ConnectionEncryption {
         channel_binding,
-        prefers_encryption: offer >= EncryptionOffer::Preferred,
+        prefers_encryption: encryption_offer >= EncryptionOffer::Preferred,
         payload_cipher: None,
     };
     TcpLink::start(
-        local_end.new_queue_pair(peer_private_data, protection),
+        local_end.new_queue_pair(peer_private_data, encryption_state),
         stream,
-        channel,
+        ciphers,
     )
 }
 
 /// Sends the accepting end's setup message: an accept or a reject.
 async fn write_setup_response(
     stream: &mut TcpStream,
-    setup: &Setup,
-    key: &ClusterKey,
+    response: &Setup,
+    session_key: &ClusterKey,
 ) -> Result<(), ConnectError> {
-    let bytes = setup
-        .encode(key, Role::Acceptor)
+    let bytes = response
+        .encode(session_key, Role::Acceptor)
         .ok_or(ConnectError::PrivateDataTooLong)?;
     Ok(stream.write_all(&bytes).await?)
 }
 
 async fn read_setup(
     stream: &mut TcpStream,
-    key: &ClusterKey,
+    session_key: &ClusterKey,
     sender_role: Role,
 ) -> Result<Setup, ConnectError> {
     let mut bytes = [0; SETUP_BYTES];
     stream.read_exact(&mut bytes).await?;
-    Setup::decode(&bytes, key, sender_role).ok_or(ConnectError::Setup("malformed setup message"))
+    Setup::decode(&bytes, session_key, sender_role)
+        .ok_or(ConnectError::Setup("malformed setup message"))
 }

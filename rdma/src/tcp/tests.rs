@@ -22,8 +22,8 @@ use tokio::time::timeout;
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 struct MaliciousPeer {
-    link: Arc<TcpLink>,
-    connection: Connection,
+    honest_link: Arc<TcpLink>,
+    honest_connection: Connection,
     stream: TcpStream,
 }
 
@@ -33,9 +33,9 @@ impl MaliciousPeer {
         let stream = TcpStream::connect(listener.local_addr().unwrap())
             .await
             .unwrap();
-        let (local_stream, _) = listener.accept().await.unwrap();
+        let (honest_stream, _) = listener.accept().await.unwrap();
         let queue_pair = QueuePair::new(1, pool.clone(), Tunables::default());
-        let link = TcpLink::start(queue_pair, local_stream, None);
+        let link = TcpLink::start(queue_pair, honest_stream, None);
         let config = DomainConfig::new(
             Provider::Tcp,
             "malicious-peer",
@@ -47,8 +47,8 @@ impl MaliciousPeer {
             Domain::open(config).unwrap(),
         ));
         Self {
-            link,
-            connection,
+            honest_link: link,
+            honest_connection: connection,
             stream,
         }
     }
@@ -59,7 +59,7 @@ impl MaliciousPeer {
         page.fill(fill_byte);
         let allocate_key = crate::engine::grants::random_key;
         grant_write(
-            &self.link.queue_pair.grants,
+            &self.honest_link.queue_pair.grants,
             page,
             0..4096,
             ttl,
@@ -129,7 +129,7 @@ proptest! {
             let mut completions = Vec::new();
             for _ in 0..read_count {
                 let source = Remote { address: 0, bytes: 64, key: 0 };
-                let completion = peer.connection.post_read(pool.try_lease(64).unwrap(), source).await;
+                let completion = peer.honest_connection.post_read(pool.try_lease(64).unwrap(), source).await;
                 completions.extend(completion);
             }
             for chunk in chunks {
@@ -138,11 +138,11 @@ proptest! {
             }
             drop(peer.stream);
             timeout(TIMEOUT, async {
-                peer.connection.closed().await;
+                peer.honest_connection.closed().await;
                 for completion in completions {
                     let _ = completion.await;
                 }
-                peer.link.shutdown.wait().await;
+                peer.honest_link.shutdown.wait().await;
             }).await.unwrap();
             let sealed_buffer = grant.seal().await;
             assert!(sealed_buffer.iter().all(|byte| *byte == 0xee), "memory must not be written without the grant's key");
@@ -179,7 +179,9 @@ async fn out_of_sequence_or_oversized_frame_is_rejected() {
     ])
     .await;
     assert_eq!(
-        timeout(TIMEOUT, peer.connection.recv()).await.unwrap(),
+        timeout(TIMEOUT, peer.honest_connection.recv())
+            .await
+            .unwrap(),
         Ok(Received::Message(Default::default()))
     );
     assert_eq!(peer.receive().await, reject_frame(2));
@@ -198,7 +200,7 @@ async fn out_of_sequence_or_oversized_frame_is_rejected() {
     peer.send(&[Frame::Ack { sequence: 1 }]).await;
     assert_eq!(peer.receive().await, Frame::Bye);
     assert_eq!(
-        peer.connection.error(),
+        peer.honest_connection.error(),
         Some(ConnectionError::Operation(OperationError::RemoteOperation))
     );
 }
@@ -237,7 +239,7 @@ async fn revoking_grant_aborts_slow_write() {
     };
     assert_eq!(peer.receive().await, reject_frame);
     assert!(
-        peer.connection.recv().await.is_err(),
+        peer.honest_connection.recv().await.is_err(),
         "an aborted WRITE must not deliver its immediate data"
     );
     assert_eq!(&sealed_buffer[2048..], &[0; 2048]);
@@ -286,7 +288,7 @@ async fn peer_that_never_reads_is_disconnected() {
     let pool = Pool::create("test", 1 << 20).unwrap();
     let mut peer = MaliciousPeer::new(&pool).await;
     let source = pool.try_lease(1 << 20).unwrap().freeze();
-    let grants = &peer.link.queue_pair.grants;
+    let grants = &peer.honest_link.queue_pair.grants;
     let grant = crate::engine::grants::grant_read(
         grants,
         &source,
@@ -314,13 +316,17 @@ async fn peer_that_never_reads_is_disconnected() {
         {
             break;
         }
-        if !peer.connection.is_connected() {
+        if !peer.honest_connection.is_connected() {
             break;
         }
         tokio::task::yield_now().await;
     }
-    timeout(TIMEOUT, peer.connection.closed()).await.unwrap();
+    timeout(TIMEOUT, peer.honest_connection.closed())
+        .await
+        .unwrap();
     drop((grant, source));
-    timeout(TIMEOUT, peer.link.shutdown.wait()).await.unwrap();
+    timeout(TIMEOUT, peer.honest_link.shutdown.wait())
+        .await
+        .unwrap();
     assert_eq!(pool.free_bytes(), pool.capacity_bytes());
 }

@@ -28,12 +28,12 @@ const ENCRYPT_BYTES_PER_WRITE: usize = 128 << 10;
 const LINGER_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) struct Outbox {
-    state: Mutex<State>,
+    state: Mutex<OutboxState>,
     writer_wakeup: Notify,
 }
 
 #[derive(Default)]
-struct State {
+struct OutboxState {
     frames: VecDeque<OutgoingFrame>,
     /// Number of bytes of the first frame in `frames` that have been sent. On an encrypted stream,
     /// bytes count as soon as they have been encrypted.
@@ -51,7 +51,7 @@ struct State {
 /// Encrypted records waiting to be sent.
 struct EncryptedOutput {
     encryptor: Sealer,
-    records: Vec<u8>,
+    encrypted_records: Vec<u8>,
     sent_bytes: usize,
 }
 
@@ -80,16 +80,16 @@ impl Payload {
 
 impl Outbox {
     /// Creates an empty queue of outgoing frames. `encryptor` is `None` for a plaintext connection.
-    pub(super) fn new(sealer: Option<Sealer>) -> Self {
-        let encrypted_output = sealer.map(|sealer| EncryptedOutput {
-            encryptor: sealer,
-            records: Vec::new(),
+    pub(super) fn new(encryptor: Option<Sealer>) -> Self {
+        let encrypted_output = encryptor.map(|encryptor| EncryptedOutput {
+            encryptor,
+            encrypted_records: Vec::new(),
             sent_bytes: 0,
         });
         Self {
-            state: Mutex::new(State {
+            state: Mutex::new(OutboxState {
                 encrypted_output,
-                ..State::default()
+                ..OutboxState::default()
             }),
             writer_wakeup: Notify::new(),
         }
@@ -186,7 +186,7 @@ enum WriteProgress {
     Blocked,
 }
 
-impl State {
+impl OutboxState {
     fn write(&mut self, stream: &TcpStream) -> WriteProgress {
         if self.encrypted_output.is_some() {
             return self.write_encrypted(stream);
@@ -200,18 +200,18 @@ impl State {
             let mut bytes_to_skip = self.first_frame_written_bytes;
             let mut slice_count = 0;
             for part in parts {
-                let Some(slot) = slices.get_mut(slice_count) else {
+                let Some(next_slice) = slices.get_mut(slice_count) else {
                     break;
                 };
                 let skipped_bytes = bytes_to_skip.min(part.len());
                 bytes_to_skip -= skipped_bytes;
                 if let Some(rest) = part.get(skipped_bytes..).filter(|rest| !rest.is_empty()) {
-                    *slot = IoSlice::new(rest);
+                    *next_slice = IoSlice::new(rest);
                     slice_count += 1;
                 }
             }
             match stream.try_write_vectored(slices.get(..slice_count).unwrap_or_default()) {
-                Ok(written_bytes) => self.advance(written_bytes),
+                Ok(written_bytes) => self.consume_written_bytes(written_bytes),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                     return WriteProgress::Blocked;
                 }
@@ -224,8 +224,8 @@ impl State {
     /// Like `write`, for an encrypted stream.
     fn write_encrypted(&mut self, stream: &TcpStream) -> WriteProgress {
         while let Some(EncryptedOutput {
-            encryptor: sealer,
-            records,
+            encryptor,
+            encrypted_records: records,
             sent_bytes,
         }) = &mut self.encrypted_output
         {
@@ -253,8 +253,8 @@ impl State {
                 *bytes_to_skip -= skipped_bytes;
                 part.get(skipped_bytes..)
             });
-            let consumed_bytes = sealer.seal(unsent_parts, ENCRYPT_BYTES_PER_WRITE, records);
-            self.advance(consumed_bytes);
+            let consumed_bytes = encryptor.seal(unsent_parts, ENCRYPT_BYTES_PER_WRITE, records);
+            self.consume_written_bytes(consumed_bytes);
         }
         WriteProgress::Done
     }
@@ -263,12 +263,12 @@ impl State {
     fn discard_output(&mut self) {
         self.frames.clear();
         if let Some(encrypted_output) = &mut self.encrypted_output {
-            encrypted_output.records.clear();
+            encrypted_output.encrypted_records.clear();
         }
         self.is_finished = true;
     }
 
-    fn advance(&mut self, written_bytes: usize) {
+    fn consume_written_bytes(&mut self, written_bytes: usize) {
         self.first_frame_written_bytes += written_bytes;
         while let Some(first_frame) = self.frames.front() {
             let frame_bytes = HEADER_BYTES + first_frame.payload.as_slice().len();
@@ -283,7 +283,7 @@ impl State {
 
 /// The writer task: resumes writes after the socket was full, and shuts the stream down after the
 /// last frame.
-pub(super) async fn run(link: &TcpLink) {
+pub(super) async fn run_writer(link: &TcpLink) {
     let outbox = &link.outbox;
     // Loop until the final frame is queued. Testing the connection's error state instead would be a
     // race: that state is set just before the final frame is queued, so this task could exit

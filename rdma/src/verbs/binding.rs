@@ -2,7 +2,7 @@
 //! of a registered memory region. The window and region must live until the device has executed or
 //! flushed the request.
 
-use super::ffi::{MemoryWindow, Region};
+use super::ffi::{MemoryRegion, MemoryWindow};
 use crate::engine::grants::AccessRight;
 use parking_lot::Mutex;
 use rdma_sys::{ibv_access_flags, ibv_mr, ibv_mw};
@@ -33,12 +33,12 @@ unsafe impl Sync for RegionPointer {}
 impl WindowBinding {
     pub(super) fn new(
         window: MemoryWindow,
-        region: &Region,
+        region: &MemoryRegion,
         (address, bytes): (u64, u32),
         access: AccessRight,
     ) -> Arc<Self> {
         Arc::new(Self {
-            key: next_key(window.key()),
+            key: next_rkey(window.key()),
             address,
             bytes,
             access,
@@ -58,7 +58,7 @@ impl WindowBinding {
     /// device has invalidated the window's rkey.
     pub(super) fn take_for_reuse(&self) -> Option<MemoryWindow> {
         let window = self.window.lock().take()?;
-        window.set_key(self.key);
+        window.set_remote_key(self.key);
         Some(window)
     }
 
@@ -92,8 +92,8 @@ impl WindowBinding {
 /// Increments the rkey's low eight bits, as libibverbs' ibv_inc_rkey() does. The application, not
 /// the device, chooses those bits, and must change them with each bind. The bits wrap around, so an
 /// rkey repeats every 256 binds.
-fn next_key(key: u32) -> u32 {
-    (key & !0xff) | (key.wrapping_add(1) & 0xff)
+fn next_rkey(rkey: u32) -> u32 {
+    (rkey & !0xff) | (rkey.wrapping_add(1) & 0xff)
 }
 
 #[cfg(test)]
@@ -102,7 +102,7 @@ mod tests {
 
     #[test]
     fn window_key_repeats_only_after_256_binds() {
-        let keys: Vec<u32> = std::iter::successors(Some(0x1234_56fe), |key| Some(next_key(*key)))
+        let keys: Vec<u32> = std::iter::successors(Some(0x1234_56fe), |key| Some(next_rkey(*key)))
             .take(257)
             .collect();
         assert_eq!(keys[1..3], [0x1234_56ff, 0x1234_5600]);

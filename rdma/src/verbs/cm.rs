@@ -87,7 +87,7 @@ impl Drop for EventChannel {
 }
 
 #[derive(Debug)]
-pub(super) enum Event {
+pub(super) enum CmEvent {
     AddressResolved,
     RouteResolved,
     /// A connection request. Its CM id uses the listener's event channel until
@@ -130,8 +130,8 @@ impl CmId {
     /// Rejects the connection request.
     pub(super) fn reject(self) {
         // SAFETY: a live id with a pending request.
-        let code = unsafe { rdma_reject(self.as_ptr(), std::ptr::null(), 0) };
-        if let Err(error) = check_return_code(code) {
+        let return_code = unsafe { rdma_reject(self.as_ptr(), std::ptr::null(), 0) };
+        if let Err(error) = check_return_code(return_code) {
             tracing::debug!(%error, "failed to reject an RDMA connection request");
         }
     }
@@ -209,7 +209,7 @@ impl CmEndpoint {
     /// The peer uses the same class, since it takes its route from the connection request (see
     /// `cma_resolve_iboe_route` and `cma_ib_new_conn_id` in Linux). On InfiniBand, the subnet
     /// manager maps the class to a service level.
-    pub(super) async fn resolve(
+    pub(super) async fn resolve_address_and_route(
         &self,
         peer_address: SocketAddr,
         traffic_class: u8,
@@ -227,7 +227,7 @@ impl CmEndpoint {
                 )
             })?;
         }
-        self.expect_event(|event| matches!(event, Event::AddressResolved))
+        self.expect_event(|event| matches!(event, CmEvent::AddressResolved))
             .await?;
         self.set_ack_timeout();
         // SAFETY: a live id with a resolved address.
@@ -237,7 +237,7 @@ impl CmEndpoint {
                 RESOLVE_TIMEOUT.scaled().as_millis() as c_int,
             )
         })?;
-        self.expect_event(|event| matches!(event, Event::RouteResolved))
+        self.expect_event(|event| matches!(event, CmEvent::RouteResolved))
             .await
     }
 
@@ -247,15 +247,15 @@ impl CmEndpoint {
         self.set_option(OPTION_ACK_TIMEOUT, ack_timeout_exponent(), "ACK timeout");
     }
 
-    fn set_option(&self, option: c_int, mut value: u8, option_name: &str) {
-        let pointer = (&raw mut value).cast();
-        // SAFETY: the id is live, and `pointer` refers to one byte, which the library copies.
+    fn set_option(&self, option_id: c_int, mut value: u8, option_name: &str) {
+        let value_ptr = (&raw mut value).cast();
+        // SAFETY: the id is live, and `value_ptr` refers to one byte, which the library copies.
         let result = unsafe {
             rdma_set_option(
                 self.id.as_ptr(),
                 OPTION_LEVEL_ID,
-                option,
-                pointer,
+                option_id,
+                value_ptr,
                 size_of::<u8>(),
             )
         };
@@ -264,10 +264,10 @@ impl CmEndpoint {
         }
     }
 
-    async fn expect_event(&self, predicate: impl Fn(&Event) -> bool) -> io::Result<()> {
+    async fn expect_event(&self, is_expected: impl Fn(&CmEvent) -> bool) -> io::Result<()> {
         match self.next_event().await? {
-            Event::Rejected(error) => Err(error),
-            event if predicate(&event) => Ok(()),
+            CmEvent::Rejected(error) => Err(error),
+            event if is_expected(&event) => Ok(()),
             event => Err(io::Error::other(format!(
                 "unexpected RDMA CM event {event:?}"
             ))),
@@ -277,16 +277,16 @@ impl CmEndpoint {
     /// Starts connecting the id's queue pair, allowing `max_outstanding_reads` outstanding READs in each
     /// direction. An `Established` or `Rejected` event follows.
     pub(super) fn connect(&self, greeting: Greeting, max_outstanding_reads: u8) -> io::Result<()> {
-        let greeting = greeting.encode();
-        let mut parameters = connection_parameters(&greeting, max_outstanding_reads);
+        let private_data = greeting.encode();
+        let mut parameters = connection_parameters(&private_data, max_outstanding_reads);
         // SAFETY: a live id with a route and a queue pair; the private data is copied.
         check_return_code(unsafe { rdma_connect(self.id.as_ptr(), &raw mut parameters) })
     }
 
     /// Accepts the connection on the id's queue pair. An `Established` event follows.
     pub(super) fn accept(&self, greeting: Greeting, max_outstanding_reads: u8) -> io::Result<()> {
-        let greeting = greeting.encode();
-        let mut parameters = connection_parameters(&greeting, max_outstanding_reads);
+        let private_data = greeting.encode();
+        let mut parameters = connection_parameters(&private_data, max_outstanding_reads);
         // SAFETY: a live id with a request and a queue pair; the private data is copied.
         check_return_code(unsafe { rdma_accept(self.id.as_ptr(), &raw mut parameters) })
     }
@@ -299,7 +299,7 @@ impl CmEndpoint {
         }
     }
 
-    pub(super) async fn next_event(&self) -> io::Result<Event> {
+    pub(super) async fn next_event(&self) -> io::Result<CmEvent> {
         loop {
             let mut ready = self.channel.readable().await?;
             match ready.try_io(|channel| take_event(channel.get_ref())) {
@@ -344,7 +344,7 @@ pub(super) fn ack_timeout_exponent() -> u8 {
         .min(ACK_TIMEOUT_EXPONENT_MAX)
 }
 
-fn take_event(channel: &EventChannel) -> io::Result<Event> {
+fn take_event(channel: &EventChannel) -> io::Result<CmEvent> {
     let mut event: *mut rdma_cm_event = null_mut();
     // SAFETY: the channel is live. The event is valid until it is acknowledged, and it is
     // acknowledged exactly once, after it has been copied.
@@ -358,7 +358,7 @@ fn take_event(channel: &EventChannel) -> io::Result<Event> {
 
 /// # Safety
 /// The event must come from the library, and must not have been acknowledged yet.
-unsafe fn copy_event(event: &rdma_cm_event) -> Event {
+unsafe fn copy_event(event: &rdma_cm_event) -> CmEvent {
     // SAFETY: for `RDMA_PS_TCP` ids, `conn` is the active union member, and its private data is
     // `private_data_len` bytes long.
     let decode_greeting = || unsafe {
@@ -368,17 +368,17 @@ unsafe fn copy_event(event: &rdma_cm_event) -> Event {
         Greeting::decode(std::slice::from_raw_parts(data.as_ptr(), length))
     };
     let to_failure_event = |default_kind: io::ErrorKind| match event.status {
-        status if status < 0 => Event::Rejected(io::Error::from_raw_os_error(-status)),
-        _ => Event::Rejected(default_kind.into()),
+        status if status < 0 => CmEvent::Rejected(io::Error::from_raw_os_error(-status)),
+        _ => CmEvent::Rejected(default_kind.into()),
     };
     match event.event {
-        event_type::RDMA_CM_EVENT_ADDR_RESOLVED => Event::AddressResolved,
-        event_type::RDMA_CM_EVENT_ROUTE_RESOLVED => Event::RouteResolved,
+        event_type::RDMA_CM_EVENT_ADDR_RESOLVED => CmEvent::AddressResolved,
+        event_type::RDMA_CM_EVENT_ROUTE_RESOLVED => CmEvent::RouteResolved,
         event_type::RDMA_CM_EVENT_CONNECT_REQUEST => match NonNull::new(event.id) {
-            Some(id) => Event::Request(CmId(id), decode_greeting()),
-            None => Event::Other,
+            Some(id) => CmEvent::Request(CmId(id), decode_greeting()),
+            None => CmEvent::Other,
         },
-        event_type::RDMA_CM_EVENT_ESTABLISHED => Event::Established(decode_greeting()),
+        event_type::RDMA_CM_EVENT_ESTABLISHED => CmEvent::Established(decode_greeting()),
         event_type::RDMA_CM_EVENT_REJECTED => to_failure_event(io::ErrorKind::ConnectionRefused),
         event_type::RDMA_CM_EVENT_ADDR_ERROR
         | event_type::RDMA_CM_EVENT_ROUTE_ERROR
@@ -386,19 +386,19 @@ unsafe fn copy_event(event: &rdma_cm_event) -> Event {
         | event_type::RDMA_CM_EVENT_CONNECT_ERROR => {
             to_failure_event(io::ErrorKind::HostUnreachable)
         }
-        event_type::RDMA_CM_EVENT_DISCONNECTED => Event::Disconnected,
-        event_type::RDMA_CM_EVENT_DEVICE_REMOVAL => Event::DeviceRemoved,
-        _ => Event::Other,
+        event_type::RDMA_CM_EVENT_DISCONNECTED => CmEvent::Disconnected,
+        event_type::RDMA_CM_EVENT_DEVICE_REMOVAL => CmEvent::DeviceRemoved,
+        _ => CmEvent::Other,
     }
 }
 
 fn connection_parameters(
-    greeting: &[u8; GREETING_BYTES],
+    private_data: &[u8; GREETING_BYTES],
     max_outstanding_reads: u8,
 ) -> rdma_conn_param {
     // SAFETY: the struct has only integers and a pointer, so all zeroes is a valid value.
     let mut parameters = unsafe { zeroed::<rdma_conn_param>() };
-    parameters.private_data = greeting.as_ptr().cast();
+    parameters.private_data = private_data.as_ptr().cast();
     parameters.private_data_len = GREETING_BYTES as u8;
     parameters.initiator_depth = max_outstanding_reads;
     parameters.responder_resources = max_outstanding_reads;

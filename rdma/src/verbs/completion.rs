@@ -39,19 +39,19 @@ pub(super) trait CompletionHandler: Send + Sync {
 #[derive(Default)]
 pub(super) struct CompletionHandlerTable {
     handlers_by_connection_number: RwLock<HashMap<u32, Weak<dyn CompletionHandler>>>,
-    next_number: AtomicU32,
+    next_connection_number: AtomicU32,
 }
 
 impl CompletionHandlerTable {
     /// Returns a unique connection number.
-    pub(super) fn allocate_number(&self) -> u32 {
-        self.next_number.fetch_add(1, Ordering::Relaxed)
+    pub(super) fn allocate_connection_number(&self) -> u32 {
+        self.next_connection_number.fetch_add(1, Ordering::Relaxed)
     }
 
-    pub(super) fn insert(&self, connection_number: u32, link: Weak<dyn CompletionHandler>) {
+    pub(super) fn insert(&self, connection_number: u32, handler: Weak<dyn CompletionHandler>) {
         self.handlers_by_connection_number
             .write()
-            .insert(connection_number, link);
+            .insert(connection_number, handler);
     }
 
     pub(super) fn remove(&self, connection_number: u32) {
@@ -69,16 +69,16 @@ impl CompletionHandlerTable {
 }
 
 /// The completion queues of one core, and the task that polls them.
-pub(super) struct Poller {
+pub(super) struct CompletionPoller {
     context: Context,
     /// The NUMA node of the device.
     numa_node: Option<usize>,
     completion_vector: u32,
     entries_per_queue: u32,
-    links: Arc<CompletionHandlerTable>,
+    completion_handlers: Arc<CompletionHandlerTable>,
     busy_poll_duration: Duration,
     queues: Mutex<Vec<Arc<SharedCompletionQueue>>>,
-    task: Mutex<Option<JoinHandle<()>>>,
+    polling_task: Mutex<Option<JoinHandle<()>>>,
     channel: Arc<CompletionChannel>,
 }
 
@@ -87,57 +87,57 @@ pub(super) struct SharedCompletionQueue {
     pub(super) queue: CompletionQueue,
     /// Held while completions are polled and handled.
     poll_lock: Mutex<()>,
-    reserved_entries: Mutex<u32>,
+    reserved_entry_count: Mutex<u32>,
     capacity: u32,
-    links: Arc<CompletionHandlerTable>,
+    completion_handlers: Arc<CompletionHandlerTable>,
 }
 
 /// Completion queue entries that one connection has reserved, enough for all its outstanding work
 /// requests.
 pub(super) struct CqReservation {
     pub(super) queue: Arc<SharedCompletionQueue>,
-    entries: u32,
+    entry_count: u32,
 }
 
 impl Drop for CqReservation {
     fn drop(&mut self) {
-        *self.queue.reserved_entries.lock() -= self.entries;
+        *self.queue.reserved_entry_count.lock() -= self.entry_count;
     }
 }
 
-impl Poller {
+impl CompletionPoller {
     pub(super) fn create(
         device: &OpenDevice,
         numa_node: Option<usize>,
         completion_vector: u32,
         max_cq_entries: u32,
-        links: Arc<CompletionHandlerTable>,
+        completion_handlers: Arc<CompletionHandlerTable>,
         busy_poll_duration: Duration,
     ) -> io::Result<Arc<Self>> {
         let channel = Arc::new(CompletionChannel::create(device)?);
         let entries_per_queue = CQ_ENTRIES_MAX.min(max_cq_entries);
-        let (queues, task) = (Mutex::default(), Mutex::default());
+        let (queues, polling_task) = (Mutex::default(), Mutex::default());
         let context = **device;
         Ok(Arc::new(Self {
             context,
             numa_node,
             completion_vector,
             entries_per_queue,
-            links,
+            completion_handlers,
             busy_poll_duration,
             queues,
-            task,
+            polling_task,
             channel,
         }))
     }
 
     /// Returns the number of entries that connections have reserved across all of this poller's
     /// queues.
-    pub(super) fn reserved_entries(&self) -> u32 {
+    pub(super) fn reserved_entry_count(&self) -> u32 {
         self.queues
             .lock()
             .iter()
-            .map(|queue| *queue.reserved_entries.lock())
+            .map(|queue| *queue.reserved_entry_count.lock())
             .sum()
     }
 
@@ -146,12 +146,12 @@ impl Poller {
         self.ensure_polling_task()?;
         let mut queues = self.queues.lock();
         for queue in queues.iter() {
-            let mut reserved_entries = queue.reserved_entries.lock();
-            if *reserved_entries + entry_count <= queue.capacity {
-                *reserved_entries += entry_count;
+            let mut reserved_entry_count = queue.reserved_entry_count.lock();
+            if *reserved_entry_count + entry_count <= queue.capacity {
+                *reserved_entry_count += entry_count;
                 return Ok(CqReservation {
                     queue: queue.clone(),
-                    entries: entry_count,
+                    entry_count,
                 });
             }
         }
@@ -164,32 +164,32 @@ impl Poller {
             self.completion_vector,
         )?;
         queue.arm()?;
-        let (poll_lock, reserved_entries, links) =
-            (Mutex::new(()), Mutex::new(entry_count), self.links.clone());
+        let (poll_lock, reserved_entry_count, completion_handlers) = (
+            Mutex::new(()),
+            Mutex::new(entry_count),
+            self.completion_handlers.clone(),
+        );
         let queue = Arc::new(SharedCompletionQueue {
             queue,
             poll_lock,
-            reserved_entries,
+            reserved_entry_count,
             capacity: self.entries_per_queue,
-            links,
+            completion_handlers,
         });
         queues.push(queue.clone());
-        Ok(CqReservation {
-            queue,
-            entries: entry_count,
-        })
+        Ok(CqReservation { queue, entry_count })
     }
 
     /// Starts the polling task, or restarts it if its runtime has shut down.
     fn ensure_polling_task(self: &Arc<Self>) -> io::Result<()> {
-        let mut task = self.task.lock();
-        if task.as_ref().is_none_or(JoinHandle::is_finished) {
+        let mut polling_task = self.polling_task.lock();
+        if polling_task.as_ref().is_none_or(JoinHandle::is_finished) {
             let runtime = runtime_for_numa_node(self.numa_node)?;
             let _runtime_guard = runtime.enter();
             // SAFETY: the descriptor stays open as long as the channel exists, and the `AsyncFd`
             // keeps the channel alive.
             let channel = unsafe { AsyncFd::register(ReadableChannel(self.channel.clone()))? };
-            *task = Some(runtime.spawn(run_poller(Arc::downgrade(self), channel)));
+            *polling_task = Some(runtime.spawn(run_poller(Arc::downgrade(self), channel)));
         }
         Ok(())
     }
@@ -226,9 +226,9 @@ impl Poller {
     }
 }
 
-impl Drop for Poller {
+impl Drop for CompletionPoller {
     fn drop(&mut self) {
-        if let Some(task) = self.task.lock().take() {
+        if let Some(task) = self.polling_task.lock().take() {
             task.abort();
         }
     }
@@ -249,7 +249,7 @@ impl AsFd for ReadableChannel {
     }
 }
 
-async fn run_poller(poller: Weak<Poller>, channel: AsyncFd<ReadableChannel>) {
+async fn run_poller(poller: Weak<CompletionPoller>, channel: AsyncFd<ReadableChannel>) {
     loop {
         let Ok(mut ready) = channel.readable().await else {
             return;
@@ -270,13 +270,16 @@ impl SharedCompletionQueue {
         let _guard = self.poll_lock.lock();
         // SAFETY: plain structures of numbers, for the library to fill in.
         let mut completions: [ibv_wc; POLL_BATCH_SIZE] = unsafe { zeroed() };
-        let count = self.queue.poll(&mut completions);
-        for completion in completions.iter().take(count) {
-            if let Some(link) = self.links.get((completion.wr_id >> 32) as u32) {
-                link.complete(completion);
+        let completion_count = self.queue.poll(&mut completions);
+        for completion in completions.iter().take(completion_count) {
+            if let Some(handler) = self
+                .completion_handlers
+                .get((completion.wr_id >> 32) as u32)
+            {
+                handler.complete(completion);
             }
         }
-        count
+        completion_count
     }
 
     /// Handles all available completions.

@@ -82,19 +82,20 @@ impl OpenDevice {
     /// Returns all devices that connection management can use.
     pub(super) fn open_all() -> io::Result<Vec<Self>> {
         claim_devices_for_process()?;
-        let mut count = 0;
+        let mut device_count = 0;
         // SAFETY: the call only needs a valid output pointer.
-        let list = unsafe { rdma_get_devices(&raw mut count) };
-        let list = Arc::new(DeviceList(
-            NonNull::new(list).ok_or_else(io::Error::last_os_error)?,
+        let raw_device_list = unsafe { rdma_get_devices(&raw mut device_count) };
+        let raw_device_list = Arc::new(DeviceList(
+            NonNull::new(raw_device_list).ok_or_else(io::Error::last_os_error)?,
         ));
-        // SAFETY: the list has `count` entries.
-        let contexts = (0..count as usize).map(|i| unsafe { *list.0.as_ptr().add(i) });
+        // SAFETY: the list has `device_count` entries.
+        let contexts =
+            (0..device_count as usize).map(|i| unsafe { *raw_device_list.0.as_ptr().add(i) });
         Ok(contexts
             .filter_map(NonNull::new)
             .map(|context| Self {
                 context: Context(context),
-                _device_list: list.clone(),
+                _device_list: raw_device_list.clone(),
             })
             .collect())
     }

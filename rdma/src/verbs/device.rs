@@ -9,13 +9,13 @@
 //! Invariant: the pool's registration alone gives peers no access. A peer needs a *grant*: the
 //! permission to access one range of the pool (`link::window`).
 
-use super::completion::{CompletionHandlerTable, CqReservation, Poller};
+use super::completion::{CompletionHandlerTable, CompletionPoller, CqReservation};
 use super::context::{Context, OpenDevice, check_not_forked};
-use super::ffi::{Access, MemoryWindow, ProtectionDomain, Region, device_names};
+use super::ffi::{Access, MemoryRegion, MemoryWindow, ProtectionDomain, device_names};
 use super::message::SLOT_BYTES;
 use crate::Unavailable;
 use crate::engine::grants::ADDRESS_BASE;
-use crate::memory::{Mapping, PAGE_BYTES, Pool};
+use crate::memory::{PAGE_BYTES, Pool, SealedMapping};
 use parking_lot::Mutex;
 use rdma_sys::ibv_device_cap_flags;
 use std::io;
@@ -62,13 +62,13 @@ pub(super) enum GrantMethod {
 }
 
 /// The devices that a domain has opened.
-pub(crate) struct Devices {
+pub(crate) struct DeviceSet {
     pool: Pool,
     busy_poll_duration: Duration,
     open_devices: Mutex<Vec<Arc<Device>>>,
 }
 
-impl Devices {
+impl DeviceSet {
     /// Creates a domain's device set. If the host has exactly one device, registers the pool with
     /// it immediately.
     pub(crate) fn open(pool: &Pool, busy_poll_duration: Duration) -> io::Result<Arc<Self>> {
@@ -88,15 +88,15 @@ impl Devices {
         let mut open_devices = self.open_devices.lock();
         if let Some(device) = open_devices
             .iter()
-            .find(|device| *device.context == context)
+            .find(|device| *device.open_device == context)
         {
             return Ok(device.clone());
         }
         let matching_device = OpenDevice::open_all()?
             .into_iter()
             .find(|candidate| **candidate == context);
-        let context = matching_device.ok_or(io::ErrorKind::NotConnected)?;
-        let device = Device::open(context, self.pool.clone(), self.busy_poll_duration)?;
+        let open_device = matching_device.ok_or(io::ErrorKind::NotConnected)?;
+        let device = Device::open(open_device, self.pool.clone(), self.busy_poll_duration)?;
         open_devices.push(device.clone());
         Ok(device)
     }
@@ -106,20 +106,20 @@ impl Devices {
     pub(super) fn remove(&self, context: Context) {
         self.open_devices
             .lock()
-            .retain(|device| *device.context != context);
+            .retain(|device| *device.open_device != context);
     }
 }
 
 /// Returns a device's NUMA node, or `None` if the host has only one NUMA node.
-pub(super) fn numa_node(device_name: &str) -> Option<usize> {
-    let node = std::fs::read_to_string(
+pub(super) fn device_numa_node(device_name: &str) -> Option<usize> {
+    let node_text = std::fs::read_to_string(
         Path::new(SYSFS_DEVICES_DIR)
             .join(device_name)
             .join("device/numa_node"),
     )
     .ok()?;
     // The file has -1 on hosts with a single node.
-    node.trim().parse().ok()
+    node_text.trim().parse().ok()
 }
 
 /// Registers the pool for use with memory windows, or returns `None` if the device does not support
@@ -129,10 +129,11 @@ pub(super) fn numa_node(device_name: &str) -> Option<usize> {
 /// kernel driver (bnxt_re) sets the flag, but its library does not implement windows (rdma-core,
 /// `providers/bnxt_re/main.c`).
 fn try_register_for_windows(
-    domain: &Arc<ProtectionDomain>,
-    register: impl Fn(Access) -> io::Result<Region>,
-) -> Option<Region> {
-    let result = MemoryWindow::allocate(domain).and_then(|_| register(Access::LocalAndWindows));
+    protection_domain: &Arc<ProtectionDomain>,
+    register: impl Fn(Access) -> io::Result<MemoryRegion>,
+) -> Option<MemoryRegion> {
+    let result =
+        MemoryWindow::allocate(protection_domain).and_then(|_| register(Access::LocalAndWindows));
     let log_unsupported = |error: &io::Error| {
         tracing::info!(
             %error,
@@ -151,18 +152,18 @@ pub(super) static EMULATE_HARDWARE: std::sync::atomic::AtomicBool =
 /// A fabric `Domain`'s resources on one RDMA device. Each field is declared before the fields that
 /// it depends on, so that it is dropped first.
 pub(super) struct Device {
-    context: OpenDevice,
+    open_device: OpenDevice,
     /// Completion pollers, up to `pollers_max`. A new connection gets a new poller only if every
     /// existing poller already has connections.
-    pollers: Mutex<Vec<Arc<Poller>>>,
+    pollers: Mutex<Vec<Arc<CompletionPoller>>>,
     pollers_max: usize,
     cq_entries_max: u32,
     busy_poll_duration: Duration,
     /// The device's NUMA node, or `None` if the host has only one NUMA node.
     numa_node: Option<usize>,
-    pub(super) region: Region,
+    pub(super) region: MemoryRegion,
     message_pool: Mutex<MessagePool>,
-    pub(super) domain: Arc<ProtectionDomain>,
+    pub(super) protection_domain: Arc<ProtectionDomain>,
     pub(super) grant_method: GrantMethod,
     /// Whether the device is emulated, such as Soft-RoCE. On such a device, sends execute on the
     /// posting thread.
@@ -175,25 +176,34 @@ pub(super) struct Device {
 
 impl Device {
     fn open(
-        context: OpenDevice,
+        open_device: OpenDevice,
         pool: Pool,
         busy_poll_duration: Duration,
     ) -> io::Result<Arc<Self>> {
-        let attributes = context.attributes()?;
+        let attributes = open_device.attributes()?;
         let is_software = !Path::new(SYSFS_DEVICES_DIR)
-            .join(context.name())
+            .join(open_device.name())
             .join("device")
             .exists();
         let window_flags = ibv_device_cap_flags::IBV_DEVICE_MEM_WINDOW_TYPE_2A
             | ibv_device_cap_flags::IBV_DEVICE_MEM_WINDOW_TYPE_2B;
         let reports_window_support = attributes.device_cap_flags & window_flags.0 != 0;
-        let domain = Arc::new(ProtectionDomain::allocate(&context)?);
+        let protection_domain = Arc::new(ProtectionDomain::allocate(&open_device)?);
         let register = |access| {
-            let (memory, bytes) = (pool.mapping().base().as_ptr(), pool.capacity_bytes());
+            let (memory, bytes) = (
+                pool.mapping().base_address().as_ptr(),
+                pool.capacity_bytes(),
+            );
             // SAFETY: the pool's mapping outlives the region, because `Device` drops its pool after
             // the pool's registration.
             unsafe {
-                Region::register_with_relaxed_ordering(&domain, memory, bytes, ADDRESS_BASE, access)
+                MemoryRegion::register_with_relaxed_ordering(
+                    &protection_domain,
+                    memory,
+                    bytes,
+                    ADDRESS_BASE,
+                    access,
+                )
             }
         };
         let is_hardware = !is_software;
@@ -201,33 +211,33 @@ impl Device {
         let is_hardware =
             is_hardware || EMULATE_HARDWARE.load(std::sync::atomic::Ordering::Relaxed);
         let window_region = if reports_window_support {
-            try_register_for_windows(&domain, register)
+            try_register_for_windows(&protection_domain, register)
         } else {
             None
         };
-        let (grant_method, region) = match window_region {
+        let (grant_method, pool_region) = match window_region {
             None => (GrantMethod::Region, register(Access::Local)?),
             Some(region) if is_hardware => (GrantMethod::Window, region),
             Some(region) => (GrantMethod::WindowOnRegion, region),
         };
         let core_count = std::thread::available_parallelism().map_or(1, usize::from);
-        let pollers_max = core_count.min(context.completion_vector_count().max(2) as usize);
+        let pollers_max = core_count.min(open_device.completion_vector_count().max(2) as usize);
         tracing::info!(
-            device = context.name(),
+            device = open_device.name(),
             ?grant_method,
             is_software,
             "using RDMA device"
         );
         Ok(Arc::new(Self {
-            numa_node: numa_node(&context.name()),
-            context,
+            numa_node: device_numa_node(&open_device.name()),
+            open_device,
             pollers: Mutex::default(),
             pollers_max,
             cq_entries_max: attributes.max_cqe.max(1) as u32,
             busy_poll_duration,
-            region,
+            region: pool_region,
             message_pool: Mutex::default(),
-            domain,
+            protection_domain,
             grant_method,
             is_software,
             max_outstanding_reads: attributes
@@ -240,28 +250,29 @@ impl Device {
     }
 
     /// Reserves completion queue entries for a new connection, on the least loaded poller.
-    pub(super) fn reserve(&self, entry_count: u32) -> io::Result<CqReservation> {
+    pub(super) fn reserve_cq_entries(&self, entry_count: u32) -> io::Result<CqReservation> {
         let mut pollers = self.pollers.lock();
         let least_loaded_poller = pollers
             .iter()
-            .map(|poller| (poller.reserved_entries(), poller))
-            .min_by_key(|(reserved_entries, _)| *reserved_entries);
+            .map(|poller| (poller.reserved_entry_count(), poller))
+            .min_by_key(|(reserved_entry_count, _)| *reserved_entry_count);
         let poller = match least_loaded_poller {
-            Some((reserved_entries, poller))
-                if reserved_entries == 0 || pollers.len() >= self.pollers_max =>
+            Some((reserved_entry_count, poller))
+                if reserved_entry_count == 0 || pollers.len() >= self.pollers_max =>
             {
                 poller.clone()
             }
             _ => {
                 let completion_vector =
-                    pollers.len() as u32 % self.context.completion_vector_count();
-                let (links, numa_node) = (self.completion_handlers.clone(), self.numa_node);
-                let poller = Poller::create(
-                    &self.context,
+                    pollers.len() as u32 % self.open_device.completion_vector_count();
+                let (completion_handlers, numa_node) =
+                    (self.completion_handlers.clone(), self.numa_node);
+                let poller = CompletionPoller::create(
+                    &self.open_device,
                     numa_node,
                     completion_vector,
                     self.cq_entries_max,
-                    links,
+                    completion_handlers,
                     self.busy_poll_duration,
                 )?;
                 pollers.push(poller.clone());
@@ -280,19 +291,19 @@ impl Device {
     pub(super) fn allocate_message_slots(self: &Arc<Self>) -> io::Result<MessageSlots> {
         let mut message_pool = self.message_pool.lock();
         if message_pool.free_slot_sets.is_empty() {
-            let chunk = Arc::new(MessageChunk::register(&self.domain)?);
+            let chunk = Arc::new(MessageChunk::register(&self.protection_domain)?);
             message_pool
                 .free_slot_sets
                 .extend((0..CONNECTIONS_PER_CHUNK).map(|index| (chunk.clone(), index)));
         }
-        let (chunk, index) = message_pool
+        let (chunk, index_in_chunk) = message_pool
             .free_slot_sets
             .pop()
             .ok_or(io::ErrorKind::OutOfMemory)?;
         Ok(MessageSlots {
             device: self.clone(),
             chunk,
-            index_in_chunk: index,
+            index_in_chunk,
         })
     }
 }
@@ -304,22 +315,32 @@ struct MessagePool {
 
 /// Registered memory for the messages of several connections.
 struct MessageChunk {
-    region: Region,
+    region: MemoryRegion,
     /// Declared after `region`, which must be deregistered first.
-    memory: Mapping,
+    memory: SealedMapping,
 }
 
 impl MessageChunk {
-    fn register(domain: &Arc<ProtectionDomain>) -> io::Result<Self> {
-        let memory = Mapping::create(
+    fn register(protection_domain: &Arc<ProtectionDomain>) -> io::Result<Self> {
+        let mapping = SealedMapping::create(
             "tenfour-messages",
             CONNECTIONS_PER_CHUNK * MESSAGE_BYTES_PER_CONNECTION,
         )?;
-        let base = memory.base().as_ptr();
-        // SAFETY: the mapping outlives the region, because `region` is declared before `memory`.
-        let region =
-            unsafe { Region::register(domain, base, memory.bytes(), base as u64, Access::Local)? };
-        Ok(Self { region, memory })
+        let base = mapping.base_address().as_ptr();
+        // SAFETY: the mapping outlives the region, because `region` is declared before `mapping`.
+        let region = unsafe {
+            MemoryRegion::register(
+                protection_domain,
+                base,
+                mapping.bytes(),
+                base as u64,
+                Access::Local,
+            )?
+        };
+        Ok(Self {
+            region,
+            memory: mapping,
+        })
     }
 }
 
@@ -336,10 +357,10 @@ impl MessageSlots {
     }
 
     /// Returns a slot's address. The receive slots come first, then the send slots.
-    pub(super) fn address(&self, slot: usize) -> u64 {
-        debug_assert!(slot < RECEIVE_SLOTS + SEND_SLOTS);
-        self.chunk.memory.base().as_ptr() as u64
-            + (self.index_in_chunk * MESSAGE_BYTES_PER_CONNECTION + slot * SLOT_BYTES) as u64
+    pub(super) fn address(&self, slot_index: usize) -> u64 {
+        debug_assert!(slot_index < RECEIVE_SLOTS + SEND_SLOTS);
+        self.chunk.memory.base_address().as_ptr() as u64
+            + (self.index_in_chunk * MESSAGE_BYTES_PER_CONNECTION + slot_index * SLOT_BYTES) as u64
     }
 
     /// Returns the bytes received in a slot.
@@ -347,11 +368,11 @@ impl MessageSlots {
     /// # Safety
     /// The device must not access the slot while the slice is in use: the slot's receive must have
     /// completed, and must not have been posted again.
-    pub(super) unsafe fn received_data(&self, slot: usize, bytes: usize) -> &[u8] {
+    pub(super) unsafe fn received_data(&self, slot_index: usize, bytes: usize) -> &[u8] {
         // SAFETY: the range is inside the chunk's mapping, and is initialised because a new memfd
         // is zeroed. The caller guarantees that the device does not access the range.
         unsafe {
-            std::slice::from_raw_parts(self.address(slot) as *const u8, bytes.min(SLOT_BYTES))
+            std::slice::from_raw_parts(self.address(slot_index) as *const u8, bytes.min(SLOT_BYTES))
         }
     }
 
@@ -360,8 +381,8 @@ impl MessageSlots {
     ///
     /// # Safety
     /// The caller must own the slot, and no outstanding work request may use it.
-    pub(super) unsafe fn fill(&self, slot: usize, parts: [&[u8]; 2]) -> usize {
-        let mut cursor = self.address(slot) as *mut u8;
+    pub(super) unsafe fn fill(&self, slot_index: usize, parts: [&[u8]; 2]) -> usize {
+        let mut cursor = self.address(slot_index) as *mut u8;
         let mut filled_bytes = 0;
         for part in parts {
             let copy_len = part.len().min(SLOT_BYTES - filled_bytes);

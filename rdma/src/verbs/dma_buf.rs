@@ -1,7 +1,7 @@
 //! Registers device memory (such as a GPU's) with an RDMA NIC through DMA-BUF. `ibv_reg_dmabuf_mr`
 //! is resolved at run time, since it exists only in rdma-core 34 and later.
 
-use super::ffi::{Access, ProtectionDomain, Region};
+use super::ffi::{Access, MemoryRegion, ProtectionDomain};
 use crate::memory::DmaBuf;
 use rdma_sys::{ibv_mr, ibv_pd};
 use std::ffi::c_int;
@@ -27,19 +27,19 @@ fn resolve_register_fn() -> Option<RegisterFn> {
 /// Registers `length` bytes of `dma_buf`, starting at `start_offset`. Peers see them at
 /// `remote_address`.
 pub(super) fn register(
-    domain: &Arc<ProtectionDomain>,
+    protection_domain: &Arc<ProtectionDomain>,
     dma_buf: &DmaBuf,
     start_offset: usize,
     length: usize,
     remote_address: u64,
     access: Access,
-) -> io::Result<Region> {
+) -> io::Result<MemoryRegion> {
     let register_fn = resolve_register_fn().ok_or_else(|| {
         io::Error::other(
             "DMA-BUF registration needs rdma-core 34 or later; the installed libibverbs is older",
         )
     })?;
-    let (offset, fd) = (
+    let (dma_buf_offset, fd) = (
         dma_buf.offset + start_offset as u64,
         dma_buf.file.as_raw_fd(),
     );
@@ -47,13 +47,13 @@ pub(super) fn register(
     // alive for as long as the region exists.
     unsafe {
         let region = register_fn(
-            domain.as_ptr(),
-            offset,
+            protection_domain.as_ptr(),
+            dma_buf_offset,
             length,
             remote_address,
             fd,
             access.flags(),
         );
-        Region::from_raw(region, domain)
+        MemoryRegion::from_raw(region, protection_domain)
     }
 }

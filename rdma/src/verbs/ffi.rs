@@ -148,19 +148,19 @@ impl Access {
 }
 
 /// A memory registration. The caller must keep the memory itself alive.
-pub(super) struct Region {
+pub(super) struct MemoryRegion {
     region: NonNull<ibv_mr>,
     domain: Arc<ProtectionDomain>,
 }
 
 // SAFETY: libibverbs is thread-safe, and the keys never change.
-unsafe impl Send for Region {}
+unsafe impl Send for MemoryRegion {}
 // SAFETY: as above.
-unsafe impl Sync for Region {}
+unsafe impl Sync for MemoryRegion {}
 
-impl Region {
+impl MemoryRegion {
     /// Registers `bytes` bytes at `memory`. Work requests, both local and remote, address the first
-    /// byte as `address` (the I/O virtual address).
+    /// byte as `iova` (the I/O virtual address).
     ///
     /// # Safety
     /// The memory must stay mapped until the region is dropped, and its owners must expect the
@@ -169,11 +169,11 @@ impl Region {
         domain: &Arc<ProtectionDomain>,
         memory: *mut u8,
         bytes: usize,
-        address: u64,
+        iova: u64,
         access: Access,
     ) -> io::Result<Self> {
         // SAFETY: guaranteed by the caller.
-        unsafe { Self::register_with_flags(domain, memory, bytes, address, access.flags()) }
+        unsafe { Self::register_with_flags(domain, memory, bytes, iova, access.flags()) }
     }
 
     /// Like `register`, but with PCIe relaxed ordering, which lets the device write bytes in any
@@ -189,14 +189,14 @@ impl Region {
         domain: &Arc<ProtectionDomain>,
         memory: *mut u8,
         bytes: usize,
-        address: u64,
+        iova: u64,
         access: Access,
     ) -> io::Result<Self> {
         let relaxed_flags = access.flags() | RELAXED_ORDERING;
         // SAFETY: guaranteed by the caller.
         unsafe {
-            Self::register_with_flags(domain, memory, bytes, address, relaxed_flags)
-                .or_else(|_| Self::register(domain, memory, bytes, address, access))
+            Self::register_with_flags(domain, memory, bytes, iova, relaxed_flags)
+                .or_else(|_| Self::register(domain, memory, bytes, iova, access))
         }
     }
 
@@ -206,19 +206,13 @@ impl Region {
         domain: &Arc<ProtectionDomain>,
         memory: *mut u8,
         bytes: usize,
-        address: u64,
+        iova: u64,
         flags: i32,
     ) -> io::Result<Self> {
         count_firmware_command();
         // SAFETY: the domain is live, and the caller guarantees that the memory is valid.
         let region = unsafe {
-            ibv_reg_mr_iova(
-                domain.as_ptr(),
-                memory.cast::<c_void>(),
-                bytes,
-                address,
-                flags,
-            )
+            ibv_reg_mr_iova(domain.as_ptr(), memory.cast::<c_void>(), bytes, iova, flags)
         };
         // SAFETY: a region of this domain, or null.
         unsafe { Self::from_raw(region, domain) }
@@ -274,7 +268,7 @@ impl Region {
     }
 }
 
-impl Drop for Region {
+impl Drop for MemoryRegion {
     fn drop(&mut self) {
         count_firmware_command();
         // SAFETY: we registered the region. Any windows bound to it are already dropped, because
@@ -324,7 +318,7 @@ impl MemoryWindow {
 
     /// Stores the remote key of the last bind. libibverbs does not update this field itself, but
     /// uses it to identify the window in the next bind.
-    pub(super) fn set_key(&self, key: u32) {
+    pub(super) fn set_remote_key(&self, key: u32) {
         // SAFETY: a live window with a single owner; no outstanding work request refers to it.
         unsafe { (*self.window.as_ptr()).rkey = key }
     }
@@ -414,7 +408,7 @@ impl CompletionQueue {
     /// Creates a completion queue. `queue_number` identifies the queue in the channel's events.
     pub(super) fn create(
         context: Context,
-        entry_count: u32,
+        capacity: u32,
         channel: &Arc<CompletionChannel>,
         queue_number: usize,
         completion_vector: u32,
@@ -424,7 +418,7 @@ impl CompletionQueue {
         let queue = unsafe {
             ibv_create_cq(
                 context.0.as_ptr(),
-                entry_count as c_int,
+                capacity as c_int,
                 queue_number as *mut c_void,
                 channel.channel.as_ptr(),
                 completion_vector as c_int,

@@ -13,7 +13,7 @@
 //! first, and every user of a registration holds the `AdoptedMemory`.
 
 use super::device::{Device, GrantMethod};
-use super::ffi::{Access, Region};
+use super::ffi::{Access, MemoryRegion};
 use crate::engine::grants::ADDRESS_BASE;
 use crate::memory::AdoptedMemory;
 use std::io;
@@ -24,10 +24,10 @@ use std::time::{Duration, Instant};
 const REGISTRATION_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The registration of a whole `AdoptedMemory` with one device.
-pub(super) struct AdoptedMemoryRegistration(Region);
+pub(super) struct AdoptedMemoryRegistration(MemoryRegion);
 
 impl AdoptedMemoryRegistration {
-    pub(super) fn region(&self) -> &Region {
+    pub(super) fn region(&self) -> &MemoryRegion {
         &self.0
     }
 }
@@ -36,15 +36,15 @@ impl Device {
     /// Returns the memory's registration with this device, creating it on first use.
     pub(super) fn get_or_register_adopted_memory(
         &self,
-        host_memory: &AdoptedMemory,
+        adopted_memory: &AdoptedMemory,
     ) -> io::Result<Arc<AdoptedMemoryRegistration>> {
-        let mut registration_state = host_memory.registrations.lock();
+        let mut registration_state = adopted_memory.registrations.lock();
         let mut registrations = registration_state
             .entries
             .iter()
             .filter_map(|entry| entry.clone().downcast::<AdoptedMemoryRegistration>().ok());
         if let Some(existing_registration) =
-            registrations.find(|entry| entry.0.belongs_to(&self.domain))
+            registrations.find(|entry| entry.0.belongs_to(&self.protection_domain))
         {
             return Ok(existing_registration);
         }
@@ -56,47 +56,47 @@ impl Device {
                 "the RDMA device recently failed to register this memory; not retrying yet",
             ));
         }
-        let access = match (self.grant_method, host_memory.is_writable()) {
+        let access = match (self.grant_method, adopted_memory.is_writable()) {
             (GrantMethod::Region, true) => Access::Local,
             (GrantMethod::Region, false) => Access::LocalRead,
             (_, true) => Access::LocalAndWindows,
             (_, false) => Access::LocalReadAndWindows,
         };
-        let address = ADDRESS_BASE + host_memory.offset() as u64;
-        // SAFETY: the owner keeps the memory alive until `host_memory` is dropped, and
-        // `host_memory` drops its registrations first.
+        let iova = ADDRESS_BASE + adopted_memory.offset() as u64;
+        // SAFETY: the owner keeps the memory alive until `adopted_memory` is dropped, and
+        // `adopted_memory` drops its registrations first.
         let region = unsafe {
-            Region::register(
-                &self.domain,
-                host_memory.start().as_ptr(),
-                host_memory.bytes(),
-                address,
+            MemoryRegion::register(
+                &self.protection_domain,
+                adopted_memory.start().as_ptr(),
+                adopted_memory.bytes(),
+                iova,
                 access,
             )
         };
         let region = region.inspect_err(|error| {
             tracing::warn!(
                 %error,
-                bytes = host_memory.bytes(),
+                bytes = adopted_memory.bytes(),
                 "failed to register caller-owned memory with the RDMA device"
             );
             registration_state.last_failure_at = Some(Instant::now());
         })?;
         let registration = Arc::new(AdoptedMemoryRegistration(region));
-        host_memory.counters().record_registration();
+        adopted_memory.counters().record_registration();
         registration_state.entries.push(registration.clone());
         Ok(registration)
     }
 
     /// Returns the memory's lkey, or `None` if the memory is not registered with this device.
-    pub(super) fn adopted_memory_local_key(&self, host_memory: &AdoptedMemory) -> Option<u32> {
-        let registration_state = host_memory.registrations.lock();
+    pub(super) fn adopted_memory_local_key(&self, adopted_memory: &AdoptedMemory) -> Option<u32> {
+        let registration_state = adopted_memory.registrations.lock();
         let mut registrations = registration_state
             .entries
             .iter()
             .filter_map(|entry| entry.downcast_ref::<AdoptedMemoryRegistration>());
         registrations
-            .find(|entry| entry.0.belongs_to(&self.domain))
+            .find(|entry| entry.0.belongs_to(&self.protection_domain))
             .map(|entry| entry.0.local_key())
     }
 }

@@ -20,7 +20,7 @@ mod posting;
 mod state;
 mod window;
 
-pub(super) use inbound::DATA_RECEIVES;
+pub(super) use inbound::DATA_RECEIVE_COUNT;
 
 use super::binding::WindowBinding;
 use super::cm::CmEndpoint;
@@ -37,7 +37,9 @@ use crate::memory::AdoptedMemory;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use rdma_sys::{ibv_wc, ibv_wc_status as status};
-use state::{ByeState, ControlRequest, DataRequest, Phase, PostedKind, QueuedRequest, State};
+use state::{
+    ByeState, ControlRequest, DataRequest, Phase, PostedRequestKind, QueuedRequest, State,
+};
 use std::collections::VecDeque;
 use std::os::fd::BorrowedFd;
 use std::sync::{Arc, Weak};
@@ -61,7 +63,7 @@ pub(crate) struct VerbsLink {
     /// Wakes the connection's background task, which handles timers and teardown (`lifecycle.rs`).
     pub(super) task_notify: Notify,
     /// When the connection's task next wakes up without being notified.
-    pub(super) next_wakeup: Mutex<Instant>,
+    pub(super) next_wakeup_at: Mutex<Instant>,
     weak_self: Weak<Self>,
     pub(super) device_qp: DeviceQueuePair,
     pub(super) message_slots: MessageSlots,
@@ -71,35 +73,35 @@ pub(crate) struct VerbsLink {
     free_windows: Mutex<VecDeque<MemoryWindow>>,
     /// The connection's endpoint in the RDMA connection manager. Must be dropped after `device_qp`,
     /// which depends on it.
-    pub(super) cm: CmEndpoint,
+    pub(super) cm_endpoint: CmEndpoint,
     pub(super) device: Arc<Device>,
 }
 
 impl VerbsLink {
     /// Wraps a newly created queue pair, to which nothing has been posted yet.
     pub(super) fn new(
-        pair: QueuePair,
+        connection_state: QueuePair,
         device: &Arc<Device>,
         cm_endpoint: CmEndpoint,
         cq_reservation: CqReservation,
-        device_queue_pair: DeviceQueuePair,
+        device_qp: DeviceQueuePair,
         message_slots: MessageSlots,
         initial_credits: u32,
     ) -> Arc<Self> {
-        let connection_number = device.completion_handlers.allocate_number();
+        let connection_number = device.completion_handlers.allocate_connection_number();
         let link = Arc::new_cyclic(|weak_self| Self {
-            pair,
+            pair: connection_state,
             shutdown: ShutdownSignal::default(),
             number: connection_number,
             state: Mutex::new(State::new(initial_credits)),
             task_notify: Notify::new(),
-            next_wakeup: Mutex::new(Instant::now()),
+            next_wakeup_at: Mutex::new(Instant::now()),
             weak_self: weak_self.clone(),
-            device_qp: device_queue_pair,
+            device_qp,
             message_slots,
             cq_reservation,
             free_windows: Mutex::default(),
-            cm: cm_endpoint,
+            cm_endpoint,
             device: device.clone(),
         });
         device
@@ -109,12 +111,12 @@ impl VerbsLink {
     }
 
     pub(crate) fn liveness_fd(&self) -> BorrowedFd<'_> {
-        self.cm.liveness_fd()
+        self.cm_endpoint.liveness_fd()
     }
 
     /// Records that the peer has posted `receive_count` more receives.
     pub(super) fn add_credits(&self, receive_count: u16) {
-        self.state.lock().credits += u32::from(receive_count);
+        self.state.lock().send_credits += u32::from(receive_count);
     }
 
     pub(super) fn downgrade(&self) -> Weak<Self> {
@@ -141,7 +143,7 @@ impl VerbsLink {
                         .into_iter()
                         .enumerate()
                         .map(|(i, data)| QueuedRequest {
-                            sequence: last_sequence,
+                            operation_sequence: last_sequence,
                             signalled: signalled && i + 1 == request_count,
                             data,
                         });
@@ -156,18 +158,20 @@ impl VerbsLink {
     /// owns.
     fn build_work_requests(&self, operation: &Operation) -> Vec<DataRequest> {
         let to_local_buffer =
-            |offset: usize, bytes: usize, host_memory: Option<&Arc<AdoptedMemory>>| LocalBuffer {
-                address: ADDRESS_BASE + offset as u64,
-                bytes: bytes as u32,
-                key: match host_memory {
-                    None => self.device.region.local_key(),
-                    // `register_adopted_memory` must have been called before posting. If it was not,
-                    // the key is 0 and the device rejects the request.
-                    Some(host_memory) => self
-                        .device
-                        .adopted_memory_local_key(host_memory)
-                        .unwrap_or(0),
-                },
+            |offset: usize, bytes: usize, adopted_memory: Option<&Arc<AdoptedMemory>>| {
+                LocalBuffer {
+                    address: ADDRESS_BASE + offset as u64,
+                    bytes: bytes as u32,
+                    key: match adopted_memory {
+                        None => self.device.region.local_key(),
+                        // `register_adopted_memory` must have been called before posting. If it was not,
+                        // the key is 0 and the device rejects the request.
+                        Some(adopted_memory) => self
+                            .device
+                            .adopted_memory_local_key(adopted_memory)
+                            .unwrap_or(0),
+                    },
+                }
             };
         match operation {
             Operation::Write {
@@ -177,8 +181,8 @@ impl VerbsLink {
             } => {
                 let source_buffer =
                     to_local_buffer(source.pool_offset(), source.len(), source.adopted_memory());
-                if let Some(host_memory) = source.adopted_memory() {
-                    host_memory
+                if let Some(adopted_memory) = source.adopted_memory() {
+                    adopted_memory
                         .counters()
                         .record_zero_copy_transfer(source.len());
                 }
@@ -222,10 +226,10 @@ impl VerbsLink {
     /// posted.
     pub(crate) fn register_adopted_memory(
         &self,
-        host_memory: &Arc<AdoptedMemory>,
+        adopted_memory: &Arc<AdoptedMemory>,
     ) -> Result<(), OperationError> {
         self.device
-            .get_or_register_adopted_memory(host_memory)
+            .get_or_register_adopted_memory(adopted_memory)
             .map(drop)
             .map_err(|_| OperationError::LocalProtection)
     }
@@ -316,7 +320,7 @@ impl VerbsLink {
                 state.oldest_posted_request_number += 1;
                 let has_failed = is_error && i == completed_index;
                 let is_failed_operation =
-                    has_failed && matches!(posted_request.kind, PostedKind::Data);
+                    has_failed && matches!(posted_request.kind, PostedRequestKind::Data);
                 has_operation_failed |= is_failed_operation;
                 last_completed_sequence = last_completed_sequence.max(if is_failed_operation {
                     posted_request.operation_sequence - 1

@@ -21,8 +21,8 @@ pub(super) const FRAGMENT_BYTES: usize = 4096;
 pub(super) const SLOT_BYTES: usize = HEADER_BYTES + FRAGMENT_BYTES;
 pub(super) const GREETING_BYTES: usize = 12;
 
-const MAGIC: [u8; 4] = *b"10-4";
-const VERSION: u8 = 1;
+const GREETING_MAGIC: [u8; 4] = *b"10-4";
+const GREETING_VERSION: u8 = 1;
 /// Set in the error code of a `Bye` (the connection's final message) if its recipient posted the
 /// failed operation.
 const RECIPIENT_OPERATION_FLAG: u32 = 0x100;
@@ -38,7 +38,7 @@ pub(super) struct Header {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Kind {
     /// The payload is a fragment of a message.
-    Fragment { last: bool },
+    Fragment { is_last: bool },
     /// Carries only credits.
     Credits,
     /// The connection's final SEND.
@@ -59,43 +59,45 @@ pub(super) enum Bye {
 
 impl Header {
     pub(super) fn encode(self) -> [u8; HEADER_BYTES] {
-        let (kind, flags, code) = match self.kind {
-            Kind::Fragment { last } => (1, u8::from(last), 0),
+        let (kind_byte, flags, error_code) = match self.kind {
+            Kind::Fragment { is_last: last } => (1, u8::from(last), 0),
             Kind::Credits => (2, 0, 0),
             Kind::Bye(Bye::Closed) => (3, 0, 0),
             Kind::Bye(Bye::SenderError(error)) => (3, 0, error.code()),
             Kind::Bye(Bye::ReceiverError(error)) => (3, 0, RECIPIENT_OPERATION_FLAG | error.code()),
         };
         let mut bytes = [0; HEADER_BYTES];
-        bytes[..2].copy_from_slice(&[kind, flags]);
+        bytes[..2].copy_from_slice(&[kind_byte, flags]);
         bytes[2..4].copy_from_slice(&self.credits.to_le_bytes());
-        bytes[4..].copy_from_slice(&code.to_le_bytes());
+        bytes[4..].copy_from_slice(&error_code.to_le_bytes());
         bytes
     }
 
     /// Returns the header and the payload, or `None` for any input that `encode` cannot produce.
     pub(super) fn decode(bytes: &[u8]) -> Option<(Self, &[u8])> {
         let (header_bytes, payload) = bytes.split_first_chunk::<HEADER_BYTES>()?;
-        let [kind, flags, credits_low, credits_high, ..] = *header_bytes;
-        let code = u32::from_le_bytes(*header_bytes.last_chunk()?);
-        let kind = match (kind, code) {
-            (1, _) => Kind::Fragment { last: flags == 1 },
+        let [kind_byte, flags, credits_low, credits_high, ..] = *header_bytes;
+        let error_code = u32::from_le_bytes(*header_bytes.last_chunk()?);
+        let kind_byte = match (kind_byte, error_code) {
+            (1, _) => Kind::Fragment {
+                is_last: flags == 1,
+            },
             (2, _) => Kind::Credits,
             (3, 0) => Kind::Bye(Bye::Closed),
-            (3, code) if code & RECIPIENT_OPERATION_FLAG == 0 => {
-                Kind::Bye(Bye::SenderError(OperationError::from_wire_code(code)))
+            (3, error_code) if error_code & RECIPIENT_OPERATION_FLAG == 0 => {
+                Kind::Bye(Bye::SenderError(OperationError::from_wire_code(error_code)))
             }
-            (3, code) => Kind::Bye(Bye::ReceiverError(OperationError::from_wire_code(
-                code & !RECIPIENT_OPERATION_FLAG,
+            (3, error_code) => Kind::Bye(Bye::ReceiverError(OperationError::from_wire_code(
+                error_code & !RECIPIENT_OPERATION_FLAG,
             ))),
             _ => return None,
         };
-        let decoded = Self {
-            kind,
+        let header = Self {
+            kind: kind_byte,
             credits: u16::from_le_bytes([credits_low, credits_high]),
         };
-        let is_payload_valid = matches!(kind, Kind::Fragment { .. }) || payload.is_empty();
-        (decoded.encode() == *header_bytes && is_payload_valid).then_some((decoded, payload))
+        let is_payload_valid = matches!(kind_byte, Kind::Fragment { .. }) || payload.is_empty();
+        (header.encode() == *header_bytes && is_payload_valid).then_some((header, payload))
     }
 }
 
@@ -109,8 +111,8 @@ pub(super) struct Greeting {
 impl Greeting {
     pub(super) fn encode(self) -> [u8; GREETING_BYTES] {
         let mut bytes = [0; GREETING_BYTES];
-        bytes[..4].copy_from_slice(&MAGIC);
-        bytes[4..6].copy_from_slice(&[VERSION, GREETING_BYTES as u8]);
+        bytes[..4].copy_from_slice(&GREETING_MAGIC);
+        bytes[4..6].copy_from_slice(&[GREETING_VERSION, GREETING_BYTES as u8]);
         bytes[6..8].copy_from_slice(&self.initial_credits.to_le_bytes());
         bytes
     }
@@ -118,12 +120,10 @@ impl Greeting {
     /// Decodes a greeting, ignoring the zero padding that the connection manager appends. Returns
     /// `None` if the greeting is malformed or has another version.
     pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
-        let greeting = bytes.first_chunk::<GREETING_BYTES>()?;
-        let receives = u16::from_le_bytes(*greeting.get(6..)?.first_chunk()?);
-        let decoded = Self {
-            initial_credits: receives,
-        };
-        (decoded.encode() == *greeting && receives > 0).then_some(decoded)
+        let greeting_bytes = bytes.first_chunk::<GREETING_BYTES>()?;
+        let initial_credits = u16::from_le_bytes(*greeting_bytes.get(6..)?.first_chunk()?);
+        let decoded = Self { initial_credits };
+        (decoded.encode() == *greeting_bytes && initial_credits > 0).then_some(decoded)
     }
 }
 
@@ -143,7 +143,7 @@ mod tests {
 
     fn any_kind() -> impl Strategy<Value = Kind> {
         prop_oneof![
-            any::<bool>().prop_map(|last| Kind::Fragment { last }),
+            any::<bool>().prop_map(|last| Kind::Fragment { is_last: last }),
             Just(Kind::Credits),
             Just(Kind::Bye(Bye::Closed)),
             any_error().prop_map(|error| Kind::Bye(Bye::SenderError(error))),

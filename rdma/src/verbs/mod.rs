@@ -36,7 +36,7 @@ mod setup;
 mod stream;
 mod threads;
 
-pub(crate) use device::{Devices, available};
+pub(crate) use device::{DeviceSet, available};
 pub(crate) use link::VerbsLink;
 pub(crate) use setup::{
     ConnectRequest, PendingConnection, VerbsListener, accept, connect, handshake,

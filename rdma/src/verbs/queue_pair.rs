@@ -35,10 +35,10 @@ pub(super) const INLINE_SEND_BYTES_MAX: usize = 64;
 pub(super) struct WorkRequest {
     pub(super) id: u64,
     pub(super) signalled: bool,
-    pub(super) kind: WorkKind,
+    pub(super) kind: WorkRequestKind,
 }
 
-pub(super) enum WorkKind {
+pub(super) enum WorkRequestKind {
     Write {
         local: LocalBuffer,
         address: u64,
@@ -77,17 +77,19 @@ impl WorkRequest {
     /// Soft-RoCE.
     pub(super) fn bytes(&self) -> usize {
         match &self.kind {
-            WorkKind::Write { local, .. } | WorkKind::Send { local } => local.bytes as usize,
-            WorkKind::Read { .. }
-            | WorkKind::SendInline { .. }
-            | WorkKind::Bind(_)
-            | WorkKind::Invalidate { .. } => 0,
+            WorkRequestKind::Write { local, .. } | WorkRequestKind::Send { local } => {
+                local.bytes as usize
+            }
+            WorkRequestKind::Read { .. }
+            | WorkRequestKind::SendInline { .. }
+            | WorkRequestKind::Bind(_)
+            | WorkRequestKind::Invalidate { .. } => 0,
         }
     }
 }
 
 struct QueuePairPointers {
-    id: NonNull<rdma_sys::rdma_cm_id>,
+    cm_id: NonNull<rdma_sys::rdma_cm_id>,
     qp: NonNull<ibv_qp>,
 }
 
@@ -103,11 +105,11 @@ impl DeviceQueuePair {
     pub(super) fn create(
         device: &Device,
         cm_id: &CmId,
-        reservation: &CqReservation,
+        cq_reservation: &CqReservation,
     ) -> io::Result<Self> {
         // SAFETY: a plain struct of integers and pointers, for which all zeros is valid.
         let mut attributes = unsafe { zeroed::<ibv_qp_init_attr>() };
-        attributes.send_cq = reservation.queue.queue.as_ptr();
+        attributes.send_cq = cq_reservation.queue.queue.as_ptr();
         attributes.recv_cq = attributes.send_cq;
         attributes.cap.max_send_wr = (DATA_REQUESTS_MAX + CONTROL_REQUESTS_MAX) as u32;
         attributes.cap.max_recv_wr = RECEIVE_SLOTS as u32;
@@ -118,35 +120,39 @@ impl DeviceQueuePair {
         // SAFETY: `cm_id` is live, and the protection domain and the completion queue belong to its
         // device.
         check_return_code(unsafe {
-            rdma_create_qp(cm_id.as_ptr(), device.domain.as_ptr(), &raw mut attributes)
+            rdma_create_qp(
+                cm_id.as_ptr(),
+                device.protection_domain.as_ptr(),
+                &raw mut attributes,
+            )
         })?;
         // SAFETY: the call has set the id's queue pair.
         let qp = NonNull::new(unsafe { (*cm_id.as_ptr()).qp }).ok_or(io::ErrorKind::OutOfMemory)?;
         let cm_id = NonNull::new(cm_id.as_ptr()).ok_or(io::ErrorKind::InvalidInput)?;
-        Ok(Self(RwLock::new(Some(QueuePairPointers { id: cm_id, qp }))))
+        Ok(Self(RwLock::new(Some(QueuePairPointers { cm_id, qp }))))
     }
 
     /// Posts requests in order. On failure, returns the number that were posted.
     pub(super) fn post(&self, requests: &[WorkRequest]) -> Result<(), usize> {
-        let handle = self.0.read();
-        let Some(handle) = handle.as_ref() else {
+        let pointers = self.0.read();
+        let Some(pointers) = pointers.as_ref() else {
             return Err(0);
         };
         // SAFETY: the queue pair is live. Until a request completes, its memory is kept alive by
         // its pending operation or by the connection's message buffers.
-        unsafe { post(handle.qp, requests) }
+        unsafe { post_work_requests(pointers.qp, requests) }
     }
 
-    pub(super) fn post_receive(&self, id: u64, slot: LocalBuffer) -> io::Result<()> {
-        let handle = self.0.read();
-        let handle = handle.as_ref().ok_or(io::ErrorKind::NotConnected)?;
+    pub(super) fn post_receive(&self, request_id: u64, buffer: LocalBuffer) -> io::Result<()> {
+        let pointers = self.0.read();
+        let pointers = pointers.as_ref().ok_or(io::ErrorKind::NotConnected)?;
         let mut sge = ibv_sge {
-            addr: slot.address,
-            length: slot.bytes,
-            lkey: slot.key,
+            addr: buffer.address,
+            length: buffer.bytes,
+            lkey: buffer.key,
         };
         let mut request = ibv_recv_wr {
-            wr_id: id,
+            wr_id: request_id,
             next: null_mut(),
             sg_list: &raw mut sge,
             num_sge: 1,
@@ -154,14 +160,14 @@ impl DeviceQueuePair {
         let mut bad_request = null_mut();
         // SAFETY: a live queue pair. The device owns the buffer until the receive completes.
         check_return_code(unsafe {
-            ibv_post_recv(handle.qp.as_ptr(), &raw mut request, &raw mut bad_request)
+            ibv_post_recv(pointers.qp.as_ptr(), &raw mut request, &raw mut bad_request)
         })
     }
 
     /// Returns whether the queue pair is in the error state or destroyed.
     pub(super) fn is_in_error(&self) -> bool {
-        let handle = self.0.read();
-        let Some(handle) = handle.as_ref() else {
+        let pointers = self.0.read();
+        let Some(pointers) = pointers.as_ref() else {
             return true;
         };
         // SAFETY: plain structs, for which all zeros is valid; the library fills them in.
@@ -171,7 +177,7 @@ impl DeviceQueuePair {
         // SAFETY: a live queue pair and structures of the right types.
         let result = unsafe {
             ibv_query_qp(
-                handle.qp.as_ptr(),
+                pointers.qp.as_ptr(),
                 &raw mut attributes,
                 mask,
                 &raw mut init_attributes,
@@ -182,20 +188,20 @@ impl DeviceQueuePair {
 
     /// Moves the queue pair to the error state: no new work starts, and outstanding requests are
     /// flushed.
-    pub(super) fn fail(&self) {
-        let handle = self.0.read();
-        let Some(handle) = handle.as_ref() else {
+    pub(super) fn move_to_error_state(&self) {
+        let pointers = self.0.read();
+        let Some(pointers) = pointers.as_ref() else {
             return;
         };
         // SAFETY: a live queue pair.
-        unsafe { enter_error_state(handle.qp) }
+        unsafe { enter_error_state(pointers.qp) }
     }
 
     /// Returns the traffic class of outgoing packets.
     #[cfg(test)]
     pub(super) fn traffic_class(&self) -> u8 {
-        let handle = self.0.read();
-        let qp = handle.as_ref().unwrap().qp;
+        let pointers = self.0.read();
+        let qp = pointers.as_ref().unwrap().qp;
         // SAFETY: plain structs, for which all zeros is valid; the library fills them in.
         let (mut attributes, mut init_attributes) =
             unsafe { (zeroed::<ibv_qp_attr>(), zeroed::<ibv_qp_init_attr>()) };
@@ -216,9 +222,9 @@ impl DeviceQueuePair {
     /// Destroys the queue pair; idempotent. After this returns, the device accesses no more memory
     /// for this queue pair.
     pub(super) fn destroy(&self) {
-        if let Some(handle) = self.0.write().take() {
+        if let Some(pointers) = self.0.write().take() {
             // SAFETY: the id is live, and its queue pair is destroyed only here.
-            unsafe { rdma_destroy_qp(handle.id.as_ptr()) }
+            unsafe { rdma_destroy_qp(pointers.cm_id.as_ptr()) }
         }
     }
 }
@@ -228,7 +234,10 @@ impl DeviceQueuePair {
 /// # Safety
 /// The queue pair must be live. The memory that the requests refer to must stay valid until they
 /// complete or the queue pair is destroyed.
-pub(super) unsafe fn post(qp: NonNull<ibv_qp>, requests: &[WorkRequest]) -> Result<(), usize> {
+pub(super) unsafe fn post_work_requests(
+    qp: NonNull<ibv_qp>,
+    requests: &[WorkRequest],
+) -> Result<(), usize> {
     let mut sges: Vec<ibv_sge> = requests.iter().map(to_sge).collect();
     let mut chain: Vec<ibv_send_wr> = Vec::with_capacity(requests.len());
     for (request, sge) in requests.iter().zip(&mut sges) {
@@ -279,19 +288,19 @@ pub(super) unsafe fn enter_error_state(qp: NonNull<ibv_qp>) {
 
 fn to_sge(request: &WorkRequest) -> ibv_sge {
     match &request.kind {
-        WorkKind::Write { local, .. } | WorkKind::Read { local, .. } | WorkKind::Send { local } => {
-            ibv_sge {
-                addr: local.address,
-                length: local.bytes,
-                lkey: local.key,
-            }
-        }
-        WorkKind::SendInline { bytes, length } => ibv_sge {
+        WorkRequestKind::Write { local, .. }
+        | WorkRequestKind::Read { local, .. }
+        | WorkRequestKind::Send { local } => ibv_sge {
+            addr: local.address,
+            length: local.bytes,
+            lkey: local.key,
+        },
+        WorkRequestKind::SendInline { bytes, length } => ibv_sge {
             addr: bytes.as_ptr() as u64,
             length: *length as u32,
             lkey: 0,
         },
-        WorkKind::Bind(_) | WorkKind::Invalidate { .. } => ibv_sge {
+        WorkRequestKind::Bind(_) | WorkRequestKind::Invalidate { .. } => ibv_sge {
             addr: 0,
             length: 0,
             lkey: 0,
@@ -315,7 +324,7 @@ unsafe fn to_send_wr(request: &WorkRequest, sge: &mut ibv_sge) -> ibv_send_wr {
         send_wr.num_sge = 1;
     }
     match &request.kind {
-        WorkKind::Write {
+        WorkRequestKind::Write {
             address,
             key,
             immediate,
@@ -331,23 +340,23 @@ unsafe fn to_send_wr(request: &WorkRequest, sge: &mut ibv_sge) -> ibv_send_wr {
                 rkey: *key,
             };
         }
-        WorkKind::Read { address, key, .. } => {
+        WorkRequestKind::Read { address, key, .. } => {
             send_wr.opcode = ibv_wr_opcode::IBV_WR_RDMA_READ;
             send_wr.wr.rdma = rdma_t {
                 remote_addr: *address,
                 rkey: *key,
             };
         }
-        WorkKind::Send { .. } => send_wr.opcode = ibv_wr_opcode::IBV_WR_SEND,
-        WorkKind::SendInline { .. } => {
+        WorkRequestKind::Send { .. } => send_wr.opcode = ibv_wr_opcode::IBV_WR_SEND,
+        WorkRequestKind::SendInline { .. } => {
             send_wr.opcode = ibv_wr_opcode::IBV_WR_SEND;
             flags |= ibv_send_flags::IBV_SEND_INLINE;
         }
-        WorkKind::Invalidate { key } => {
+        WorkRequestKind::Invalidate { key } => {
             send_wr.opcode = ibv_wr_opcode::IBV_WR_LOCAL_INV;
             send_wr.imm_data_invalidated_rkey_union.invalidated_rkey = *key;
         }
-        WorkKind::Bind(binding) => {
+        WorkRequestKind::Bind(binding) => {
             send_wr.opcode = ibv_wr_opcode::IBV_WR_BIND_MW;
             send_wr.bind_mw_tso_union.bind_mw = bind_mw_t {
                 mw: binding.window_pointer(),

@@ -1,10 +1,10 @@
 //! Connection setup: connects through the connection manager, authenticates with the cluster key
 //! over the new queue pair, and exchanges `Setup` messages.
 
-use super::cm::{CmEndpoint, Event};
+use super::cm::{CmEndpoint, CmEvent};
 use super::context::OpenDevice;
-use super::device::Devices;
-use super::link::{DATA_RECEIVES, VerbsLink};
+use super::device::DeviceSet;
+use super::link::{DATA_RECEIVE_COUNT, VerbsLink};
 use super::message::Greeting;
 use super::queue_pair::{COMPLETIONS_MAX, DeviceQueuePair};
 use super::stream::MessageStream;
@@ -22,8 +22,8 @@ use tokio::time::sleep;
 
 /// Interval between a listener's attempts to bind again after its device was removed.
 const REBIND_INTERVAL: Duration = Duration::from_secs(1);
-const GREETING: Greeting = Greeting {
-    initial_credits: DATA_RECEIVES as u16,
+const LOCAL_GREETING: Greeting = Greeting {
+    initial_credits: DATA_RECEIVE_COUNT as u16,
 };
 
 /// A connection whose setup is not finished. Dropping it closes the connection.
@@ -44,13 +44,13 @@ impl PendingConnection {
     fn finish(
         mut self,
         peer_private_data: Vec<u8>,
-        protection: ConnectionEncryption,
+        encryption_state: ConnectionEncryption,
     ) -> Result<Arc<VerbsLink>, ConnectError> {
         let link = self.link.take().ok_or(ConnectError::Timeout)?;
         // These two values are set only here, so `set` cannot fail.
         let _ = (
             link.pair.peer_private_data.set(peer_private_data),
-            link.pair.encryption_state.set(protection),
+            link.pair.encryption_state.set(encryption_state),
         );
         Ok(link)
     }
@@ -67,7 +67,7 @@ impl Drop for PendingConnection {
 /// Creates the queue pair for a connection manager id, and posts its receives.
 fn create_link(
     local_end: &LocalEnd,
-    devices: &Devices,
+    devices: &DeviceSet,
     cm_endpoint: CmEndpoint,
     initial_credits: u16,
 ) -> Result<Arc<VerbsLink>, ConnectError> {
@@ -76,18 +76,18 @@ fn create_link(
         .context()
         .ok_or(io::Error::from(io::ErrorKind::HostUnreachable))?;
     let device = devices.get_or_open(context)?;
-    let reservation = device.reserve(COMPLETIONS_MAX)?;
-    let slots = device.allocate_message_slots()?;
-    let device_queue_pair = DeviceQueuePair::create(&device, &cm_endpoint.id, &reservation)?;
+    let cq_reservation = device.reserve_cq_entries(COMPLETIONS_MAX)?;
+    let message_slots = device.allocate_message_slots()?;
+    let device_queue_pair = DeviceQueuePair::create(&device, &cm_endpoint.id, &cq_reservation)?;
     let mut connection_state = local_end.unconnected_queue_pair();
     connection_state.pool = device.numa_local_pool();
     let link = VerbsLink::new(
         connection_state,
         &device,
         cm_endpoint,
-        reservation,
+        cq_reservation,
         device_queue_pair,
-        slots,
+        message_slots,
         u32::from(initial_credits),
     );
     link.post_receives()?;
@@ -97,57 +97,57 @@ fn create_link(
 
 pub(crate) async fn connect(
     local_end: &LocalEnd,
-    devices: &Devices,
+    devices: &DeviceSet,
     address: SocketAddr,
     private_data: Vec<u8>,
 ) -> Result<Arc<VerbsLink>, ConnectError> {
     let cm_endpoint = CmEndpoint::create()?;
     cm_endpoint
-        .resolve(address, local_end.config.tunables.traffic_class)
+        .resolve_address_and_route(address, local_end.config.tunables.traffic_class)
         .await?;
     let link = create_link(local_end, devices, cm_endpoint, 0)?;
-    link.cm
-        .connect(GREETING, link.device.max_outstanding_reads)?;
-    let greeting = match link.cm.next_event().await? {
-        Event::Established(greeting) => greeting.ok_or(ConnectError::Setup(
+    link.cm_endpoint
+        .connect(LOCAL_GREETING, link.device.max_outstanding_reads)?;
+    let peer_greeting = match link.cm_endpoint.next_event().await? {
+        CmEvent::Established(greeting) => greeting.ok_or(ConnectError::Setup(
             "the peer accepted the RDMA connection, but its reply is malformed or has an unsupported version; check that the peer is a tenfour server",
         ))?,
-        Event::Rejected(error) => return Err(error.into()),
+        CmEvent::Rejected(error) => return Err(error.into()),
         _ => {
             return Err(ConnectError::Setup(
                 "unexpected RDMA connection manager event while connecting",
             ));
         }
     };
-    link.add_credits(greeting.initial_credits);
+    link.add_credits(peer_greeting.initial_credits);
     link.start();
     let mut pending_connection = PendingConnection::new(link);
     let session = local_end
         .authenticate_as_initiator(&mut pending_connection.stream)
         .await?;
     let encryption_offer = local_end.payload_encryption_offer();
-    let request = Setup {
+    let setup_request = Setup {
         encryption: encryption_offer,
         ..local_end.setup_message(SetupKind::Request, Provider::Verbs, private_data)
     };
-    let request = request
+    let setup_request = setup_request
         .encode(&session.key, Role::Initiator)
         .ok_or(ConnectError::PrivateDataTooLong)?;
-    pending_connection.stream.write_all(&request).await?;
-    let response = read_setup(&mut pending_connection, &session.key, Role::Acceptor).await?;
-    let protection = session
+    pending_connection.stream.write_all(&setup_request).await?;
+    let setup_response = read_setup(&mut pending_connection, &session.key, Role::Acceptor).await?;
+    let encryption_state = session
         .into_encryption_state(
             &mut pending_connection.stream,
             encryption_offer,
-            response.check_response(encryption_offer)?,
+            setup_response.check_response(encryption_offer)?,
         )
         .await?;
-    pending_connection.finish(response.private_data, protection)
+    pending_connection.finish(setup_response.private_data, encryption_state)
 }
 
 /// Listens for RDMA connections until dropped.
 pub(crate) struct VerbsListener {
-    devices: Arc<Devices>,
+    devices: Arc<DeviceSet>,
     /// `None` from the removal of the listener's RDMA device until `try_rebind` succeeds.
     cm_endpoint: Option<CmEndpoint>,
     address: SocketAddr,
@@ -158,7 +158,7 @@ impl VerbsListener {
     /// Starts listening. First registers the buffer pool's memory with the RDMA device that has
     /// this address, so that no peer waits for the registration.
     pub(crate) fn bind(
-        devices: Arc<Devices>,
+        devices: Arc<DeviceSet>,
         bind_address: SocketAddr,
         backlog: usize,
     ) -> io::Result<Self> {
@@ -192,19 +192,19 @@ impl VerbsListener {
             match cm_endpoint.next_event().await? {
                 // Migrate the new connection manager id to its own event channel now, while the
                 // listener's channel still exists.
-                Event::Request(id, Some(greeting)) => match CmEndpoint::from_request(id) {
+                CmEvent::Request(cm_id, Some(greeting)) => match CmEndpoint::from_request(cm_id) {
                     Ok(cm_endpoint) => {
                         return Ok(ConnectRequest {
                             cm_endpoint,
-                            greeting,
+                            peer_greeting: greeting,
                         });
                     }
                     Err(error) => {
                         tracing::warn!(%error, "failed to accept an RDMA connection request");
                     }
                 },
-                Event::Request(id, None) => id.reject(),
-                Event::DeviceRemoved => {
+                CmEvent::Request(cm_id, None) => cm_id.reject(),
+                CmEvent::DeviceRemoved => {
                     tracing::warn!(address = %self.address, "the listener's RDMA device was removed; will listen again when the device returns");
                     if let Some(context) = cm_endpoint.id.context() {
                         self.devices.remove(context);
@@ -243,28 +243,28 @@ impl VerbsListener {
 /// An incoming connection request. Dropping it rejects the request.
 pub(crate) struct ConnectRequest {
     cm_endpoint: CmEndpoint,
-    greeting: Greeting,
+    peer_greeting: Greeting,
 }
 
 /// Accepts the RDMA connection, authenticates the peer with the cluster key, and reads its setup
 /// request. The application then accepts or rejects that request.
 pub(crate) async fn handshake(
     local_end: &LocalEnd,
-    devices: &Devices,
-    request: ConnectRequest,
+    devices: &DeviceSet,
+    connect_request: ConnectRequest,
     cluster_key: &ClusterKey,
 ) -> Result<(Session, Setup, PendingConnection), ConnectError> {
     let ConnectRequest {
         cm_endpoint,
-        greeting,
-    } = request;
+        peer_greeting: greeting,
+    } = connect_request;
     cm_endpoint.set_ack_timeout();
     let link = create_link(local_end, devices, cm_endpoint, greeting.initial_credits)?;
-    link.cm
-        .accept(GREETING, link.device.max_outstanding_reads)?;
-    match link.cm.next_event().await? {
-        Event::Established(_) => {}
-        Event::Rejected(error) => return Err(error.into()),
+    link.cm_endpoint
+        .accept(LOCAL_GREETING, link.device.max_outstanding_reads)?;
+    match link.cm_endpoint.next_event().await? {
+        CmEvent::Established(_) => {}
+        CmEvent::Rejected(error) => return Err(error.into()),
         _ => {
             return Err(ConnectError::Setup(
                 "unexpected RDMA connection manager event while accepting a connection",
@@ -274,19 +274,20 @@ pub(crate) async fn handshake(
     link.start();
     let mut pending_connection = PendingConnection::new(link);
     let session = accept_session(&mut pending_connection.stream, cluster_key, b"fabric").await?;
-    let request = read_setup(&mut pending_connection, &session.key, Role::Initiator).await?;
-    Ok((session, request, pending_connection))
+    let connect_request =
+        read_setup(&mut pending_connection, &session.key, Role::Initiator).await?;
+    Ok((session, connect_request, pending_connection))
 }
 
 pub(crate) async fn accept(
     local_end: &LocalEnd,
     mut pending_connection: PendingConnection,
     session: Session,
-    request: Setup,
+    setup_request: Setup,
     private_data: Vec<u8>,
 ) -> Result<Arc<VerbsLink>, ConnectError> {
     let encryption_offer = local_end.payload_encryption_offer();
-    let is_encrypted = match encryption_offer.negotiate(request.encryption) {
+    let is_encrypted = match encryption_offer.negotiate(setup_request.encryption) {
         Ok(is_encrypted) => is_encrypted,
         Err(error) => {
             write_setup_response(
@@ -298,16 +299,16 @@ pub(crate) async fn accept(
             return Err(error.into());
         }
     };
-    let response = local_end.accept_message(Provider::Verbs, is_encrypted, private_data);
-    write_setup_response(&mut pending_connection, &response, &session.key).await?;
-    let protection = session
+    let setup_response = local_end.accept_message(Provider::Verbs, is_encrypted, private_data);
+    write_setup_response(&mut pending_connection, &setup_response, &session.key).await?;
+    let encryption_state = session
         .into_encryption_state(
             &mut pending_connection.stream,
             encryption_offer,
             is_encrypted,
         )
         .await?;
-    pending_connection.finish(request.private_data, protection)
+    pending_connection.finish(setup_request.private_data, encryption_state)
 }
 
 /// Sends the acceptor's `Setup` response.

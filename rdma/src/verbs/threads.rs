@@ -13,45 +13,49 @@ use tokio::runtime::{Builder, Handle, Runtime};
 
 const THREADS_PER_NUMA_NODE_MAX: usize = 8;
 
-static RUNTIMES: Mutex<BTreeMap<usize, Runtime>> = Mutex::new(BTreeMap::new());
+static RUNTIMES_BY_NUMA_NODE: Mutex<BTreeMap<usize, Runtime>> = Mutex::new(BTreeMap::new());
 
 /// Returns the runtime for tasks that serve a NIC on this NUMA node. Returns the caller's runtime
 /// if the NUMA node is unknown, or if the process runs on only one NUMA node.
-pub(super) fn runtime_for_numa_node(node: Option<usize>) -> io::Result<Handle> {
+pub(super) fn runtime_for_numa_node(numa_node: Option<usize>) -> io::Result<Handle> {
     let current_runtime = || Handle::try_current().map_err(io::Error::other);
-    let node_and_cpus =
-        node.and_then(|node| Some((node, NumaTopology::for_process().cpus_of_node(node)?)));
-    let Some((node, cpus)) = node_and_cpus else {
+    let node_and_cpus = numa_node.and_then(|numa_node| {
+        Some((
+            numa_node,
+            NumaTopology::for_process().cpus_of_node(numa_node)?,
+        ))
+    });
+    let Some((numa_node, cpus)) = node_and_cpus else {
         return current_runtime();
     };
-    let mut runtimes = RUNTIMES.lock();
-    if let Some(runtime) = runtimes.get(&node) {
+    let mut runtimes = RUNTIMES_BY_NUMA_NODE.lock();
+    if let Some(runtime) = runtimes.get(&numa_node) {
         return Ok(runtime.handle().clone());
     }
-    let runtime = build_pinned_runtime(node, cpus)?;
+    let runtime = build_pinned_runtime(numa_node, cpus)?;
     let handle = runtime.handle().clone();
-    runtimes.insert(node, runtime);
+    runtimes.insert(numa_node, runtime);
     tracing::info!(
-        node,
+        node = numa_node,
         threads = cpus.len().min(THREADS_PER_NUMA_NODE_MAX),
         "started completion polling threads on the RDMA device's NUMA node"
     );
     Ok(handle)
 }
 
-fn build_pinned_runtime(node: usize, cpus: &[usize]) -> io::Result<Runtime> {
+fn build_pinned_runtime(numa_node: usize, cpus: &[usize]) -> io::Result<Runtime> {
     let mut cpu_set = CpuSet::new();
     cpus.iter()
         .filter(|cpu| **cpu < CpuSet::MAX_CPU)
         .for_each(|cpu| cpu_set.set(*cpu));
     let pin_thread = move || {
         if let Err(error) = sched_setaffinity(None, &cpu_set) {
-            tracing::warn!(node, %error, "failed to pin an RDMA polling thread to its NUMA node");
+            tracing::warn!(node = numa_node, %error, "failed to pin an RDMA polling thread to its NUMA node");
         }
     };
     Builder::new_multi_thread()
         .worker_threads(cpus.len().clamp(1, THREADS_PER_NUMA_NODE_MAX))
-        .thread_name(format!("rdma-numa-{node}"))
+        .thread_name(format!("rdma-numa-{numa_node}"))
         .on_thread_start(pin_thread)
         .enable_all()
         .build()
@@ -63,7 +67,7 @@ mod tests {
     use rustix::thread::sched_getaffinity;
 
     #[test]
-    fn threads_are_pinned_to_their_node() {
+    fn threads_are_pinned_to_given_cpus() {
         let allowed_cpus = sched_getaffinity(None).unwrap();
         let last_cpu = (0..CpuSet::MAX_CPU)
             .rfind(|cpu| allowed_cpus.is_set(*cpu))

@@ -112,9 +112,9 @@ impl EncryptionOffer {
 }
 
 /// Returns whether the peer has a loopback address or the same address as this end.
-fn is_same_host(local: IpAddr, peer: IpAddr) -> bool {
-    let (local, peer) = (local.to_canonical(), peer.to_canonical());
-    local == peer || peer.is_loopback()
+fn is_same_host(local_ip: IpAddr, peer_ip: IpAddr) -> bool {
+    let (local_ip, peer_ip) = (local_ip.to_canonical(), peer_ip.to_canonical());
+    local_ip == peer_ip || peer_ip.is_loopback()
 }
 
 #[cfg(test)]

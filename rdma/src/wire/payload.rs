@@ -77,7 +77,7 @@ pub(crate) struct EncryptedWrite {
     pub(crate) offset: usize,
     bytes: usize,
     tag: [u8; TAG_BYTES],
-    key: Arc<LessSafeKey>,
+    cipher_key: Arc<LessSafeKey>,
     nonce: Nonce,
 }
 
@@ -94,9 +94,9 @@ impl EncryptedWrite {
         else {
             return false;
         };
-        let result = self
-            .key
-            .open_in_place_separate_tag(self.nonce, Aad::empty(), &self.tag, data);
+        let result =
+            self.cipher_key
+                .open_in_place_separate_tag(self.nonce, Aad::empty(), &self.tag, data);
         let is_authentic = result.is_ok();
         if !is_authentic {
             data.fill(0);
@@ -106,8 +106,8 @@ impl EncryptedWrite {
 }
 
 struct DirectionKeys {
-    keys_for_messages: RecordKeys,
-    keys_for_writes: RecordKeys,
+    message_keys: RecordKeys,
+    write_keys: RecordKeys,
     /// Set after an invalid message. All later messages are rejected.
     has_seen_invalid_message: bool,
 }
@@ -148,8 +148,8 @@ impl PayloadCipher {
     ) -> Self {
         let new_direction_keys = |(message_keys, write_keys)| {
             Mutex::new(DirectionKeys {
-                keys_for_messages: message_keys,
-                keys_for_writes: write_keys,
+                message_keys,
+                write_keys,
                 has_seen_invalid_message: false,
             })
         };
@@ -174,7 +174,7 @@ impl PayloadCipher {
         if incoming.has_seen_invalid_message {
             return None;
         }
-        let result = incoming.open(message);
+        let result = incoming.decrypt_message(message);
         incoming.has_seen_invalid_message = result.is_none();
         result
     }
@@ -183,7 +183,7 @@ impl PayloadCipher {
 /// The cipher key and nonce of one received WRITE. The receiver holds them until it has found the
 /// grant that the WRITE went to.
 pub(crate) struct WriteDecryptionKey {
-    key: Arc<LessSafeKey>,
+    cipher_key: Arc<LessSafeKey>,
     nonce: Nonce,
 }
 
@@ -193,37 +193,42 @@ impl WriteDecryptionKey {
         offset: usize,
         notice: &WriteNotice,
     ) -> EncryptedWrite {
-        let Self { key, nonce } = self;
+        let Self {
+            cipher_key: key,
+            nonce,
+        } = self;
         EncryptedWrite {
             offset,
             bytes: notice.bytes as usize,
             tag: notice.tag,
-            key,
+            cipher_key: key,
             nonce,
         }
     }
 }
 
 impl DirectionKeys {
-    fn open(
+    fn decrypt_message(
         &mut self,
         message: &[u8],
     ) -> Option<(Option<(WriteNotice, WriteDecryptionKey)>, MessageBody)> {
         let mut message = message.to_vec();
-        let (key, nonce) = self.keys_for_messages.next_key_and_nonce();
-        let plaintext = key.open_in_place(nonce, Aad::empty(), &mut message).ok()?;
+        let (cipher_key, nonce) = self.message_keys.next_key_and_nonce();
+        let plaintext = cipher_key
+            .open_in_place(nonce, Aad::empty(), &mut message)
+            .ok()?;
         let (kind, rest) = plaintext.split_first()?;
         let (announced_write, rest) = match kind {
             0 => (None, rest),
             _ => {
                 let (notice_bytes, rest) = rest.split_first_chunk()?;
                 let notice = WriteNotice::decode(notice_bytes)?;
-                let (key, nonce) = self.keys_for_writes.next_key_and_nonce();
+                let (cipher_key, nonce) = self.write_keys.next_key_and_nonce();
                 (
                     Some((
                         notice,
                         WriteDecryptionKey {
-                            key: key.clone(),
+                            cipher_key: cipher_key.clone(),
                             nonce,
                         },
                     )),
@@ -251,8 +256,8 @@ impl EncryptGuard<'_> {
         remote_key: u64,
         address: u64,
     ) -> WriteNotice {
-        let (cipher, nonce) = self.0.keys_for_writes.next_key_and_nonce();
-        let computed_tag = cipher
+        let (cipher_key, nonce) = self.0.write_keys.next_key_and_nonce();
+        let computed_tag = cipher_key
             .seal_in_place_separate_tag(nonce, Aad::empty(), plaintext)
             .expect("a write is within AES-GCM's length limit");
         let mut tag = [0; TAG_BYTES];
@@ -283,8 +288,8 @@ impl EncryptGuard<'_> {
             .iter()
             .for_each(|notice| bytes.extend_from_slice(&notice.encode()));
         bytes.extend_from_slice(body_bytes);
-        let (cipher, nonce) = self.0.keys_for_messages.next_key_and_nonce();
-        cipher
+        let (cipher_key, nonce) = self.0.message_keys.next_key_and_nonce();
+        cipher_key
             .seal_in_place_append_tag(nonce, Aad::empty(), &mut bytes)
             .expect("a message is within AES-GCM's length limit");
         bytes
@@ -324,8 +329,8 @@ mod tests {
                 .windows(3)
                 .any(|chunk| b"a secret".windows(3).any(|secret| secret == chunk))
         );
-        let (write, body) = receiver.open(&messages[0]).unwrap();
-        let (notice, write_key) = write.unwrap();
+        let (announced_write, body) = receiver.open(&messages[0]).unwrap();
+        let (notice, write_key) = announced_write.unwrap();
         assert_eq!(
             (notice, body),
             (sent_notice, MessageBody::Message(b"and".to_vec()))
@@ -338,9 +343,9 @@ mod tests {
         );
         // This notice announces a second WRITE that never happened, so the memory does not match
         // the tag.
-        let (write, body) = receiver.open(&messages[2]).unwrap();
+        let (announced_write, body) = receiver.open(&messages[2]).unwrap();
         assert_eq!(body, MessageBody::Immediate(9));
-        let (notice, write_key) = write.unwrap();
+        let (notice, write_key) = announced_write.unwrap();
         assert!(!write_key.into_encrypted_write(4, &notice).open(&mut memory));
         assert_eq!(&memory, b"....\0\0\0\0\0\0\0\0....");
         assert!(
@@ -365,7 +370,7 @@ mod tests {
             let (sender, receiver) = cipher_pair();
             let plaintext = payload.clone();
             let mut outgoing = sender.outgoing.lock();
-            let (cipher, nonce) = outgoing.keys_for_messages.next_key_and_nonce();
+            let (cipher, nonce) = outgoing.message_keys.next_key_and_nonce();
             cipher.seal_in_place_append_tag(nonce, Aad::empty(), &mut payload).unwrap();
             match receiver.open(&payload) {
                 Some((None, MessageBody::Message(message))) => prop_assert_eq!(&message[..], &plaintext[1..]),

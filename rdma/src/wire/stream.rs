@@ -32,7 +32,10 @@ impl KeyExchangeResult {
         }
     }
 
-    pub(crate) fn into_channel(self, is_initiator: bool) -> Result<StreamCiphers, Unspecified> {
+    pub(crate) fn into_stream_ciphers(
+        self,
+        is_initiator: bool,
+    ) -> Result<StreamCiphers, Unspecified> {
         let channel_binding = self.secret().derive_bytes("binding")?;
         let (sealer, opener) = match self {
             Self::Tls(tls) => {
@@ -58,7 +61,7 @@ enum Protocol<T, L> {
 }
 
 /// Encrypts outgoing records.
-pub struct Sealer(Protocol<tls::Sealer, record::Sealer>);
+pub struct Sealer(Protocol<tls::TlsSealer, record::Sealer>);
 
 impl Sealer {
     /// Encrypts the concatenation of `parts` into records, and appends them to `out`. Stops when
@@ -78,7 +81,7 @@ impl Sealer {
 }
 
 /// Decrypts incoming records.
-pub struct Opener(Protocol<tls::Opener, record::Opener>);
+pub struct Opener(Protocol<tls::TlsOpener, record::Opener>);
 
 impl Opener {
     /// Passes the next authenticated plaintext to `consume`, which returns how many of the bytes it

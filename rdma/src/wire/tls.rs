@@ -112,12 +112,12 @@ impl TlsSession {
 
     /// Splits the session into an encryptor for outgoing data and a decryptor for incoming data.
     /// They share the TLS connection through a mutex. Each holds the lock for one record at a time.
-    pub(crate) fn split(self) -> (Sealer, Opener) {
+    pub(crate) fn split(self) -> (TlsSealer, TlsOpener) {
         let connection = Arc::new(Mutex::new(self.connection));
         let buffer = vec![0; RECEIVE_BUFFER_BYTES].into_boxed_slice();
         (
-            Sealer(connection.clone()),
-            Opener {
+            TlsSealer(connection.clone()),
+            TlsOpener {
                 connection,
                 buffer,
                 unprocessed_range: 0..0,
@@ -153,9 +153,9 @@ async fn receive_record(
     stream
         .read_exact(&mut record[TLS_RECORD_HEADER_BYTES..])
         .await?;
-    let mut rest = &record[..];
-    while !rest.is_empty() {
-        rest = &rest[feed_records(connection, rest)?..];
+    let mut unprocessed = &record[..];
+    while !unprocessed.is_empty() {
+        unprocessed = &unprocessed[feed_records(connection, unprocessed)?..];
     }
     Ok(())
 }
@@ -174,9 +174,9 @@ fn feed_records(connection: &mut Connection, mut records: &[u8]) -> io::Result<u
     }
 }
 
-pub(crate) struct Sealer(Arc<Mutex<Connection>>);
+pub(crate) struct TlsSealer(Arc<Mutex<Connection>>);
 
-impl Sealer {
+impl TlsSealer {
     /// See [`super::stream::Sealer::seal`]. Also appends any key updates that rustls has queued.
     pub(crate) fn seal<'a>(
         &mut self,
@@ -185,9 +185,9 @@ impl Sealer {
         out: &mut Vec<u8>,
     ) -> usize {
         let (mut parts, mut part, mut consumed_bytes) = (parts.into_iter(), &[][..], 0);
-        let mut slices = Vec::new();
+        let mut record_slices = Vec::new();
         while consumed_bytes < limit {
-            slices.clear();
+            record_slices.clear();
             let mut remaining_capacity = PLAINTEXT_BYTES_MAX;
             while remaining_capacity > 0 {
                 if part.is_empty() {
@@ -195,17 +195,17 @@ impl Sealer {
                     part = next_part;
                 }
                 let (head, tail) = part.split_at(part.len().min(remaining_capacity));
-                slices.push(IoSlice::new(head));
+                record_slices.push(IoSlice::new(head));
                 (part, remaining_capacity) = (tail, remaining_capacity - head.len());
             }
             if remaining_capacity == PLAINTEXT_BYTES_MAX {
                 break;
             }
             let mut connection = self.0.lock();
-            // This write fails only after a fatal TLS error, which the decrypting half (`Opener`)
+            // This write fails only after a fatal TLS error, which the decrypting half (`TlsOpener`)
             // has already reported. The data is then discarded, as on a broken socket, and `out`
             // receives only the TLS alert.
-            let _ = connection.writer().write_vectored(&slices);
+            let _ = connection.writer().write_vectored(&record_slices);
             take_pending_records(&mut connection, out);
             consumed_bytes += PLAINTEXT_BYTES_MAX - remaining_capacity;
         }
@@ -213,19 +213,19 @@ impl Sealer {
     }
 }
 
-pub(crate) struct Opener {
+pub(crate) struct TlsOpener {
     connection: Arc<Mutex<Connection>>,
     buffer: Box<[u8]>,
     /// The part of `buffer` that rustls has not seen yet.
     unprocessed_range: Range<usize>,
 }
 
-impl Opener {
+impl TlsOpener {
     /// See [`super::stream::Opener::read_with`].
     pub(crate) fn read_with(
         &mut self,
-        mut receive: impl FnMut(&mut [u8]) -> io::Result<usize>,
-        consume: impl FnOnce(&[u8]) -> usize,
+        mut read_ciphertext: impl FnMut(&mut [u8]) -> io::Result<usize>,
+        consume_plaintext: impl FnOnce(&[u8]) -> usize,
     ) -> io::Result<usize> {
         loop {
             let mut connection = self.connection.lock();
@@ -233,7 +233,7 @@ impl Opener {
                 let mut reader = connection.reader();
                 match reader.fill_buf() {
                     Ok(plaintext) => {
-                        let consumed_len = consume(plaintext);
+                        let consumed_len = consume_plaintext(plaintext);
                         reader.consume(consumed_len);
                         return Ok(consumed_len);
                     }
@@ -248,7 +248,7 @@ impl Opener {
                 }
             }
             drop(connection);
-            self.unprocessed_range = 0..receive(&mut self.buffer)?;
+            self.unprocessed_range = 0..read_ciphertext(&mut self.buffer)?;
             // Accept end of stream without a close_notify alert. The higher-level protocols frame
             // their messages, so they detect truncation themselves.
             if self.unprocessed_range.is_empty() {
@@ -284,13 +284,13 @@ fn client_connection() -> Result<Connection, rustls::Error> {
 }
 
 fn server_connection() -> Result<Connection, rustls::Error> {
-    let key = generate_ephemeral_key()
+    let certified_key = generate_ephemeral_key()
         .ok_or_else(|| rustls::Error::General("failed to generate an ephemeral TLS key".into()))?;
     let mut config = ServerConfig::builder_with_provider(crypto_provider())
         .with_protocol_versions(&[&TLS13])?
         .with_no_client_auth()
         .with_cert_resolver(Arc::new(AlwaysResolvesServerRawPublicKeys::new(Arc::new(
-            key,
+            certified_key,
         ))));
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
@@ -306,9 +306,9 @@ fn generate_ephemeral_key() -> Option<CertifiedKey> {
         .ok()?
         .to_pkcs8v1()
         .ok()?;
-    let key = any_eddsa_type(&pkcs8.as_ref().into()).ok()?;
-    let public_key = CertificateDer::from(key.public_key()?.to_vec());
-    Some(CertifiedKey::new(vec![public_key], key))
+    let signing_key = any_eddsa_type(&pkcs8.as_ref().into()).ok()?;
+    let public_key = CertificateDer::from(signing_key.public_key()?.to_vec());
+    Some(CertifiedKey::new(vec![public_key], signing_key))
 }
 
 /// A random number source that uses `getrandom(2)`, so that the deterministic simulator can control
@@ -378,13 +378,16 @@ mod tests {
     use rustls::{NamedGroup, ProtocolVersion};
     use tokio::io::duplex;
 
-    fn establish(initiator_key: u8, acceptor_key: u8) -> (Option<TlsSession>, Option<TlsSession>) {
-        let (mut initiator, mut acceptor) = duplex(1 << 16);
-        let keys = ([initiator_key; 32], [acceptor_key; 32]);
+    fn establish_both_ends(
+        initiator_key_byte: u8,
+        acceptor_key_byte: u8,
+    ) -> (Option<TlsSession>, Option<TlsSession>) {
+        let (mut initiator_stream, mut acceptor_stream) = duplex(1 << 16);
+        let session_keys = ([initiator_key_byte; 32], [acceptor_key_byte; 32]);
         let handshakes = async {
             tokio::try_join!(
-                TlsSession::establish(&mut initiator, &keys.0, true),
-                TlsSession::establish(&mut acceptor, &keys.1, false)
+                TlsSession::establish(&mut initiator_stream, &session_keys.0, true),
+                TlsSession::establish(&mut acceptor_stream, &session_keys.1, false)
             )
         };
         tokio::runtime::Builder::new_current_thread()
@@ -394,22 +397,22 @@ mod tests {
             .unwrap()
     }
 
-    fn connected_ends() -> [(Sealer, Opener); 2] {
-        let (sender, receiver) = establish(1, 1);
-        [sender, receiver].map(|end| end.unwrap().split())
+    fn connected_ends() -> [(TlsSealer, TlsOpener); 2] {
+        let (initiator, acceptor) = establish_both_ends(1, 1);
+        [initiator, acceptor].map(|end| end.unwrap().split())
     }
 
     /// Decrypts `records`, which arrive in reads of at most `max_read_bytes` bytes.
     fn decrypt_records(
-        opener: &mut Opener,
+        opener: &mut TlsOpener,
         mut records: &[u8],
         max_read_bytes: usize,
     ) -> io::Result<Vec<u8>> {
         let mut all_plaintext = Vec::new();
         loop {
-            let receive =
+            let read_ciphertext =
                 |buf: &mut [u8]| Read::take(&mut records, max_read_bytes as u64).read(buf);
-            if opener.read_with(receive, |plaintext| {
+            if opener.read_with(read_ciphertext, |plaintext| {
                 Write::write(&mut all_plaintext, plaintext).unwrap()
             })? == 0
             {
@@ -420,18 +423,18 @@ mod tests {
 
     #[test]
     fn negotiates_tls_1_3_with_post_quantum_key_exchange() {
-        let (Some(initiator), Some(acceptor)) = establish(1, 1) else {
+        let (Some(initiator), Some(acceptor)) = establish_both_ends(1, 1) else {
             panic!("both ends should accept the peer's confirmation")
         };
         assert_eq!(
             initiator.connection.protocol_version(),
             Some(ProtocolVersion::TLSv1_3)
         );
-        let group = initiator
+        let key_exchange_group = initiator
             .connection
             .negotiated_key_exchange_group()
             .unwrap();
-        assert_eq!(group.name(), NamedGroup::X25519MLKEM768);
+        assert_eq!(key_exchange_group.name(), NamedGroup::X25519MLKEM768);
         assert_eq!(
             initiator.secret.derive_bytes("binding"),
             acceptor.secret.derive_bytes("binding")
@@ -440,40 +443,40 @@ mod tests {
 
     #[test]
     fn both_ends_reject_a_different_session_key() {
-        assert!(matches!(establish(1, 2), (None, None)));
+        assert!(matches!(establish_both_ends(1, 2), (None, None)));
     }
 
     /// A man in the middle completes a TLS handshake with each end, and forwards each end's
     /// confirmation to the other.
     #[tokio::test]
     async fn confirmations_cannot_be_relayed_between_two_sessions() {
-        let ((mut initiator, relay_to_initiator), (relay_to_acceptor, mut acceptor)) =
+        let ((mut initiator_stream, relay_to_initiator), (relay_to_acceptor, mut acceptor_stream)) =
             (duplex(1 << 16), duplex(1 << 16));
         let relay = async {
-            let mut sides = [
+            let mut relay_sessions = [
                 (server_connection().unwrap(), relay_to_initiator, [0; 32]),
                 (client_connection().unwrap(), relay_to_acceptor, [0; 32]),
             ];
-            for (connection, stream, confirmation) in &mut sides {
+            for (connection, stream, confirmation) in &mut relay_sessions {
                 while connection.reader().read_exact(confirmation).is_err() {
                     send_pending_records(connection, stream).await.unwrap();
                     receive_record(connection, stream).await.unwrap();
                 }
             }
-            let swapped_confirmations = [sides[1].2, sides[0].2];
+            let swapped_confirmations = [relay_sessions[1].2, relay_sessions[0].2];
             for ((connection, stream, _), confirmation) in
-                sides.iter_mut().zip(swapped_confirmations)
+                relay_sessions.iter_mut().zip(swapped_confirmations)
             {
                 connection.writer().write_all(&confirmation).unwrap();
                 send_pending_records(connection, stream).await.unwrap();
             }
         };
-        let ends = tokio::join!(
-            TlsSession::establish(&mut initiator, &[1; 32], true),
-            TlsSession::establish(&mut acceptor, &[1; 32], false),
+        let results = tokio::join!(
+            TlsSession::establish(&mut initiator_stream, &[1; 32], true),
+            TlsSession::establish(&mut acceptor_stream, &[1; 32], false),
             relay
         );
-        assert!(matches!(ends, (Ok(None), Ok(None), ())));
+        assert!(matches!(results, (Ok(None), Ok(None), ())));
     }
 
     #[test]

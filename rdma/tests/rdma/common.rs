@@ -41,7 +41,7 @@ macro_rules! on_every_provider {
 }
 
 pub const POOL_BYTES: usize = 16 << 20;
-pub const LONG_TTL: Duration = Duration::from_secs(600);
+pub const LONG_GRANT_TTL: Duration = Duration::from_secs(600);
 /// Timeout for any test step, before scaling by `slowdown_factor`.
 const STEP_TIMEOUT: Duration = Duration::from_secs(300);
 
@@ -66,12 +66,12 @@ pub fn slowdown_factor() -> u32 {
 }
 
 /// Multiplies a duration by `slowdown_factor`.
-pub fn scaled(duration: Duration) -> Duration {
+pub fn scale_by_slowdown(duration: Duration) -> Duration {
     duration * slowdown_factor()
 }
 
 /// Returns how often to repeat a test step: `count` divided by the slowdown factor, but at least 2.
-pub fn repetitions(count: u32) -> u32 {
+pub fn scaled_repeat_count(count: u32) -> u32 {
     (count / slowdown_factor()).clamp(2, count)
 }
 
@@ -81,13 +81,13 @@ tokio::task_local! {
 }
 
 /// Runs a test with encrypted connections.
-pub async fn with_encryption<F: Future>(case: F) -> F::Output {
-    ENCRYPTION.scope(WireEncryption::Always, case).await
+pub async fn with_encryption<F: Future>(test_case: F) -> F::Output {
+    ENCRYPTION.scope(WireEncryption::Always, test_case).await
 }
 
 /// A server's domain with its listener, and a client's domain.
-pub struct Fabric {
-    pub server: Domain,
+pub struct TestFabric {
+    pub server_domain: Domain,
     pub client: Domain,
     pub listener: Listener,
     pub dir: TempDir,
@@ -101,8 +101,13 @@ pub fn tunables() -> Tunables {
     }
 }
 
-pub fn open(provider: Provider, key: &ClusterKey, name: &str, tunables: Tunables) -> Domain {
-    let mut config = DomainConfig::new(provider, name, key.clone(), POOL_BYTES);
+pub fn open(
+    provider: Provider,
+    cluster_key: &ClusterKey,
+    name: &str,
+    tunables: Tunables,
+) -> Domain {
+    let mut config = DomainConfig::new(provider, name, cluster_key.clone(), POOL_BYTES);
     config.tunables = tunables;
     config.encryption = ENCRYPTION
         .try_with(|encryption| *encryption)
@@ -119,20 +124,23 @@ pub fn endpoint(provider: Provider, dir: &TempDir) -> Endpoint {
     }
 }
 
-impl Fabric {
+impl TestFabric {
     pub async fn new(provider: Provider) -> Self {
         Self::with_tunables(provider, tunables()).await
     }
 
     pub async fn with_tunables(provider: Provider, tunables: Tunables) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let key = ClusterKey::generate();
-        let server = open(provider, &key, "server", tunables.clone());
-        let client = open(provider, &key, "client", tunables);
-        let listener = server.listen(&endpoint(provider, &dir)).await.unwrap();
+        let cluster_key = ClusterKey::generate();
+        let server_domain = open(provider, &cluster_key, "server", tunables.clone());
+        let client_domain = open(provider, &cluster_key, "client", tunables);
+        let listener = server_domain
+            .listen(&endpoint(provider, &dir))
+            .await
+            .unwrap();
         Self {
-            server,
-            client,
+            server_domain,
+            client: client_domain,
             listener,
             dir,
         }
@@ -142,18 +150,21 @@ impl Fabric {
     pub async fn connect(&mut self) -> (Connection, Connection) {
         let server_endpoint = self.listener.local_endpoint();
         let accept_future = async {
-            let incoming = self.listener.accept().await.unwrap();
-            incoming.accept(b"from the server".to_vec()).await.unwrap()
+            let connect_request = self.listener.accept().await.unwrap();
+            connect_request
+                .accept(b"from the server".to_vec())
+                .await
+                .unwrap()
         };
         let options = ConnectOptions {
             private_data: b"from the client".to_vec(),
             ..Default::default()
         };
-        let (client, server) = tokio::join!(
+        let (client_end, server_end) = tokio::join!(
             self.client.connect(&server_endpoint, options),
             accept_future
         );
-        (client.unwrap(), server)
+        (client_end.unwrap(), server_end)
     }
 }
 
@@ -179,13 +190,13 @@ pub fn pseudorandom_bytes(seed: u64, length: usize) -> Vec<u8> {
 
 /// Awaits `future`, and panics if it exceeds the scaled step timeout.
 pub async fn with_step_timeout<F: Future>(future: F) -> F::Output {
-    timeout(scaled(STEP_TIMEOUT), future)
+    timeout(scale_by_slowdown(STEP_TIMEOUT), future)
         .await
         .expect("test step timed out")
 }
 
 /// Polls until `condition` holds, and panics on timeout.
-pub async fn eventually(description: &str, mut condition: impl FnMut() -> bool) {
+pub async fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
     for _ in 0..1500 * slowdown_factor() {
         if condition() {
             return;

@@ -8,8 +8,8 @@
 //! `conformance_rejections.rs`.
 
 use crate::common::{
-    self, Fabric, LONG_TTL, frozen_buffer, pseudorandom_bytes, repetitions, slowdown_factor,
-    with_step_timeout,
+    self, LONG_GRANT_TTL, TestFabric, frozen_buffer, pseudorandom_bytes, scaled_repeat_count,
+    slowdown_factor, with_step_timeout,
 };
 use bytes::Bytes;
 use tenfour_rdma::{
@@ -45,11 +45,13 @@ async fn new_write_grant(
 ) -> Grant<Open> {
     let mut buffer = domain.pool().lease(bytes).await.unwrap();
     buffer.fill(0);
-    connection.grant_write(buffer, 0..bytes, LONG_TTL).unwrap()
+    connection
+        .grant_write(buffer, 0..bytes, LONG_GRANT_TTL)
+        .unwrap()
 }
 
 async fn connecting_exchanges_private_data(provider: Provider) {
-    let mut fabric = Fabric::new(provider).await;
+    let mut fabric = TestFabric::new(provider).await;
     let (client, server) = fabric.connect().await;
     assert_eq!(client.peer_private_data(), b"from the server");
     assert_eq!(server.peer_private_data(), b"from the client");
@@ -59,11 +61,13 @@ async fn connecting_exchanges_private_data(provider: Provider) {
 }
 
 async fn write_lands_exactly_in_granted_range(provider: Provider) {
-    let mut fabric = Fabric::new(provider).await;
+    let mut fabric = TestFabric::new(provider).await;
     let (client, server) = fabric.connect().await;
-    let mut buffer = fabric.server.pool().lease(8192).await.unwrap();
+    let mut buffer = fabric.server_domain.pool().lease(8192).await.unwrap();
     buffer.fill(0xee);
-    let grant = server.grant_write(buffer, 1000..3000, LONG_TTL).unwrap();
+    let grant = server
+        .grant_write(buffer, 1000..3000, LONG_GRANT_TTL)
+        .unwrap();
     assert_eq!(grant.remote().bytes, 2000);
     let data = pseudorandom_bytes(1, 2000);
     client
@@ -89,11 +93,15 @@ async fn write_lands_exactly_in_granted_range(provider: Provider) {
 }
 
 async fn a_read_fetches_exactly_what_was_granted(provider: Provider) {
-    let mut fabric = Fabric::new(provider).await;
+    let mut fabric = TestFabric::new(provider).await;
     let (client, server) = fabric.connect().await;
     let data = pseudorandom_bytes(2, 10_000);
     let grant = server
-        .grant_read(frozen_buffer(&fabric.server, &data), 100..9000, LONG_TTL)
+        .grant_read(
+            frozen_buffer(&fabric.server_domain, &data),
+            100..9000,
+            LONG_GRANT_TTL,
+        )
         .unwrap();
     let mut read_buffer = fabric.client.pool().lease(9000).await.unwrap();
     read_buffer.fill(0xee);
@@ -105,18 +113,18 @@ async fn a_read_fetches_exactly_what_was_granted(provider: Provider) {
     assert_eq!(&read_data[..3], &data[117..120]);
     // The memory returns to the pool once the grant is revoked and no READ can access it.
     grant.revoke();
-    let pool = fabric.server.pool().clone();
-    common::eventually("the granted memory returns to the pool", || {
+    let pool = fabric.server_domain.pool().clone();
+    common::wait_until("the granted memory returns to the pool", || {
         pool.free_bytes() == pool.capacity_bytes()
     })
     .await;
 }
 
 async fn immediate_arrives_after_written_data(provider: Provider) {
-    let mut fabric = Fabric::new(provider).await;
+    let mut fabric = TestFabric::new(provider).await;
     let (client, server) = fabric.connect().await;
-    for round in 0..repetitions(200) {
-        let grant = new_write_grant(&server, &fabric.server, 6000).await;
+    for round in 0..scaled_repeat_count(200) {
+        let grant = new_write_grant(&server, &fabric.server_domain, 6000).await;
         let data = pseudorandom_bytes(u64::from(round), 6000);
         let completion = client
             .post_write(
@@ -139,14 +147,14 @@ async fn immediate_arrives_after_written_data(provider: Provider) {
 }
 
 async fn messages_arrive_whole_and_in_order(provider: Provider) {
-    let mut fabric = Fabric::new(provider).await;
+    let mut fabric = TestFabric::new(provider).await;
     let (client, server) = fabric.connect().await;
-    let lengths: Vec<usize> = (0..repetitions(300) as usize)
+    let message_lengths: Vec<usize> = (0..scaled_repeat_count(300) as usize)
         .map(|i| (i * 7919) % 16_385)
         .chain([16_384, 0, 1])
         .collect();
     let send_all = async {
-        for (i, length) in lengths.iter().enumerate() {
+        for (i, length) in message_lengths.iter().enumerate() {
             // Await only every 50th completion, to keep many sends in flight.
             let completion = client
                 .post_send(pseudorandom_bytes(i as u64, *length).into())
@@ -158,7 +166,7 @@ async fn messages_arrive_whole_and_in_order(provider: Provider) {
         }
     };
     let receive_all = async {
-        for (i, length) in lengths.iter().enumerate() {
+        for (i, length) in message_lengths.iter().enumerate() {
             let Ok(Received::Message(message)) = server.recv().await else {
                 panic!("failed to receive message {i}")
             };
@@ -173,10 +181,10 @@ async fn messages_arrive_whole_and_in_order(provider: Provider) {
 }
 
 async fn written_data_arrives_before_next_message(provider: Provider) {
-    let mut fabric = Fabric::new(provider).await;
+    let mut fabric = TestFabric::new(provider).await;
     let (client, server) = fabric.connect().await;
-    for round in 0..u64::from(repetitions(100)) {
-        let grant = new_write_grant(&server, &fabric.server, 100_000).await;
+    for round in 0..u64::from(scaled_repeat_count(100)) {
+        let grant = new_write_grant(&server, &fabric.server_domain, 100_000).await;
         let data = pseudorandom_bytes(round, 100_000);
         let source = frozen_buffer(&fabric.client, &data);
         let completion = client
@@ -194,58 +202,61 @@ async fn written_data_arrives_before_next_message(provider: Provider) {
 
 /// Both ends have WRITEs (with immediate data) and READs in flight at the same time.
 async fn sixty_four_operations_are_outstanding_in_both_directions(provider: Provider) {
-    let mut fabric = Fabric::new(provider).await;
+    let mut fabric = TestFabric::new(provider).await;
     let (client, server) = fabric.connect().await;
-    let run_one_direction = |initiator: Connection,
+    let run_one_direction = |local_end: Connection,
                              local_domain: tenfour_rdma::Domain,
-                             responder: Connection,
+                             remote_end: Connection,
                              remote_domain: tenfour_rdma::Domain| async move {
-        let mut writes = Vec::new();
-        let mut reads = Vec::new();
+        let mut write_completions = Vec::new();
+        let mut read_completions = Vec::new();
         let mut grants = Vec::new();
         for i in 0..32u64 {
-            let grant = new_write_grant(&responder, &remote_domain, 5000).await;
+            let write_grant = new_write_grant(&remote_end, &remote_domain, 5000).await;
             let source = frozen_buffer(&local_domain, &pseudorandom_bytes(i, 5000));
-            writes.push(
-                initiator
-                    .post_write(source, grant.remote(), Some(i as u32))
+            write_completions.push(
+                local_end
+                    .post_write(source, write_grant.remote(), Some(i as u32))
                     .await
                     .unwrap(),
             );
-            let read_grant = responder
+            let read_grant = remote_end
                 .grant_read(
                     frozen_buffer(&remote_domain, &pseudorandom_bytes(i + 100, 3000)),
                     0..3000,
-                    LONG_TTL,
+                    LONG_GRANT_TTL,
                 )
                 .unwrap();
             let read_buffer = local_domain.pool().lease(3000).await.unwrap();
-            reads.push(
-                initiator
+            read_completions.push(
+                local_end
                     .post_read(read_buffer, read_grant.remote())
                     .await
                     .unwrap(),
             );
-            grants.push((grant, read_grant));
+            grants.push((write_grant, read_grant));
         }
-        for (i, read) in reads.into_iter().enumerate() {
+        for (i, read_completion) in read_completions.into_iter().enumerate() {
             assert_eq!(
-                &read.await.unwrap()[..],
+                &read_completion.await.unwrap()[..],
                 pseudorandom_bytes(i as u64 + 100, 3000)
             );
         }
-        for (i, write) in writes.into_iter().enumerate() {
-            write.await.unwrap();
+        for (i, write_completion) in write_completions.into_iter().enumerate() {
+            write_completion.await.unwrap();
             assert_eq!(
-                responder.recv().await,
+                remote_end.recv().await,
                 Ok(Received::Immediate {
                     value: i as u32,
                     bytes: 5000
                 })
             );
         }
-        for (i, (grant, _)) in grants.into_iter().enumerate() {
-            assert_eq!(&grant.seal().await[..], pseudorandom_bytes(i as u64, 5000));
+        for (i, (write_grant, _)) in grants.into_iter().enumerate() {
+            assert_eq!(
+                &write_grant.seal().await[..],
+                pseudorandom_bytes(i as u64, 5000)
+            );
         }
     };
     tokio::join!(
@@ -253,20 +264,25 @@ async fn sixty_four_operations_are_outstanding_in_both_directions(provider: Prov
             client.clone(),
             fabric.client.clone(),
             server.clone(),
-            fabric.server.clone()
+            fabric.server_domain.clone()
         ),
-        run_one_direction(server, fabric.server.clone(), client, fabric.client.clone()),
+        run_one_direction(
+            server,
+            fabric.server_domain.clone(),
+            client,
+            fabric.client.clone()
+        ),
     );
 }
 
 async fn posts_beyond_send_queue_depth_stay_in_order(provider: Provider) {
-    let mut fabric = Fabric::new(provider).await;
+    let mut fabric = TestFabric::new(provider).await;
     let (client, server) = fabric.connect().await;
-    let grant = new_write_grant(&server, &fabric.server, 64).await;
+    let grant = new_write_grant(&server, &fabric.server_domain, 64).await;
     let source = frozen_buffer(&fabric.client, &[1; 64]);
     let send_all = async {
         let mut last_completion = None;
-        for value in 0..repetitions(5000) {
+        for value in 0..scaled_repeat_count(5000) {
             last_completion = Some(
                 client
                     .post_write(source.clone(), grant.remote(), Some(value))
@@ -277,7 +293,7 @@ async fn posts_beyond_send_queue_depth_stay_in_order(provider: Provider) {
         last_completion.unwrap().await.unwrap();
     };
     let receive_all = async {
-        for value in 0..repetitions(5000) {
+        for value in 0..scaled_repeat_count(5000) {
             assert_eq!(
                 server.recv().await,
                 Ok(Received::Immediate { value, bytes: 64 })
@@ -288,12 +304,12 @@ async fn posts_beyond_send_queue_depth_stay_in_order(provider: Provider) {
 }
 
 async fn one_mebibyte_is_written_and_read_back(provider: Provider) {
-    let mut fabric = Fabric::new(provider).await;
+    let mut fabric = TestFabric::new(provider).await;
     let (client, server) = fabric.connect().await;
     let data = pseudorandom_bytes(9, 1 << 20);
     let source = frozen_buffer(&fabric.client, &data);
-    for _ in 0..repetitions(20) {
-        let grant = new_write_grant(&server, &fabric.server, 1 << 20).await;
+    for _ in 0..scaled_repeat_count(20) {
+        let grant = new_write_grant(&server, &fabric.server_domain, 1 << 20).await;
         client
             .write(source.clone(), grant.remote(), None)
             .await
@@ -301,7 +317,7 @@ async fn one_mebibyte_is_written_and_read_back(provider: Provider) {
         let written_buffer = grant.seal().await.into_buffer().freeze();
         assert!(written_buffer[..] == data[..]);
         let read_grant = server
-            .grant_read(written_buffer, 0..1 << 20, LONG_TTL)
+            .grant_read(written_buffer, 0..1 << 20, LONG_GRANT_TTL)
             .unwrap();
         let read_buffer = fabric.client.pool().lease(1 << 20).await.unwrap();
         let read_data = client.read(read_buffer, read_grant.remote()).await.unwrap();
@@ -310,16 +326,16 @@ async fn one_mebibyte_is_written_and_read_back(provider: Provider) {
 }
 
 async fn empty_operations_need_no_grant(provider: Provider) {
-    let mut fabric = Fabric::new(provider).await;
+    let mut fabric = TestFabric::new(provider).await;
     let (client, server) = fabric.connect().await;
-    let empty_remote = Remote {
+    let empty_remote_range = Remote {
         address: 0,
         bytes: 0,
         key: 0,
     };
     let empty_buffer = frozen_buffer(&fabric.client, &[]);
     client
-        .write(empty_buffer, empty_remote, Some(77))
+        .write(empty_buffer, empty_remote_range, Some(77))
         .await
         .unwrap();
     assert_eq!(
@@ -334,7 +350,7 @@ async fn empty_operations_need_no_grant(provider: Provider) {
 }
 
 async fn many_connections_share_a_domain(provider: Provider) {
-    let mut fabric = Fabric::new(provider).await;
+    let mut fabric = TestFabric::new(provider).await;
     let mut connection_pairs = Vec::new();
     for _ in 0..40 {
         connection_pairs.push(fabric.connect().await);
@@ -345,8 +361,8 @@ async fn many_connections_share_a_domain(provider: Provider) {
         .map(|(i, (client, server))| {
             let fabric = &fabric;
             async move {
-                for round in 0..u64::from(repetitions(20)) {
-                    let grant = new_write_grant(server, &fabric.server, 4096).await;
+                for round in 0..u64::from(scaled_repeat_count(20)) {
+                    let grant = new_write_grant(server, &fabric.server_domain, 4096).await;
                     let data = pseudorandom_bytes(i as u64 * 1000 + round, 4096);
                     client
                         .write(
@@ -372,15 +388,15 @@ async fn many_connections_share_a_domain(provider: Provider) {
         transfer.await;
     }
     drop(connection_pairs);
-    let pool = fabric.server.pool().clone();
-    common::eventually("all memory returns to the pool", || {
+    let pool = fabric.server_domain.pool().clone();
+    common::wait_until("all memory returns to the pool", || {
         pool.free_bytes() == pool.capacity_bytes()
     })
     .await;
 }
 
 async fn one_frozen_buffer_fans_out_to_fourteen_connections(provider: Provider) {
-    let mut fabric = Fabric::new(provider).await;
+    let mut fabric = TestFabric::new(provider).await;
     let mut connection_pairs = Vec::new();
     for _ in 0..14 {
         connection_pairs.push(fabric.connect().await);
@@ -389,7 +405,7 @@ async fn one_frozen_buffer_fans_out_to_fourteen_connections(provider: Provider) 
     let stripe = frozen_buffer(&fabric.client, &data);
     let (mut grants, mut completions) = (Vec::new(), Vec::new());
     for (i, (client, server)) in connection_pairs.iter().enumerate() {
-        let grant = new_write_grant(server, &fabric.server, 4096).await;
+        let grant = new_write_grant(server, &fabric.server_domain, 4096).await;
         let shard = stripe.slice(i * 4096..(i + 1) * 4096).unwrap();
         completions.push(
             client
@@ -410,11 +426,11 @@ async fn one_frozen_buffer_fans_out_to_fourteen_connections(provider: Provider) 
 }
 
 async fn dropping_a_completion_does_not_cancel_the_operation(provider: Provider) {
-    let mut fabric = Fabric::new(provider).await;
+    let mut fabric = TestFabric::new(provider).await;
     let (client, server) = fabric.connect().await;
     let data = pseudorandom_bytes(4, 1 << 20);
-    for round in 0..repetitions(20) {
-        let grant = new_write_grant(&server, &fabric.server, 1 << 20).await;
+    for round in 0..scaled_repeat_count(20) {
+        let grant = new_write_grant(&server, &fabric.server_domain, 1 << 20).await;
         let completion = client
             .post_write(
                 frozen_buffer(&fabric.client, &data),
@@ -439,7 +455,11 @@ async fn dropping_a_completion_does_not_cancel_the_operation(provider: Provider)
         assert!(grant.seal().await[..] == data[..]);
 
         let read_grant = server
-            .grant_read(frozen_buffer(&fabric.server, &data), 0..1 << 20, LONG_TTL)
+            .grant_read(
+                frozen_buffer(&fabric.server_domain, &data),
+                0..1 << 20,
+                LONG_GRANT_TTL,
+            )
             .unwrap();
         let read_buffer = fabric.client.pool().lease(1 << 20).await.unwrap();
         drop(
@@ -455,7 +475,7 @@ async fn dropping_a_completion_does_not_cancel_the_operation(provider: Provider)
         server.recv().await.unwrap();
     }
     let pool = fabric.client.pool().clone();
-    common::eventually("the memory returns to the pool", || {
+    common::wait_until("the memory returns to the pool", || {
         pool.free_bytes() == pool.capacity_bytes()
     })
     .await;
@@ -463,9 +483,9 @@ async fn dropping_a_completion_does_not_cancel_the_operation(provider: Provider)
 }
 
 async fn memory_is_freed_after_completion_handle_is_dropped(provider: Provider) {
-    let mut fabric = Fabric::new(provider).await;
+    let mut fabric = TestFabric::new(provider).await;
     let (client, server) = fabric.connect().await;
-    let grant = new_write_grant(&server, &fabric.server, 4096).await;
+    let grant = new_write_grant(&server, &fabric.server_domain, 4096).await;
     let retained_completion = client
         .post_write(
             frozen_buffer(&fabric.client, &[1; 4096]),
@@ -484,7 +504,7 @@ async fn memory_is_freed_after_completion_handle_is_dropped(provider: Provider) 
         .unwrap();
     drop(dropped_completion);
     let pool = fabric.client.pool().clone();
-    common::eventually("the memory returns to the pool", || {
+    common::wait_until("the memory returns to the pool", || {
         pool.free_bytes() == pool.capacity_bytes()
     })
     .await;
@@ -493,10 +513,10 @@ async fn memory_is_freed_after_completion_handle_is_dropped(provider: Provider) 
 }
 
 async fn sealed_grant_returns_its_buffer(provider: Provider) {
-    let mut fabric = Fabric::new(provider).await;
+    let mut fabric = TestFabric::new(provider).await;
     let (client, server) = fabric.connect().await;
-    let mut grant = new_write_grant(&server, &fabric.server, 4096).await;
-    for round in 0..repetitions(50) as u8 {
+    let mut grant = new_write_grant(&server, &fabric.server_domain, 4096).await;
+    for round in 0..scaled_repeat_count(50) as u8 {
         client
             .write(
                 frozen_buffer(&fabric.client, &[round; 4096]),
@@ -505,21 +525,25 @@ async fn sealed_grant_returns_its_buffer(provider: Provider) {
             )
             .await
             .unwrap();
-        let stale_remote = grant.remote();
+        let stale_remote_range = grant.remote();
         let mut buffer = grant.seal().await.into_buffer();
         assert_eq!(&buffer[..], &[round; 4096]);
         buffer[0] = 0xff;
-        grant = server.grant_write(buffer, 0..4096, LONG_TTL).unwrap();
+        grant = server.grant_write(buffer, 0..4096, LONG_GRANT_TTL).unwrap();
         assert_ne!(
-            stale_remote.key,
+            stale_remote_range.key,
             grant.remote().key,
             "keys must not be reused"
         );
     }
-    let stale_remote = grant.remote();
+    let stale_remote_range = grant.remote();
     drop(grant.seal().await);
     let result = client
-        .write(frozen_buffer(&fabric.client, &[0; 1]), stale_remote, None)
+        .write(
+            frozen_buffer(&fabric.client, &[0; 1]),
+            stale_remote_range,
+            None,
+        )
         .await;
     assert_eq!(result, Err(OperationError::RemoteAccess));
 }
@@ -528,11 +552,11 @@ async fn sealed_grant_returns_its_buffer(provider: Provider) {
 /// completions and receives no messages, so the pool itself must reclaim the buffers of finished
 /// writes.
 async fn pool_pressure_reclaims_completed_operations(provider: Provider) {
-    let mut fabric = Fabric::new(provider).await;
+    let mut fabric = TestFabric::new(provider).await;
     let (client, server) = fabric.connect().await;
-    let grant = new_write_grant(&server, &fabric.server, 1 << 20).await;
+    let grant = new_write_grant(&server, &fabric.server_domain, 1 << 20).await;
     let started_at = std::time::Instant::now();
-    let round_count = repetitions(320);
+    let round_count = scaled_repeat_count(320);
     for round in 1..=round_count {
         let mut buffer = fabric.client.pool().lease(1 << 20).await.unwrap();
         buffer.fill(round as u8);
@@ -562,17 +586,17 @@ async fn pool_pressure_reclaims_completed_operations(provider: Provider) {
 const UNALIGNED_BYTES: usize = 100_003;
 
 async fn caller_memory_is_accessed_in_place(provider: Provider) {
-    let mut fabric = Fabric::new(provider).await;
+    let mut fabric = TestFabric::new(provider).await;
     let (client, server) = fabric.connect().await;
     let (pool, initial_free_bytes) = (
-        fabric.server.pool().clone(),
-        fabric.server.pool().free_bytes(),
+        fabric.server_domain.pool().clone(),
+        fabric.server_domain.pool().free_bytes(),
     );
     let mut buffer = pool.adopt_bytes(vec![0xee; UNALIGNED_BYTES].into_boxed_slice());
-    let address = buffer.as_ptr();
+    let original_address = buffer.as_ptr();
     for round in 0..3 {
         let grant = server
-            .grant_write(buffer, 1000..UNALIGNED_BYTES - 1000, LONG_TTL)
+            .grant_write(buffer, 1000..UNALIGNED_BYTES - 1000, LONG_GRANT_TTL)
             .unwrap();
         let data = pseudorandom_bytes(round, UNALIGNED_BYTES - 2000);
         client
@@ -580,7 +604,9 @@ async fn caller_memory_is_accessed_in_place(provider: Provider) {
             .await
             .unwrap();
         buffer = grant.seal().await.into_buffer();
-        assert!(buffer.as_ptr() == address && buffer[1000..UNALIGNED_BYTES - 1000] == data[..]);
+        assert!(
+            buffer.as_ptr() == original_address && buffer[1000..UNALIGNED_BYTES - 1000] == data[..]
+        );
         assert!(
             buffer[..1000]
                 .iter()
@@ -596,7 +622,7 @@ async fn caller_memory_is_accessed_in_place(provider: Provider) {
     let data = pseudorandom_bytes(2, UNALIGNED_BYTES - 2000);
     let source = buffer.freeze();
     assert_eq!(server.can_send_in_place(&source), provider != Provider::Shm);
-    match server.grant_read(source.clone(), 1000..UNALIGNED_BYTES - 1000, LONG_TTL) {
+    match server.grant_read(source.clone(), 1000..UNALIGNED_BYTES - 1000, LONG_GRANT_TTL) {
         Ok(grant) => {
             let read_buffer = fabric.client.pool().lease(data.len()).await.unwrap();
             assert_eq!(
@@ -607,20 +633,20 @@ async fn caller_memory_is_accessed_in_place(provider: Provider) {
         Err(error) => assert_eq!((error, provider), (GrantError::NotShared, Provider::Shm)),
     }
     let counters = pool.host_counters();
-    let expected_transfers = if provider == Provider::Verbs { 4 } else { 0 };
+    let expected_zero_copy_transfers = if provider == Provider::Verbs { 4 } else { 0 };
     assert_eq!(
         (counters.adopted_bytes, counters.device_transfers),
-        (UNALIGNED_BYTES as u64, expected_transfers)
+        (UNALIGNED_BYTES as u64, expected_zero_copy_transfers)
     );
     drop(source);
-    common::eventually("the caller's memory is released", || {
+    common::wait_until("the caller's memory is released", || {
         pool.host_counters().adopted_bytes == 0
     })
     .await;
 }
 
 async fn caller_memory_works_as_write_source_and_read_destination(provider: Provider) {
-    let mut fabric = Fabric::new(provider).await;
+    let mut fabric = TestFabric::new(provider).await;
     let (client, server) = fabric.connect().await;
     let (data, pool) = (
         pseudorandom_bytes(5, UNALIGNED_BYTES),
@@ -628,7 +654,7 @@ async fn caller_memory_works_as_write_source_and_read_destination(provider: Prov
     );
     let source = pool.adopt_bytes(data.clone().into_boxed_slice()).freeze();
     let source_slice = source.slice(1..UNALIGNED_BYTES - 1).unwrap();
-    let grant = new_write_grant(&server, &fabric.server, UNALIGNED_BYTES).await;
+    let grant = new_write_grant(&server, &fabric.server_domain, UNALIGNED_BYTES).await;
     let write_result = client.write(source_slice, grant.remote(), None).await;
     if provider == Provider::Shm {
         assert_eq!(
@@ -645,37 +671,37 @@ async fn caller_memory_works_as_write_source_and_read_destination(provider: Prov
     }
     let grant = server
         .grant_read(
-            frozen_buffer(&fabric.server, &data),
+            frozen_buffer(&fabric.server_domain, &data),
             0..UNALIGNED_BYTES,
-            LONG_TTL,
+            LONG_GRANT_TTL,
         )
         .unwrap();
     let read_buffer = pool.adopt_bytes(vec![0; UNALIGNED_BYTES + 5].into_boxed_slice());
-    let address = read_buffer.as_ptr();
+    let original_address = read_buffer.as_ptr();
     let read_buffer = client.read(read_buffer, grant.remote()).await.unwrap();
     assert!(
-        read_buffer.as_ptr() == address
+        read_buffer.as_ptr() == original_address
             && read_buffer[..UNALIGNED_BYTES] == data[..]
             && read_buffer[UNALIGNED_BYTES..] == [0; 5]
     );
     drop((source, read_buffer));
-    common::eventually("the caller's memory is released", || {
+    common::wait_until("the caller's memory is released", || {
         pool.host_counters().adopted_bytes == 0
     })
     .await;
 }
 
 async fn caller_memory_is_held_until_grants_end(provider: Provider) {
-    let mut fabric = Fabric::new(provider).await;
-    let pool = fabric.server.pool().clone();
-    let adopted_bytes_equal = |bytes: usize| pool.host_counters().adopted_bytes == bytes as u64;
-    for round in 0..repetitions(40) {
+    let mut fabric = TestFabric::new(provider).await;
+    let pool = fabric.server_domain.pool().clone();
+    let holds_adopted_bytes = |bytes: usize| pool.host_counters().adopted_bytes == bytes as u64;
+    for round in 0..scaled_repeat_count(40) {
         let (client, server) = fabric.connect().await;
         let buffer = pool.adopt_bytes(vec![0; UNALIGNED_BYTES].into_boxed_slice());
         let grant = server
-            .grant_write(buffer, 0..UNALIGNED_BYTES, LONG_TTL)
+            .grant_write(buffer, 0..UNALIGNED_BYTES, LONG_GRANT_TTL)
             .unwrap();
-        assert!(adopted_bytes_equal(UNALIGNED_BYTES));
+        assert!(holds_adopted_bytes(UNALIGNED_BYTES));
         let source = frozen_buffer(&fabric.client, &pseudorandom_bytes(7, UNALIGNED_BYTES));
         let completion = client
             .post_write(source, grant.remote(), None)
@@ -683,17 +709,19 @@ async fn caller_memory_is_held_until_grants_end(provider: Provider) {
             .unwrap();
         if round % 2 == 0 {
             completion.await.unwrap();
-            assert!(adopted_bytes_equal(UNALIGNED_BYTES));
+            assert!(holds_adopted_bytes(UNALIGNED_BYTES));
         }
         // Whether the WRITE completed or was interrupted, the memory is released once nothing can
         // access it.
         drop(grant);
-        common::eventually("the caller's memory is released", || adopted_bytes_equal(0)).await;
+        common::wait_until("the caller's memory is released", || holds_adopted_bytes(0)).await;
     }
     // If `grant_write` fails, the error hands the buffer back immediately.
     let (_client, server) = fabric.connect().await;
     let buffer = pool.adopt_bytes(vec![4; 10].into_boxed_slice());
-    let rejection = server.grant_write(buffer, 5..11, LONG_TTL).unwrap_err();
+    let rejection = server
+        .grant_write(buffer, 5..11, LONG_GRANT_TTL)
+        .unwrap_err();
     assert_eq!(
         (rejection.error, &rejection.buffer[..]),
         (GrantError::OutOfRange, &[4; 10][..])

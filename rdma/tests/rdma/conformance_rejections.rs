@@ -5,8 +5,8 @@
 //! and returns the written bytes.
 
 use crate::common::{
-    Fabric, LONG_TTL, endpoint, eventually, frozen_buffer, open, pseudorandom_bytes, repetitions,
-    scaled, tunables,
+    LONG_GRANT_TTL, TestFabric, endpoint, frozen_buffer, open, pseudorandom_bytes,
+    scale_by_slowdown, scaled_repeat_count, tunables, wait_until,
 };
 use bytes::Bytes;
 use std::time::Duration;
@@ -42,13 +42,13 @@ struct ConnectedPair {
 }
 
 impl ConnectedPair {
-    async fn new(fabric: &mut Fabric) -> Self {
+    async fn new(fabric: &mut TestFabric) -> Self {
         let (client, server) = fabric.connect().await;
         Self { client, server }
     }
 
     /// Asserts that both ends are permanently in the error state after a remote access error.
-    async fn assert_failed_with_remote_access_error(&self, fabric: &Fabric) {
+    async fn assert_failed_with_remote_access_error(&self, fabric: &TestFabric) {
         self.client.closed().await;
         self.server.closed().await;
         assert!(!self.client.is_connected() && !self.server.is_connected());
@@ -67,9 +67,11 @@ impl ConnectedPair {
             );
             assert!(end.recv().await.is_err());
         }
-        let result =
-            self.server
-                .grant_write(fabric.server.pool().try_lease(1).unwrap(), 0..1, LONG_TTL);
+        let result = self.server.grant_write(
+            fabric.server_domain.pool().try_lease(1).unwrap(),
+            0..1,
+            LONG_GRANT_TTL,
+        );
         assert_eq!(
             result.err().map(|rejection| rejection.error),
             Some(GrantError::Disconnected)
@@ -78,9 +80,9 @@ impl ConnectedPair {
 }
 
 async fn wrong_key_range_or_access_is_rejected(provider: Provider) {
-    let mut fabric = Fabric::new(provider).await;
-    type RemoteMutationCase = (&'static str, fn(Remote) -> Remote);
-    let mutations: [RemoteMutationCase; 8] = [
+    let mut fabric = TestFabric::new(provider).await;
+    type RangeMutation = (&'static str, fn(Remote) -> Remote);
+    let mutations: [RangeMutation; 8] = [
         ("another key", |remote| Remote {
             key: remote.key ^ 1,
             ..remote
@@ -114,26 +116,26 @@ async fn wrong_key_range_or_access_is_rejected(provider: Provider) {
     for (label, mutate) in mutations {
         // A WRITE to the invalid range must fail and leave the memory unchanged.
         let pair = ConnectedPair::new(&mut fabric).await;
-        let mut buffer = fabric.server.pool().lease(3 * 4096).await.unwrap();
+        let mut buffer = fabric.server_domain.pool().lease(3 * 4096).await.unwrap();
         buffer.fill(0xee);
         let read_only_buffer = buffer.freeze();
         let read_grant = pair
             .server
-            .grant_read(read_only_buffer.clone(), GRANTED_RANGE, LONG_TTL)
+            .grant_read(read_only_buffer.clone(), GRANTED_RANGE, LONG_GRANT_TTL)
             .unwrap();
-        let mut buffer = fabric.server.pool().lease(3 * 4096).await.unwrap();
+        let mut buffer = fabric.server_domain.pool().lease(3 * 4096).await.unwrap();
         buffer.fill(0xee);
         let write_grant = pair
             .server
-            .grant_write(buffer, GRANTED_RANGE, LONG_TTL)
+            .grant_write(buffer, GRANTED_RANGE, LONG_GRANT_TTL)
             .unwrap();
-        let destination = if label == "a grant for the opposite access" {
+        let remote_range = if label == "a grant for the opposite access" {
             read_grant.remote()
         } else {
             mutate(write_grant.remote())
         };
-        let source = frozen_buffer(&fabric.client, &vec![1; destination.bytes as usize]);
-        let result = pair.client.write(source, destination, Some(1)).await;
+        let source = frozen_buffer(&fabric.client, &vec![1; remote_range.bytes as usize]);
+        let result = pair.client.write(source, remote_range, Some(1)).await;
         assert_eq!(
             result,
             Err(OperationError::RemoteAccess),
@@ -158,11 +160,11 @@ async fn wrong_key_range_or_access_is_rejected(provider: Provider) {
         let pair = ConnectedPair::new(&mut fabric).await;
         let read_grant = pair
             .server
-            .grant_read(read_only_buffer.clone(), GRANTED_RANGE, LONG_TTL)
+            .grant_read(read_only_buffer.clone(), GRANTED_RANGE, LONG_GRANT_TTL)
             .unwrap();
         let write_grant = pair
             .server
-            .grant_write(untouched_buffer, GRANTED_RANGE, LONG_TTL)
+            .grant_write(untouched_buffer, GRANTED_RANGE, LONG_GRANT_TTL)
             .unwrap();
         let remote = if label == "a grant for the opposite access" {
             write_grant.remote()
@@ -178,8 +180,11 @@ async fn wrong_key_range_or_access_is_rejected(provider: Provider) {
         );
         pair.assert_failed_with_remote_access_error(&fabric).await;
     }
-    for pool in [fabric.server.pool().clone(), fabric.client.pool().clone()] {
-        eventually("all memory returns to the pool", || {
+    for pool in [
+        fabric.server_domain.pool().clone(),
+        fabric.client.pool().clone(),
+    ] {
+        wait_until("all memory returns to the pool", || {
             pool.free_bytes() == pool.capacity_bytes()
         })
         .await;
@@ -187,8 +192,8 @@ async fn wrong_key_range_or_access_is_rejected(provider: Provider) {
 }
 
 async fn invalid_access_to_granted_heap_memory_is_rejected(provider: Provider) {
-    let mut fabric = Fabric::new(provider).await;
-    let pool = fabric.server.pool().clone();
+    let mut fabric = TestFabric::new(provider).await;
+    let pool = fabric.server_domain.pool().clone();
     type Mutation = (&'static str, fn(Remote) -> Remote);
     let mutations: [Mutation; 4] = [
         ("another key", |remote| Remote {
@@ -216,11 +221,11 @@ async fn invalid_access_to_granted_heap_memory_is_rejected(provider: Provider) {
         let buffer = pool.adopt_bytes(vec![0xee; 3 * 4096].into_boxed_slice());
         let grant = pair
             .server
-            .grant_write(buffer, GRANTED_RANGE, LONG_TTL)
+            .grant_write(buffer, GRANTED_RANGE, LONG_GRANT_TTL)
             .unwrap();
-        let remote = mutate(grant.remote());
-        let source = frozen_buffer(&fabric.client, &vec![1; remote.bytes as usize]);
-        let result = pair.client.write(source, remote, None).await;
+        let remote_range = mutate(grant.remote());
+        let source = frozen_buffer(&fabric.client, &vec![1; remote_range.bytes as usize]);
+        let result = pair.client.write(source, remote_range, None).await;
         assert_eq!(
             result,
             Err(OperationError::RemoteAccess),
@@ -240,7 +245,10 @@ async fn invalid_access_to_granted_heap_memory_is_rejected(provider: Provider) {
     // A READ of a write grant and a WRITE to a sealed grant must also fail.
     let pair = ConnectedPair::new(&mut fabric).await;
     let buffer = pool.adopt_bytes(vec![0xee; 4096].into_boxed_slice());
-    let grant = pair.server.grant_write(buffer, 0..4096, LONG_TTL).unwrap();
+    let grant = pair
+        .server
+        .grant_write(buffer, 0..4096, LONG_GRANT_TTL)
+        .unwrap();
     let read_buffer = fabric.client.pool().lease(4096).await.unwrap();
     let result = pair.client.read(read_buffer, grant.remote()).await;
     assert_eq!(
@@ -251,12 +259,15 @@ async fn invalid_access_to_granted_heap_memory_is_rejected(provider: Provider) {
     pair.assert_failed_with_remote_access_error(&fabric).await;
     let buffer = grant.seal().await.into_buffer();
     let pair = ConnectedPair::new(&mut fabric).await;
-    let grant = pair.server.grant_write(buffer, 0..4096, LONG_TTL).unwrap();
-    let remote = grant.remote();
+    let grant = pair
+        .server
+        .grant_write(buffer, 0..4096, LONG_GRANT_TTL)
+        .unwrap();
+    let remote_range = grant.remote();
     let buffer = grant.seal().await.into_buffer();
     let result = pair
         .client
-        .write(frozen_buffer(&fabric.client, &[1]), remote, None)
+        .write(frozen_buffer(&fabric.client, &[1]), remote_range, None)
         .await;
     assert_eq!(
         result,
@@ -268,29 +279,29 @@ async fn invalid_access_to_granted_heap_memory_is_rejected(provider: Provider) {
 }
 
 async fn revoked_sealed_and_expired_grants_are_rejected(provider: Provider) {
-    let mut fabric = Fabric::new(provider).await;
+    let mut fabric = TestFabric::new(provider).await;
     for invalidation_cause in ["dropped", "sealed", "expired"] {
         let pair = ConnectedPair::new(&mut fabric).await;
         let ttl = if invalidation_cause == "expired" {
             Duration::from_millis(1)
         } else {
-            LONG_TTL
+            LONG_GRANT_TTL
         };
-        let buffer = fabric.server.pool().lease(3 * 4096).await.unwrap();
+        let buffer = fabric.server_domain.pool().lease(3 * 4096).await.unwrap();
         let grant = pair.server.grant_write(buffer, GRANTED_RANGE, ttl).unwrap();
-        let destination = grant.remote();
+        let remote_range = grant.remote();
         let mut expired_grant = None;
         match invalidation_cause {
             "dropped" => drop(grant),
             "sealed" => drop(grant.seal().await),
             _ => {
-                tokio::time::sleep(scaled(Duration::from_millis(20))).await;
+                tokio::time::sleep(scale_by_slowdown(Duration::from_millis(20))).await;
                 expired_grant = Some(grant);
             }
         }
         let result = pair
             .client
-            .write(frozen_buffer(&fabric.client, &[1; 10]), destination, None)
+            .write(frozen_buffer(&fabric.client, &[1; 10]), remote_range, None)
             .await;
         assert_eq!(
             result,
@@ -301,7 +312,7 @@ async fn revoked_sealed_and_expired_grants_are_rejected(provider: Provider) {
         drop(expired_grant);
 
         let pair = ConnectedPair::new(&mut fabric).await;
-        let source = frozen_buffer(&fabric.server, &[1; 3 * 4096]);
+        let source = frozen_buffer(&fabric.server_domain, &[1; 3 * 4096]);
         let grant = pair.server.grant_read(source, GRANTED_RANGE, ttl).unwrap();
         let remote = grant.remote();
         let mut expired_grant = None;
@@ -309,7 +320,7 @@ async fn revoked_sealed_and_expired_grants_are_rejected(provider: Provider) {
             "dropped" => drop(grant),
             "sealed" => grant.revoke(),
             _ => {
-                tokio::time::sleep(scaled(Duration::from_millis(20))).await;
+                tokio::time::sleep(scale_by_slowdown(Duration::from_millis(20))).await;
                 expired_grant = Some(grant);
             }
         }
@@ -326,15 +337,15 @@ async fn revoked_sealed_and_expired_grants_are_rejected(provider: Provider) {
 }
 
 async fn key_is_invalid_on_another_connection(provider: Provider) {
-    let mut fabric = Fabric::new(provider).await;
+    let mut fabric = TestFabric::new(provider).await;
     let (granting_pair, other_pair) = (
         ConnectedPair::new(&mut fabric).await,
         ConnectedPair::new(&mut fabric).await,
     );
-    let buffer = fabric.server.pool().lease(4096).await.unwrap();
+    let buffer = fabric.server_domain.pool().lease(4096).await.unwrap();
     let grant = granting_pair
         .server
-        .grant_write(buffer, 0..4096, LONG_TTL)
+        .grant_write(buffer, 0..4096, LONG_GRANT_TTL)
         .unwrap();
     let result = other_pair
         .client
@@ -362,7 +373,7 @@ async fn key_is_invalid_on_another_connection(provider: Provider) {
 }
 
 async fn random_keys_are_rejected(provider: Provider) {
-    let mut fabric = Fabric::new(provider).await;
+    let mut fabric = TestFabric::new(provider).await;
     let source = frozen_buffer(&fabric.client, &[1; 64]);
     let mut accepted_count = 0;
     // On verbs, generate 32-bit keys, because RDMA devices check only 32 bits. Also make fewer
@@ -374,31 +385,39 @@ async fn random_keys_are_rejected(provider: Provider) {
     };
     for _ in 0..attempt_count {
         let (client, server) = fabric.connect().await;
-        let buffer = fabric.server.pool().lease(4096).await.unwrap();
-        let grant = server.grant_write(buffer, 0..4096, LONG_TTL).unwrap();
-        let remote = Remote {
+        let buffer = fabric.server_domain.pool().lease(4096).await.unwrap();
+        let grant = server.grant_write(buffer, 0..4096, LONG_GRANT_TTL).unwrap();
+        let remote_range = Remote {
             address: grant.remote().address,
             bytes: 64,
             key: rand::random::<u64>() & key_mask,
         };
         accepted_count += u32::from(
-            client.write(source.clone(), remote, None).await != Err(OperationError::RemoteAccess),
+            client.write(source.clone(), remote_range, None).await
+                != Err(OperationError::RemoteAccess),
         );
     }
     assert_eq!(accepted_count, 0);
 }
 
 async fn operations_posted_after_a_failed_one_are_flushed(provider: Provider) {
-    let mut fabric = Fabric::new(provider).await;
+    let mut fabric = TestFabric::new(provider).await;
     let pair = ConnectedPair::new(&mut fabric).await;
-    let buffer = fabric.server.pool().lease(4096).await.unwrap();
-    let grant = pair.server.grant_write(buffer, 0..4096, LONG_TTL).unwrap();
+    let buffer = fabric.server_domain.pool().lease(4096).await.unwrap();
+    let grant = pair
+        .server
+        .grant_write(buffer, 0..4096, LONG_GRANT_TTL)
+        .unwrap();
     let source = frozen_buffer(&fabric.client, &[3; 4096]);
     let mut completions = Vec::new();
     for i in 0..40u32 {
-        let mut remote = grant.remote();
-        remote.key ^= u64::from(i == 20);
-        match pair.client.post_write(source.clone(), remote, None).await {
+        let mut remote_range = grant.remote();
+        remote_range.key ^= u64::from(i == 20);
+        match pair
+            .client
+            .post_write(source.clone(), remote_range, None)
+            .await
+        {
             Ok(completion) => completions.push(completion),
             Err(error) => assert!(i > 20 && error == OperationError::Flushed),
         }
@@ -415,14 +434,14 @@ async fn operations_posted_after_a_failed_one_are_flushed(provider: Provider) {
     // `post_write_then_send` has one completion for both operations. If the WRITE fails, that
     // completion reports the WRITE's error.
     let pair = ConnectedPair::new(&mut fabric).await;
-    let invalid_remote = Remote {
+    let invalid_remote_range = Remote {
         key: 1,
         ..grant.remote()
     };
     let message = Bytes::from_static(b"never");
     let write_then_send_completion = pair
         .client
-        .post_write_then_send(source.clone(), invalid_remote, message)
+        .post_write_then_send(source.clone(), invalid_remote_range, message)
         .await
         .unwrap();
     assert_eq!(
@@ -445,17 +464,19 @@ async fn operations_posted_after_a_failed_one_are_flushed(provider: Provider) {
 /// Drops grants at varying moments during a burst of writes. Once the memory has a new owner, no
 /// late WRITE may change it.
 async fn memory_of_a_dropped_grant_is_never_written_after_its_reuse(provider: Provider) {
-    let mut fabric = Fabric::new(provider).await;
+    let mut fabric = TestFabric::new(provider).await;
     let source = frozen_buffer(&fabric.client, &[0xbb; 256 << 10]);
     let expected = vec![0xaa; 15 << 20];
-    for round in 0..u64::from(repetitions(60)) {
+    for round in 0..u64::from(scaled_repeat_count(60)) {
         let (client, server) = fabric.connect().await;
-        let buffer = fabric.server.pool().lease(256 << 10).await.unwrap();
-        let grant = server.grant_write(buffer, 0..256 << 10, LONG_TTL).unwrap();
-        let remote = grant.remote();
+        let buffer = fabric.server_domain.pool().lease(256 << 10).await.unwrap();
+        let grant = server
+            .grant_write(buffer, 0..256 << 10, LONG_GRANT_TTL)
+            .unwrap();
+        let remote_range = grant.remote();
         let mut completions = Vec::new();
         for _ in 0..8 {
-            completions.push(client.post_write(source.clone(), remote, None).await);
+            completions.push(client.post_write(source.clone(), remote_range, None).await);
         }
         let write_burst = tokio::spawn(async move {
             for completion in completions.into_iter().flatten() {
@@ -472,7 +493,7 @@ async fn memory_of_a_dropped_grant_is_never_written_after_its_reuse(provider: Pr
             tokio::time::sleep(Duration::from_micros(200)).await;
             assert!(sealed_grant[..] == snapshot[..], "sealed bytes changed");
         }
-        let mut reused_buffer = fabric.server.pool().lease(15 << 20).await.unwrap();
+        let mut reused_buffer = fabric.server_domain.pool().lease(15 << 20).await.unwrap();
         reused_buffer.copy_from_slice(&expected);
         write_burst.await.unwrap();
         assert!(
@@ -483,7 +504,7 @@ async fn memory_of_a_dropped_grant_is_never_written_after_its_reuse(provider: Pr
 }
 
 async fn locally_rejected_operations_keep_the_connection_open(provider: Provider) {
-    let mut fabric = Fabric::new(provider).await;
+    let mut fabric = TestFabric::new(provider).await;
     let (client, server) = fabric.connect().await;
     let oversized_message = Bytes::from(vec![0; tenfour_rdma::MESSAGE_BYTES_MAX + 1]);
     assert_eq!(
@@ -492,9 +513,9 @@ async fn locally_rejected_operations_keep_the_connection_open(provider: Provider
     );
     let grant = server
         .grant_write(
-            fabric.server.pool().try_lease(100).unwrap(),
+            fabric.server_domain.pool().try_lease(100).unwrap(),
             0..100,
-            LONG_TTL,
+            LONG_GRANT_TTL,
         )
         .unwrap();
     let oversized_source = frozen_buffer(&fabric.client, &[0; 101]);
@@ -502,7 +523,7 @@ async fn locally_rejected_operations_keep_the_connection_open(provider: Provider
         client.write(oversized_source, grant.remote(), None).await,
         Err(OperationError::LocalProtection)
     );
-    let source_from_server_pool = frozen_buffer(&fabric.server, &[0; 10]);
+    let source_from_server_pool = frozen_buffer(&fabric.server_domain, &[0; 10]);
     assert_eq!(
         client
             .write(source_from_server_pool.clone(), grant.remote(), None)
@@ -516,19 +537,19 @@ async fn locally_rejected_operations_keep_the_connection_open(provider: Provider
     );
     let buffer_from_client_pool = fabric.client.pool().try_lease(10).unwrap();
     let rejection = server
-        .grant_write(buffer_from_client_pool, 0..10, LONG_TTL)
+        .grant_write(buffer_from_client_pool, 0..10, LONG_GRANT_TTL)
         .err()
         .unwrap();
     assert_eq!(rejection.error, GrantError::OtherDomain);
     assert!(
         client
-            .grant_write(rejection.buffer, 0..10, LONG_TTL)
+            .grant_write(rejection.buffer, 0..10, LONG_GRANT_TTL)
             .is_ok(),
         "the rejected buffer should be usable again"
     );
     assert_eq!(
         client
-            .grant_read(source_from_server_pool, 0..10, LONG_TTL)
+            .grant_read(source_from_server_pool, 0..10, LONG_GRANT_TTL)
             .err(),
         Some(GrantError::OtherDomain)
     );
@@ -537,16 +558,16 @@ async fn locally_rejected_operations_keep_the_connection_open(provider: Provider
 }
 
 async fn send_to_stalled_receiver_fails_with_receiver_not_ready(provider: Provider) {
-    let mut fabric = Fabric::new(provider).await;
+    let mut fabric = TestFabric::new(provider).await;
     let source = frozen_buffer(&fabric.client, &[5; 100]);
     let mut sent_count = 0u32;
     for uses_write_then_send in [true, false] {
         let (client, server) = fabric.connect().await;
         let grant = server
             .grant_write(
-                fabric.server.pool().lease(100).await.unwrap(),
+                fabric.server_domain.pool().lease(100).await.unwrap(),
                 0..100,
-                LONG_TTL,
+                LONG_GRANT_TTL,
             )
             .unwrap();
         let send = async |message: Bytes| match uses_write_then_send {
@@ -587,7 +608,7 @@ async fn send_to_stalled_receiver_fails_with_receiver_not_ready(provider: Provid
     // A receiver that is slow, but not stalled, causes no error.
     let (client, server) = fabric.connect().await;
     let slow_receive = async {
-        tokio::time::sleep(scaled(Duration::from_millis(25))).await;
+        tokio::time::sleep(scale_by_slowdown(Duration::from_millis(25))).await;
         for i in 0..sent_count + 50 {
             assert_eq!(
                 server.recv().await,
@@ -604,7 +625,7 @@ async fn send_to_stalled_receiver_fails_with_receiver_not_ready(provider: Provid
 }
 
 async fn close_flushes_and_notifies_peer(provider: Provider) {
-    let mut fabric = Fabric::new(provider).await;
+    let mut fabric = TestFabric::new(provider).await;
     let (client, server) = fabric.connect().await;
     client
         .send(Bytes::from_static(b"last words"))
@@ -632,7 +653,7 @@ async fn close_flushes_and_notifies_peer(provider: Provider) {
 }
 
 async fn dropping_the_last_clone_closes_the_connection(provider: Provider) {
-    let mut fabric = Fabric::new(provider).await;
+    let mut fabric = TestFabric::new(provider).await;
     let (client, server) = fabric.connect().await;
     let client_clone = client.clone();
     drop(client);
@@ -646,7 +667,7 @@ async fn dropping_the_last_clone_closes_the_connection(provider: Provider) {
 }
 
 async fn peer_with_wrong_cluster_key_is_rejected(provider: Provider) {
-    let mut fabric = Fabric::new(provider).await;
+    let mut fabric = TestFabric::new(provider).await;
     let other_cluster_domain = open(provider, &ClusterKey::generate(), "stranger", tunables());
     let server_endpoint = fabric.listener.local_endpoint();
     for _ in 0..3 {
@@ -667,16 +688,16 @@ async fn peer_with_wrong_cluster_key_is_rejected(provider: Provider) {
 }
 
 async fn connections_can_be_rejected_or_time_out(provider: Provider) {
-    let mut fabric = Fabric::new(provider).await;
+    let mut fabric = TestFabric::new(provider).await;
     let server_endpoint = fabric.listener.local_endpoint();
     let options = ConnectOptions {
         private_data: vec![1; 56],
         ..Default::default()
     };
     let reject_future = async {
-        let incoming = fabric.listener.accept().await.unwrap();
-        assert_eq!(incoming.private_data(), [1; 56]);
-        incoming.reject().await;
+        let connect_request = fabric.listener.accept().await.unwrap();
+        assert_eq!(connect_request.private_data(), [1; 56]);
+        connect_request.reject().await;
     };
     let (result, ()) = tokio::join!(
         fabric.client.connect(&server_endpoint, options),
@@ -699,8 +720,11 @@ async fn connections_can_be_rejected_or_time_out(provider: Provider) {
     let result = fabric.client.connect(&server_endpoint, options).await;
     assert!(matches!(result, Err(ConnectError::Timeout)));
     // The timed-out request may still be in the accept queue; discard it.
-    if let Ok(stale_request) =
-        tokio::time::timeout(scaled(Duration::from_secs(1)), fabric.listener.accept()).await
+    if let Ok(stale_request) = tokio::time::timeout(
+        scale_by_slowdown(Duration::from_secs(1)),
+        fabric.listener.accept(),
+    )
+    .await
     {
         drop(stale_request.unwrap().accept(Vec::new()).await);
     }
@@ -716,19 +740,19 @@ async fn connections_can_be_rejected_or_time_out(provider: Provider) {
         .await;
     assert!(matches!(result, Err(ConnectError::WrongProvider { .. })));
     assert!(matches!(
-        fabric.server.listen(&other_endpoint).await,
+        fabric.server_domain.listen(&other_endpoint).await,
         Err(ListenError::WrongProvider { .. })
     ));
 
     // An endpoint is in use while its listener exists, and free after the listener is dropped.
-    let second_listen_result = fabric.server.listen(&server_endpoint).await;
+    let second_listen_result = fabric.server_domain.listen(&server_endpoint).await;
     assert!(
         matches!(second_listen_result, Err(ListenError::InUse { .. })),
         "{second_listen_result:?}"
     );
-    let Fabric {
+    let TestFabric {
         listener,
-        server,
+        server_domain: server,
         client,
         dir: _dir,
         ..
@@ -760,7 +784,7 @@ async fn connections_can_be_rejected_or_time_out(provider: Provider) {
 }
 
 async fn idle_unauthenticated_peers_do_not_delay_new_connections(provider: Provider) {
-    let mut fabric = Fabric::new(provider).await;
+    let mut fabric = TestFabric::new(provider).await;
     let server_endpoint = fabric.listener.local_endpoint();
     let mut idle_peers: Vec<Box<dyn std::any::Any>> = Vec::new();
     for _ in 0..20 {
@@ -788,9 +812,10 @@ async fn idle_unauthenticated_peers_do_not_delay_new_connections(provider: Provi
             }
         }
     }
-    let (client, _server) = tokio::time::timeout(scaled(Duration::from_secs(2)), fabric.connect())
-        .await
-        .unwrap();
+    let (client, _server) =
+        tokio::time::timeout(scale_by_slowdown(Duration::from_secs(2)), fabric.connect())
+            .await
+            .unwrap();
     client
         .send(Bytes::from_static(b"not kept waiting"))
         .await
@@ -800,12 +825,14 @@ async fn idle_unauthenticated_peers_do_not_delay_new_connections(provider: Provi
 
 /// Checks pool memory only. `processes.rs` checks for leaked file descriptors and mappings.
 async fn connections_do_not_leak_pool_memory(provider: Provider) {
-    let mut fabric = Fabric::new(provider).await;
+    let mut fabric = TestFabric::new(provider).await;
     let data = pseudorandom_bytes(5, 10_000);
-    for i in 0..repetitions(200) {
+    for i in 0..scaled_repeat_count(200) {
         let (client, server) = fabric.connect().await;
-        let buffer = fabric.server.pool().lease(10_000).await.unwrap();
-        let grant = server.grant_write(buffer, 0..10_000, LONG_TTL).unwrap();
+        let buffer = fabric.server_domain.pool().lease(10_000).await.unwrap();
+        let grant = server
+            .grant_write(buffer, 0..10_000, LONG_GRANT_TTL)
+            .unwrap();
         let completion = client
             .post_write(frozen_buffer(&fabric.client, &data), grant.remote(), None)
             .await
@@ -817,8 +844,11 @@ async fn connections_do_not_leak_pool_memory(provider: Provider) {
             _ => drop(grant),
         }
     }
-    for pool in [fabric.server.pool().clone(), fabric.client.pool().clone()] {
-        eventually("all memory returns to the pool", || {
+    for pool in [
+        fabric.server_domain.pool().clone(),
+        fabric.client.pool().clone(),
+    ] {
+        wait_until("all memory returns to the pool", || {
             pool.free_bytes() == pool.capacity_bytes()
         })
         .await;

@@ -3,7 +3,8 @@
 
 mod verbs {
     use crate::common::{
-        Fabric, LONG_TTL, frozen_buffer, open, pseudorandom_bytes, tunables, with_step_timeout,
+        LONG_GRANT_TTL, TestFabric, frozen_buffer, open, pseudorandom_bytes, tunables,
+        with_step_timeout,
     };
     use std::process::Command;
     use std::time::Duration;
@@ -30,7 +31,7 @@ mod verbs {
                 tunables(),
             );
             let initial_fd_count = count_rdma_event_fds();
-            let mut fabric = Fabric::new(Provider::Verbs).await;
+            let mut fabric = TestFabric::new(Provider::Verbs).await;
             assert_eq!(
                 count_rdma_event_fds(),
                 initial_fd_count,
@@ -68,14 +69,14 @@ mod verbs {
              10.98.0.1/24 dev rxe-net98",
         );
         run_shell("ip link set rxe-net98 up; rdma link add rxe98 type rxe netdev rxe-net98");
-        let key = ClusterKey::generate();
-        let [server, client] =
-            ["server", "client"].map(|name| open(Provider::Verbs, &key, name, tunables()));
+        let cluster_key = ClusterKey::generate();
+        let [server_domain, client_domain] =
+            ["server", "client"].map(|name| open(Provider::Verbs, &cluster_key, name, tunables()));
         let addresses = ["verbs:10.77.0.1:0", "verbs:10.98.0.1:0"];
-        let addresses =
+        let listen_endpoints =
             addresses.map(|address| ListenEndpoint::from(address.parse::<Endpoint>().unwrap()));
-        let mut listeners = server.listen_all(&addresses).await.unwrap();
-        let source = frozen_buffer(&client, &pseudorandom_bytes(1, 100_000));
+        let mut listeners = server_domain.listen_all(&listen_endpoints).await.unwrap();
+        let source = frozen_buffer(&client_domain, &pseudorandom_bytes(1, 100_000));
         for listener in &mut listeners {
             let endpoint = listener.local_endpoint();
             let accept_future = async {
@@ -89,14 +90,14 @@ mod verbs {
             };
             let (client_end, server_end) = with_step_timeout(async {
                 tokio::join!(
-                    client.connect(&endpoint, ConnectOptions::default()),
+                    client_domain.connect(&endpoint, ConnectOptions::default()),
                     accept_future
                 )
             })
             .await;
             let buffer = server_end.pool().lease(source.len()).await.unwrap();
             let grant = server_end
-                .grant_write(buffer, 0..source.len(), LONG_TTL)
+                .grant_write(buffer, 0..source.len(), LONG_GRANT_TTL)
                 .unwrap();
             with_step_timeout(
                 client_end
@@ -111,8 +112,9 @@ mod verbs {
             .iter()
             .map(|listener| listener.local_endpoint().to_string())
             .collect();
-        let preferred_endpoint_for =
-            |rotation| client.candidate_endpoints(&endpoints, rotation)[0].to_string();
+        let preferred_endpoint_for = |rotation_index| {
+            client_domain.candidate_endpoints(&endpoints, rotation_index)[0].to_string()
+        };
         assert_eq!(
             [preferred_endpoint_for(0), preferred_endpoint_for(1)],
             [endpoints[0].clone(), endpoints[1].clone()]
@@ -141,9 +143,9 @@ mod verbs {
         );
         run_shell("ip link set rxe-net99 up");
         run_shell(ADD_DEVICE_COMMAND);
-        let key = ClusterKey::generate();
-        let server = open(Provider::Verbs, &key, "server", tunables());
-        let mut listener = server
+        let cluster_key = ClusterKey::generate();
+        let server_domain = open(Provider::Verbs, &cluster_key, "server", tunables());
+        let mut listener = server_domain
             .listen(&"verbs:10.99.0.1:0".parse().unwrap())
             .await
             .unwrap();
@@ -152,7 +154,7 @@ mod verbs {
         let removal_task = tokio::task::spawn_blocking(|| run_shell("rdma link del rxe99"));
         with_step_timeout(removal_task).await.unwrap();
         run_shell(ADD_DEVICE_COMMAND);
-        let client = open(Provider::Verbs, &key, "client", tunables());
+        let client_domain = open(Provider::Verbs, &cluster_key, "client", tunables());
         let accept_future = async {
             listener
                 .accept()
@@ -164,7 +166,10 @@ mod verbs {
         };
         let connect_future = async {
             loop {
-                match client.connect(&endpoint, ConnectOptions::default()).await {
+                match client_domain
+                    .connect(&endpoint, ConnectOptions::default())
+                    .await
+                {
                     Ok(connection) => return connection,
                     Err(_) => tokio::time::sleep(Duration::from_millis(100)).await,
                 }

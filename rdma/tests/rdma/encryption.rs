@@ -2,7 +2,7 @@
 //! reacts to tampering.
 
 use crate::common::{
-    self, LONG_TTL, POOL_BYTES, frozen_buffer, pseudorandom_bytes, with_step_timeout,
+    self, LONG_GRANT_TTL, POOL_BYTES, frozen_buffer, pseudorandom_bytes, with_step_timeout,
 };
 use crate::recorder::RecordingProxy;
 use bytes::Bytes;
@@ -24,8 +24,9 @@ const PREAMBLE_BYTES: usize = 48 + 32 + 128;
 /// message.
 const ENCRYPTION_OFFER_OFFSET: usize = 48 + 32 + 59;
 
-fn open_tcp_domain(key: &ClusterKey, encryption: WireEncryption) -> Domain {
-    let mut config = DomainConfig::new(Provider::Tcp, "encryption", key.clone(), POOL_BYTES);
+fn open_tcp_domain(cluster_key: &ClusterKey, encryption: WireEncryption) -> Domain {
+    let mut config =
+        DomainConfig::new(Provider::Tcp, "encryption", cluster_key.clone(), POOL_BYTES);
     config.encryption = encryption;
     Domain::open(config).unwrap()
 }
@@ -39,10 +40,10 @@ struct DomainPair {
 
 impl DomainPair {
     async fn new(client_encryption: WireEncryption, server_encryption: WireEncryption) -> Self {
-        let key = ClusterKey::generate();
+        let cluster_key = ClusterKey::generate();
         let (client, server) = (
-            open_tcp_domain(&key, client_encryption),
-            open_tcp_domain(&key, server_encryption),
+            open_tcp_domain(&cluster_key, client_encryption),
+            open_tcp_domain(&cluster_key, server_encryption),
         );
         let listener = server
             .listen(&"tcp:127.0.0.1:0".parse().unwrap())
@@ -55,14 +56,14 @@ impl DomainPair {
         }
     }
 
-    fn address(&self) -> SocketAddr {
+    fn server_address(&self) -> SocketAddr {
         let Endpoint::Tcp(address) = self.listener.local_endpoint() else {
             panic!("expected a TCP listener")
         };
         address
     }
 
-    /// Connects to `address`, and returns the client's end and the server's end.
+    /// Connects to `server_address`, and returns the client's end and the server's end.
     async fn connect(
         &mut self,
         address: SocketAddr,
@@ -86,15 +87,15 @@ impl DomainPair {
 /// Transfers `payload` by WRITE and by READ, and sends a part of it as a message in each direction.
 async fn exercise_all_operations(
     domains: &DomainPair,
-    client: &Connection,
-    server: &Connection,
+    client_end: &Connection,
+    server_end: &Connection,
     payload: &[u8],
 ) {
     let buffer = domains.server.pool().lease(payload.len()).await.unwrap();
-    let grant = server
-        .grant_write(buffer, 0..payload.len(), LONG_TTL)
+    let grant = server_end
+        .grant_write(buffer, 0..payload.len(), LONG_GRANT_TTL)
         .unwrap();
-    client
+    client_end
         .write(
             frozen_buffer(&domains.client, payload),
             grant.remote(),
@@ -103,23 +104,23 @@ async fn exercise_all_operations(
         .await
         .unwrap();
     assert!(matches!(
-        server.recv().await,
+        server_end.recv().await,
         Ok(Received::Immediate { value: 1, .. })
     ));
     assert_eq!(&grant.seal().await[..], payload);
-    let grant = client
+    let grant = client_end
         .grant_read(
             frozen_buffer(&domains.client, payload),
             0..payload.len(),
-            LONG_TTL,
+            LONG_GRANT_TTL,
         )
         .unwrap();
     let read_buffer = domains.server.pool().lease(payload.len()).await.unwrap();
     assert_eq!(
-        &server.read(read_buffer, grant.remote()).await.unwrap()[..],
+        &server_end.read(read_buffer, grant.remote()).await.unwrap()[..],
         payload
     );
-    for (sender, receiver) in [(client, server), (server, client)] {
+    for (sender, receiver) in [(client_end, server_end), (server_end, client_end)] {
         sender
             .send(Bytes::copy_from_slice(&payload[..10_000]))
             .await
@@ -147,8 +148,8 @@ async fn encrypted_traffic_leaks_no_plaintext() {
         (Auto, Never, false),
     ] {
         let mut domains = DomainPair::new(client_encryption, server_encryption).await;
-        let recorder = RecordingProxy::start(domains.address()).await;
-        let (client_end, server_end) = with_step_timeout(domains.connect(recorder.address))
+        let proxy = RecordingProxy::start(domains.server_address()).await;
+        let (client_end, server_end) = with_step_timeout(domains.connect(proxy.address))
             .await
             .unwrap();
         with_step_timeout(exercise_all_operations(
@@ -160,7 +161,7 @@ async fn encrypted_traffic_leaks_no_plaintext() {
         .await;
         assert_eq!(client_end.channel_binding(), server_end.channel_binding());
         assert_eq!(client_end.channel_binding().is_some(), is_encrypted);
-        let leaked_chunk_count = recorder.count_leaked_chunks(&payload);
+        let leaked_chunk_count = proxy.count_leaked_chunks(&payload);
         assert_eq!(
             leaked_chunk_count,
             if is_encrypted { 0 } else { payload.len() / 8 },
@@ -173,7 +174,7 @@ async fn encrypted_traffic_leaks_no_plaintext() {
 async fn always_mode_rejects_plaintext_peers_with_reason() {
     for (client_encryption, server_encryption) in [(Always, Never), (Never, Always)] {
         let mut domains = DomainPair::new(client_encryption, server_encryption).await;
-        let address = domains.address();
+        let address = domains.server_address();
         let error = with_step_timeout(domains.connect(address))
             .await
             .unwrap_err();
@@ -199,14 +200,14 @@ enum Attack {
 
 /// Starts a proxy that applies `attack` to the client's third record after the TLS handshake, and
 /// forwards everything else unchanged.
-async fn start_tampering_proxy(upstream: SocketAddr, attack: Attack) -> SocketAddr {
+async fn start_tampering_proxy(server_address: SocketAddr, attack: Attack) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let proxy_address = listener.local_addr().unwrap();
     tokio::spawn(async move {
-        let (client_end, _) = listener.accept().await.unwrap();
-        let server_end = TcpStream::connect(upstream).await.unwrap();
+        let (client_stream, _) = listener.accept().await.unwrap();
+        let server_stream = TcpStream::connect(server_address).await.unwrap();
         let ((mut client_reader, mut client_writer), (mut server_reader, mut server_writer)) =
-            (client_end.into_split(), server_end.into_split());
+            (client_stream.into_split(), server_stream.into_split());
         tokio::spawn(async move { tokio::io::copy(&mut server_reader, &mut client_writer).await });
         let mut preamble = [0; PREAMBLE_BYTES];
         // Forward the preamble in two steps, because the client waits for a response after its
@@ -268,16 +269,16 @@ async fn tampered_record_closes_connection_and_never_reaches_granted_memory() {
         Attack::Reorder,
     ] {
         let mut domains = DomainPair::new(Always, Auto).await;
-        let proxy_address = start_tampering_proxy(domains.address(), attack).await;
-        let (client, server) = with_step_timeout(domains.connect(proxy_address))
+        let proxy_address = start_tampering_proxy(domains.server_address(), attack).await;
+        let (client_end, server_end) = with_step_timeout(domains.connect(proxy_address))
             .await
             .unwrap();
         let mut buffer = domains.server.pool().lease(payload.len()).await.unwrap();
         buffer.fill(0);
-        let grant = server
-            .grant_write(buffer, 0..payload.len(), LONG_TTL)
+        let grant = server_end
+            .grant_write(buffer, 0..payload.len(), LONG_GRANT_TTL)
             .unwrap();
-        let write_result = with_step_timeout(client.write(
+        let write_result = with_step_timeout(client_end.write(
             frozen_buffer(&domains.client, &payload),
             grant.remote(),
             Some(1),
@@ -289,9 +290,9 @@ async fn tampered_record_closes_connection_and_never_reaches_granted_memory() {
             "{attack:?}: {write_result:?}"
         );
         if attack != Attack::None {
-            with_step_timeout(server.closed()).await;
+            with_step_timeout(server_end.closed()).await;
             assert!(
-                server.recv().await.is_err(),
+                server_end.recv().await.is_err(),
                 "{attack:?}: an incomplete write must not deliver its immediate data"
             );
         }
@@ -313,7 +314,7 @@ async fn tampered_record_closes_connection_and_never_reaches_granted_memory() {
 #[tokio::test]
 async fn downgrade_to_plaintext_by_a_proxy_fails_the_handshake() {
     let mut domains = DomainPair::new(Always, Auto).await;
-    let proxy_address = start_tampering_proxy(domains.address(), Attack::Downgrade).await;
+    let proxy_address = start_tampering_proxy(domains.server_address(), Attack::Downgrade).await;
     let proxy_endpoint = Endpoint::Tcp(proxy_address);
     let connect_future = domains
         .client
@@ -329,9 +330,9 @@ async fn downgrade_to_plaintext_by_a_proxy_fails_the_handshake() {
 /// in the receiver's memory. The receiver decrypts it when it *seals* the grant, that is, when it
 /// revokes the sender's write access.
 async fn sealing_a_grant_decrypts_its_payload(provider: Provider) {
-    let (key, dir) = (ClusterKey::generate(), tempfile::tempdir().unwrap());
+    let (cluster_key, dir) = (ClusterKey::generate(), tempfile::tempdir().unwrap());
     let open_domain = |encryption| {
-        let mut config = DomainConfig::new(provider, "payloads", key.clone(), POOL_BYTES);
+        let mut config = DomainConfig::new(provider, "payloads", cluster_key.clone(), POOL_BYTES);
         (config.encryption, config.encrypts_payloads) = (encryption, true);
         Domain::open(config).unwrap()
     };
@@ -356,7 +357,7 @@ async fn sealing_a_grant_decrypts_its_payload(provider: Provider) {
     let mut buffer = server.pool().lease(payload.len() + 100).await.unwrap();
     buffer.fill(7);
     let grant = server_end
-        .grant_write(buffer, 100..payload.len() + 100, LONG_TTL)
+        .grant_write(buffer, 100..payload.len() + 100, LONG_GRANT_TTL)
         .unwrap();
     let (first_part, second_part) = payload.split_at(1 << 20);
     let remote_range_for = |offset: usize, bytes: &[u8]| {
@@ -387,7 +388,11 @@ async fn sealing_a_grant_decrypts_its_payload(provider: Provider) {
     assert!(sealed_grant.into_buffer()[..100] == [7; 100]);
 
     let client_grant = client_end
-        .grant_write(client.pool().lease(10).await.unwrap(), 0..10, LONG_TTL)
+        .grant_write(
+            client.pool().lease(10).await.unwrap(),
+            0..10,
+            LONG_GRANT_TTL,
+        )
         .unwrap();
     server_end
         .write(
@@ -417,7 +422,7 @@ async fn sealing_a_grant_decrypts_its_payload(provider: Provider) {
             && client_end.can_send_in_place(&frozen_buffer(&client, b"alone"))
     );
     assert!(matches!(
-        client_end.grant_read(shared_buffer, 0..6, LONG_TTL),
+        client_end.grant_read(shared_buffer, 0..6, LONG_GRANT_TTL),
         Err(GrantError::NotShared)
     ));
 }

@@ -4,7 +4,7 @@
 // Without the verbs feature, the values dropped here hold no resources.
 #![allow(clippy::drop_non_drop)]
 
-use crate::common::{eventually, pseudorandom_bytes, slowdown_factor, with_step_timeout};
+use crate::common::{pseudorandom_bytes, slowdown_factor, wait_until, with_step_timeout};
 use std::future::poll_fn;
 use std::task::Poll;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use tenfour_rdma::{
 
 const POOL_BYTES: usize = 8 << 20;
 
-fn open(name: &str) -> ForeignDomain {
+fn open_foreign_domain(name: &str) -> ForeignDomain {
     slowdown_factor();
     let tunables = Tunables {
         operation_timeout: Duration::from_secs(2),
@@ -49,7 +49,7 @@ fn opening_a_domain_without_an_rdma_device_fails() {
 }
 
 /// Connects two queue pairs, and returns both ends.
-async fn connect(
+async fn connect_queue_pairs(
     (local_domain, local_access): (&ForeignDomain, PeerAccess),
     (peer_domain, peer_access): (&ForeignDomain, PeerAccess),
 ) -> (ForeignPair, ForeignPair) {
@@ -72,36 +72,36 @@ fn frozen_buffer(domain: &ForeignDomain, bytes: &[u8]) -> Frozen {
     buffer.freeze()
 }
 
-async fn read(
+async fn read_and_wait(
     queue_pair: &ForeignPair,
     domain: &ForeignDomain,
     read_len: usize,
-    remote: RemoteAddress,
+    remote_address: RemoteAddress,
 ) -> Result<Vec<u8>, OperationError> {
     let read_buffer = domain.pool().try_lease(read_len).unwrap();
     let buffer = queue_pair
-        .post_read(read_buffer, read_len, remote)
+        .post_read(read_buffer, read_len, remote_address)
         .await?
         .wait()
         .await?;
     Ok(buffer[..read_len].to_vec())
 }
 
-async fn write(
+async fn write_and_wait(
     queue_pair: &ForeignPair,
     source: Frozen,
-    remote: RemoteAddress,
+    remote_address: RemoteAddress,
     immediate: Option<u32>,
 ) -> Result<(), OperationError> {
     queue_pair
-        .post_write(source, remote, immediate)
+        .post_write(source, remote_address, immediate)
         .await?
         .wait()
         .await
 }
 
 async fn wait_until_all_buffers_are_released(domains: [&ForeignDomain; 2]) {
-    eventually("all memory returns to the pools", || {
+    wait_until("all memory returns to the pools", || {
         domains
             .iter()
             .all(|domain| domain.pool().free_bytes() == POOL_BYTES)
@@ -145,30 +145,30 @@ mod verbs {
     #[ignore = "needs an RDMA device: tools/with-rxe"]
     async fn reads_writes_and_immediates_work() {
         with_step_timeout(async {
-            let (server, client) = (open("server"), open("client"));
-            let (server_pair, client_pair) = connect(
+            let (server, client) = (open_foreign_domain("server"), open_foreign_domain("client"));
+            let (server_qp, client_qp) = connect_queue_pairs(
                 (&server, PeerAccess::None),
                 (&client, PeerAccess::ReadWrite),
             )
             .await;
             for size in [1, 4096, 300_000] {
                 let data = pseudorandom_bytes(size as u64, size);
-                let exposed_memory = client_pair
+                let exposed_memory = client_qp
                     .expose_for_read(frozen_buffer(&client, &data))
                     .unwrap();
                 assert!(
-                    read(&server_pair, &server, size, exposed_memory.remote_address())
+                    read_and_wait(&server_qp, &server, size, exposed_memory.remote_address())
                         .await
                         .unwrap()
                         == data,
                     "{size}"
                 );
                 drop(exposed_memory);
-                let exposed_memory = client_pair
+                let exposed_memory = client_qp
                     .expose_for_write(client.pool().try_lease(size).unwrap())
                     .unwrap();
-                write(
-                    &server_pair,
+                write_and_wait(
+                    &server_qp,
                     frozen_buffer(&server, &data),
                     exposed_memory.remote_address(),
                     None,
@@ -179,40 +179,40 @@ mod verbs {
             }
             // Reverse the direction: the client writes into the server's memory, and signals
             // completion with immediate data.
-            let (write_only_server_pair, client_pair) = connect(
+            let (write_only_server_qp, client_qp) = connect_queue_pairs(
                 (&server, PeerAccess::WriteOnly),
                 (&client, PeerAccess::ReadWrite),
             )
             .await;
-            let exposed_memory = write_only_server_pair
+            let exposed_memory = write_only_server_qp
                 .expose_for_write(server.pool().try_lease(5000).unwrap())
                 .unwrap();
-            write_only_server_pair.post_receive().unwrap();
+            write_only_server_qp.post_receive().unwrap();
             let data = pseudorandom_bytes(7, 5000);
-            write(
-                &client_pair,
+            write_and_wait(
+                &client_qp,
                 frozen_buffer(&client, &data),
                 exposed_memory.remote_address(),
                 Some(0xdead_beef),
             )
             .await
             .unwrap();
-            let immediate = write_only_server_pair.next_arrival().await.unwrap();
+            let immediate = write_only_server_qp.next_arrival().await.unwrap();
             assert_eq!((immediate.value, immediate.bytes), (0xdead_beef, 5000));
             let remote_address = exposed_memory.remote_address();
             assert!(exposed_memory.revoke().unwrap()[..] == data);
             // After `revoke`, the client can no longer write to the memory, although the connection
             // is still up.
-            assert!(!write_only_server_pair.is_broken());
-            let late_write_result = write(
-                &client_pair,
+            assert!(!write_only_server_qp.is_broken());
+            let late_write_result = write_and_wait(
+                &client_qp,
                 frozen_buffer(&client, &data),
                 remote_address,
                 None,
             )
             .await;
             assert_eq!(late_write_result, Err(OperationError::RemoteAccess));
-            drop((server_pair, write_only_server_pair, client_pair));
+            drop((server_qp, write_only_server_qp, client_qp));
             wait_until_all_buffers_are_released([&server, &client]).await;
         })
         .await;
@@ -222,27 +222,27 @@ mod verbs {
     #[ignore = "needs an RDMA device: tools/with-rxe"]
     async fn unexposed_memory_is_inaccessible() {
         with_step_timeout(async {
-            let (server, client) = (open("server"), open("client"));
+            let (server, client) = (open_foreign_domain("server"), open_foreign_domain("client"));
             let data = pseudorandom_bytes(3, 4096);
-            for case in 0..50 {
-                let (write_only_server_pair, client_pair) = connect(
+            for case_index in 0..50 {
+                let (write_only_server_qp, client_qp) = connect_queue_pairs(
                     (&server, PeerAccess::WriteOnly),
                     (&client, PeerAccess::ReadWrite),
                 )
                 .await;
-                let (other_server_pair, _other_client_pair) = connect(
+                let (other_server_qp, _other_client_pair) = connect_queue_pairs(
                     (&server, PeerAccess::WriteOnly),
                     (&client, PeerAccess::ReadWrite),
                 )
                 .await;
-                let exposed_memory = write_only_server_pair
+                let exposed_memory = write_only_server_qp
                     .expose_for_write(server.pool().try_lease(4096).unwrap())
                     .unwrap();
-                let other_exposed_memory = other_server_pair
+                let other_exposed_memory = other_server_qp
                     .expose_for_write(server.pool().try_lease(4096).unwrap())
                     .unwrap();
                 let RemoteAddress { address, key } = exposed_memory.remote_address();
-                let remote = match case {
+                let invalid_address = match case_index {
                     0 => RemoteAddress {
                         address: address + 1,
                         key,
@@ -257,14 +257,20 @@ mod verbs {
                         key: rand::random::<u32>(),
                     },
                 };
-                if remote == exposed_memory.remote_address() {
+                if invalid_address == exposed_memory.remote_address() {
                     continue;
                 }
-                let result = write(&client_pair, frozen_buffer(&client, &data), remote, None).await;
+                let result = write_and_wait(
+                    &client_qp,
+                    frozen_buffer(&client, &data),
+                    invalid_address,
+                    None,
+                )
+                .await;
                 assert_eq!(
                     result,
                     Err(OperationError::RemoteAccess),
-                    "{case}: {remote:?}"
+                    "{case_index}: {invalid_address:?}"
                 );
                 assert!(
                     exposed_memory
@@ -272,21 +278,22 @@ mod verbs {
                         .unwrap()
                         .iter()
                         .all(|byte| *byte == 0)
-                        || case > 2,
-                    "{case}"
+                        || case_index > 2,
+                    "{case_index}"
                 );
                 assert!(other_exposed_memory.revoke().is_some());
             }
             // Write access does not imply read access, and `PeerAccess::None` allows neither.
-            let (write_only_server_pair, client_pair) = connect(
+            let (write_only_server_qp, client_qp) = connect_queue_pairs(
                 (&server, PeerAccess::WriteOnly),
                 (&client, PeerAccess::ReadWrite),
             )
             .await;
-            let exposed_memory = write_only_server_pair
+            let exposed_memory = write_only_server_qp
                 .expose_for_write(server.pool().try_lease(4096).unwrap())
                 .unwrap();
-            let result = read(&client_pair, &client, 4096, exposed_memory.remote_address()).await;
+            let result =
+                read_and_wait(&client_qp, &client, 4096, exposed_memory.remote_address()).await;
             // A write-only queue pair may reject the READ before checking the key, in which case
             // the error is `RemoteOperation`.
             let is_rejected = matches!(
@@ -295,17 +302,17 @@ mod verbs {
             );
             assert!(is_rejected, "{result:?}");
             drop(exposed_memory);
-            let (server_pair, client_pair) = connect(
+            let (server_qp, client_qp) = connect_queue_pairs(
                 (&server, PeerAccess::None),
                 (&client, PeerAccess::ReadWrite),
             )
             .await;
-            let exposed_memory = server_pair
+            let exposed_memory = server_qp
                 .expose_for_write(server.pool().try_lease(4096).unwrap())
                 .unwrap();
             assert!(
-                write(
-                    &client_pair,
+                write_and_wait(
+                    &client_qp,
                     frozen_buffer(&client, &data),
                     exposed_memory.remote_address(),
                     None
@@ -323,33 +330,33 @@ mod verbs {
     #[ignore = "needs an RDMA device: tools/with-rxe"]
     async fn buffers_are_held_until_their_operation_completes_or_fails() {
         with_step_timeout(async {
-            let (server, client) = (open("server"), open("client"));
-            let (server_pair, client_pair) = connect(
+            let (server, client) = (open_foreign_domain("server"), open_foreign_domain("client"));
+            let (server_qp, client_qp) = connect_queue_pairs(
                 (&server, PeerAccess::None),
                 (&client, PeerAccess::ReadWrite),
             )
             .await;
-            let exposed_memory = client_pair
+            let exposed_memory = client_qp
                 .expose_for_read(frozen_buffer(&client, &pseudorandom_bytes(1, 1 << 20)))
                 .unwrap();
             // Drop the completion without waiting for it.
             let read_buffer = server.pool().try_lease(1 << 20).unwrap();
             drop(
-                server_pair
+                server_qp
                     .post_read(read_buffer, 1 << 20, exposed_memory.remote_address())
                     .await
                     .unwrap(),
             );
-            eventually("the READ completes and releases its buffer", || {
+            wait_until("the READ completes and releases its buffer", || {
                 server.pool().free_bytes() == POOL_BYTES
             })
             .await;
-            assert!(!server_pair.is_broken());
+            assert!(!server_qp.is_broken());
             // The client closes its queue pair without notifying the server.
             let remote_address = exposed_memory.remote_address();
             drop(exposed_memory);
-            client_pair.close();
-            let read_result = read(&server_pair, &server, 4096, remote_address).await;
+            client_qp.close();
+            let read_result = read_and_wait(&server_qp, &server, 4096, remote_address).await;
             assert!(
                 matches!(
                     read_result,
@@ -357,46 +364,44 @@ mod verbs {
                 ),
                 "{read_result:?}"
             );
-            assert!(server_pair.is_broken());
+            assert!(server_qp.is_broken());
             assert_eq!(
-                read(&server_pair, &server, 1, remote_address).await,
+                read_and_wait(&server_qp, &server, 1, remote_address).await,
                 Err(OperationError::Flushed)
             );
-            assert!(
-                server_pair.next_arrival().await.is_err() && server_pair.post_receive().is_err()
-            );
+            assert!(server_qp.next_arrival().await.is_err() && server_qp.post_receive().is_err());
             // Each of the invalid calls below is rejected locally, before anything is posted.
-            let (server_pair, client_pair) = connect(
+            let (server_qp, client_qp) = connect_queue_pairs(
                 (&server, PeerAccess::None),
                 (&client, PeerAccess::ReadWrite),
             )
             .await;
             assert!(matches!(
-                server_pair.connect(client_pair.local_address()).await,
+                server_qp.connect(client_qp.local_address()).await,
                 Err(ForeignError::State)
             ));
             let buffer_from_client_pool = client.pool().try_lease(10).unwrap();
             assert!(matches!(
-                server_pair.expose_for_write(buffer_from_client_pool),
+                server_qp.expose_for_write(buffer_from_client_pool),
                 Err(ForeignError::OtherDomain)
             ));
             let adopted_buffer = server.pool().adopt_bytes(Box::from([0_u8; 10]));
             assert!(matches!(
-                server_pair.expose_for_write(adopted_buffer),
+                server_qp.expose_for_write(adopted_buffer),
                 Err(ForeignError::OtherDomain)
             ));
             let short_buffer = server.pool().try_lease(10).unwrap();
-            let result = server_pair
+            let result = server_qp
                 .post_read(short_buffer, 11, remote_address)
                 .await
                 .map(drop);
             assert_eq!(result, Err(OperationError::LocalProtection));
-            let unconnected_pair = server.create_queue_pair(PeerAccess::None, None).unwrap();
+            let unconnected_qp = server.create_queue_pair(PeerAccess::None, None).unwrap();
             assert_eq!(
-                read(&unconnected_pair, &server, 1, remote_address).await,
+                read_and_wait(&unconnected_qp, &server, 1, remote_address).await,
                 Err(OperationError::Flushed)
             );
-            drop((server_pair, client_pair, unconnected_pair));
+            drop((server_qp, client_qp, unconnected_qp));
             wait_until_all_buffers_are_released([&server, &client]).await;
         })
         .await;
@@ -408,25 +413,25 @@ mod verbs {
     #[ignore = "needs an RDMA device: tools/with-rxe"]
     async fn cancelling_a_write_during_posting_closes_the_queue_pair() {
         with_step_timeout(async {
-            let (server, client) = (open("server"), open("client"));
-            let (server_pair, client_pair) = connect(
+            let (server, client) = (open_foreign_domain("server"), open_foreign_domain("client"));
+            let (server_qp, client_qp) = connect_queue_pairs(
                 (&server, PeerAccess::None),
                 (&client, PeerAccess::ReadWrite),
             )
             .await;
-            let exposed_memory = client_pair
+            let exposed_memory = client_qp
                 .expose_for_write(client.pool().try_lease(1 << 20).unwrap())
                 .unwrap();
             let source = frozen_buffer(&server, &pseudorandom_bytes(1, 1 << 20));
             let mut post_future =
-                Box::pin(server_pair.post_write(source, exposed_memory.remote_address(), None));
+                Box::pin(server_qp.post_write(source, exposed_memory.remote_address(), None));
             let is_post_in_progress =
                 poll_fn(|context| Poll::Ready(post_future.as_mut().poll(context).is_pending()))
                     .await;
-            assert!(is_post_in_progress && !server_pair.is_broken());
+            assert!(is_post_in_progress && !server_qp.is_broken());
             drop(post_future);
-            assert!(server_pair.is_broken());
-            drop((exposed_memory, server_pair, client_pair));
+            assert!(server_qp.is_broken());
+            drop((exposed_memory, server_qp, client_qp));
             wait_until_all_buffers_are_released([&server, &client]).await;
         })
         .await;

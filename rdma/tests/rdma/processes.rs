@@ -5,8 +5,8 @@
 //! *grant* lets the other process read or write one range of a buffer.
 
 use crate::common::{
-    self, LONG_TTL, endpoint, eventually, frozen_buffer, open, pseudorandom_bytes, repetitions,
-    scaled, with_step_timeout,
+    self, LONG_GRANT_TTL, endpoint, frozen_buffer, open, pseudorandom_bytes, scale_by_slowdown,
+    scaled_repeat_count, wait_until, with_step_timeout,
 };
 use bytes::Bytes;
 use std::process::{Child, Command, Stdio};
@@ -23,14 +23,14 @@ const CLUSTER_KEY_BYTES: [u8; 32] = [42; 32];
 struct ParentProcess {
     domain: Domain,
     listener: Listener,
-    child: Child,
+    peer_process: Child,
     _dir: TempDir,
 }
 
 impl ParentProcess {
     /// Spawns a peer process, and accepts its connection. `role` selects what the peer does:
     /// `grants`, `writes` or `receives`.
-    async fn new(provider: Provider, role: &str, tunables: Tunables) -> (Self, Connection) {
+    async fn spawn_peer(provider: Provider, role: &str, tunables: Tunables) -> (Self, Connection) {
         let dir = tempfile::tempdir().unwrap();
         let domain = open(
             provider,
@@ -39,7 +39,7 @@ impl ParentProcess {
             tunables,
         );
         let mut listener = domain.listen(&endpoint(provider, &dir)).await.unwrap();
-        let child = Command::new(std::env::current_exe().unwrap())
+        let peer_process = Command::new(std::env::current_exe().unwrap())
             .args([
                 "--exact",
                 "processes::peer",
@@ -53,13 +53,13 @@ impl ParentProcess {
             .stdout(Stdio::null())
             .spawn()
             .unwrap();
-        let incoming = with_step_timeout(listener.accept()).await.unwrap();
-        let connection = incoming.accept(Vec::new()).await.unwrap();
+        let connect_request = with_step_timeout(listener.accept()).await.unwrap();
+        let connection = connect_request.accept(Vec::new()).await.unwrap();
         (
             Self {
                 domain,
                 listener,
-                child,
+                peer_process,
                 _dir: dir,
             },
             connection,
@@ -67,13 +67,13 @@ impl ParentProcess {
     }
 
     fn signal_peer(&self, signal: rustix::process::Signal) {
-        let pid = rustix::process::Pid::from_child(&self.child);
+        let pid = rustix::process::Pid::from_child(&self.peer_process);
         rustix::process::kill_process(pid, signal).unwrap();
     }
 
     async fn wait_for_memory_release(&self) {
         let pool = self.domain.pool();
-        eventually("all memory returns to the pool", || {
+        wait_until("all memory returns to the pool", || {
             pool.free_bytes() == pool.capacity_bytes()
         })
         .await;
@@ -82,8 +82,8 @@ impl ParentProcess {
 
 impl Drop for ParentProcess {
     fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+        let _ = self.peer_process.kill();
+        let _ = self.peer_process.wait();
     }
 }
 
@@ -120,14 +120,14 @@ fn peer() {
     });
 }
 
-fn encode_remote(remote: Remote) -> Bytes {
+fn encode_remote_range(remote: Remote) -> Bytes {
     let mut bytes = remote.address.to_le_bytes().to_vec();
     bytes.extend_from_slice(&remote.key.to_le_bytes());
     bytes.extend_from_slice(&remote.bytes.to_le_bytes());
     bytes.into()
 }
 
-fn decode_remote(bytes: &[u8]) -> Remote {
+fn decode_remote_range(bytes: &[u8]) -> Remote {
     Remote {
         address: u64::from_le_bytes(bytes[..8].try_into().unwrap()),
         key: u64::from_le_bytes(bytes[8..16].try_into().unwrap()),
@@ -140,21 +140,21 @@ fn decode_remote(bytes: &[u8]) -> Remote {
 async fn run_granting_peer(domain: &Domain, connection: &Connection) {
     let buffer = domain.pool().lease(1 << 20).await.unwrap();
     let write_grant = connection
-        .grant_write(buffer, 0..1 << 20, LONG_TTL)
+        .grant_write(buffer, 0..1 << 20, LONG_GRANT_TTL)
         .unwrap();
     let read_grant = connection
         .grant_read(
             frozen_buffer(domain, &pseudorandom_bytes(8, 4096)),
             0..4096,
-            LONG_TTL,
+            LONG_GRANT_TTL,
         )
         .unwrap();
     connection
-        .send(encode_remote(write_grant.remote()))
+        .send(encode_remote_range(write_grant.remote()))
         .await
         .unwrap();
     connection
-        .send(encode_remote(read_grant.remote()))
+        .send(encode_remote_range(read_grant.remote()))
         .await
         .unwrap();
     connection.closed().await;
@@ -167,7 +167,7 @@ async fn run_writing_peer(domain: &Domain, connection: &Connection) {
     };
     let source = frozen_buffer(domain, &[0xbb; 1 << 20]);
     while connection
-        .write(source.clone(), decode_remote(&message), Some(1))
+        .write(source.clone(), decode_remote_range(&message), Some(1))
         .await
         .is_ok()
     {}
@@ -181,17 +181,18 @@ async fn recv_message(connection: &Connection) -> Bytes {
 }
 
 async fn killed_peer_is_detected_during_transfers(provider: Provider) {
-    let (mut parent, connection) = ParentProcess::new(provider, "grants", common::tunables()).await;
-    let write_remote = decode_remote(&recv_message(&connection).await);
-    let read_remote = decode_remote(&recv_message(&connection).await);
+    let (mut parent, connection) =
+        ParentProcess::spawn_peer(provider, "grants", common::tunables()).await;
+    let write_range = decode_remote_range(&recv_message(&connection).await);
+    let read_range = decode_remote_range(&recv_message(&connection).await);
     let source = frozen_buffer(&parent.domain, &pseudorandom_bytes(1, 1 << 20));
     connection
-        .write(source.clone(), write_remote, None)
+        .write(source.clone(), write_range, None)
         .await
         .unwrap();
     let read_buffer = parent.domain.pool().lease(4096).await.unwrap();
     assert_eq!(
-        &connection.read(read_buffer, read_remote).await.unwrap()[..],
+        &connection.read(read_buffer, read_range).await.unwrap()[..],
         pseudorandom_bytes(8, 4096)
     );
 
@@ -205,7 +206,7 @@ async fn killed_peer_is_detected_during_transfers(provider: Provider) {
                 for _ in 0..16 {
                     post_results.push(
                         connection
-                            .post_write(source.clone(), write_remote, None)
+                            .post_write(source.clone(), write_range, None)
                             .await,
                     );
                 }
@@ -219,7 +220,7 @@ async fn killed_peer_is_detected_during_transfers(provider: Provider) {
             last_result
         }
     });
-    tokio::time::sleep(scaled(Duration::from_millis(30))).await;
+    tokio::time::sleep(scale_by_slowdown(Duration::from_millis(30))).await;
     parent.signal_peer(rustix::process::Signal::KILL);
     let killed_at = Instant::now();
     let last_result = with_step_timeout(write_burst).await.unwrap();
@@ -236,7 +237,7 @@ async fn killed_peer_is_detected_during_transfers(provider: Provider) {
     );
     with_step_timeout(connection.closed()).await;
     assert!(
-        killed_at.elapsed() < scaled(Duration::from_secs(2)),
+        killed_at.elapsed() < scale_by_slowdown(Duration::from_secs(2)),
         "the peer's death was detected only after {:?}",
         killed_at.elapsed()
     );
@@ -247,7 +248,7 @@ async fn killed_peer_is_detected_during_transfers(provider: Provider) {
         "{reason:?}"
     );
     assert_eq!(connection.recv().await, Err(reason));
-    parent.child.wait().unwrap();
+    parent.peer_process.wait().unwrap();
     parent.wait_for_memory_release().await;
     assert!(
         parent
@@ -259,13 +260,14 @@ async fn killed_peer_is_detected_during_transfers(provider: Provider) {
 }
 
 async fn memory_granted_to_killed_peer_is_reclaimed(provider: Provider) {
-    let (parent, connection) = ParentProcess::new(provider, "writes", common::tunables()).await;
+    let (parent, connection) =
+        ParentProcess::spawn_peer(provider, "writes", common::tunables()).await;
     let buffer = parent.domain.pool().lease(1 << 20).await.unwrap();
     let grant = connection
-        .grant_write(buffer, 0..1 << 20, LONG_TTL)
+        .grant_write(buffer, 0..1 << 20, LONG_GRANT_TTL)
         .unwrap();
     connection
-        .send(encode_remote(grant.remote()))
+        .send(encode_remote_range(grant.remote()))
         .await
         .unwrap();
     for _ in 0..5 {
@@ -297,17 +299,17 @@ async fn a_paused_peer_times_out(provider: Provider) {
         return verbs_write_to_a_paused_peer_succeeds_but_sends_fail().await;
     }
     let (parent, connection) =
-        ParentProcess::new(provider, "grants", tunables_with_short_timeout()).await;
-    let write_remote = decode_remote(&recv_message(&connection).await);
+        ParentProcess::spawn_peer(provider, "grants", tunables_with_short_timeout()).await;
+    let write_range = decode_remote_range(&recv_message(&connection).await);
     parent.signal_peer(rustix::process::Signal::STOP);
     tokio::time::sleep(Duration::from_millis(20)).await;
     let source: Frozen = frozen_buffer(&parent.domain, &pseudorandom_bytes(1, 1 << 20));
     let first_write = connection
-        .post_write(source.clone(), write_remote, None)
+        .post_write(source.clone(), write_range, None)
         .await
         .unwrap();
     let second_write = connection
-        .post_write(source, write_remote, None)
+        .post_write(source, write_range, None)
         .await
         .unwrap();
     // The socket may have buffered the whole first write. That write still times out, because no
@@ -338,11 +340,11 @@ async fn a_paused_peer_times_out(provider: Provider) {
 #[cfg_attr(not(feature = "verbs"), allow(dead_code))]
 async fn verbs_write_to_a_paused_peer_succeeds_but_sends_fail() {
     let (parent, connection) =
-        ParentProcess::new(Provider::Verbs, "grants", common::tunables()).await;
-    let write_remote = decode_remote(&recv_message(&connection).await);
+        ParentProcess::spawn_peer(Provider::Verbs, "grants", common::tunables()).await;
+    let write_range = decode_remote_range(&recv_message(&connection).await);
     parent.signal_peer(rustix::process::Signal::STOP);
     let source = frozen_buffer(&parent.domain, &pseudorandom_bytes(1, 1 << 20));
-    connection.write(source, write_remote, None).await.unwrap();
+    connection.write(source, write_range, None).await.unwrap();
     let error = loop {
         if let Err(error) =
             with_step_timeout(connection.send(Bytes::from_static(b"anyone there?"))).await
@@ -363,20 +365,20 @@ async fn closed_connections_leak_no_fds_or_mappings(provider: Provider) {
             .matches("tenfour-connection")
             .count()
     };
-    let mut fabric = common::Fabric::new(provider).await;
+    let mut fabric = common::TestFabric::new(provider).await;
     drop(fabric.connect().await);
     let baseline_open_files = count_open_files();
-    for _ in 0..repetitions(1000) {
+    for _ in 0..scaled_repeat_count(1000) {
         let (client, server) = fabric.connect().await;
         client.send(Bytes::from_static(b"hello")).await.unwrap();
         drop(server);
     }
     // Allow for connections that are still closing, and for those of other tests.
-    eventually("the connections' file descriptors are closed", || {
+    wait_until("the connections' file descriptors are closed", || {
         count_open_files() < baseline_open_files + 100
     })
     .await;
-    eventually("the connections' shared memory is unmapped", || {
+    wait_until("the connections' shared memory is unmapped", || {
         count_mappings() < 100
     })
     .await;

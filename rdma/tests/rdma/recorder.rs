@@ -16,31 +16,31 @@ pub struct RecordingProxy {
 }
 
 impl RecordingProxy {
-    pub async fn start(upstream: SocketAddr) -> Self {
+    pub async fn start(server_address: SocketAddr) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let recorder = Self {
+        let proxy = Self {
             address: listener.local_addr().unwrap(),
             captured_bytes: Arc::default(),
         };
-        let captured_bytes = recorder.captured_bytes.clone();
+        let captured_bytes = proxy.captured_bytes.clone();
         tokio::spawn(async move {
-            while let Ok((client, _)) = listener.accept().await {
-                let server = TcpStream::connect(upstream).await.unwrap();
+            while let Ok((client_stream, _)) = listener.accept().await {
+                let server_stream = TcpStream::connect(server_address).await.unwrap();
                 let ((client_reader, client_writer), (server_reader, server_writer)) =
-                    (client.into_split(), server.into_split());
-                tokio::spawn(forward(
+                    (client_stream.into_split(), server_stream.into_split());
+                tokio::spawn(forward_and_record(
                     client_reader,
                     server_writer,
                     captured_bytes.clone(),
                 ));
-                tokio::spawn(forward(
+                tokio::spawn(forward_and_record(
                     server_reader,
                     client_writer,
                     captured_bytes.clone(),
                 ));
             }
         });
-        recorder
+        proxy
     }
 
     /// Counts the distinct 8-byte chunks of `payload` that appear unencrypted in the capture.
@@ -65,7 +65,7 @@ impl RecordingProxy {
     }
 }
 
-async fn forward(
+async fn forward_and_record(
     mut reader: impl AsyncRead + Unpin,
     mut writer: impl AsyncWrite + Unpin,
     captured_bytes: Arc<Mutex<Vec<u8>>>,

@@ -2,7 +2,7 @@
 //! share one buffer pool.
 
 use crate::common::{
-    self, LONG_TTL, POOL_BYTES, endpoint, frozen_buffer, pseudorandom_bytes, tunables,
+    self, LONG_GRANT_TTL, POOL_BYTES, endpoint, frozen_buffer, pseudorandom_bytes, tunables,
     with_step_timeout,
 };
 use tenfour_rdma::{
@@ -13,9 +13,13 @@ use tenfour_types::TimeScale;
 
 const SHM_AND_TCP: [Provider; 2] = [Provider::Shm, Provider::Tcp];
 
-fn open_domain(providers: &[Provider], key: &ClusterKey) -> Domain {
-    let mut config =
-        DomainConfig::with_providers(providers.to_vec(), "several", key.clone(), POOL_BYTES);
+fn open_domain(providers: &[Provider], cluster_key: &ClusterKey) -> Domain {
+    let mut config = DomainConfig::with_providers(
+        providers.to_vec(),
+        "several",
+        cluster_key.clone(),
+        POOL_BYTES,
+    );
     config.tunables = tunables();
     Domain::open(config).unwrap()
 }
@@ -26,15 +30,15 @@ async fn connect(client: &Domain, server: &Domain, provider: Provider) -> (Conne
     let mut listener = server.listen(&endpoint(provider, &dir)).await.unwrap();
     let server_endpoint = listener.local_endpoint();
     let accept_future = async {
-        let incoming = listener.accept().await.unwrap();
-        assert_eq!(incoming.provider(), provider);
-        incoming.accept(Vec::new()).await.unwrap()
+        let connect_request = listener.accept().await.unwrap();
+        assert_eq!(connect_request.provider(), provider);
+        connect_request.accept(Vec::new()).await.unwrap()
     };
-    let (client, server) = tokio::join!(
+    let (client_end, server_end) = tokio::join!(
         client.connect(&server_endpoint, ConnectOptions::default()),
         accept_future
     );
-    (client.unwrap(), server)
+    (client_end.unwrap(), server_end)
 }
 
 #[tokio::test]
@@ -57,8 +61,11 @@ mod verbs {
 /// from the server's single pool.
 async fn assert_providers_share_one_pool(providers: &[Provider]) {
     with_step_timeout(async {
-        let key = ClusterKey::generate();
-        let (client, server) = (open_domain(providers, &key), open_domain(providers, &key));
+        let cluster_key = ClusterKey::generate();
+        let (client, server) = (
+            open_domain(providers, &cluster_key),
+            open_domain(providers, &cluster_key),
+        );
         let initial_free_bytes = (client.pool().free_bytes(), server.pool().free_bytes());
         let data = pseudorandom_bytes(7, 100_000);
         let source = frozen_buffer(&client, &data);
@@ -72,7 +79,7 @@ async fn assert_providers_share_one_pool(providers: &[Provider]) {
             let grant = server_end.grant_write(
                 server.pool().lease(data.len()).await.unwrap(),
                 0..data.len(),
-                LONG_TTL,
+                LONG_GRANT_TTL,
             );
             let grant = grant.unwrap();
             client_end
@@ -89,7 +96,11 @@ async fn assert_providers_share_one_pool(providers: &[Provider]) {
             panic!("expected at least two connections")
         };
         let grant = shm_server_end
-            .grant_write(server.pool().lease(4096).await.unwrap(), 0..4096, LONG_TTL)
+            .grant_write(
+                server.pool().lease(4096).await.unwrap(),
+                0..4096,
+                LONG_GRANT_TTL,
+            )
             .unwrap();
         assert!(
             tcp_client_end
@@ -98,7 +109,7 @@ async fn assert_providers_share_one_pool(providers: &[Provider]) {
                 .is_err()
         );
         drop((source, grant, connections));
-        common::eventually("all memory returns to the pools", || {
+        common::wait_until("all memory returns to the pools", || {
             (client.pool().free_bytes(), server.pool().free_bytes()) == initial_free_bytes
         })
         .await;
@@ -111,10 +122,10 @@ async fn assert_providers_share_one_pool(providers: &[Provider]) {
 #[tokio::test]
 async fn disabled_provider_is_rejected() {
     with_step_timeout(async {
-        let key = ClusterKey::generate();
+        let cluster_key = ClusterKey::generate();
         let (multi_provider_domain, tcp_only_domain) = (
-            open_domain(&SHM_AND_TCP, &key),
-            open_domain(&[Provider::Tcp], &key),
+            open_domain(&SHM_AND_TCP, &cluster_key),
+            open_domain(&[Provider::Tcp], &cluster_key),
         );
         assert!(
             multi_provider_domain.supports(Provider::Shm)
@@ -141,7 +152,8 @@ async fn disabled_provider_is_rejected() {
                 endpoint: Provider::Shm
             })
         ));
-        let empty_config = DomainConfig::with_providers(Vec::new(), "none", key, POOL_BYTES);
+        let empty_config =
+            DomainConfig::with_providers(Vec::new(), "none", cluster_key, POOL_BYTES);
         assert!(matches!(
             Domain::open(empty_config),
             Err(OpenError::NoProvider)
@@ -155,10 +167,10 @@ async fn disabled_provider_is_rejected() {
 #[tokio::test]
 async fn peers_rotate_over_endpoints_of_one_provider() {
     with_step_timeout(async {
-        let key = ClusterKey::generate();
+        let cluster_key = ClusterKey::generate();
         let (client, server) = (
-            open_domain(&SHM_AND_TCP, &key),
-            open_domain(&SHM_AND_TCP, &key),
+            open_domain(&SHM_AND_TCP, &cluster_key),
+            open_domain(&SHM_AND_TCP, &cluster_key),
         );
         let dir = tempfile::tempdir().unwrap();
         let shm_endpoint = |name: &str| Endpoint::Shm(dir.path().join(name));
@@ -186,7 +198,7 @@ async fn peers_rotate_over_endpoints_of_one_provider() {
             client.candidate_endpoints(&advertised_endpoints, 9),
             [&shm_b, &shm_a, &tcp_b, &tcp_a].map(Clone::clone)
         );
-        let tcp_only_domain = open_domain(&[Provider::Tcp], &key);
+        let tcp_only_domain = open_domain(&[Provider::Tcp], &cluster_key);
         assert_eq!(
             tcp_only_domain.candidate_endpoints(&advertised_endpoints, 1),
             [&tcp_b, &tcp_a].map(Clone::clone)
@@ -223,10 +235,10 @@ async fn many_idle_unauthenticated_peers_do_not_block_a_valid_client() {
     // Lengthen all timeouts, so that the idle peers are not disconnected during the test.
     TimeScale::try_from(1000.0).unwrap().set_for_process();
     with_step_timeout(async {
-        let key = ClusterKey::generate();
+        let cluster_key = ClusterKey::generate();
         let (client, server) = (
-            open_domain(&SHM_AND_TCP, &key),
-            open_domain(&SHM_AND_TCP, &key),
+            open_domain(&SHM_AND_TCP, &cluster_key),
+            open_domain(&SHM_AND_TCP, &cluster_key),
         );
         let mut listener = server
             .listen(&"tcp:127.0.0.1:0".parse().unwrap())

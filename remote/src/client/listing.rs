@@ -18,8 +18,8 @@ pub struct ListQuery {
     pub delimiter: Option<String>,
     /// The listing starts after this key, and skips all of the key's versions.
     pub after: Option<String>,
-    /// The previous page's [`Listing::continuation`]. If it is not empty, `after` is ignored.
-    pub continuation: Vec<(&'static str, String)>,
+    /// The previous page's [`Listing::continuation_params`]. If it is not empty, `after` is ignored.
+    pub continuation_params: Vec<(&'static str, String)>,
     pub limit: u32,
     /// Whether to send `IMPORT_HEADER`. A remote tenfour cluster rejects a listing with this header
     /// while it is itself still importing the listed bucket.
@@ -33,7 +33,7 @@ pub struct Listing {
     pub versions: Vec<ListedVersion>,
     pub prefixes: Vec<String>,
     /// The query parameters that request the next page; empty on the last page.
-    pub continuation: Vec<(&'static str, String)>,
+    pub continuation_params: Vec<(&'static str, String)>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -69,17 +69,21 @@ impl RemoteClient {
                 query
                     .after
                     .as_deref()
-                    .filter(|_| query.continuation.is_empty()),
+                    .filter(|_| query.continuation_params.is_empty()),
             );
         if query.is_for_import {
             request = request.header(IMPORT_HEADER, "1");
         }
-        for (name, value) in &query.continuation {
+        for (name, value) in &query.continuation_params {
             request = request.query(name, value);
         }
         let listing = parse_listing(&request.send().await?.text().await?, query.with_versions)
-            .ok_or_else(|| invalid_response("the XML of the bucket listing is malformed or incomplete"))?;
-        if !listing.continuation.is_empty() && listing.continuation == query.continuation {
+            .ok_or_else(|| {
+                invalid_response("the XML of the bucket listing is malformed or incomplete")
+            })?;
+        if !listing.continuation_params.is_empty()
+            && listing.continuation_params == query.continuation_params
+        {
             return Err(invalid_response(
                 "the bucket listing makes no progress: it returned the same continuation marker twice",
             ));
@@ -89,73 +93,73 @@ impl RemoteClient {
 }
 
 fn parse_listing(xml: &str, with_versions: bool) -> Option<Listing> {
-    let root = if with_versions {
+    let root_element = if with_versions {
         "ListVersionsResult"
     } else {
         "ListBucketResult"
     };
-    if !has_complete_root(xml, root) {
+    if !has_complete_root(xml, root_element) {
         return None;
     }
-    let is_encoded = element_text(xml, "EncodingType").as_deref() == Some("url");
-    let decode_key = |entry: &str, name: &str| {
-        let text = element_text(entry, name)?;
-        if is_encoded {
+    let is_url_encoded = element_text(xml, "EncodingType").as_deref() == Some("url");
+    let decode_key = |entry: &str, element_name: &str| {
+        let text = element_text(entry, element_name)?;
+        if is_url_encoded {
             percent_decode(&text, true)
         } else {
             Some(text)
         }
     };
-    let parse_version = |(name, entry): (&str, &str)| {
-        let child_text = |name: &str| element_text(entry, name);
-        let is_marker = name == "DeleteMarker";
+    let parse_version = |(element_name, entry): (&str, &str)| {
+        let child_text = |element_name: &str| element_text(entry, element_name);
+        let is_delete_marker = element_name == "DeleteMarker";
         Some(ListedVersion {
             key: decode_key(entry, "Key")?,
             version_id: child_text("VersionId")
                 .filter(|id| !id.is_empty())
                 .unwrap_or_else(|| "null".to_owned()),
             is_latest: child_text("IsLatest").is_none_or(|flag| flag == "true"),
-            is_marker,
-            size: if is_marker {
+            is_marker: is_delete_marker,
+            size: if is_delete_marker {
                 0
             } else {
                 child_text("Size")?.parse().ok()?
             },
             etag: child_text("ETag")
                 .and_then(|etag| parse_etag(etag.trim_matches('"')))
-                .filter(|_| !is_marker),
+                .filter(|_| !is_delete_marker),
             modified_ms: parse_iso_date(&child_text("LastModified")?)?,
         })
     };
     let entries = elements_with_any_name(xml, ["Contents", "Version", "DeleteMarker"]);
     let mut versions: Vec<ListedVersion> = entries.map(parse_version).collect::<Option<_>>()?;
     // Sort, because some stores list all delete markers after all versions.
-    let newest_first_key =
+    let newest_first_rank =
         |version: &ListedVersion| (!version.is_latest, Reverse(version.modified_ms));
     versions.sort_by(|a, b| {
         a.key
             .cmp(&b.key)
-            .then(newest_first_key(a).cmp(&newest_first_key(b)))
+            .then(newest_first_rank(a).cmp(&newest_first_rank(b)))
     });
-    let prefixes = elements(xml, "CommonPrefixes").map(|entry| decode_key(entry, "Prefix"));
-    let mut continuation = Vec::new();
+    let common_prefixes = elements(xml, "CommonPrefixes").map(|entry| decode_key(entry, "Prefix"));
+    let mut continuation_params = Vec::new();
     match element_text(xml, "IsTruncated")?.as_str() {
         "false" => {}
         _ if with_versions => {
-            continuation.push(("key-marker", decode_key(xml, "NextKeyMarker")?));
+            continuation_params.push(("key-marker", decode_key(xml, "NextKeyMarker")?));
             let version_marker =
                 element_text(xml, "NextVersionIdMarker").filter(|id| !id.is_empty());
-            continuation.extend(version_marker.map(|id| ("version-id-marker", id)));
+            continuation_params.extend(version_marker.map(|id| ("version-id-marker", id)));
         }
-        _ => continuation.push((
+        _ => continuation_params.push((
             "continuation-token",
             element_text(xml, "NextContinuationToken")?,
         )),
     }
     Some(Listing {
         versions,
-        prefixes: prefixes.collect::<Option<_>>()?,
-        continuation,
+        prefixes: common_prefixes.collect::<Option<_>>()?,
+        continuation_params,
     })
 }
 
@@ -163,7 +167,7 @@ fn parse_listing(xml: &str, with_versions: bool) -> Option<Listing> {
 mod tests {
     use super::*;
 
-    const PAGE: &str = "<ListVersionsResult><EncodingType>url</EncodingType><IsTruncated>true</IsTruncated>\
+    const VERSIONS_PAGE_XML: &str = "<ListVersionsResult><EncodingType>url</EncodingType><IsTruncated>true</IsTruncated>\
         <NextKeyMarker>a+b%2B</NextKeyMarker><NextVersionIdMarker>1</NextVersionIdMarker>\
         <Version><Key>a+b%2B</Key><VersionId>1</VersionId><IsLatest>false</IsLatest><Size>3</Size>\
         <LastModified>2020-01-01T00:00:00.000Z</LastModified></Version>\
@@ -171,8 +175,8 @@ mod tests {
         <LastModified>2020-01-01T00:00:00.000Z</LastModified></DeleteMarker></ListVersionsResult>";
 
     #[test]
-    fn delete_markers_are_sorted_into_the_history() {
-        let listing = parse_listing(PAGE, true).unwrap();
+    fn delete_markers_sort_among_versions() {
+        let listing = parse_listing(VERSIONS_PAGE_XML, true).unwrap();
         let history: Vec<_> = listing
             .versions
             .iter()
@@ -180,7 +184,7 @@ mod tests {
             .collect();
         assert_eq!(history, [("a b+", true), ("a b+", false)]);
         assert_eq!(
-            listing.continuation,
+            listing.continuation_params,
             [
                 ("key-marker", "a b+".to_owned()),
                 ("version-id-marker", "1".to_owned())
@@ -193,8 +197,8 @@ mod tests {
         for xml in [
             "",
             "<html></html>",
-            &PAGE.replace("</ListVersionsResult>", ""),
-            &PAGE.replace(">3<", ">x<"),
+            &VERSIONS_PAGE_XML.replace("</ListVersionsResult>", ""),
+            &VERSIONS_PAGE_XML.replace(">3<", ">x<"),
         ] {
             assert_eq!(parse_listing(xml, true), None, "{xml}");
         }

@@ -77,17 +77,23 @@ impl ObjectHead {
 /// Parses a checksum header: a base64 value, followed by `-` and the part count if the checksum is
 /// composite.
 fn parse_checksum(kind: ChecksumKind, text: &str) -> Option<Checksum> {
-    let (encoded_value, parts) = match text.split_once('-') {
-        Some((encoded_value, parts)) => (encoded_value, Some(parts.parse().ok()?)),
+    let (encoded_value, part_count) = match text.split_once('-') {
+        Some((encoded_value, part_count_text)) => {
+            (encoded_value, Some(part_count_text.parse().ok()?))
+        }
         None => (text, None),
     };
     let value = BASE64.decode(encoded_value).ok()?;
-    (value.len() == kind.bytes()).then_some(Checksum { kind, value, parts })
+    (value.len() == kind.bytes()).then_some(Checksum {
+        kind,
+        value,
+        parts: part_count,
+    })
 }
 
 impl RemoteClient {
     /// Fetches the tags of the given version, or of the current version if `version_id` is `None`.
-    pub async fn tags(
+    pub async fn get_tags(
         &self,
         bucket: &str,
         key: &str,
@@ -99,7 +105,9 @@ impl RemoteClient {
             .optional_query("versionId", version_id);
         let xml = request.send().await?.text().await?;
         if !has_complete_root(&xml, "Tagging") {
-            return Err(invalid_response("the XML of the GetObjectTagging response is malformed or incomplete"));
+            return Err(invalid_response(
+                "the XML of the GetObjectTagging response is malformed or incomplete",
+            ));
         }
         let parse_tag = |tag| {
             ["Key", "Value"]

@@ -18,8 +18,8 @@ impl Import {
         key: &ObjectKey,
         version: SourceVersion,
     ) -> Result<(), ImportError> {
-        let local_attributes = match self.find_local(key, version.id.to_ref()).await? {
-            Some(view) if view.attributes.id.foreign.is_some() => view.attributes,
+        let local_attributes = match self.find_local_version(key, version.id.to_ref()).await? {
+            Some(view) if view.attributes.id.foreign_id.is_some() => view.attributes,
             _ => return Ok(()),
         };
         let client = self.client().await?;
@@ -29,7 +29,7 @@ impl Import {
             key,
             version,
         };
-        let head = source_object.head().await?;
+        let head = source_object.fetch_head_and_tags().await?;
         if first_differing_attribute(&head.attributes, &local_attributes).is_none() {
             return Ok(());
         }
@@ -59,7 +59,7 @@ pub(super) fn first_differing_attribute(
     local: &Attributes,
 ) -> Option<&'static str> {
     // Some stores keep only whole seconds.
-    let retention = |attributes: &Attributes| {
+    let retention_in_seconds = |attributes: &Attributes| {
         attributes
             .retention
             .map(|retention| (retention.mode, retention.until_ms / 1000))
@@ -68,7 +68,7 @@ pub(super) fn first_differing_attribute(
         && source.tags.iter().all(|tag| local.tags.contains(tag));
     if source.legal_hold != local.legal_hold {
         Some("legal hold")
-    } else if retention(source) != retention(local) {
+    } else if retention_in_seconds(source) != retention_in_seconds(local) {
         Some("retention")
     } else {
         (!has_same_tags).then_some("tags")

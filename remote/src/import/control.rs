@@ -20,7 +20,7 @@ use tenfour_types::{BucketId, CommandId, ConfigVersion, Headers, LeaseId, Object
 
 /// Maximum number of attempts to remove tombstones. Each concurrent change to the cluster
 /// configuration forces another attempt.
-const CLEAR_ATTEMPTS_MAX: usize = 100;
+const CLEAR_TOMBSTONES_ATTEMPTS_MAX: usize = 100;
 /// A client's request can trigger a copy from the source. If that copy's multipart upload reaches
 /// this age, it counts as abandoned.
 const ABANDONED_AFTER_MS: u64 = 24 * 60 * 60 * 1000;
@@ -36,17 +36,20 @@ pub(super) enum UploadSelection {
 }
 
 impl UploadSelection {
-    fn includes(self, headers: &Headers, age_ms: u64) -> bool {
+    fn includes_upload(self, headers: &Headers, age_ms: u64) -> bool {
         self == Self::All || headers.get(JOB_HEADER).is_some() || age_ms >= ABANDONED_AFTER_MS
     }
 }
 
 async fn load_progress(
     metadata: &Metadata,
-    bucket: BucketId,
+    bucket_id: BucketId,
 ) -> Result<Option<ImportProgress>, OpError> {
     match metadata
-        .query(IMPORT_PROGRESS_GROUP, IndexQuery::ImportProgress { bucket })
+        .query(
+            IMPORT_PROGRESS_GROUP,
+            IndexQuery::ImportProgress { bucket: bucket_id },
+        )
         .await?
         .response
     {
@@ -57,7 +60,7 @@ async fn load_progress(
 
 pub(super) async fn record_progress(
     metadata: &Metadata,
-    bucket: BucketId,
+    bucket_id: BucketId,
     progress: ImportProgress,
 ) -> Result<(), OpError> {
     let progress = Box::new(ImportProgress {
@@ -65,27 +68,33 @@ pub(super) async fn record_progress(
         ..progress
     });
     let envelope = envelope_without_lease(
-        IndexCommand::RecordImport { bucket, progress },
+        IndexCommand::RecordImportProgress {
+            bucket: bucket_id,
+            progress,
+        },
         ConfigVersion(u64::MAX),
     );
     metadata.commit(IMPORT_PROGRESS_GROUP, envelope).await??;
     Ok(())
 }
 
-fn envelope_without_lease(command: IndexCommand, config: ConfigVersion) -> Envelope<IndexCommand> {
+fn envelope_without_lease(
+    command: IndexCommand,
+    config_version: ConfigVersion,
+) -> Envelope<IndexCommand> {
     Envelope {
         id: CommandId {
             lease: LeaseId(0),
             sequence: 0,
         },
-        config,
+        config: config_version,
         command,
     }
 }
 
-async fn set_document(
+async fn set_bucket_document(
     backend: &dyn Backend,
-    bucket: BucketId,
+    bucket_id: BucketId,
     name: &str,
     text: Option<String>,
 ) -> Result<(), OpError> {
@@ -94,7 +103,10 @@ async fn set_document(
         text,
     };
     backend
-        .commit_cluster_command(ClusterCommand::ChangeBucket { bucket, change })
+        .commit_cluster_command(ClusterCommand::ChangeBucket {
+            bucket: bucket_id,
+            change,
+        })
         .await
         .map(drop)
 }
@@ -104,19 +116,19 @@ async fn set_document(
 pub async fn disable_tombstones(
     backend: &dyn Backend,
     metadata: &Metadata,
-    bucket: BucketId,
+    bucket_id: BucketId,
 ) -> Result<(), OpError> {
-    set_document(backend, bucket, TOMBSTONES_DOCUMENT, None).await?;
-    clear_tombstones(metadata, bucket).await
+    set_bucket_document(backend, bucket_id, TOMBSTONES_DOCUMENT, None).await?;
+    clear_tombstones(metadata, bucket_id).await
 }
 
 /// Removes a bucket's tombstones and import progress. Does nothing while the bucket has the setting
 /// `TOMBSTONES_DOCUMENT`.
-pub async fn clear_tombstones(metadata: &Metadata, bucket: BucketId) -> Result<(), OpError> {
-    'attempts: for _ in 0..CLEAR_ATTEMPTS_MAX {
+pub async fn clear_tombstones(metadata: &Metadata, bucket_id: BucketId) -> Result<(), OpError> {
+    'attempts: for _ in 0..CLEAR_TOMBSTONES_ATTEMPTS_MAX {
         let config = metadata.refresh_config().await?;
         if config
-            .bucket_settings(bucket)
+            .bucket_settings(bucket_id)
             .documents
             .contains_key(TOMBSTONES_DOCUMENT)
         {
@@ -124,8 +136,10 @@ pub async fn clear_tombstones(metadata: &Metadata, bucket: BucketId) -> Result<(
         }
         for group in metadata.index_groups() {
             loop {
-                let envelope =
-                    envelope_without_lease(IndexCommand::ClearImport { bucket }, config.version);
+                let envelope = envelope_without_lease(
+                    IndexCommand::ClearImport { bucket: bucket_id },
+                    config.version,
+                );
                 match metadata.commit(group, envelope).await? {
                     Ok(IndexSuccess::Deleted { existed: true }) => {}
                     Ok(_) => break,
@@ -144,19 +158,25 @@ impl Import {
     /// the background job restarts its scan of the source. The settings are in effect on every
     /// gateway when this returns.
     pub async fn start(&self) -> Result<(), OpError> {
-        let (backend, bucket) = (&*self.backend, self.bucket.id);
+        let (backend, bucket_id) = (&*self.backend, self.bucket.id);
         // A crash may have left the tombstones of a finished import.
-        clear_tombstones(&self.metadata, bucket).await?;
-        let text = serde_json::json!(*self.settings).to_string();
-        set_document(backend, bucket, TOMBSTONES_DOCUMENT, Some(text.clone())).await?;
-        set_document(backend, bucket, IMPORT_DOCUMENT, Some(text)).await
+        clear_tombstones(&self.metadata, bucket_id).await?;
+        let settings_json = serde_json::json!(*self.settings).to_string();
+        set_bucket_document(
+            backend,
+            bucket_id,
+            TOMBSTONES_DOCUMENT,
+            Some(settings_json.clone()),
+        )
+        .await?;
+        set_bucket_document(backend, bucket_id, IMPORT_DOCUMENT, Some(settings_json)).await
     }
 
     /// Ends the import, so that the bucket no longer uses the source, and aborts the import's
     /// uploads. Deletions keep leaving tombstones until [`disable_tombstones`] is called. The
     /// tombstones stop a later import from restoring deleted keys.
-    pub async fn detach(&self) -> Result<(), OpError> {
-        set_document(&*self.backend, self.bucket.id, IMPORT_DOCUMENT, None).await?;
+    pub async fn detach_from_source(&self) -> Result<(), OpError> {
+        set_bucket_document(&*self.backend, self.bucket.id, IMPORT_DOCUMENT, None).await?;
         self.abort_uploads(UploadSelection::All).await
     }
 
@@ -167,9 +187,9 @@ impl Import {
             self.settings.pass,
         );
         Ok(progress
-            .filter(|progress| progress.pass == pass)
+            .filter(|progress| progress.pass_number == pass)
             .unwrap_or_else(|| ImportProgress {
-                pass,
+                pass_number: pass,
                 ..ImportProgress::default()
             }))
     }
@@ -178,12 +198,12 @@ impl Import {
     /// headers carry an imported version id, which distinguishes them from clients' uploads.
     pub(super) async fn abort_uploads(&self, selection: UploadSelection) -> Result<(), OpError> {
         for group in self.metadata.index_groups() {
-            let mut after = None;
+            let mut resume_after = None;
             loop {
                 let query = IndexQuery::Uploads {
                     bucket: self.bucket.id,
                     prefix: String::new(),
-                    after,
+                    after: resume_after,
                     limit: LIST_KEYS_MAX as u32,
                 };
                 let IndexResponse::Uploads(uploads) =
@@ -194,7 +214,7 @@ impl Import {
                 let Some(last_upload) = uploads.last() else {
                     break;
                 };
-                after = Some((last_upload.key.clone(), Some(last_upload.upload)));
+                resume_after = Some((last_upload.key.clone(), Some(last_upload.upload)));
                 for view in &uploads {
                     self.abort_if_imported(view, selection).await?;
                 }
@@ -222,8 +242,8 @@ impl Import {
         {
             Ok(page)
                 if VersionIdentity::from_headers(&page.upload.headers)
-                    .is_some_and(|identity| identity.id.foreign.is_some())
-                    && selection.includes(&page.upload.headers, age_ms) =>
+                    .is_some_and(|identity| identity.id.foreign_id.is_some())
+                    && selection.includes_upload(&page.upload.headers, age_ms) =>
             {
                 self.abort_upload(&key, view.upload).await
             }
@@ -241,9 +261,9 @@ mod tests {
     fn recent_uploads_of_on_demand_copies_are_not_abandoned() {
         let job_headers = Headers(vec![(JOB_HEADER.to_owned(), "1".to_owned())]);
         let request_headers = Headers::default();
-        assert!(UploadSelection::Abandoned.includes(&job_headers, 0));
-        assert!(!UploadSelection::Abandoned.includes(&request_headers, 60_000));
-        assert!(UploadSelection::Abandoned.includes(&request_headers, ABANDONED_AFTER_MS));
-        assert!(UploadSelection::All.includes(&request_headers, 0));
+        assert!(UploadSelection::Abandoned.includes_upload(&job_headers, 0));
+        assert!(!UploadSelection::Abandoned.includes_upload(&request_headers, 60_000));
+        assert!(UploadSelection::Abandoned.includes_upload(&request_headers, ABANDONED_AFTER_MS));
+        assert!(UploadSelection::All.includes_upload(&request_headers, 0));
     }
 }

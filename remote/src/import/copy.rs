@@ -15,7 +15,7 @@ use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
 use parking_lot::Mutex;
 use tenfour_metadata_client::api::{IndexCommand, Precondition};
-use tenfour_ops::checksum::{self, Hasher, Hashers};
+use tenfour_ops::checksum::{self, ChecksumHasher, MultiChecksumHasher};
 use tenfour_ops::encryption::WriteEncryption;
 use tenfour_ops::identity::VersionIdentity;
 use tenfour_ops::transfer::{
@@ -44,7 +44,7 @@ pub(super) struct SourceObject<'a> {
 }
 
 impl SourceObject<'_> {
-    fn version_id(&self) -> Option<String> {
+    fn request_version_id(&self) -> Option<String> {
         self.import
             .settings
             .is_versioned
@@ -56,7 +56,7 @@ impl SourceObject<'_> {
         let request = self
             .client
             .request(method, &self.import.settings.bucket, self.key.as_str())
-            .optional_query("versionId", self.version_id().as_deref())
+            .optional_query("versionId", self.request_version_id().as_deref())
             .header("x-amz-checksum-mode", "ENABLED");
         match self.version.etag {
             Some(etag) => request.header("if-match", &format!("\"{etag}\"")),
@@ -65,7 +65,7 @@ impl SourceObject<'_> {
     }
 
     /// Fetches the version's metadata and tags.
-    pub(super) async fn head(&self) -> Result<ObjectHead, RemoteError> {
+    pub(super) async fn fetch_head_and_tags(&self) -> Result<ObjectHead, RemoteError> {
         let response = self.request(Method::HEAD).send().await?;
         let mut head = ObjectHead::parse(&response)?;
         self.fetch_tags_after_head(&mut head).await?;
@@ -90,13 +90,13 @@ impl SourceObject<'_> {
         }
     }
 
-    /// Fetches the object's tags into `head`, if `head.has_tags` is set.
+    /// Fetches the object's tags into `fetch_head_and_tags`, if `head.has_tags` is set.
     pub(super) async fn fetch_tags_if_any(&self, head: &mut ObjectHead) -> Result<(), RemoteError> {
         if head.has_tags {
-            let (bucket, version_id) = (&self.import.settings.bucket, self.version_id());
+            let (bucket, version_id) = (&self.import.settings.bucket, self.request_version_id());
             head.attributes.tags = self
                 .client
-                .tags(bucket, self.key.as_str(), version_id.as_deref())
+                .get_tags(bucket, self.key.as_str(), version_id.as_deref())
                 .await?;
         }
         Ok(())
@@ -104,10 +104,10 @@ impl SourceObject<'_> {
 
     /// Copies the version. Also succeeds if the version has already been imported, or if its key
     /// has a tombstone.
-    pub(super) async fn copy(&self, pace: &Pace) -> Result<(), ImportError> {
+    pub(super) async fn copy_to_local(&self, pace: &Pace) -> Result<(), ImportError> {
         let result = match self.version.etag.and_then(|etag| etag.parts) {
             _ if self.version.is_marker => {
-                self.identity()
+                self.version_identity()
                     .insert_delete_marker(&*self.import.backend, self.import, self.key)
                     .await?;
                 Ok(())
@@ -117,13 +117,13 @@ impl SourceObject<'_> {
                     // MinIO cannot serve every part by number if the original upload skipped some
                     // part numbers. Fall back to byte ranges.
                     Err(ImportError::Source(error)) if error.status() == Some(416) => {
-                        let ranges = self.part_ranges(part_count).await?;
-                        self.copy_parts(part_count, &ranges, pace).await
+                        let range_headers = self.fetch_part_ranges(part_count).await?;
+                        self.copy_parts(part_count, &range_headers, pace).await
                     }
                     result => result,
                 }
             }
-            _ => self.copy_whole(pace).await,
+            _ => self.copy_with_single_put(pace).await,
         };
         match result {
             Err(ImportError::Local(
@@ -149,7 +149,7 @@ impl SourceObject<'_> {
     }
 
     /// Calls GetObjectAttributes, and returns a `Range` header value for each part.
-    async fn part_ranges(&self, part_count: u32) -> Result<Vec<String>, RemoteError> {
+    async fn fetch_part_ranges(&self, part_count: u32) -> Result<Vec<String>, RemoteError> {
         let request = self
             .request(Method::GET)
             .query("attributes", "")
@@ -157,15 +157,15 @@ impl SourceObject<'_> {
             .header("x-amz-max-parts", &PARTS_MAX.to_string());
         let xml = request.send().await?.text().await?;
         let mut end = 0_u64;
-        let ranges: Option<Vec<String>> = elements(&xml, "Part")
+        let range_headers: Option<Vec<String>> = elements(&xml, "Part")
             .map(|part| {
                 let (start, size) = (end, element_text(part, "Size")?.parse::<u64>().ok()?);
                 end = start.checked_add(size)?;
                 Some(format!("bytes={start}-{}", end.checked_sub(1)?))
             })
             .collect();
-        ranges
-            .filter(|ranges| ranges.len() == part_count as usize)
+        range_headers
+            .filter(|range_headers| range_headers.len() == part_count as usize)
             .ok_or_else(|| {
                 RemoteError::InvalidResponse(
                     "the list of the object's parts is incomplete".to_owned(),
@@ -173,7 +173,7 @@ impl SourceObject<'_> {
             })
     }
 
-    fn identity(&self) -> VersionIdentity {
+    fn version_identity(&self) -> VersionIdentity {
         let SourceVersion {
             id,
             etag,
@@ -205,7 +205,7 @@ impl SourceObject<'_> {
         )
         .await?;
         encryption.add_to_headers(&mut headers);
-        self.identity().add_to_headers(&mut headers);
+        self.version_identity().add_to_headers(&mut headers);
         Ok((headers, encryption))
     }
 
@@ -217,7 +217,7 @@ impl SourceObject<'_> {
         }
     }
 
-    async fn copy_whole(&self, pace: &Pace) -> Result<(), ImportError> {
+    async fn copy_with_single_put(&self, pace: &Pace) -> Result<(), ImportError> {
         if self.version.size > PUT_BYTES_MAX {
             return Err(ImportError::Rejected(
                 "the object is larger than 5 GiB and cannot be read in parts; re-upload it to the source as a multipart upload".to_owned(),
@@ -241,11 +241,12 @@ impl SourceObject<'_> {
             headers,
             precondition: Precondition::None,
         };
-        self.store(&encryption, destination, &mut download).await?;
+        self.store_download(&encryption, destination, &mut download)
+            .await?;
         Ok(())
     }
 
-    async fn store(
+    async fn store_download(
         &self,
         encryption: &WriteEncryption,
         destination: WriteDestination,
@@ -262,15 +263,15 @@ impl SourceObject<'_> {
         })
     }
 
-    /// Copies the object as a multipart upload. `ranges` holds the `Range` header of each part; if
+    /// Copies the object as a multipart upload. `range_headers` holds the `Range` header of each part; if
     /// it is empty, the parts are requested by number.
     async fn copy_parts(
         &self,
         part_count: u32,
-        ranges: &[String],
+        range_headers: &[String],
         pace: &Pace,
     ) -> Result<(), ImportError> {
-        let head = self.head().await?;
+        let head = self.fetch_head_and_tags().await?;
         let (headers, encryption) = self.prepare_headers_and_encryption(&head).await?;
         let mut upload_headers = headers.clone();
         if self.import.is_background_job {
@@ -278,9 +279,9 @@ impl SourceObject<'_> {
                 .0
                 .push((JOB_HEADER.to_owned(), "1".to_owned()));
         }
-        let upload = Mutex::new(None);
+        let upload_id = Mutex::new(None);
         let create_upload = |bucket: &AuthorizedBucket, command_id| {
-            *upload.lock() = Some(UploadId(command_id));
+            *upload_id.lock() = Some(UploadId(command_id));
             IndexCommand::CreateUpload {
                 bucket: bucket.id,
                 key: self.key.clone(),
@@ -293,16 +294,18 @@ impl SourceObject<'_> {
             .backend
             .commit(self.import, self.key, &create_upload)
             .await?;
-        let upload = upload
+        let upload_id = upload_id
             .into_inner()
             .ok_or_else(|| OpError::unexpected_response("CreateUpload"))?;
         let expected_digests = self.expected_digests(&head);
         let result = async {
             let parts: Vec<_> = futures::stream::iter(1..=part_count)
-                .map(|number| {
+                .map(|part_number| {
                     self.copy_part(
-                        (upload, number, part_count),
-                        ranges.get(number as usize - 1).map(String::as_str),
+                        (upload_id, part_number, part_count),
+                        range_headers
+                            .get(part_number as usize - 1)
+                            .map(String::as_str),
                         &encryption,
                         expected_digests.checksum_kinds(),
                         pace,
@@ -311,13 +314,13 @@ impl SourceObject<'_> {
                 .buffered(CONCURRENT_PARTS)
                 .try_collect()
                 .await?;
-            let digests = self.verify_parts(&parts, &expected_digests, pace).await?;
-            self.complete_upload(upload, &parts, digests, headers, &encryption)
+            let object_summary = self.verify_parts(&parts, &expected_digests, pace).await?;
+            self.complete_upload(upload_id, &parts, object_summary, headers, &encryption)
                 .await
         }
         .await;
         if result.is_err()
-            && let Err(error) = self.import.abort_upload(self.key, upload).await
+            && let Err(error) = self.import.abort_upload(self.key, upload_id).await
         {
             tracing::debug!(%error, "failed to abort a multipart upload of an import; will retry when the import ends");
         }
@@ -326,8 +329,8 @@ impl SourceObject<'_> {
 
     async fn copy_part(
         &self,
-        (upload, number, part_count): (UploadId, u32, u32),
-        range: Option<&str>,
+        (upload_id, part_number, part_count): (UploadId, u32, u32),
+        range_header: Option<&str>,
         encryption: &WriteEncryption,
         checksum_kinds: Vec<ChecksumKind>,
         pace: &Pace,
@@ -335,26 +338,28 @@ impl SourceObject<'_> {
         let _permit = pace
             .reserve_memory(self.version.size / u64::from(part_count))
             .await;
-        let request = match range {
-            Some(range) => self.request(Method::GET).header("range", range),
+        let request = match range_header {
+            Some(range_header) => self.request(Method::GET).header("range", range_header),
             None => self
                 .request(Method::GET)
-                .query("partNumber", &number.to_string()),
+                .query("partNumber", &part_number.to_string()),
         };
         let response = request.send().await?;
-        let bytes = content_length(&response)?;
+        let part_bytes = content_length(&response)?;
         let destination = WriteDestination::Part {
             key: self.key.clone(),
-            upload,
-            number,
+            upload: upload_id,
+            number: part_number,
         };
-        let mut download = Download::new(response, bytes, checksum_kinds, pace);
-        let result = self.store(encryption, destination, &mut download).await?;
+        let mut download = Download::new(response, part_bytes, checksum_kinds, pace);
+        let result = self
+            .store_download(encryption, destination, &mut download)
+            .await?;
         Ok((
             PartRef {
-                number,
+                number: part_number,
                 version: result.version,
-                bytes,
+                bytes: part_bytes,
             },
             result.summary,
         ))
@@ -363,17 +368,20 @@ impl SourceObject<'_> {
     /// Verifies the whole object's computed ETag and checksums against the source's. If the source
     /// has no comparable value, reads the object a second time instead. Returns the ETag and the
     /// checksums to store.
-    async fn verify(
+    async fn verify_object(
         &self,
-        computed: BodySummary,
+        computed_summary: BodySummary,
         expected_digests: &ExpectedDigests,
         pace: &Pace,
     ) -> Result<BodySummary, ImportError> {
-        let etag = computed.etag;
-        let (checksums, is_verified) = expected_digests.compare(etag, computed.checksums)?;
+        let etag = computed_summary.etag;
+        let (checksums, is_verified) =
+            expected_digests.check_computed_digests(etag, computed_summary.checksums)?;
         if !is_verified {
             let checksum = checksums.first().ok_or_else(|| {
-                ImportError::Rejected("cannot verify the imported object: no checksum was computed for it".to_owned())
+                ImportError::Rejected(
+                    "cannot verify the imported object: no checksum was computed for it".to_owned(),
+                )
             })?;
             let response = self.request(Method::GET).send().await?;
             compare_second_read(response, checksum, pace).await?;
@@ -414,33 +422,34 @@ impl SourceObject<'_> {
             }
             computed_checksums.extend(checksum::from_parts(kind, false, &part_checksums));
         }
-        let computed = BodySummary {
+        let computed_summary = BodySummary {
             etag,
             checksums: computed_checksums,
         };
-        self.verify(computed, expected_digests, pace).await
+        self.verify_object(computed_summary, expected_digests, pace)
+            .await
     }
 
     async fn complete_upload(
         &self,
-        upload: UploadId,
+        upload_id: UploadId,
         parts: &[(PartRef, BodySummary)],
-        digests: BodySummary,
+        object_summary: BodySummary,
         headers: Headers,
         encryption: &WriteEncryption,
     ) -> Result<(), ImportError> {
-        let BodySummary { etag, checksums } = digests;
+        let BodySummary { etag, checksums } = object_summary;
         let (headers, attributes): (Headers, Attributes) = attributes::split_attributes(headers);
-        let build_command = |bucket: &AuthorizedBucket, version| {
+        let build_command = |bucket: &AuthorizedBucket, command_id| {
             let body = Body::Parts {
-                upload,
+                upload: upload_id,
                 parts: parts.iter().map(|(part, _)| *part).collect(),
             };
             let SourceVersion {
                 size, modified_ms, ..
             } = self.version;
             let manifest = Manifest {
-                version,
+                version: command_id,
                 size,
                 etag,
                 modified_ms,
@@ -448,7 +457,7 @@ impl SourceObject<'_> {
                 headers: headers.clone(),
                 body,
             };
-            self.identity().build_insert_command(
+            self.version_identity().build_insert_command(
                 bucket,
                 self.key.clone(),
                 manifest,
@@ -459,7 +468,7 @@ impl SourceObject<'_> {
         self.import
             .backend
             .commit(
-                &encryption.guard_authorizer(self.import),
+                &encryption.wrap_authorizer(self.import),
                 self.key,
                 &build_command,
             )
@@ -472,12 +481,12 @@ impl Import {
     pub(super) async fn abort_upload(
         &self,
         key: &ObjectKey,
-        upload: UploadId,
+        upload_id: UploadId,
     ) -> Result<(), OpError> {
         let build_abort_command = |bucket: &AuthorizedBucket, _| IndexCommand::AbortUpload {
             bucket: bucket.id,
             key: key.clone(),
-            upload,
+            upload: upload_id,
         };
         match self
             .backend
@@ -493,7 +502,7 @@ impl Import {
 /// Returns the object's metadata and attributes as headers. Fails if this cluster cannot store
 /// them.
 pub(super) fn validated_headers(head: &ObjectHead) -> Result<Headers, ImportError> {
-    let headers = attributes::join(head.headers.clone(), &head.attributes);
+    let headers = attributes::join_attributes(head.headers.clone(), &head.attributes);
     if headers.bytes() > HEADERS_BYTES_MAX {
         return Err(ImportError::Rejected(format!(
             "the object's metadata and tags exceed {HEADERS_BYTES_MAX} bytes"
@@ -519,7 +528,7 @@ async fn compare_second_read(
     first_checksum: &Checksum,
     pace: &Pace,
 ) -> Result<(), ImportError> {
-    let mut hasher = Hasher::new(first_checksum.kind);
+    let mut hasher = ChecksumHasher::new(first_checksum.kind);
     while let Some(chunk) = response.next_chunk().await? {
         hasher.update(&chunk);
         pace.throttle(chunk.len()).await;
@@ -557,36 +566,36 @@ impl ExpectedDigests {
     /// Compares the computed ETag and checksums with the source's, and fails on a mismatch. Returns
     /// `(checksums to store, is_verified)`. The data is unverified if the source has no comparable
     /// ETag or checksum.
-    fn compare(
+    fn check_computed_digests(
         &self,
-        etag: ETag,
+        computed_etag: ETag,
         mut computed_checksums: Vec<Checksum>,
     ) -> Result<(Vec<Checksum>, bool), ImportError> {
-        let mismatch_error = |name: &str| {
+        let mismatch_error = |digest_name: &str| {
             ImportError::Rejected(format!(
-                "the downloaded data does not match its {name} at the source"
+                "the downloaded data does not match its {digest_name} at the source"
             ))
         };
         // The source's multipart ETag and composite checksums are comparable only if the object was
         // copied with the same parts.
         let has_same_part_count = self
             .etag
-            .is_some_and(|expected| expected.parts == etag.parts);
-        let mut checksums = Vec::new();
+            .is_some_and(|expected| expected.parts == computed_etag.parts);
+        let mut matching_checksums = Vec::new();
         for expected in &self.checksums {
             match computed_checksums.iter().find(|candidate| {
                 (candidate.kind, &candidate.value) == (expected.kind, &expected.value)
             }) {
-                Some(checksum) => checksums.push(checksum.clone()),
+                Some(checksum) => matching_checksums.push(checksum.clone()),
                 None if expected.parts.is_some() && !has_same_part_count => {}
                 None => return Err(mismatch_error(checksum::name(expected.kind))),
             }
         }
-        if !checksums.is_empty() {
-            return Ok((checksums, true));
+        if !matching_checksums.is_empty() {
+            return Ok((matching_checksums, true));
         }
         computed_checksums.truncate(1);
-        match self.etag == Some(etag) {
+        match self.etag == Some(computed_etag) {
             true => Ok((computed_checksums, true)),
             false if self.is_etag_md5 && has_same_part_count => Err(mismatch_error("ETag")),
             false => Ok((computed_checksums, false)),
@@ -599,7 +608,7 @@ struct Download<'a> {
     response: Response,
     size: u64,
     chunk: Bytes,
-    hashers: Option<Hashers>,
+    hashers: Option<MultiChecksumHasher>,
     pace: &'a Pace,
     /// The source object and the digests to check at the end of the body. `None` for a part,
     /// because parts are verified together when the upload is completed.
@@ -619,7 +628,7 @@ impl<'a> Download<'a> {
             response,
             size,
             chunk: Bytes::new(),
-            hashers: Some(Hashers::new(checksum_kinds)),
+            hashers: Some(MultiChecksumHasher::new(checksum_kinds)),
             pace,
             verification: None,
             error: None,
@@ -672,7 +681,9 @@ impl Source for Download<'_> {
     }
 
     fn wants_crc64(&self) -> bool {
-        self.hashers.as_ref().is_some_and(Hashers::needs_crc64)
+        self.hashers
+            .as_ref()
+            .is_some_and(MultiChecksumHasher::needs_crc64)
     }
 
     async fn finish(&mut self, digests: ComputedDigests) -> Result<BodySummary, SourceError> {
@@ -691,11 +702,13 @@ impl Source for Download<'_> {
             .take()
             .map(|hashers| hashers.finish(&digests))
             .unwrap_or_default();
-        let computed = BodySummary { etag, checksums };
-        let Some((object, expected_digests)) = self.verification.take() else {
-            return Ok(computed);
+        let computed_summary = BodySummary { etag, checksums };
+        let Some((source_object, expected_digests)) = self.verification.take() else {
+            return Ok(computed_summary);
         };
-        let result = object.verify(computed, &expected_digests, self.pace).await;
+        let result = source_object
+            .verify_object(computed_summary, &expected_digests, self.pace)
+            .await;
         result.map_err(|error| self.record_failure(error))
     }
 }
@@ -707,7 +720,7 @@ mod tests {
     use std::io::{BufRead as _, BufReader, Write as _};
 
     /// Returns the response of a mock server that sends `body`.
-    async fn response_with(body: &'static str) -> Response {
+    async fn mock_response(body: &'static str) -> Response {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
         std::thread::spawn(move || {
@@ -726,20 +739,22 @@ mod tests {
 
     #[tokio::test]
     async fn second_read_must_match_the_first() {
-        let mut hasher = Hasher::new(ChecksumKind::Crc64Nvme);
+        let mut hasher = ChecksumHasher::new(ChecksumKind::Crc64Nvme);
         hasher.update(b"first");
         let (checksum, pace) = (hasher.finish(), Pace::new(None));
-        let same = compare_second_read(response_with("first").await, &checksum, &pace).await;
-        assert!(same.is_ok(), "{same:?}");
-        let damaged = compare_second_read(response_with("fjrst").await, &checksum, &pace).await;
-        assert!(matches!(damaged, Err(ImportError::Rejected(_))));
+        let intact_result =
+            compare_second_read(mock_response("first").await, &checksum, &pace).await;
+        assert!(intact_result.is_ok(), "{intact_result:?}");
+        let corrupt_result =
+            compare_second_read(mock_response("fjrst").await, &checksum, &pace).await;
+        assert!(matches!(corrupt_result, Err(ImportError::Rejected(_))));
     }
 
     #[test]
     fn data_is_verified_against_source_checksums_or_etag() {
-        let etag = |byte, parts| ETag {
+        let etag = |byte, part_count| ETag {
             md5: [byte; 16],
-            parts,
+            parts: part_count,
         };
         let crc = |byte| Checksum {
             kind: ChecksumKind::Crc32,
@@ -761,7 +776,7 @@ mod tests {
                 checksums,
             };
             let outcome = expected_digests
-                .compare(etag(1, None), vec![crc(1)])
+                .check_computed_digests(etag(1, None), vec![crc(1)])
                 .ok()
                 .map(|(_, outcome)| outcome);
             assert_eq!(outcome, expected_outcome, "{source_etag} {is_etag_md5}");

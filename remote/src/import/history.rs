@@ -42,7 +42,7 @@ impl KeyHistory {
     fn new(key: &str, listed_versions: &[ListedVersion]) -> Result<Self, ImportError> {
         let object_key =
             ObjectKey::new(key).map_err(|error| ImportError::Rejected(error.to_string()))?;
-        let (mut versions, mut next_order) = (Vec::new(), 0_u64);
+        let (mut versions, mut min_next_order) = (Vec::new(), 0_u64);
         for (index, listed_version) in listed_versions.iter().enumerate().rev() {
             let ListedVersion {
                 ref version_id,
@@ -60,7 +60,7 @@ impl KeyHistory {
             })?;
             let order = modified_ms
                 .saturating_mul(1 << TIE_BREAK_BITS)
-                .max(next_order);
+                .max(min_next_order);
             let replaced_ms = listed_versions[..index]
                 .last()
                 .map_or(0, |newer| newer.modified_ms);
@@ -72,7 +72,7 @@ impl KeyHistory {
                 modified_ms,
                 replaced_ms,
             });
-            next_order = order.saturating_add(1);
+            min_next_order = order.saturating_add(1);
         }
         versions.reverse();
         Ok(Self {
@@ -115,7 +115,7 @@ pub(super) struct SourceScan<'a> {
     /// The queries that follow `query`; see [`split_at_directories`].
     later_queries: std::vec::IntoIter<ListQuery>,
     /// Keys and prefixes up to and including this one are skipped.
-    after: Option<String>,
+    start_after: Option<String>,
     /// Versions of the last key seen. They are held back, because the next page may have more
     /// versions of that key.
     pending_versions: Vec<ListedVersion>,
@@ -125,24 +125,24 @@ impl<'a> SourceScan<'a> {
     pub(super) fn new(import: &'a Import, mut query: ListQuery) -> Self {
         query.with_versions &= import.settings.is_versioned;
         query.limit = query.limit.clamp(1, LIST_KEYS_MAX as u32);
-        let after = query.after.clone();
+        let start_after = query.after.clone();
         let (query, later_queries) = split_at_directories(query);
         Self {
             import,
             query,
             later_queries: later_queries.into_iter(),
-            after,
+            start_after,
             pending_versions: Vec::new(),
         }
     }
 
     /// Starts a scan of all versions.
-    pub(super) fn all(import: &'a Import, after: Option<String>) -> Self {
+    pub(super) fn all(import: &'a Import, start_after: Option<String>) -> Self {
         Self::new(
             import,
             ListQuery {
                 with_versions: true,
-                after,
+                after: start_after,
                 limit: u32::MAX,
                 ..ListQuery::default()
             },
@@ -155,9 +155,10 @@ impl<'a> SourceScan<'a> {
             let Listing {
                 versions,
                 mut prefixes,
-                continuation,
+                continuation_params: continuation,
             } = self.import.list_source(&self.query).await?;
-            let is_after_start = |key: &String| self.after.as_ref().is_none_or(|after| key > after);
+            let is_after_start =
+                |key: &String| self.start_after.as_ref().is_none_or(|after| key > after);
             prefixes.retain(is_after_start);
             let mut complete_versions = std::mem::take(&mut self.pending_versions);
             complete_versions.extend(
@@ -167,7 +168,7 @@ impl<'a> SourceScan<'a> {
             );
             let is_query_done = continuation.is_empty();
             let is_last_page = is_query_done && self.later_queries.as_slice().is_empty();
-            self.query.continuation = continuation;
+            self.query.continuation_params = continuation;
             if is_query_done && let Some(next_query) = self.later_queries.next() {
                 self.query = next_query;
             }
@@ -194,7 +195,7 @@ impl<'a> SourceScan<'a> {
             if is_query_done {
                 // The next query may start before this query's last keys. Skip the keys that were
                 // already returned.
-                self.after = last_entry.cloned();
+                self.start_after = last_entry.cloned();
             }
             let mut page = SourcePage {
                 end: last_entry.filter(|_| !is_last_page).cloned(),
@@ -242,11 +243,12 @@ impl Import {
                     .into_iter()
                     .filter(|version| version.key == key.as_str()),
             );
-            if is_past_key || listing.continuation.is_empty() {
+            if is_past_key || listing.continuation_params.is_empty() {
                 return KeyHistory::new(key.as_str(), &versions);
             }
             check_history_length(&versions)?;
-            (query.continuation, query.limit) = (listing.continuation, LIST_KEYS_MAX as u32);
+            (query.continuation_params, query.limit) =
+                (listing.continuation_params, LIST_KEYS_MAX as u32);
         }
     }
 
@@ -270,7 +272,7 @@ impl Import {
             && let Some(marker) = query.after.take()
         {
             // Retry from an earlier marker that MinIO accepts. The caller skips the extra keys.
-            let marker = before_dot_component(&marker);
+            let marker = truncate_at_dot_component(&marker);
             query.after = (marker.len() > query.prefix.len()).then(|| marker.to_owned());
             result = client.list(bucket, &query).await;
         }
@@ -302,15 +304,15 @@ fn split_at_directories(query: ListQuery) -> (ListQuery, Vec<ListQuery>) {
         ..query.clone()
     };
     let (mut directory, mut later_queries) = (query.prefix.as_str(), Vec::new());
-    for (slash, _) in marker.match_indices('/') {
-        if slash >= query.prefix.len() {
-            let successor = format!("{}0", &marker[..slash]);
+    for (slash_offset, _) in marker.match_indices('/') {
+        if slash_offset >= query.prefix.len() {
+            let successor_prefix = format!("{}0", &marker[..slash_offset]);
             later_queries.push(subquery(
                 directory,
-                Some(format!("{successor}{}", char::MAX)),
+                Some(format!("{successor_prefix}{}", char::MAX)),
             ));
-            later_queries.push(subquery(&successor, None));
-            directory = &marker[..=slash];
+            later_queries.push(subquery(&successor_prefix, None));
+            directory = &marker[..=slash_offset];
         }
     }
     later_queries.reverse();
@@ -324,7 +326,7 @@ fn is_invalid_minio_name(result: &Result<Listing, RemoteError>) -> bool {
 }
 
 /// Returns the part of `path` before its first `.` or `..` component.
-fn before_dot_component(path: &str) -> &str {
+fn truncate_at_dot_component(path: &str) -> &str {
     let components = path.split_inclusive('/');
     let length: usize = components
         .take_while(|component| !matches!(component.trim_end_matches('/').trim(), "." | ".."))
@@ -347,7 +349,7 @@ fn check_history_length(versions: &[ListedVersion]) -> Result<(), ImportError> {
 mod tests {
     use super::*;
 
-    fn version_ids(timestamps_ms: &[u64]) -> Vec<VersionId> {
+    fn assigned_version_ids(timestamps_ms: &[u64]) -> Vec<VersionId> {
         let listed_version = |(index, &modified_ms)| ListedVersion {
             key: "k".to_owned(),
             version_id: format!("{:020}", timestamps_ms.len() - index),
@@ -376,7 +378,7 @@ mod tests {
             "a", "a-b/c", "a/", "a/b", "a/b-/c", "a/b/c", "a/b/d", "a/b0", "a/b00", "a/c", "a0",
             "a0/b", "a1", "b",
         ];
-        let keys_of = |query: &ListQuery| -> Vec<&str> {
+        let keys_matching = |query: &ListQuery| -> Vec<&str> {
             let is_listed =
                 |key: &&str| key.starts_with(&query.prefix) && Some(*key) > query.after.as_deref();
             keys.into_iter().filter(is_listed).collect()
@@ -397,9 +399,9 @@ mod tests {
                             "{subquery:?}"
                         );
                     }
-                    listed_keys.extend(keys_of(&subquery));
+                    listed_keys.extend(keys_matching(&subquery));
                 }
-                assert_eq!(listed_keys, keys_of(&query), "{query:?}");
+                assert_eq!(listed_keys, keys_matching(&query), "{query:?}");
             }
         }
     }
@@ -412,21 +414,24 @@ mod tests {
             ("a/ ./b", "a/"),
             ("a/.b", "a/.b"),
         ] {
-            assert_eq!(before_dot_component(marker), expected);
+            assert_eq!(truncate_at_dot_component(marker), expected);
         }
     }
 
     #[test]
     fn version_order_follows_listing_despite_unordered_timestamps() {
-        assert!(version_ids(&[7, 7, 9, 3]).is_sorted_by(|newer, older| newer.order > older.order));
+        assert!(
+            assigned_version_ids(&[7, 7, 9, 3])
+                .is_sorted_by(|newer, older| newer.sequence > older.sequence)
+        );
     }
 
     #[test]
     fn new_source_version_does_not_change_order_of_older_versions() {
         for newest_ms in [8, 7, 6] {
-            let ids = version_ids(&[newest_ms, 7, 7, 3]);
-            assert_eq!(ids[1..], version_ids(&[7, 7, 3]));
-            assert!(ids[0].order > ids[1].order);
+            let ids = assigned_version_ids(&[newest_ms, 7, 7, 3]);
+            assert_eq!(ids[1..], assigned_version_ids(&[7, 7, 3]));
+            assert!(ids[0].sequence > ids[1].sequence);
         }
     }
 }

@@ -25,7 +25,7 @@ const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
 /// Weight of the latest checkpoint interval in the moving averages of the reported rates.
 const RATE_SMOOTHING: f64 = 0.2;
 /// Maximum number of keys that may be started ahead of the oldest unfinished key.
-const WINDOW_KEYS: usize = 4096;
+const KEYS_AHEAD_MAX: usize = 4096;
 /// Delay before each retry of a key that failed to copy.
 const RETRY_DELAYS: [Duration; 3] = [
     Duration::from_millis(200),
@@ -39,7 +39,7 @@ const LISTED_FAILURES_MAX: usize = 20;
 #[derive(Default)]
 struct KeyReport {
     key: String,
-    versions: u64,
+    version_count: u64,
     bytes: u64,
     failure: Option<ImportError>,
 }
@@ -59,7 +59,7 @@ impl Import {
     /// records the error in the progress and returns it. The caller then tries again later.
     pub async fn run_job(&self) -> Result<(), ImportError> {
         let progress = self.progress().await?;
-        if progress.copied.is_done {
+        if progress.copy_scan.is_done {
             return Ok(());
         }
         self.abort_uploads(UploadSelection::Abandoned).await?;
@@ -68,7 +68,7 @@ impl Import {
             Arc::new(Pace::new(self.settings.bytes_per_second)),
         );
         let result = tokio::select! {
-            result = self.copy_all(&progress, &pace) => result,
+            result = self.copy_remaining_keys(&progress, &pace) => result,
             Err(error) = self.count_source_versions(&progress) => Err(error),
             error = self.write_checkpoints(&progress, &pace) => Err(error),
         };
@@ -80,15 +80,18 @@ impl Import {
             .map(ToString::to_string)
             .unwrap_or_default();
         if result.is_ok() {
-            progress.copied.is_done = true;
+            progress.copy_scan.is_done = true;
             // If more versions were counted than copied, keep the higher count. The import status
             // then shows that versions disappeared from the source during the pass.
-            let counted_versions = progress.counted.versions.max(progress.copied.versions);
+            let counted_version_count = progress
+                .counted
+                .version_count
+                .max(progress.copy_scan.version_count);
             progress.counted = ImportScan {
-                versions: counted_versions,
-                ..progress.copied.clone()
+                version_count: counted_version_count,
+                ..progress.copy_scan.clone()
             };
-            tracing::info!(bucket = %self.bucket.name, failed_keys = progress.failed_keys, "finished copying the import's source bucket");
+            tracing::info!(bucket = %self.bucket.name, failed_keys = progress.failed_key_count, "finished copying the import's source bucket");
         }
         record_progress(&self.metadata, self.bucket.id, progress).await?;
         result
@@ -109,7 +112,7 @@ impl Import {
             is_done = page.end.is_none();
             let counted = &mut progress.lock().counted;
             for history in &page.histories {
-                counted.versions += history.versions.len() as u64;
+                counted.version_count += history.versions.len() as u64;
                 counted.bytes = counted.bytes.saturating_add(history.bytes());
             }
             (counted.last_key, counted.is_done) = (page.end, is_done);
@@ -123,21 +126,28 @@ impl Import {
         progress: &Mutex<ImportProgress>,
         pace: &Pace,
     ) -> ImportError {
-        let resumed_bytes = progress.lock().copied.bytes;
-        let totals = || [progress.lock().copied.versions, pace.received_bytes()];
-        let (mut last_totals, mut last_time, mut rates) =
-            (totals(), Instant::now(), None::<[f64; 2]>);
+        let previously_copied_bytes = progress.lock().copy_scan.bytes;
+        let version_and_byte_totals = || {
+            [
+                progress.lock().copy_scan.version_count,
+                pace.received_bytes(),
+            ]
+        };
+        let (mut last_totals, mut last_time, mut smoothed_rates) =
+            (version_and_byte_totals(), Instant::now(), None::<[f64; 2]>);
         loop {
             sleep(CHECKPOINT_INTERVAL).await;
-            let (new_totals, seconds) = (totals(), last_time.elapsed().as_secs_f64());
+            let (new_totals, elapsed_seconds) =
+                (version_and_byte_totals(), last_time.elapsed().as_secs_f64());
             let new_rates = [0, 1].map(|index| {
-                let rate = (new_totals[index] - last_totals[index]) as f64 / seconds;
-                rates.map_or(rate, |rates| {
-                    rates[index] + RATE_SMOOTHING * (rate - rates[index])
+                let interval_rate =
+                    (new_totals[index] - last_totals[index]) as f64 / elapsed_seconds;
+                smoothed_rates.map_or(interval_rate, |smoothed_rates| {
+                    smoothed_rates[index] + RATE_SMOOTHING * (interval_rate - smoothed_rates[index])
                 })
             });
             let mut checkpoint = progress.lock().clone();
-            checkpoint.done_bytes = resumed_bytes.saturating_add(pace.received_bytes());
+            checkpoint.done_bytes = previously_copied_bytes.saturating_add(pace.received_bytes());
             [checkpoint.versions_per_second, checkpoint.bytes_per_second] =
                 new_rates.map(|rate| rate.round() as u64);
             // Keep reporting the last error until something has been copied again.
@@ -145,51 +155,56 @@ impl Import {
                 progress.lock().error.clear();
                 checkpoint.error.clear();
             }
-            (last_totals, last_time, rates) = (new_totals, Instant::now(), Some(new_rates));
+            (last_totals, last_time, smoothed_rates) =
+                (new_totals, Instant::now(), Some(new_rates));
             if let Err(error) = record_progress(&self.metadata, self.bucket.id, checkpoint).await {
                 return error.into();
             }
         }
     }
 
-    async fn copy_all(
+    async fn copy_remaining_keys(
         &self,
         progress: &Mutex<ImportProgress>,
         pace: &Arc<Pace>,
     ) -> Result<(), ImportError> {
-        let (sender, mut receiver) = mpsc::channel::<KeyTask>(WINDOW_KEYS);
-        let last_key = progress.lock().copied.last_key.clone();
-        let collect = async {
-            while let Some(mut task) = receiver.recv().await {
+        let (task_sender, mut task_receiver) = mpsc::channel::<KeyTask>(KEYS_AHEAD_MAX);
+        let last_key = progress.lock().copy_scan.last_key.clone();
+        let collect_reports = async {
+            while let Some(mut task) = task_receiver.recv().await {
                 let report = (&mut task.0)
                     .await
                     .map_err(|error| ImportError::Rejected(error.to_string()))??;
-                self.add_report(&mut progress.lock(), report);
+                self.add_report_to_progress(&mut progress.lock(), report);
             }
             Ok(())
         };
-        tokio::try_join!(self.start_tasks(last_key, sender, pace), collect).map(drop)
+        tokio::try_join!(
+            self.spawn_key_tasks(last_key, task_sender, pace),
+            collect_reports
+        )
+        .map(drop)
     }
 
-    async fn start_tasks(
+    async fn spawn_key_tasks(
         &self,
-        after: Option<String>,
-        tasks: mpsc::Sender<KeyTask>,
+        start_after: Option<String>,
+        task_sender: mpsc::Sender<KeyTask>,
         pace: &Arc<Pace>,
     ) -> Result<(), ImportError> {
-        let permits = Arc::new(Semaphore::new(usize::from(
+        let concurrency_permits = Arc::new(Semaphore::new(usize::from(
             self.settings.concurrency.max(1),
         )));
-        let mut scan = SourceScan::all(self, after);
+        let mut scan = SourceScan::all(self, start_after);
         let mut page = scan.next_page().await?;
         loop {
             let has_more = page.end.is_some();
             let spawn_page_tasks = async {
-                let states = self.query_import_state(&page.keys(), &[]).await?.keys;
+                let key_states = self.query_import_state(&page.keys(), &[]).await?.keys;
                 let histories = page
                     .histories
                     .into_iter()
-                    .zip(states)
+                    .zip(key_states)
                     .map(|(history, state)| (history.key.to_string(), Ok((history, state))));
                 let mut entries: Vec<_> = histories.collect();
                 entries.extend(
@@ -205,7 +220,7 @@ impl Import {
                             ..self.clone()
                         },
                         pace.clone(),
-                        permits.clone().acquire_owned().await,
+                        concurrency_permits.clone().acquire_owned().await,
                     );
                     let task = tokio::spawn(async move {
                         let _permit = permit;
@@ -220,7 +235,7 @@ impl Import {
                     });
                     // Ignore the result: the receiver lives as long as this future, so the send
                     // cannot fail.
-                    drop(tasks.send(KeyTask(task)).await);
+                    drop(task_sender.send(KeyTask(task)).await);
                 }
                 Ok(())
             };
@@ -242,13 +257,13 @@ impl Import {
     ) -> Result<KeyReport, ImportError> {
         let mut report = KeyReport {
             key: history.key.to_string(),
-            versions: history.versions.len() as u64,
+            version_count: history.versions.len() as u64,
             bytes: history.bytes(),
             ..KeyReport::default()
         };
         let mut delays = RETRY_DELAYS.into_iter();
         loop {
-            let Err(error) = self.pull(&history, state, pace).await else {
+            let Err(error) = self.pull_key(&history, state, pace).await else {
                 return Ok(report);
             };
             let delay = delays.next();
@@ -261,7 +276,7 @@ impl Import {
                 }
                 result => result?,
             };
-            state = self.key_state(&history.key).await?;
+            state = self.query_key_state(&history.key).await?;
             match error {
                 _ if delay.is_some() => {}
                 ImportError::Local(error) if affects_all_keys(&error) => {
@@ -275,19 +290,19 @@ impl Import {
         }
     }
 
-    fn add_report(&self, progress: &mut ImportProgress, report: KeyReport) {
-        progress.copied.versions += report.versions;
-        progress.copied.bytes = progress.copied.bytes.saturating_add(report.bytes);
+    fn add_report_to_progress(&self, progress: &mut ImportProgress, report: KeyReport) {
+        progress.copy_scan.version_count += report.version_count;
+        progress.copy_scan.bytes = progress.copy_scan.bytes.saturating_add(report.bytes);
         if let Some(error) = report.failure {
             tracing::warn!(bucket = %self.bucket.name, key = ?report.key, %error, "failed to import a key");
-            progress.failed_keys += 1;
+            progress.failed_key_count += 1;
             if progress.failures.len() < LISTED_FAILURES_MAX {
                 progress
                     .failures
                     .push((report.key.clone(), error.to_string()));
             }
         }
-        progress.copied.last_key = Some(report.key);
+        progress.copy_scan.last_key = Some(report.key);
     }
 }
 
@@ -314,7 +329,7 @@ fn affects_all_keys(error: &OpError) -> bool {
                 | OpError::Write(
                     WriteError::Access(_)
                         | WriteError::EncryptionChanged
-                        | WriteError::Full(_)
+                        | WriteError::DisksFull(_)
                         | WriteError::InsufficientFeatureLevel(_)
                 )
         )
@@ -330,7 +345,7 @@ mod tests {
     fn only_errors_of_the_cluster_interrupt_the_import() {
         for error in [
             OpError::OutcomeUnknown,
-            OpError::Write(WriteError::Full(String::new())),
+            OpError::Write(WriteError::DisksFull(String::new())),
             OpError::Access(AccessError::QuotaExceeded(String::new())),
         ] {
             assert!(affects_all_keys(&error), "{error}");

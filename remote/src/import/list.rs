@@ -27,7 +27,7 @@ const EMPTY_PAGES_MAX: usize = 1000;
 const PREFIX_PROBE_PAGES_MAX: usize = 10;
 
 /// The configuration version, the entries, and whether more entries follow.
-type Page<E> = (ConfigVersion, Vec<E>, bool);
+type EntryPage<E> = (ConfigVersion, Vec<E>, bool);
 
 /// An entry of an object or version listing.
 #[async_trait::async_trait]
@@ -42,7 +42,7 @@ trait Entry: Clone + Send + Sync {
     async fn list_local(
         import: &Import,
         request: VersionsRequest,
-    ) -> Result<Page<Self>, ImportError>;
+    ) -> Result<EntryPage<Self>, ImportError>;
 }
 
 #[async_trait::async_trait]
@@ -75,7 +75,7 @@ impl Entry for ListEntry {
     async fn list_local(
         import: &Import,
         request: VersionsRequest,
-    ) -> Result<Page<Self>, ImportError> {
+    ) -> Result<EntryPage<Self>, ImportError> {
         let VersionsRequest {
             bucket,
             prefix,
@@ -147,7 +147,7 @@ impl Entry for VersionListEntry {
     async fn list_local(
         import: &Import,
         request: VersionsRequest,
-    ) -> Result<Page<Self>, ImportError> {
+    ) -> Result<EntryPage<Self>, ImportError> {
         let (config_version, page) = import.metadata.list_versions(request).await?;
         Ok((config_version, page.entries, page.is_truncated))
     }
@@ -184,7 +184,7 @@ impl Import {
         let mut source_entries = Vec::new();
         // The previous page may have ended partway through a key's versions. The source scan starts
         // after that key, so collect the key's remaining source versions here.
-        if let Some((key, Some(marker))) = &mut request.after
+        if let Some((key, Some(version_marker))) = &mut request.after
             && let Some(key_suffix) = key.strip_prefix(&request.prefix)
             && request
                 .delimiter
@@ -193,18 +193,18 @@ impl Import {
             && let Ok(key) = ObjectKey::new(key)
         {
             let history = self.fetch_source_history(&key).await?;
-            let state = self.key_state(&key).await?;
-            let source_id = history
+            let state = self.query_key_state(&key).await?;
+            let marker_id_at_source = history
                 .versions
                 .iter()
                 .map(|version| version.id)
-                .find(|id| marker.matches(*id));
-            let marker_id = match *marker {
-                VersionRef::Null => state.null_version.or(source_id),
-                VersionRef::Id(id) => source_id.or(Some(id)),
-                VersionRef::Foreign(_) => source_id,
+                .find(|id| version_marker.matches(*id));
+            let marker_id = match *version_marker {
+                VersionRef::Null => state.null_version.or(marker_id_at_source),
+                VersionRef::Id(id) => marker_id_at_source.or(Some(id)),
+                VersionRef::Foreign(_) => marker_id_at_source,
             };
-            *marker = marker_id.map_or(*marker, VersionRef::Id);
+            *version_marker = marker_id.map_or(*version_marker, VersionRef::Id);
             source_entries = VersionListEntry::from_source(&history, state);
             source_entries
                 .retain(|entry| marker_id.is_none_or(|marker_id| entry.position().1 < marker_id));
@@ -224,7 +224,7 @@ impl Import {
         &self,
         request: VersionsRequest,
         mut source_entries: Vec<E>,
-    ) -> Result<Page<E>, ImportError> {
+    ) -> Result<EntryPage<E>, ImportError> {
         let query = ListQuery {
             with_versions: E::HAS_VERSIONS,
             prefix: request.prefix.clone(),
@@ -242,15 +242,16 @@ impl Import {
             if let Some((_, error)) = page.rejected_keys.pop() {
                 return Err(error);
             }
-            let state = self
+            let import_state = self
                 .query_import_state(&page.keys(), &page.prefixes)
                 .await?;
-            for (history, key_state) in page.histories.iter().zip(state.keys) {
+            for (history, key_state) in page.histories.iter().zip(import_state.keys) {
                 source_entries.extend(E::from_source(history, key_state));
             }
-            let (config_version, local_entries, has_more) =
+            let (config_version, local_entries, has_more_local) =
                 E::list_local(self, request.clone()).await?;
-            for (prefix, has_deletions) in page.prefixes.into_iter().zip(state.has_deletions) {
+            for (prefix, has_deletions) in page.prefixes.into_iter().zip(import_state.has_deletions)
+            {
                 let is_listed_locally = || {
                     local_entries
                         .iter()
@@ -260,8 +261,8 @@ impl Import {
                     source_entries.push(E::prefix(prefix));
                 }
             }
-            let (entries, has_more) = merge(
-                (local_entries, has_more),
+            let (entries, has_more_local) = merge_listings(
+                (local_entries, has_more_local),
                 (&source_entries, page.end.as_deref()),
                 limit,
             );
@@ -269,7 +270,7 @@ impl Import {
                 || entries.len() == limit
                 || (page_count >= SOURCE_PAGES_PER_RESPONSE_MAX && !entries.is_empty())
             {
-                return Ok((config_version, entries, has_more));
+                return Ok((config_version, entries, has_more_local));
             }
         }
         Err(ImportError::Rejected(
@@ -289,11 +290,11 @@ impl Import {
         let mut scan = SourceScan::new(self, query);
         for _ in 0..PREFIX_PROBE_PAGES_MAX {
             let page = scan.next_page().await?;
-            let state = self.query_import_state(&page.keys(), &[]).await?;
+            let import_state = self.query_import_state(&page.keys(), &[]).await?;
             if page
                 .histories
                 .iter()
-                .zip(state.keys)
+                .zip(import_state.keys)
                 .any(|(history, key_state)| !E::from_source(history, key_state).is_empty())
             {
                 return Ok(true);
@@ -323,7 +324,7 @@ fn etag_or_zero(version: &SourceVersion) -> ETag {
 
 /// Merges the local and source entries, up to the last position that both listings cover. If both
 /// list the same version, the local entry wins. Returns the entries, and whether more follow.
-fn merge<E: Entry>(
+fn merge_listings<E: Entry>(
     (local_entries, has_more_local): (Vec<E>, bool),
     (source_entries, source_end): (&[E], Option<&str>),
     limit: usize,
@@ -339,11 +340,11 @@ fn merge<E: Entry>(
     let local_versions: HashSet<_> = local_entries
         .iter()
         .map(E::position)
-        .map(|(key, id)| (key, id.foreign, id.is_null()))
+        .map(|(key, id)| (key, id.foreign_id, id.is_null()))
         .collect();
     let source_only_entries = source_entries.iter().filter(|entry| {
         let (key, id) = entry.position();
-        !local_versions.contains(&(key, id.foreign, id.is_null()))
+        !local_versions.contains(&(key, id.foreign_id, id.is_null()))
             && local_end.is_none_or(|end| sort_key(*entry) <= end)
     });
     let mut entries: Vec<E> = local_entries
@@ -362,8 +363,8 @@ fn merge<E: Entry>(
 mod tests {
     use super::*;
 
-    fn entries(names: &str) -> Vec<ListEntry> {
-        names
+    fn prefix_entries(single_char_prefixes: &str) -> Vec<ListEntry> {
+        single_char_prefixes
             .chars()
             .map(|name| ListEntry::prefix(name.to_string()))
             .collect()
@@ -378,12 +379,12 @@ mod tests {
             ("ac", false, "b", None, 2, "ab", true),
         ] {
             assert_eq!(
-                merge(
-                    (entries(local), has_more_local),
-                    (&entries(source), source_end),
+                merge_listings(
+                    (prefix_entries(local), has_more_local),
+                    (&prefix_entries(source), source_end),
                     limit
                 ),
-                (entries(expected), has_more)
+                (prefix_entries(expected), has_more)
             );
         }
     }

@@ -11,17 +11,17 @@ use tokio::time::{Instant, sleep_until};
 const MEMORY_BUDGET_MIB: usize = 128;
 /// Maximum charge against the memory budget for one transfer, however large the object is. It is
 /// about one stripe with its parity.
-const TRANSFER_MIB_MAX: u64 = 16;
+const TRANSFER_CHARGE_MIB_MAX: u64 = 16;
 /// How long unused bandwidth accumulates for a burst.
-const BURST: Duration = Duration::from_millis(100);
+const BURST_WINDOW: Duration = Duration::from_millis(100);
 /// How often a rate-limited transfer updates `received_bytes`.
-const STEPS_PER_SECOND: u64 = 10;
+const PROGRESS_UPDATES_PER_SECOND: u64 = 10;
 
 pub(super) struct Pace {
     bytes_per_second: Option<u64>,
     /// The time at which the bytes received so far would have finished arriving at the rate limit.
     /// Transfers sleep until then.
-    due_at: Mutex<Instant>,
+    throttled_until: Mutex<Instant>,
     memory_mib_permits: Semaphore,
     received_bytes: AtomicU64,
 }
@@ -30,13 +30,13 @@ impl Pace {
     pub(super) fn new(bytes_per_second: Option<u64>) -> Self {
         Self {
             bytes_per_second,
-            due_at: Mutex::new(Instant::now()),
+            throttled_until: Mutex::new(Instant::now()),
             memory_mib_permits: Semaphore::new(MEMORY_BUDGET_MIB),
             received_bytes: AtomicU64::new(0),
         }
     }
 
-    pub(super) fn is_limited(&self) -> bool {
+    pub(super) fn is_rate_limited(&self) -> bool {
         self.bytes_per_second.is_some()
     }
 
@@ -44,7 +44,7 @@ impl Pace {
     /// transfer.
     pub(super) async fn reserve_memory(&self, bytes: u64) -> Option<SemaphorePermit<'_>> {
         self.memory_mib_permits
-            .acquire_many((bytes >> 20).min(TRANSFER_MIB_MAX) as u32)
+            .acquire_many((bytes >> 20).min(TRANSFER_CHARGE_MIB_MAX) as u32)
             .await
             .ok()
     }
@@ -53,9 +53,9 @@ impl Pace {
     pub(super) async fn throttle_and_count(&self, bytes: usize) {
         // At a low limit, one chunk may take minutes. Count it in steps, so that the reported rate
         // is steady.
-        let step_bytes = self
-            .bytes_per_second
-            .map_or(bytes, |rate| (rate / STEPS_PER_SECOND).max(1) as usize);
+        let step_bytes = self.bytes_per_second.map_or(bytes, |rate| {
+            (rate / PROGRESS_UPDATES_PER_SECOND).max(1) as usize
+        });
         let mut remaining_bytes = bytes;
         while remaining_bytes > 0 {
             let bytes = remaining_bytes.min(step_bytes);
@@ -70,13 +70,14 @@ impl Pace {
     /// within the limit.
     pub(super) async fn throttle(&self, bytes: usize) {
         if let Some(rate) = self.bytes_per_second {
-            let due_at = {
-                let (mut due_at, now) = (self.due_at.lock(), Instant::now());
-                *due_at = due_at.max(now.checked_sub(BURST).unwrap_or(now))
+            let wake_at = {
+                let (mut throttled_until, now) = (self.throttled_until.lock(), Instant::now());
+                *throttled_until = throttled_until
+                    .max(now.checked_sub(BURST_WINDOW).unwrap_or(now))
                     + Duration::from_secs_f64(bytes as f64 / rate.max(1) as f64);
-                *due_at
+                *throttled_until
             };
-            sleep_until(due_at).await;
+            sleep_until(wake_at).await;
         }
     }
 

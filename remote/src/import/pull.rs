@@ -15,14 +15,17 @@ use tokio::time::{Instant, timeout_at};
 /// The exclusive right to copy a version. Dropping it wakes the pulls that wait for the same
 /// version.
 struct CopyClaim<'a> {
-    imports: &'a SharedImportState,
+    shared_state: &'a SharedImportState,
     copy: CopyId,
-    _sender: watch::Sender<()>,
+    _done_sender: watch::Sender<()>,
 }
 
 impl Drop for CopyClaim<'_> {
     fn drop(&mut self) {
-        self.imports.copies_in_progress.lock().remove(&self.copy);
+        self.shared_state
+            .copies_in_progress
+            .lock()
+            .remove(&self.copy);
     }
 }
 
@@ -30,7 +33,7 @@ impl Import {
     /// Copies the versions of `history` that are missing locally. Stops at the first failure, so
     /// that no version is imported before a newer one. The background job also updates the tags and
     /// Object Lock settings of the versions that are already imported.
-    pub(super) async fn pull(
+    pub(super) async fn pull_key(
         &self,
         history: &KeyHistory,
         state: ImportedKey,
@@ -39,10 +42,13 @@ impl Import {
         for version in history.versions.iter().take_while(|_| !state.has_tombstone) {
             let is_imported = match version.id.is_null() {
                 true => state.null_version >= Some(version.id),
-                false => state.has_versions && self.has_version(&history.key, version.id).await?,
+                false => {
+                    state.has_versions && self.has_local_version(&history.key, version.id).await?
+                }
             };
             if !is_imported {
-                self.copy_or_join(&history.key, *version, pace).await?;
+                self.copy_version_or_wait(&history.key, *version, pace)
+                    .await?;
             } else if self.is_background_job && !version.is_marker && !state.has_changed_attributes
             {
                 self.update_attributes(&history.key, *version).await?;
@@ -72,7 +78,7 @@ impl Import {
         let import = self.clone();
         let task = tokio::spawn(async move {
             let _permit = permit;
-            import.pull(&history, state, &Pace::new(None)).await
+            import.pull_key(&history, state, &Pace::new(None)).await
         });
         match timeout_at(deadline, task).await {
             Ok(Ok(result)) => result,
@@ -84,8 +90,8 @@ impl Import {
     /// are running. If the key is skipped here, the background job copies it later.
     pub(super) fn pull_early(&self, history: KeyHistory, state: ImportedKey) {
         let is_running = history.versions.iter().any(|version| {
-            let copy = self.copy_id(&history.key, version.id, false);
-            self.shared.copies_in_progress.lock().contains_key(&copy)
+            let copy_id = self.copy_id(&history.key, version.id, false);
+            self.shared.copies_in_progress.lock().contains_key(&copy_id)
         });
         let (false, Ok(permit)) = (
             is_running,
@@ -96,29 +102,33 @@ impl Import {
         let import = self.clone();
         tokio::spawn(async move {
             let _permit = permit;
-            if let Err(error) = import.pull(&history, state, &Pace::new(None)).await {
+            if let Err(error) = import.pull_key(&history, state, &Pace::new(None)).await {
                 tracing::debug!(%error, "failed to import an object after a client read it; the import job will retry");
             }
         });
     }
 
-    async fn has_version(&self, key: &ObjectKey, id: VersionId) -> Result<bool, ImportError> {
-        let view = self.find_local(key, id.to_ref()).await?;
-        Ok(view.is_some_and(|view| !id.is_null() || view.attributes.id >= id))
+    async fn has_local_version(
+        &self,
+        key: &ObjectKey,
+        version_id: VersionId,
+    ) -> Result<bool, ImportError> {
+        let view = self.find_local_version(key, version_id.to_ref()).await?;
+        Ok(view.is_some_and(|view| !version_id.is_null() || view.attributes.id >= version_id))
     }
 
-    async fn copy_or_join(
+    async fn copy_version_or_wait(
         &self,
         key: &ObjectKey,
         version: SourceVersion,
         pace: &Pace,
     ) -> Result<(), ImportError> {
         let _claim = loop {
-            match self.try_claim_copy(self.copy_id(key, version.id, pace.is_limited())) {
+            match self.try_claim_copy(self.copy_id(key, version.id, pace.is_rate_limited())) {
                 Ok(claim) => break claim,
-                Err(mut other_copy) => drop(other_copy.changed().await),
+                Err(mut other_copy_done) => drop(other_copy_done.changed().await),
             }
-            if self.has_version(key, version.id).await? {
+            if self.has_local_version(key, version.id).await? {
                 return Ok(());
             }
         };
@@ -129,29 +139,29 @@ impl Import {
             key,
             version,
         }
-        .copy(pace)
+        .copy_to_local(pace)
         .await
     }
 
-    fn copy_id(&self, key: &ObjectKey, version: VersionId, is_rate_limited: bool) -> CopyId {
+    fn copy_id(&self, key: &ObjectKey, version_id: VersionId, is_rate_limited: bool) -> CopyId {
         CopyId {
-            bucket: self.bucket.id,
+            bucket_id: self.bucket.id,
             key: key.clone(),
-            version,
+            version_id,
             is_rate_limited,
         }
     }
 
-    fn try_claim_copy(&self, copy: CopyId) -> Result<CopyClaim<'_>, watch::Receiver<()>> {
-        match self.shared.copies_in_progress.lock().entry(copy.clone()) {
+    fn try_claim_copy(&self, copy_id: CopyId) -> Result<CopyClaim<'_>, watch::Receiver<()>> {
+        match self.shared.copies_in_progress.lock().entry(copy_id.clone()) {
             Entry::Occupied(entry) => Err(entry.get().clone()),
             Entry::Vacant(entry) => {
                 let (sender, receiver) = watch::channel(());
                 entry.insert(receiver);
                 Ok(CopyClaim {
-                    imports: &self.shared,
-                    copy,
-                    _sender: sender,
+                    shared_state: &self.shared,
+                    copy: copy_id,
+                    _done_sender: sender,
                 })
             }
         }

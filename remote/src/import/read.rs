@@ -13,9 +13,9 @@ use std::sync::Arc;
 use std::time::Duration;
 use tenfour_metadata_client::api::{IndexQuery, IndexResponse};
 use tenfour_ops::transfer::{
-    AccessError, BodyStream, OpenObject, PASSED_THROUGH_COMMAND_ID, ReadError, ReadRange,
+    AccessError, BodyStream, IMPORT_SOURCE_COMMAND_ID, OpenObject, ReadError, ReadRange,
 };
-use tenfour_ops::transport::Transports;
+use tenfour_ops::transport::TransportSet;
 use tenfour_ops::{GroupSelector, OpError};
 use tenfour_types::{Attributes, Body, ETag, Manifest, ObjectKey, VersionRef, Versioning};
 
@@ -33,7 +33,7 @@ impl Import {
         version: Option<VersionRef>,
         range: ReadRange,
     ) -> Result<Option<OpenObject>, ReadError> {
-        let state = self.key_state(key).await.map_err(to_read_error)?;
+        let state = self.query_key_state(key).await.map_err(to_read_error)?;
         if state.has_tombstone || (state.has_versions && version.is_none()) {
             return Ok(None);
         }
@@ -70,12 +70,12 @@ impl Import {
         {
             return Ok(None);
         }
-        self.pass_through(key, source_version, range)
+        self.stream_from_source(key, source_version, range)
             .await
             .map(Some)
     }
 
-    async fn pass_through(
+    async fn stream_from_source(
         &self,
         key: &ObjectKey,
         version: SourceVersion,
@@ -94,13 +94,15 @@ impl Import {
         };
         let (request, expected_range) = match requested_range {
             ReadRange::Head => (source_object.request(Method::HEAD), Some((0, size))),
-            ReadRange::Part(number) if !(1..=part_count.unwrap_or(1)).contains(&number) => {
+            ReadRange::Part(part_number)
+                if !(1..=part_count.unwrap_or(1)).contains(&part_number) =>
+            {
                 return Err(ReadError::NoSuchPart);
             }
-            ReadRange::Part(number) if part_count > Some(1) => (
+            ReadRange::Part(part_number) if part_count > Some(1) => (
                 source_object
                     .request(Method::GET)
-                    .query("partNumber", &number.to_string()),
+                    .query("partNumber", &part_number.to_string()),
                 None,
             ),
             _ if (start, end) == (0, size) => (source_object.request(Method::GET), Some((0, size))),
@@ -112,13 +114,14 @@ impl Import {
             ),
         };
         let response = request.send().await.map_err(to_read_error)?;
-        let range = match response.header("content-range") {
+        let returned_range = match response.header("content-range") {
             Some(text) => parse_content_range(text),
             None => expected_range.map(|_| (0, size)),
         };
-        let range = range
-            .filter(|range| {
-                range.1 <= size && expected_range.is_none_or(|expected| expected == *range)
+        let returned_range = returned_range
+            .filter(|returned_range| {
+                returned_range.1 <= size
+                    && expected_range.is_none_or(|expected| expected == *returned_range)
             })
             .ok_or_else(|| {
                 to_read_error(RemoteError::InvalidResponse(
@@ -134,7 +137,7 @@ impl Import {
         };
         tags_result.map_err(to_read_error)?;
         let manifest = Manifest {
-            version: PASSED_THROUGH_COMMAND_ID,
+            version: IMPORT_SOURCE_COMMAND_ID,
             size,
             etag: version.etag.unwrap_or(ETag {
                 md5: [0; 16],
@@ -143,7 +146,7 @@ impl Import {
             modified_ms: version.modified_ms,
             // Report checksums only for the whole object: those of a partial response may cover
             // just one part.
-            checksums: if range == (0, size) {
+            checksums: if returned_range == (0, size) {
                 head.checksums
             } else {
                 Vec::new()
@@ -151,12 +154,12 @@ impl Import {
             headers: head.headers,
             body: Body::Extents(Vec::new()),
         };
-        let range = if requested_range == ReadRange::Head {
+        let returned_range = if requested_range == ReadRange::Head {
             (0, 0)
         } else {
-            range
+            returned_range
         };
-        let is_versioned = self
+        let is_local_bucket_versioned = self
             .backend
             .config()
             .bucket_settings(self.bucket.id)
@@ -168,13 +171,13 @@ impl Import {
                 id: version.id,
                 ..head.attributes
             },
-            version_id: is_versioned.then_some(version.id),
+            version_id: is_local_bucket_versioned.then_some(version.id),
             part_count,
-            range,
-            transports: Transports::default(),
+            range: returned_range,
+            transports: TransportSet::default(),
             body: Box::new(SourceBody {
                 response,
-                remaining_bytes: range.1 - range.0,
+                remaining_bytes: returned_range.1 - returned_range.0,
             }),
         })
     }
@@ -185,8 +188,8 @@ impl Import {
     pub async fn query_parts(&self, mut query: IndexQuery) -> Result<IndexResponse, OpError> {
         let IndexQuery::ObjectParts {
             key,
-            version: version @ PASSED_THROUGH_COMMAND_ID,
-            id,
+            version: command_id @ IMPORT_SOURCE_COMMAND_ID,
+            version_id: id,
             ..
         } = &mut query
         else {
@@ -196,10 +199,11 @@ impl Import {
         self.import_version(&key, Some(id.to_ref()))
             .await
             .map_err(AccessError::from)?;
-        if let Some(view) = self.find_local(&key, id.to_ref()).await? {
-            (*version, *id) = (view.manifest.version, view.attributes.id);
+        if let Some(view) = self.find_local_version(&key, id.to_ref()).await? {
+            (*command_id, *id) = (view.manifest.version, view.attributes.id);
         }
-        self.query(GroupSelector::ForKey(&key), query).await
+        self.query_metadata_group(GroupSelector::ForKey(&key), query)
+            .await
     }
 }
 

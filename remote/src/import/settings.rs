@@ -6,12 +6,12 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use serde::Serialize;
 use tenfour_metadata_client::api::cluster::BucketSettings;
-use tenfour_ops::checksum::{self, Hasher};
+use tenfour_ops::checksum::{self, ChecksumHasher};
 use tenfour_types::xml::{element_text, elements, has_complete_root};
 use tenfour_types::{ChecksumKind, Versioning};
 
 /// Describes a bucket setting: how to request it, and how to tell whether it is configured.
-struct Setting {
+struct SettingSpec {
     subresource: &'static str,
     /// The expected XML root element; empty for JSON. It is checked because a store that does not
     /// support the setting may return a bucket listing instead.
@@ -23,22 +23,23 @@ struct Setting {
     skip_reason: Option<&'static str>,
 }
 
-const fn setting(
+const fn setting_spec(
     subresource: &'static str,
-    root: &'static str,
+    root_element: &'static str,
     required_element: &'static str,
     skip_reason: Option<&'static str>,
-) -> Setting {
-    Setting {
+) -> SettingSpec {
+    SettingSpec {
         subresource,
-        root_element: root,
+        root_element,
         required_element,
         skip_reason,
     }
 }
 
-const VERSIONING: Setting = setting("versioning", "VersioningConfiguration", "Status", None);
-const OBJECT_LOCK: Setting = setting(
+const VERSIONING: SettingSpec =
+    setting_spec("versioning", "VersioningConfiguration", "Status", None);
+const OBJECT_LOCK: SettingSpec = setting_spec(
     "object-lock",
     "ObjectLockConfiguration",
     "ObjectLockEnabled",
@@ -46,30 +47,30 @@ const OBJECT_LOCK: Setting = setting(
 );
 /// All other settings, in the order in which they are copied. The bucket policy is last, because it
 /// may deny further changes.
-const OTHER_SETTINGS: [Setting; 12] = [
-    setting(
+const OTHER_SETTINGS: [SettingSpec; 12] = [
+    setting_spec(
         "encryption",
         "ServerSideEncryptionConfiguration",
         "Rule",
         None,
     ),
-    setting("tagging", "Tagging", "Tag", None),
-    setting("cors", "CORSConfiguration", "CORSRule", None),
-    setting("lifecycle", "LifecycleConfiguration", "Rule", None),
-    setting("ownershipControls", "OwnershipControls", "Rule", None),
-    setting(
+    setting_spec("tagging", "Tagging", "Tag", None),
+    setting_spec("cors", "CORSConfiguration", "CORSRule", None),
+    setting_spec("lifecycle", "LifecycleConfiguration", "Rule", None),
+    setting_spec("ownershipControls", "OwnershipControls", "Rule", None),
+    setting_spec(
         "publicAccessBlock",
         "PublicAccessBlockConfiguration",
         "BlockPublicPolicy",
         None,
     ),
-    setting(
+    setting_spec(
         "acl",
         "AccessControlPolicy",
         "Grant",
         Some("the ACL refers to accounts at the source; use a bucket policy instead"),
     ),
-    setting(
+    setting_spec(
         "notification",
         "NotificationConfiguration",
         "Event",
@@ -77,13 +78,13 @@ const OTHER_SETTINGS: [Setting; 12] = [
             "the notification targets belong to the source; configure targets on this cluster, then recreate the notification rules",
         ),
     ),
-    setting(
+    setting_spec(
         "logging",
         "BucketLoggingStatus",
         "TargetBucket",
         Some("the log target bucket is at the source; configure logging again on this cluster"),
     ),
-    setting(
+    setting_spec(
         "replication",
         "ReplicationConfiguration",
         "Rule",
@@ -91,13 +92,13 @@ const OTHER_SETTINGS: [Setting; 12] = [
             "the replication destinations belong to the source; add a remote, then recreate the replication rules",
         ),
     ),
-    setting(
+    setting_spec(
         "website",
         "WebsiteConfiguration",
         "",
         Some("static website hosting is not supported"),
     ),
-    setting("policy", "", "", None),
+    setting_spec("policy", "", "", None),
 ];
 
 /// The result of copying one of the source bucket's settings.
@@ -118,10 +119,10 @@ pub struct S3Bucket<'a> {
 impl S3Bucket<'_> {
     /// Returns whether versioning is enabled or suspended.
     pub async fn is_versioned(&self) -> Result<bool, RemoteError> {
-        Ok(self.get(&VERSIONING).await?.is_some())
+        Ok(self.get_setting(&VERSIONING).await?.is_some())
     }
 
-    async fn get(&self, setting: &Setting) -> Result<Option<String>, RemoteError> {
+    async fn get_setting(&self, setting: &SettingSpec) -> Result<Option<String>, RemoteError> {
         let text = match self
             .client
             .request(Method::GET, self.name, "")
@@ -133,7 +134,7 @@ impl S3Bucket<'_> {
             Err(error) if matches!(error.status(), Some(404 | 405 | 501)) => return Ok(None),
             Err(error) => return Err(error),
         };
-        let is_in_use = match setting.subresource {
+        let is_configured = match setting.subresource {
             "policy" => text.trim_start().starts_with('{'),
             // Every bucket has one grant, to its owner, so only additional grants count.
             "acl" => elements(&text, "Grant").count() > 1,
@@ -143,11 +144,11 @@ impl S3Bucket<'_> {
                         || elements(&text, setting.required_element).next().is_some())
             }
         };
-        Ok(is_in_use.then_some(text))
+        Ok(is_configured.then_some(text))
     }
 
-    async fn put(&self, setting: &Setting, text: String) -> Result<(), RemoteError> {
-        let mut hasher = Hasher::new(ChecksumKind::Crc32);
+    async fn put_setting(&self, setting: &SettingSpec, text: String) -> Result<(), RemoteError> {
+        let mut hasher = ChecksumHasher::new(ChecksumKind::Crc32);
         hasher.update(text.as_bytes());
         let request = self
             .client
@@ -177,11 +178,11 @@ pub async fn copy_settings(
         });
     };
     let already_set_reason = Some("the destination bucket already has this setting");
-    if let Some(text) = source.get(&VERSIONING).await? {
-        let status = element_text(&text, "Status").unwrap_or_default();
+    if let Some(versioning_xml) = source.get_setting(&VERSIONING).await? {
+        let status = element_text(&versioning_xml, "Status").unwrap_or_default();
         if existing_settings.versioning == Versioning::Off {
             let status = tenfour_types::xml::escape(&status);
-            destination.put(&VERSIONING, format!("<VersioningConfiguration><Status>{status}</Status></VersioningConfiguration>")).await?;
+            destination.put_setting(&VERSIONING, format!("<VersioningConfiguration><Status>{status}</Status></VersioningConfiguration>")).await?;
         }
         let has_same_status = existing_settings.versioning == Versioning::Off
             || (existing_settings.versioning == Versioning::Enabled) == (status == "Enabled");
@@ -189,14 +190,14 @@ pub async fn copy_settings(
             VERSIONING.subresource,
             already_set_reason.filter(|_| !has_same_status),
         );
-        if element_text(&text, "MfaDelete").as_deref() == Some("Enabled") {
+        if element_text(&versioning_xml, "MfaDelete").as_deref() == Some("Enabled") {
             record_outcome(
                 "mfa-delete",
                 Some("MFA delete is not supported; use object lock instead"),
             );
         }
-        if elements(&text, "ExcludedPrefixes")
-            .chain(elements(&text, "ExcludeFolders"))
+        if elements(&versioning_xml, "ExcludedPrefixes")
+            .chain(elements(&versioning_xml, "ExcludeFolders"))
             .any(|content| content != "false")
         {
             record_outcome(
@@ -207,9 +208,11 @@ pub async fn copy_settings(
             );
         }
     }
-    if let Some(text) = source.get(&OBJECT_LOCK).await? {
+    if let Some(object_lock_xml) = source.get_setting(&OBJECT_LOCK).await? {
         if existing_settings.object_lock.is_none() {
-            destination.put(&OBJECT_LOCK, text).await?;
+            destination
+                .put_setting(&OBJECT_LOCK, object_lock_xml)
+                .await?;
         }
         record_outcome(
             OBJECT_LOCK.subresource,
@@ -217,7 +220,7 @@ pub async fn copy_settings(
         );
     }
     for setting in &OTHER_SETTINGS {
-        let problem = match (source.get(setting).await, setting.skip_reason) {
+        let problem = match (source.get_setting(setting).await, setting.skip_reason) {
             (Ok(None), _) => continue,
             (Err(error), _) if error.is_transient() => return Err(error),
             (Err(error), _) => Some(format!(
@@ -231,7 +234,7 @@ pub async fn copy_settings(
             {
                 already_set_reason.map(str::to_owned)
             }
-            (Ok(Some(text)), None) => match destination.put(setting, text).await {
+            (Ok(Some(text)), None) => match destination.put_setting(setting, text).await {
                 Ok(()) => None,
                 Err(RemoteError::Status {
                     status: 400..=499 | 501,

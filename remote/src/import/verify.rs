@@ -24,7 +24,7 @@ const LISTED_PROBLEMS_MAX: usize = 100;
 
 /// The result of verifying an import. Each number is a count of versions, including delete markers.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
-pub struct Comparison {
+pub struct ImportComparison {
     pub equal: u64,
     /// Versions that clients of this cluster have deleted or overwritten.
     pub changed_by_clients: u64,
@@ -33,16 +33,16 @@ pub struct Comparison {
     /// Versions that were imported and later deleted at the source.
     pub only_here: u64,
     /// The first `LISTED_PROBLEMS_MAX` missing or different versions.
-    pub problems: Vec<Problem>,
+    pub problems: Vec<VersionDiscrepancy>,
     /// Versions that differ only in tags or Object Lock settings, where a client has changed the
     /// key locally. These differences are not errors.
     pub different_attributes: u64,
     /// The first `LISTED_PROBLEMS_MAX` of the versions counted in `different_attributes`.
-    pub warnings: Vec<Problem>,
+    pub warnings: Vec<VersionDiscrepancy>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
-pub struct Problem {
+pub struct VersionDiscrepancy {
     pub key: String,
     pub version_id: String,
     pub reason: String,
@@ -56,14 +56,14 @@ enum VersionComparison {
     DifferentAttributes(&'static str),
 }
 
-impl Comparison {
+impl ImportComparison {
     pub fn has_no_problems(&self) -> bool {
         self.missing + self.different == 0
     }
 
     fn add_problem(&mut self, key: String, version_id: String, reason: String) {
         if self.problems.len() < LISTED_PROBLEMS_MAX {
-            self.problems.push(Problem {
+            self.problems.push(VersionDiscrepancy {
                 key,
                 version_id,
                 reason,
@@ -82,9 +82,9 @@ impl Import {
     pub async fn verify(
         &self,
         should_compare_data: bool,
-        on_progress: impl Fn(&Comparison),
-    ) -> Result<Comparison, ImportError> {
-        let (mut comparison, mut scan) = (Comparison::default(), SourceScan::all(self, None));
+        on_progress: impl Fn(&ImportComparison),
+    ) -> Result<ImportComparison, ImportError> {
+        let (mut comparison, mut scan) = (ImportComparison::default(), SourceScan::all(self, None));
         // Count before the scan, so that versions imported during the scan do not inflate
         // `only_here`.
         let imported_count = self.count_imported_versions().await?;
@@ -107,8 +107,8 @@ impl Import {
                 } else {
                     CONCURRENT_LOOKUPS
                 });
-            while let Some((key, id, outcome)) = outcomes.try_next().await? {
-                let (count, reason) = match outcome {
+            while let Some((key, version_id, outcome)) = outcomes.try_next().await? {
+                let (outcome_count, reason) = match outcome {
                     VersionComparison::Equal => (&mut comparison.equal, None),
                     VersionComparison::ChangedByClient => {
                         (&mut comparison.changed_by_clients, None)
@@ -122,9 +122,9 @@ impl Import {
                     ),
                     VersionComparison::DifferentAttributes(property) => {
                         if comparison.warnings.len() < LISTED_PROBLEMS_MAX {
-                            comparison.warnings.push(Problem {
+                            comparison.warnings.push(VersionDiscrepancy {
                                 key: key.to_string(),
-                                version_id: id.to_string(),
+                                version_id: version_id.to_string(),
                                 reason: format!(
                                     "different {property} than at the source; not updated, \
                                      because a client has changed the object in this cluster"
@@ -134,9 +134,9 @@ impl Import {
                         (&mut comparison.different_attributes, None)
                     }
                 };
-                *count += 1;
+                *outcome_count += 1;
                 if let Some(reason) = reason {
-                    comparison.add_problem(key.to_string(), id.to_string(), reason);
+                    comparison.add_problem(key.to_string(), version_id.to_string(), reason);
                 }
                 on_progress(&comparison);
             }
@@ -154,24 +154,24 @@ impl Import {
     }
 
     async fn count_imported_versions(&self) -> Result<u64, ImportError> {
-        let (mut count, mut after) = (0, None);
+        let (mut count, mut resume_after) = (0, None);
         loop {
             let request = VersionsRequest {
                 bucket: self.bucket.id,
                 prefix: String::new(),
                 delimiter: None,
-                after: after.take(),
+                after: resume_after.take(),
                 limit: LIST_KEYS_MAX as u32,
                 with_tags: false,
             };
             let (_, page) = self.metadata.list_versions(request).await?;
             for entry in page.entries {
                 if let VersionListEntry::Version(version) = entry {
-                    count += u64::from(version.attributes.id.foreign.is_some());
-                    after = Some((version.key, Some(VersionRef::Id(version.attributes.id))));
+                    count += u64::from(version.attributes.id.foreign_id.is_some());
+                    resume_after = Some((version.key, Some(VersionRef::Id(version.attributes.id))));
                 }
             }
-            if !page.is_truncated || after.is_none() {
+            if !page.is_truncated || resume_after.is_none() {
                 return Ok(count);
             }
         }
@@ -183,8 +183,8 @@ impl Import {
         version: SourceVersion,
         should_compare_data: bool,
     ) -> Result<VersionComparison, ImportError> {
-        let Some(view) = self.find_local(key, version.id.to_ref()).await? else {
-            let has_tombstone = self.key_state(key).await?.has_tombstone;
+        let Some(local_version) = self.find_local_version(key, version.id.to_ref()).await? else {
+            let has_tombstone = self.query_key_state(key).await?.has_tombstone;
             return Ok(if has_tombstone {
                 VersionComparison::ChangedByClient
             } else {
@@ -195,9 +195,9 @@ impl Import {
             manifest,
             attributes,
             ..
-        } = &view;
+        } = &local_version;
         let outcome = match () {
-            () if attributes.id.foreign.is_none() => VersionComparison::ChangedByClient,
+            () if attributes.id.foreign_id.is_none() => VersionComparison::ChangedByClient,
             () if attributes.is_marker != version.is_marker => VersionComparison::Different("kind"),
             () if manifest.size != version.size => VersionComparison::Different("size"),
             () if version.etag.is_some_and(|etag| etag != manifest.etag) => {
@@ -229,16 +229,18 @@ impl Import {
             key,
             version,
         };
-        let source_attributes = source_object.head().await?.attributes;
+        let source_attributes = source_object.fetch_head_and_tags().await?.attributes;
         let Some(property) = first_differing_attribute(&source_attributes, attributes) else {
             return Ok(VersionComparison::Equal);
         };
-        let state = self.key_state(key).await?;
-        Ok(if state.has_changed_attributes || state.has_tombstone {
-            VersionComparison::DifferentAttributes(property)
-        } else {
-            VersionComparison::Different(property)
-        })
+        let key_state = self.query_key_state(key).await?;
+        Ok(
+            if key_state.has_changed_attributes || key_state.has_tombstone {
+                VersionComparison::DifferentAttributes(property)
+            } else {
+                VersionComparison::Different(property)
+            },
+        )
     }
 
     async fn compare_data(
@@ -247,7 +249,7 @@ impl Import {
         version: SourceVersion,
     ) -> Result<VersionComparison, ImportError> {
         let client = self.client().await?;
-        let mut response = SourceObject {
+        let mut source_response = SourceObject {
             import: self,
             client: &client,
             key,
@@ -256,25 +258,27 @@ impl Import {
         .request(Method::GET)
         .send()
         .await?;
-        let source_headers = ObjectHead::parse(&response)?.headers;
+        let source_headers = ObjectHead::parse(&source_response)?.headers;
         let [mut source_digest, mut local_digest] = [Context::new(&SHA256), Context::new(&SHA256)];
-        while let Some(chunk) = response.next_chunk().await? {
+        while let Some(chunk) = source_response.next_chunk().await? {
             source_digest.update(&chunk);
         }
-        let mut object = self
+        let mut local_object = self
             .backend
             .get(self, key, Some(version.id.to_ref()), ReadRange::All)
             .await
             .map_err(OpError::from)?;
-        if let Some(encryption) = &object.attributes.encryption {
+        if let Some(encryption) = &local_object.attributes.encryption {
             let data_key = self
                 .backend
                 .keys()
                 .unwrap_data_key(&self.backend.config(), encryption, None)
                 .await;
-            object.body.unlock(data_key.map_err(OpError::from)?);
+            local_object
+                .body
+                .set_data_key(data_key.map_err(OpError::from)?);
         }
-        while let Some(chunk) = object.body.next().await {
+        while let Some(chunk) = local_object.body.next().await {
             local_digest.update(&chunk.map_err(OpError::from)?);
         }
         let sorted_headers = |Headers(mut headers): Headers| {
@@ -288,7 +292,7 @@ impl Import {
                 VersionComparison::Different("data")
             }
             () if sorted_headers(source_headers)
-                != sorted_headers(object.manifest.headers.clone()) =>
+                != sorted_headers(local_object.manifest.headers.clone()) =>
             {
                 VersionComparison::Different("metadata")
             }

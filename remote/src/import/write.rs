@@ -24,12 +24,12 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(20);
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ImportPrerequisite {
     /// The key must not exist at the source.
-    Absence,
+    AbsentAtSource,
     /// This version must have been imported. `None` means the current version.
     Version(Option<VersionRef>),
     /// Like `Version`, but the key also gets a deferred tombstone. That tombstone deletes nothing;
     /// it records that a client has changed the key's tags or Object Lock settings.
-    Attributes(Option<VersionRef>),
+    VersionAndDeferredTombstone(Option<VersionRef>),
     /// The key must get a tombstone, so that its versions at the source are never imported.
     Tombstone,
     /// All versions must have been imported, and the key gets a tombstone if the deletion succeeds.
@@ -44,7 +44,7 @@ impl ImportPrerequisite {
             | IndexCommand::CompleteUpload { precondition, .. }
             | IndexCommand::CompleteVersionedUpload { precondition, .. } => match precondition {
                 Precondition::None => None,
-                Precondition::Absent => Some(Self::Absence),
+                Precondition::Absent => Some(Self::AbsentAtSource),
                 _ => Some(Self::Version(None)),
             },
             IndexCommand::ChangeAttributes {
@@ -52,7 +52,7 @@ impl ImportPrerequisite {
             } => match change {
                 AttributeChange::Imported { .. } => None,
                 AttributeChange::Grants(_) => Some(Self::Version(*version)),
-                _ => Some(Self::Attributes(*version)),
+                _ => Some(Self::VersionAndDeferredTombstone(*version)),
             },
             IndexCommand::DeleteObject {
                 precondition: Precondition::None,
@@ -64,11 +64,11 @@ impl ImportPrerequisite {
             } => Some(Self::HistoryAndTombstone),
             IndexCommand::DeleteVersion {
                 conditions,
-                marker_params: marker,
+                marker_params,
                 ..
             } => {
                 let is_conditional = *conditions != DeleteConditions::default();
-                match marker.versioning {
+                match marker_params.versioning {
                     Versioning::Off if is_conditional => Some(Self::HistoryAndTombstone),
                     Versioning::Off => Some(Self::Tombstone),
                     _ => is_conditional.then_some(Self::Version(None)),
@@ -89,9 +89,9 @@ impl ImportPrerequisite {
         key: &ObjectKey,
     ) -> Result<(), OpError> {
         let is_deferred = match self {
-            Self::Absence | Self::Version(_) => return Ok(()),
+            Self::AbsentAtSource | Self::Version(_) => return Ok(()),
             Self::Tombstone => false,
-            Self::Attributes(_) | Self::HistoryAndTombstone => true,
+            Self::VersionAndDeferredTombstone(_) | Self::HistoryAndTombstone => true,
         };
         let build_command = |bucket: &AuthorizedBucket, _| IndexCommand::AddImportTombstone {
             bucket: bucket.id,
@@ -108,17 +108,18 @@ impl ImportPrerequisite {
 impl Import {
     /// Checks or imports whatever a command needs from the source. The caller must then call
     /// [`ImportPrerequisite::add_tombstone`] before it commits the command.
-    pub async fn prepare(
+    pub async fn satisfy_prerequisite(
         &self,
         key: &ObjectKey,
-        dependency: ImportPrerequisite,
+        prerequisite: ImportPrerequisite,
     ) -> Result<(), OpError> {
-        let result = match dependency {
-            ImportPrerequisite::Absence => match self.exists_only_at_source(key).await {
+        let result = match prerequisite {
+            ImportPrerequisite::AbsentAtSource => match self.exists_only_at_source(key).await {
                 Ok(true) => return Err(OpError::PreconditionFailed),
                 result => result.map(drop),
             },
-            ImportPrerequisite::Version(version) | ImportPrerequisite::Attributes(version) => {
+            ImportPrerequisite::Version(version)
+            | ImportPrerequisite::VersionAndDeferredTombstone(version) => {
                 self.import_version(key, version).await
             }
             ImportPrerequisite::HistoryAndTombstone => self.import_all_versions(key).await,
@@ -128,7 +129,7 @@ impl Import {
     }
 
     async fn exists_only_at_source(&self, key: &ObjectKey) -> Result<bool, ImportError> {
-        let state = self.key_state(key).await?;
+        let state = self.query_key_state(key).await?;
         if state.has_tombstone || state.has_versions {
             return Ok(false);
         }
@@ -146,9 +147,11 @@ impl Import {
         key: &ObjectKey,
         version: Option<VersionRef>,
     ) -> Result<(), ImportError> {
-        let state = self.key_state(key).await?;
+        let state = self.query_key_state(key).await?;
         let is_imported = match version {
-            Some(version) if state.has_versions => self.find_local(key, version).await?.is_some(),
+            Some(version) if state.has_versions => {
+                self.find_local_version(key, version).await?.is_some()
+            }
             _ => state.has_versions,
         };
         if is_imported || state.has_tombstone {
@@ -166,7 +169,7 @@ impl Import {
     }
 
     async fn import_all_versions(&self, key: &ObjectKey) -> Result<(), ImportError> {
-        let state = self.key_state(key).await?;
+        let state = self.query_key_state(key).await?;
         if state.has_tombstone {
             return Ok(());
         }

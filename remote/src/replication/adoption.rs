@@ -19,7 +19,7 @@ use tenfour_types::{Headers, Manifest};
 /// local version that `manifest` describes.
 pub(super) async fn is_replica(
     source: &Source,
-    target: &DestinationBucket,
+    destination_bucket: &DestinationBucket,
     task: &Task,
     manifest: &Manifest,
     candidate: &ListedVersion,
@@ -27,31 +27,31 @@ pub(super) async fn is_replica(
     if candidate.is_marker || candidate.size != manifest.size {
         return Ok(false);
     }
-    let request = |method| {
-        let request = target.request(method, task.key.as_str());
+    let candidate_request = |method| {
+        let request = destination_bucket.request(method, task.key.as_str());
         request.query("versionId", &candidate.version_id)
     };
-    let head_request = request(Method::HEAD).header("x-amz-checksum-mode", "ENABLED");
+    let head_request = candidate_request(Method::HEAD).header("x-amz-checksum-mode", "ENABLED");
     let head_response = head_request.send().await?;
     let head = ObjectHead::parse(&head_response)?;
     if !contains_user_metadata(&head.headers, &manifest.headers) {
         return Ok(false);
     }
-    let mut checksums = head.checksums.iter();
+    let mut candidate_checksums = head.checksums.iter();
     if manifest.size == 0
         || head.etag == Some(manifest.etag)
-        || checksums.any(|checksum| manifest.checksums.contains(checksum))
+        || candidate_checksums.any(|checksum| manifest.checksums.contains(checksum))
     {
         return Ok(true);
     }
     // ETags differ under encryption, and not every store keeps checksums, so compare the data.
     let (mut candidate_hash, mut original_hash) = (Md5::new(), Md5::new());
-    let mut response = request(Method::GET).send().await?;
+    let mut response = candidate_request(Method::GET).send().await?;
     while let Some(chunk) = response.next_chunk().await? {
         candidate_hash.update(chunk);
     }
-    let (mut object, _permit) = source.read(task, 0, manifest.size).await?;
-    while let Some(chunk) = object.body.next().await {
+    let (mut original_object, _permit) = source.read(task, 0, manifest.size).await?;
+    while let Some(chunk) = original_object.body.next().await {
         original_hash.update(chunk?);
     }
     Ok(candidate_hash.finalize() == original_hash.finalize())

@@ -21,15 +21,17 @@ pub(super) fn active_retention(attributes: &Attributes) -> Option<Retention> {
 }
 
 /// Updates the replica `version_id` at the destination, so that it has the `desired` attributes.
-/// `replica` is its current metadata.
+/// `replica_head` is its current metadata.
 pub(super) async fn update(
-    target: &DestinationBucket,
+    destination_bucket: &DestinationBucket,
     (key, version_id): (&str, &str),
-    replica: &ObjectHead,
+    replica_head: &ObjectHead,
     desired: &Attributes,
 ) -> Result<(), RemoteError> {
-    let request = |method, subresource| {
-        let request = target.request(method, key).query(subresource, "");
+    let subresource_request = |method, subresource| {
+        let request = destination_bucket
+            .request(method, key)
+            .query(subresource, "");
         request.query("versionId", version_id)
     };
     if !desired.tags.is_empty() {
@@ -37,32 +39,35 @@ pub(super) async fn update(
         let to_xml = |(name, value): &(String, String)| {
             format!("<Tag><Key>{name}</Key><Value>{value}</Value></Tag>")
         };
-        let tags: String = desired.tags.iter().map(to_xml).collect();
-        let document = format!("<Tagging><TagSet>{tags}</TagSet></Tagging>");
-        send_document(request(Method::PUT, "tagging"), document).await?;
-    } else if replica.has_tags {
-        request(Method::DELETE, "tagging").send().await?;
+        let tag_elements: String = desired.tags.iter().map(to_xml).collect();
+        let document = format!("<Tagging><TagSet>{tag_elements}</TagSet></Tagging>");
+        send_xml(subresource_request(Method::PUT, "tagging"), document).await?;
+    } else if replica_head.has_tags {
+        subresource_request(Method::DELETE, "tagging")
+            .send()
+            .await?;
     }
-    if desired.hold_was_set && desired.legal_hold != replica.attributes.legal_hold {
+    if desired.hold_was_set && desired.legal_hold != replica_head.attributes.legal_hold {
         let status = legal_hold_status(desired.legal_hold);
         let document = format!("<LegalHold><Status>{status}</Status></LegalHold>");
-        send_document(request(Method::PUT, "legal-hold"), document).await?;
+        send_xml(subresource_request(Method::PUT, "legal-hold"), document).await?;
     }
     let (old_retention, new_retention) = (
-        active_retention(&replica.attributes),
+        active_retention(&replica_head.attributes),
         active_retention(desired),
     );
     // Some stores keep only whole seconds.
     let truncate_to_seconds = |retention: Retention| (retention.mode, retention.until_ms / 1000);
     // A store other than tenfour applies its bucket's default retention to replicas. Keep that
     // retention if the original has none.
-    let should_keep_default_retention = new_retention.is_none() && !target.keeps_identity();
+    let should_keep_default_retention =
+        new_retention.is_none() && !destination_bucket.keeps_identity();
     if old_retention.map(truncate_to_seconds) == new_retention.map(truncate_to_seconds)
         || should_keep_default_retention
     {
         return Ok(());
     }
-    let mut request = request(Method::PUT, "retention");
+    let mut subresource_request = subresource_request(Method::PUT, "retention");
     if let Some(old_retention) =
         old_retention.filter(|retention| retention.mode == RetentionMode::Governance)
         && new_retention.is_none_or(|new_retention| {
@@ -70,16 +75,22 @@ pub(super) async fn update(
                 || new_retention.until_ms < old_retention.until_ms
         })
     {
-        request = request.header("x-amz-bypass-governance-retention", "true");
+        subresource_request =
+            subresource_request.header("x-amz-bypass-governance-retention", "true");
     }
-    let fields = new_retention.map_or_else(String::new, |Retention { mode, until_ms }| {
-        let (mode, date) = (retention_mode_name(mode), iso_date(until_ms));
-        format!("<Mode>{mode}</Mode><RetainUntilDate>{date}</RetainUntilDate>")
-    });
-    send_document(request, format!("<Retention>{fields}</Retention>")).await
+    let retention_elements =
+        new_retention.map_or_else(String::new, |Retention { mode, until_ms }| {
+            let (mode, date) = (retention_mode_name(mode), iso_date(until_ms));
+            format!("<Mode>{mode}</Mode><RetainUntilDate>{date}</RetainUntilDate>")
+        });
+    send_xml(
+        subresource_request,
+        format!("<Retention>{retention_elements}</Retention>"),
+    )
+    .await
 }
 
-async fn send_document(request: Request<'_>, document: String) -> Result<(), RemoteError> {
+async fn send_xml(request: Request<'_>, document: String) -> Result<(), RemoteError> {
     let request = request.header("content-md5", &BASE64.encode(Md5::digest(&document)));
     request.body(document).send().await.map(drop)
 }

@@ -28,22 +28,34 @@ pub(super) struct Claim<'a> {
 /// gateways. While a metadata group splits, two workers can have tasks for the same key.
 pub(super) struct KeyLock<'a> {
     source: &'a Source,
-    key: (BucketId, ObjectKey),
+    bucket_and_key: (BucketId, ObjectKey),
 }
 
 impl<'a> KeyLock<'a> {
-    pub(super) fn acquire(source: &'a Source, task: &Task) -> Result<Self, ReplicationFailure> {
-        let key = (source.bucket, task.key.clone());
-        if !source.shared.locked_keys.lock().insert(key.clone()) {
+    pub(super) fn try_acquire(source: &'a Source, task: &Task) -> Result<Self, ReplicationFailure> {
+        let bucket_and_key = (source.bucket, task.key.clone());
+        if !source
+            .shared
+            .locked_keys
+            .lock()
+            .insert(bucket_and_key.clone())
+        {
             return Err(ReplicationFailure::Superseded);
         }
-        Ok(Self { source, key })
+        Ok(Self {
+            source,
+            bucket_and_key,
+        })
     }
 }
 
 impl Drop for KeyLock<'_> {
     fn drop(&mut self) {
-        self.source.shared.locked_keys.lock().remove(&self.key);
+        self.source
+            .shared
+            .locked_keys
+            .lock()
+            .remove(&self.bucket_and_key);
     }
 }
 
@@ -52,7 +64,8 @@ impl<'a> Claim<'a> {
     pub(super) fn check_available(source: &Source, task: &Task) -> Result<(), ReplicationFailure> {
         match &task.attempt {
             Some(attempt)
-                if attempt.holder != source.host().lease_id() && attempt.expires_ms > now_ms() =>
+                if attempt.holder_lease != source.host().lease_id()
+                    && attempt.expires_ms > now_ms() =>
             {
                 Err(ReplicationFailure::Superseded)
             }
@@ -66,9 +79,9 @@ impl<'a> Claim<'a> {
         previous_newest_id: Option<String>,
     ) -> Result<Self, ReplicationFailure> {
         let attempt = Attempt {
-            holder: source.host().lease_id(),
+            holder_lease: source.host().lease_id(),
             expires_ms: new_claim_expiry_ms(),
-            previous_id: previous_newest_id,
+            previous_destination_version_id: previous_newest_id,
             upload_id: task
                 .attempt
                 .as_ref()
@@ -88,7 +101,7 @@ impl<'a> Claim<'a> {
     }
 
     /// Records the multipart upload id in the claim, so that the next attempt can abort the upload.
-    pub(super) async fn set_upload(&self, upload_id: &str) -> Result<(), ReplicationFailure> {
+    pub(super) async fn record_upload_id(&self, upload_id: &str) -> Result<(), ReplicationFailure> {
         self.renew(Some(upload_id)).await
     }
 
@@ -105,14 +118,14 @@ impl<'a> Claim<'a> {
 
     async fn renew(&self, new_upload_id: Option<&str>) -> Result<(), ReplicationFailure> {
         let mut attempt = self.attempt.lock().await;
-        let expected = Some(attempt.clone());
+        let expected_attempt = Some(attempt.clone());
         attempt.expires_ms = new_claim_expiry_ms();
         if let Some(upload_id) = new_upload_id {
             attempt.upload_id = Some(upload_id.to_owned());
         }
         let change = TaskChange::Claim {
             revision: None,
-            expected,
+            expected: expected_attempt,
             attempt: attempt.clone(),
         };
         self.source.change_task(self.task, change).await

@@ -11,7 +11,7 @@ use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::{Bucket, Config};
 use tenfour_ops::rejection::Rejection;
 use tenfour_ops::replication::replica::{FINGERPRINT_HEADER, bucket_fingerprint};
-use tenfour_ops::replication::{Destination, DestinationCheck};
+use tenfour_ops::replication::{DestinationCheck, ReplicationDestination};
 use tenfour_types::xml::element_text;
 
 pub(super) const VERSION_ID_HEADER: &str = "x-amz-version-id";
@@ -19,7 +19,7 @@ pub(super) const VERSION_ID_HEADER: &str = "x-amz-version-id";
 /// A destination bucket that had versioning enabled when it was opened.
 pub(super) struct DestinationBucket {
     client: Arc<RemoteClient>,
-    pub(super) destination: Destination,
+    pub(super) destination: ReplicationDestination,
     /// Identifies the bucket if it is in a tenfour cluster (see `FINGERPRINT_HEADER`); `None` for
     /// other stores.
     fingerprint: Option<String>,
@@ -36,11 +36,13 @@ pub(super) enum VersionLookup {
 impl DestinationBucket {
     pub(super) async fn open(
         clients: &RemoteClientCache,
-        keys: &KeyManager,
+        key_manager: &KeyManager,
         config: &Config,
-        destination: &Destination,
+        destination: &ReplicationDestination,
     ) -> Result<Self, RemoteError> {
-        let client = clients.get(keys, config, &destination.remote).await?;
+        let client = clients
+            .get(key_manager, config, &destination.remote)
+            .await?;
         let headers = require_versioning(&client, &destination.bucket).await?;
         let header = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
         Ok(Self {
@@ -73,7 +75,7 @@ impl DestinationBucket {
         self.client.request(method, &self.destination.bucket, key)
     }
 
-    pub(super) async fn look_up(
+    pub(super) async fn look_up_version(
         &self,
         key: &str,
         version_id: &str,
@@ -83,13 +85,13 @@ impl DestinationBucket {
             .query("versionId", version_id);
         let response = request.send_ignoring_status().await?;
         // Some stores report a delete marker as 404 instead of 405.
-        let is_marker = response.header("x-amz-delete-marker") == Some("true")
+        let is_delete_marker = response.header("x-amz-delete-marker") == Some("true")
             && response
                 .header(VERSION_ID_HEADER)
                 .is_none_or(|id| id == version_id);
         match response.status {
             200 => Ok(VersionLookup::Object(Box::new(response))),
-            status if status == 405 || (status == 404 && is_marker) => {
+            status if status == 405 || (status == 404 && is_delete_marker) => {
                 Ok(VersionLookup::DeleteMarker)
             }
             // 400 means that the store rejects the version id's format. Such an id was assigned by
@@ -119,8 +121,13 @@ impl DestinationBucket {
     }
 
     /// Whether the bucket has the given subresource configured, such as `replication`.
-    async fn has_subresource(&self, name: &str) -> Result<bool, RemoteError> {
-        match self.request(Method::GET, "").query(name, "").send().await {
+    async fn has_subresource(&self, subresource: &str) -> Result<bool, RemoteError> {
+        match self
+            .request(Method::GET, "")
+            .query(subresource, "")
+            .send()
+            .await
+        {
             Ok(_) => Ok(true),
             Err(error) if matches!(error.status(), Some(404 | 405 | 501)) => Ok(false),
             Err(error) => Err(error),
@@ -148,40 +155,48 @@ pub struct DestinationChecker {
 }
 
 impl DestinationChecker {
-    async fn check_target(
+    async fn check_destination(
         &self,
-        source: &Bucket,
-        destination: &Destination,
+        source_bucket: &Bucket,
+        destination: &ReplicationDestination,
     ) -> Result<(), RemoteError> {
         let config = self.metadata.config();
-        let target = DestinationBucket::open(
+        let destination_bucket = DestinationBucket::open(
             &RemoteClientCache::default(),
             &self.keys,
             &config,
             destination,
         )
         .await?;
-        let problem = if target.fingerprint == Some(bucket_fingerprint(source)) {
-            "the destination is the source bucket itself"
-        } else if target.has_subresource("replication").await? {
-            "the destination bucket has a replication configuration of its own, and two-way \
+        let rejection_reason =
+            if destination_bucket.fingerprint == Some(bucket_fingerprint(source_bucket)) {
+                "the destination is the source bucket itself"
+            } else if destination_bucket.has_subresource("replication").await? {
+                "the destination bucket has a replication configuration of its own, and two-way \
              replication is not supported, because concurrent changes at two sites cannot be \
              merged without losing some. To reverse the direction, first delete that configuration"
-        } else if config.bucket_settings(source.id).object_lock.is_some()
-            && !target.has_subresource("object-lock").await?
-        {
-            "the source bucket has Object Lock enabled, so the destination bucket needs it too"
-        } else {
-            return Ok(());
-        };
-        Err(RemoteError::Configuration(problem.to_owned()))
+            } else if config
+                .bucket_settings(source_bucket.id)
+                .object_lock
+                .is_some()
+                && !destination_bucket.has_subresource("object-lock").await?
+            {
+                "the source bucket has Object Lock enabled, so the destination bucket needs it too"
+            } else {
+                return Ok(());
+            };
+        Err(RemoteError::Configuration(rejection_reason.to_owned()))
     }
 }
 
 #[async_trait::async_trait]
 impl DestinationCheck for DestinationChecker {
-    async fn check(&self, source: &Bucket, destination: &Destination) -> Result<(), Rejection> {
-        self.check_target(source, destination)
+    async fn check(
+        &self,
+        source_bucket: &Bucket,
+        destination: &ReplicationDestination,
+    ) -> Result<(), Rejection> {
+        self.check_destination(source_bucket, destination)
             .await
             .map_err(|error| {
                 let code = if error.is_transient() {

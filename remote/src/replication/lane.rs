@@ -31,15 +31,15 @@ const DESTINATION_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 const ERROR_UPDATE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The result of sending a key's versions.
-type KeyResult = Result<(), ReplicationFailure>;
+type KeyTransferResult = Result<(), ReplicationFailure>;
 
 pub(super) struct QueueWorker {
     source: Source,
     group: MetaGroupId,
     backlog: ReplicationBacklog,
     /// The destination bucket, and the time at which its versioning status must be checked again.
-    target: Option<(Arc<DestinationBucket>, Instant)>,
-    transfers: JoinSet<KeyResult>,
+    cached_destination: Option<(Arc<DestinationBucket>, Instant)>,
+    transfers: JoinSet<KeyTransferResult>,
     keys_in_flight: HashMap<task::Id, ObjectKey>,
     /// The last temporary failure, and its time.
     last_error: Option<(String, Instant)>,
@@ -50,18 +50,21 @@ impl QueueWorker {
     pub(super) fn new(
         shared: Arc<SharedReplicationState>,
         group: MetaGroupId,
-        bucket: BucketId,
+        bucket_id: BucketId,
         backlog: ReplicationBacklog,
     ) -> Self {
-        let inherited_error = Some(backlog.error.clone()).filter(|error| !error.is_empty());
+        let previous_worker_error = Some(backlog.error.clone()).filter(|error| !error.is_empty());
         Self {
-            source: Source { shared, bucket },
+            source: Source {
+                shared,
+                bucket: bucket_id,
+            },
             group,
             backlog,
-            target: None,
+            cached_destination: None,
             transfers: JoinSet::new(),
             keys_in_flight: HashMap::new(),
-            last_error: inherited_error.map(|error| (error, Instant::now())),
+            last_error: previous_worker_error.map(|error| (error, Instant::now())),
             error_reported_at: None,
         }
     }
@@ -86,24 +89,28 @@ impl QueueWorker {
         &mut self,
         cursor: &mut Option<Vec<u8>>,
     ) -> Result<bool, MetadataError> {
-        let (metadata, bucket) = (self.source.host().metadata().clone(), self.source.bucket);
+        let (metadata, bucket_id) = (self.source.host().metadata().clone(), self.source.bucket);
         let config = metadata.config();
-        let Some(replication) = ReplicationConfig::for_bucket(&config.bucket_settings(bucket))
+        let Some(replication_config) =
+            ReplicationConfig::from_settings(&config.bucket_settings(bucket_id))
         else {
             return Ok(false);
         };
         // A scan adds the bucket's existing versions to the queue. Finish it before sending, so
         // that each key's versions are sent oldest first.
-        if !self.backlog.has_finished(replication.scan_id()) {
-            let (scan, now_ms) = (replication.scan(), tenfour_ops::now_ms());
+        if !self.backlog.has_finished_scan(replication_config.scan_id()) {
+            let (scan, now_ms) = (
+                replication_config.existing_version_scan(),
+                tenfour_ops::now_ms(),
+            );
             let change = QueueChange::Scan { scan, now_ms };
             match metadata
-                .change_replication_queue(self.group, config.version, bucket, change)
+                .change_replication_queue(self.group, config.version, bucket_id, change)
                 .await?
             {
                 Ok(IndexSuccess::Scanned { is_finished: true }) => {
                     (self.backlog.scan_id, self.backlog.scan_cursor) =
-                        (replication.scan_id(), None);
+                        (replication_config.scan_id(), None);
                 }
                 Ok(_) => {}
                 Err(_) => {
@@ -122,14 +129,14 @@ impl QueueWorker {
         self.report_error().await?;
         let is_first_page = cursor.is_none();
         let (page, group_config_version) = metadata
-            .replication_tasks(self.group, bucket, TaskState::Pending, cursor.clone())
+            .replication_tasks(self.group, bucket_id, TaskState::Pending, cursor.clone())
             .await?;
         // The group has seen a newer configuration than `config`, so the page may hold tasks for
         // another destination or for other rules. Start over if the bucket's replication settings
         // have changed.
         if group_config_version > config.version {
-            let settings = metadata.refresh_config().await?.bucket_settings(bucket);
-            if ReplicationConfig::for_bucket(&settings).as_ref() != Some(&replication) {
+            let settings = metadata.refresh_config().await?.bucket_settings(bucket_id);
+            if ReplicationConfig::from_settings(&settings).as_ref() != Some(&replication_config) {
                 return Ok(true);
             }
         }
@@ -140,7 +147,7 @@ impl QueueWorker {
         {
             return Ok(false);
         }
-        let Some(target) = self.open_target(&replication).await else {
+        let Some(destination_bucket) = self.open_destination(&replication_config).await else {
             self.report_error().await?;
             sleep(RETRY_DELAY.scaled()).await;
             return Ok(true);
@@ -163,8 +170,8 @@ impl QueueWorker {
             }
             let transfer = send_key(
                 self.source.clone(),
-                target.clone(),
-                replication.clone(),
+                destination_bucket.clone(),
+                replication_config.clone(),
                 task_views,
             );
             self.keys_in_flight
@@ -185,20 +192,20 @@ impl QueueWorker {
         }
     }
 
-    fn record_transfer_result(&mut self, result: Result<(task::Id, KeyResult), JoinError>) {
-        let (id, result) = result.unwrap_or_else(|error| {
+    fn record_transfer_result(&mut self, result: Result<(task::Id, KeyTransferResult), JoinError>) {
+        let (task_id, result) = result.unwrap_or_else(|error| {
             (
                 error.id(),
                 Err(ReplicationFailure::Temporary(error.to_string())),
             )
         });
-        let key = self.keys_in_flight.remove(&id);
+        let key = self.keys_in_flight.remove(&task_id);
         match (result, key) {
             (Err(ReplicationFailure::Temporary(error)), Some(key)) => {
                 self.last_error = Some((format!("{error} (key {key:?})"), Instant::now()));
                 // Check the destination again before sending more, so that an outage does not cause
                 // a failed attempt for every key.
-                self.target = None;
+                self.cached_destination = None;
             }
             (Ok(()), _) => {
                 // Clear only an old error, so that a key that keeps failing is still reported while
@@ -212,26 +219,26 @@ impl QueueWorker {
 
     /// Returns the destination bucket, and checks it again if the last check has expired. If the
     /// bucket cannot receive replicas, records the error and returns `None`.
-    async fn open_target(
+    async fn open_destination(
         &mut self,
-        replication: &ReplicationConfig,
+        replication_config: &ReplicationConfig,
     ) -> Option<Arc<DestinationBucket>> {
-        if let Some((target, expiry)) = &self.target
-            && target.destination == replication.destination
+        if let Some((destination_bucket, expiry)) = &self.cached_destination
+            && destination_bucket.destination == replication_config.destination
             && Instant::now() < *expiry
         {
-            return Some(target.clone());
+            return Some(destination_bucket.clone());
         }
-        let (shared, destination) = (&self.source.shared, &replication.destination);
-        let (keys, config) = (shared.host.keys(), shared.host.config());
-        match DestinationBucket::open(&shared.clients, &keys, &config, destination).await {
-            Ok(target) => {
-                let target = Arc::new(target);
-                self.target = Some((
-                    target.clone(),
+        let (shared, destination) = (&self.source.shared, &replication_config.destination);
+        let (key_manager, config) = (shared.host.keys(), shared.host.config());
+        match DestinationBucket::open(&shared.clients, &key_manager, &config, destination).await {
+            Ok(destination_bucket) => {
+                let destination_bucket = Arc::new(destination_bucket);
+                self.cached_destination = Some((
+                    destination_bucket.clone(),
                     Instant::now() + DESTINATION_CHECK_INTERVAL.scaled(),
                 ));
-                Some(target)
+                Some(destination_bucket)
             }
             Err(error) => {
                 self.last_error = Some((error.to_string(), Instant::now()));
@@ -253,16 +260,16 @@ impl QueueWorker {
         if error == self.backlog.error || self.error_reported_at.is_some_and(is_recent) {
             return Ok(());
         }
-        let (metadata, bucket) = (self.source.host().metadata(), self.source.bucket);
+        let (metadata, bucket_id) = (self.source.host().metadata(), self.source.bucket);
         if self.backlog.error.is_empty() {
-            tracing::warn!(bucket_id = bucket.0, group = %self.group, %error, "failed to replicate a bucket to its destination; will retry");
+            tracing::warn!(bucket_id = bucket_id.0, group = %self.group, %error, "failed to replicate a bucket to its destination; will retry");
         }
         let (config_version, change) = (
             metadata.config().version,
             QueueChange::SetError(error.clone()),
         );
         if metadata
-            .change_replication_queue(self.group, config_version, bucket, change)
+            .change_replication_queue(self.group, config_version, bucket_id, change)
             .await?
             .is_ok()
         {
@@ -276,18 +283,18 @@ impl QueueWorker {
 /// newer version overtakes it.
 async fn send_key(
     source: Source,
-    target: Arc<DestinationBucket>,
-    config: Arc<ReplicationConfig>,
+    destination_bucket: Arc<DestinationBucket>,
+    replication_config: Arc<ReplicationConfig>,
     task_views: Vec<TaskView>,
-) -> KeyResult {
+) -> KeyTransferResult {
     for task_view in &task_views {
         let transfer = Transfer {
             source: &source,
-            target: &target,
-            config: &config,
+            destination_bucket: &destination_bucket,
+            config: &replication_config,
             task_view,
         };
-        if let Err(failure) = Box::pin(transfer.run()).await {
+        if let Err(failure) = Box::pin(transfer.replicate_and_record()).await {
             sleep(RETRY_DELAY.scaled()).await;
             return Err(failure);
         }

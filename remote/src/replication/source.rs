@@ -84,13 +84,13 @@ impl Source {
         self.host().get(self, &task.key, version, range).await
     }
 
-    /// Whether `key` has a local version or delete marker whose S3 version id is `id`.
+    /// Whether `key` has a local version or delete marker whose S3 version id is `version_id`.
     pub(super) async fn has_version(
         &self,
         key: &ObjectKey,
-        id: &str,
+        version_id: &str,
     ) -> Result<bool, ReplicationFailure> {
-        let Ok(version) = id.parse::<VersionRef>() else {
+        let Ok(version) = version_id.parse::<VersionRef>() else {
             return Ok(false);
         };
         match self
@@ -112,15 +112,22 @@ impl Source {
         offset: u64,
         size: u64,
     ) -> Result<(OpenObject, Option<SemaphorePermit<'_>>), ReplicationFailure> {
-        let mib = size.div_ceil(1 << 20).min(BODY_CHARGE_MIB_MAX.into()) as u32;
-        let permit = self.shared.send_budget_permits.acquire_many(mib).await.ok();
+        let charge_mib = size.div_ceil(1 << 20).min(BODY_CHARGE_MIB_MAX.into()) as u32;
+        let permit = self
+            .shared
+            .send_budget_permits
+            .acquire_many(charge_mib)
+            .await
+            .ok();
         let mut object = self
             .open(task, ReadRange::From(offset, Some(offset + size)))
             .await?;
         if let Some(encryption) = object.attributes.encryption.clone() {
-            let (keys, config) = (self.host().keys(), self.host().config());
-            let data_key = keys.unwrap_data_key(&config, &encryption, None).await;
-            object.body.unlock(data_key.map_err(OpError::Key)?);
+            let (key_manager, config) = (self.host().keys(), self.host().config());
+            let data_key = key_manager
+                .unwrap_data_key(&config, &encryption, None)
+                .await;
+            object.body.set_data_key(data_key.map_err(OpError::Key)?);
         }
         Ok((object, permit))
     }
@@ -133,13 +140,13 @@ impl Source {
     ) -> Result<Vec<Part>, OpError> {
         let mut parts = Vec::<Part>::new();
         loop {
-            let after = parts.last().map_or(0, |part| part.number);
+            let last_part_number = parts.last().map_or(0, |part| part.number);
             let build_query = |bucket: &AuthorizedBucket| IndexQuery::ObjectParts {
                 bucket: bucket.id,
                 key: task.key.clone(),
                 version: manifest.version,
-                id: task.version,
-                after,
+                version_id: task.version,
+                after: last_part_number,
                 limit: LIST_KEYS_MAX as u32,
             };
             let group = GroupSelector::ForKey(&task.key);

@@ -14,11 +14,11 @@ use super::claim::{Claim, KeyLock};
 use super::destination::{DestinationBucket, VERSION_ID_HEADER, VersionLookup};
 use super::failure::ReplicationFailure;
 use super::source::Source;
-use super::upload::Upload;
+use super::upload::ReplicaUpload;
 use crate::client::{ListedVersion, Method, ObjectHead};
 use std::sync::Arc;
 use tenfour_metadata_client::api::index::replication::{TaskChange, TaskView};
-use tenfour_ops::attributes::join;
+use tenfour_ops::attributes::join_attributes;
 use tenfour_ops::encryption::request_headers::{CONTEXT_HEADER, KEY_ID_HEADER, SSE_METHOD_HEADER};
 use tenfour_ops::encryption::response_headers::context_header;
 use tenfour_ops::headers::{USER_METADATA_PREFIX, is_stored};
@@ -31,7 +31,7 @@ use tenfour_types::{Attributes, EncryptionKind, Manifest};
 const NULL_VERSION_ID: &str = "null";
 
 /// The local version that a task replicates.
-enum Original {
+enum OriginalVersion {
     DeleteMarker {
         modified_ms: u64,
     },
@@ -44,7 +44,7 @@ enum Original {
 
 pub(super) struct Transfer<'a> {
     pub(super) source: &'a Source,
-    pub(super) target: &'a DestinationBucket,
+    pub(super) destination_bucket: &'a DestinationBucket,
     pub(super) config: &'a ReplicationConfig,
     pub(super) task_view: &'a TaskView,
 }
@@ -53,9 +53,9 @@ impl Transfer<'_> {
     /// Sends the version, and records the outcome in the replication queue. `Ok` means that the
     /// key's next version may be sent: this revision of the task was completed, cancelled or marked
     /// as failed.
-    pub(super) async fn run(&self) -> Result<(), ReplicationFailure> {
+    pub(super) async fn replicate_and_record(&self) -> Result<(), ReplicationFailure> {
         let _permit = self.source.shared.transfer_permits.acquire().await;
-        let _key_lock = KeyLock::acquire(self.source, &self.task_view.task)?;
+        let _key_lock = KeyLock::try_acquire(self.source, &self.task_view.task)?;
         let (task, revision) = (&self.task_view.task, self.task_view.task.revision);
         // No replication rule covers the key any more. Either the task was queued under an earlier
         // configuration, or a client changed the attributes of a version that was replicated under
@@ -68,7 +68,8 @@ impl Transfer<'_> {
         let change = match self.replicate().await {
             Ok(replica_id) => TaskChange::Complete {
                 revision,
-                replica_id: replica_id.filter(|_| !self.target.keeps_identity()),
+                destination_version_id: replica_id
+                    .filter(|_| !self.destination_bucket.keeps_identity()),
                 now_ms: now_ms(),
             },
             Err(ReplicationFailure::Permanent(error)) => TaskChange::Fail { revision, error },
@@ -85,37 +86,37 @@ impl Transfer<'_> {
     /// is a delete marker that gets no replica at the destination.
     async fn replicate(&self) -> Result<Option<String>, ReplicationFailure> {
         let (task, original) = (&self.task_view.task, self.read_original().await?);
-        if self.target.renames_key(self.key()) {
+        if self.destination_bucket.renames_key(self.key()) {
             return Err(ReplicationFailure::Permanent(
                 "the destination would store the version under a different key".to_owned(),
             ));
         }
-        let known_replica_id = if self.target.keeps_identity() {
+        let known_replica_id = if self.destination_bucket.keeps_identity() {
             Some(self.replica_id_at_tenfour(&original).await?)
-        } else if let Some(id) = &self.task_view.replica_id {
-            Some(id.clone())
+        } else if let Some(replica_id) = &self.task_view.destination_version_id {
+            Some(replica_id.clone())
         } else {
             self.id_at_import_source(&original).await?
         };
-        if let Some(id) = &known_replica_id
-            && self.update_replica_if_exists(id, &original).await?
+        if let Some(replica_id) = &known_replica_id
+            && self.update_replica_if_exists(replica_id, &original).await?
         {
             return Ok(known_replica_id);
         }
         Claim::check_available(self.source, task)?;
-        let mut previous_id = None;
-        if !self.target.keeps_identity() {
-            let newest_version = self.target.newest_version(self.key()).await?;
+        let mut previous_newest_id = None;
+        if !self.destination_bucket.keeps_identity() {
+            let newest_version = self.destination_bucket.newest_version(self.key()).await?;
             if self.has_newer_replica().await?
                 || self
-                    .is_newer_import(newest_version.as_ref(), &original)
+                    .has_newer_imported_version(newest_version.as_ref(), &original)
                     .await?
             {
                 return match original {
                     // Skip the delete marker. In its correct place, behind the newer version, it
                     // would not affect reads. If it were sent now, it would hide the newer version.
-                    Original::DeleteMarker { .. } => Ok(None),
-                    Original::Object { .. } => Err(ReplicationFailure::Permanent(
+                    OriginalVersion::DeleteMarker { .. } => Ok(None),
+                    OriginalVersion::Object { .. } => Err(ReplicationFailure::Permanent(
                         "the destination already has a newer version of the key, which this one \
                          would replace as the current version"
                             .to_owned(),
@@ -123,7 +124,7 @@ impl Transfer<'_> {
                 };
             }
             if let (Some(attempt), Some(newest)) = (&task.attempt, &newest_version)
-                && attempt.previous_id.as_ref() != Some(&newest.version_id)
+                && attempt.previous_destination_version_id.as_ref() != Some(&newest.version_id)
                 && self.is_replica(newest, &original).await?
                 && self
                     .update_replica_if_exists(&newest.version_id, &original)
@@ -131,26 +132,26 @@ impl Transfer<'_> {
             {
                 return Ok(Some(newest.version_id.clone()));
             }
-            previous_id = newest_version.map(|newest| newest.version_id);
+            previous_newest_id = newest_version.map(|newest| newest.version_id);
         }
-        let result = self.create_replica(&original, previous_id).await;
+        let result = self.create_replica(&original, previous_newest_id).await;
         // A tenfour destination also responds with `PreconditionFailed` if an earlier attempt
         // stored the replica after our lookup, so look it up again.
         if result == Err(ReplicationFailure::replica_rejected())
-            && let Some(id) = &known_replica_id
-            && self.update_replica_if_exists(id, &original).await?
+            && let Some(replica_id) = &known_replica_id
+            && self.update_replica_if_exists(replica_id, &original).await?
         {
             return Ok(known_replica_id);
         }
-        let new_id = result?;
-        let replica_id = match new_id {
-            _ if self.target.keeps_identity() => known_replica_id,
+        let returned_id = result?;
+        let replica_id = match returned_id {
+            _ if self.destination_bucket.keeps_identity() => known_replica_id,
             Some(id) if id != NULL_VERSION_ID => Some(id),
             _ => self.id_of_unversioned_write(&original).await?,
         };
         // S3 accepts Object Lock headers only with a checksum. The upload had no checksum, so set
         // the retention and legal hold now.
-        if let (Original::Object { manifest, .. }, Some(id)) = (&original, &replica_id)
+        if let (OriginalVersion::Object { manifest, .. }, Some(id)) = (&original, &replica_id)
             && manifest.checksums.is_empty()
         {
             self.update_replica_if_exists(id, &original).await?;
@@ -163,16 +164,20 @@ impl Transfer<'_> {
     /// would then overwrite this one.
     async fn id_of_unversioned_write(
         &self,
-        original: &Original,
+        original: &OriginalVersion,
     ) -> Result<Option<String>, ReplicationFailure> {
-        self.target.check_versioning().await?;
+        self.destination_bucket.check_versioning().await?;
         // MinIO returns no id in two cases although versioning is enabled. First, it adds no delete
         // marker to a key without a current version. Second, it stores a key that ends with a slash
         // only as a null version.
-        if matches!(original, Original::DeleteMarker { .. }) {
+        if matches!(original, OriginalVersion::DeleteMarker { .. }) {
             return Ok(None);
         }
-        let response = self.target.request(Method::HEAD, self.key()).send().await?;
+        let response = self
+            .destination_bucket
+            .request(Method::HEAD, self.key())
+            .send()
+            .await?;
         let id = response
             .header(VERSION_ID_HEADER)
             .unwrap_or(NULL_VERSION_ID);
@@ -187,13 +192,13 @@ impl Transfer<'_> {
     /// includes the version's sort position.
     async fn replica_id_at_tenfour(
         &self,
-        original: &Original,
+        original: &OriginalVersion,
     ) -> Result<String, ReplicationFailure> {
-        let id = self.task_view.task.version;
+        let version_id = self.task_view.task.version;
         Ok(if self.has_unambiguous_id(original).await? {
-            id.to_string()
+            version_id.to_string()
         } else {
-            id.to_listing_marker()
+            version_id.to_listing_marker()
         })
     }
 
@@ -201,22 +206,29 @@ impl Transfer<'_> {
     /// destination may be that store, and so already have the version.
     async fn id_at_import_source(
         &self,
-        original: &Original,
+        original: &OriginalVersion,
     ) -> Result<Option<String>, ReplicationFailure> {
-        let id = self.task_view.task.version;
-        let has_id = id.foreign.is_some() && self.has_unambiguous_id(original).await?;
-        Ok(has_id.then(|| id.to_string()))
+        let version_id = self.task_view.task.version;
+        let has_usable_source_id =
+            version_id.foreign_id.is_some() && self.has_unambiguous_id(original).await?;
+        Ok(has_usable_source_id.then(|| version_id.to_string()))
     }
 
     /// Whether the version's S3 version id cannot refer to a different version at the destination.
     /// Only `null` can be ambiguous.
-    async fn has_unambiguous_id(&self, original: &Original) -> Result<bool, ReplicationFailure> {
+    async fn has_unambiguous_id(
+        &self,
+        original: &OriginalVersion,
+    ) -> Result<bool, ReplicationFailure> {
         if !self.task_view.task.version.is_null() {
             return Ok(true);
         }
-        let lookup = self.target.look_up(self.key(), NULL_VERSION_ID).await?;
+        let lookup = self
+            .destination_bucket
+            .look_up_version(self.key(), NULL_VERSION_ID)
+            .await?;
         Ok(match (lookup, original) {
-            (VersionLookup::Object(response), Original::Object { manifest, .. }) => {
+            (VersionLookup::Object(response), OriginalVersion::Object { manifest, .. }) => {
                 ObjectHead::parse(&response)?.etag == Some(manifest.etag)
             }
             _ => false,
@@ -226,18 +238,20 @@ impl Transfer<'_> {
     /// Whether this version was imported from the destination, and the destination's newest version
     /// is a newer one that was also imported. `has_newer_replica` misses this case: the queue
     /// learns the newer version's replica id only after that version's own task has run.
-    async fn is_newer_import(
+    async fn has_newer_imported_version(
         &self,
         newest_version: Option<&ListedVersion>,
-        original: &Original,
+        original: &OriginalVersion,
     ) -> Result<bool, ReplicationFailure> {
         let task = &self.task_view.task;
         let modified_ms = match original {
-            Original::DeleteMarker { modified_ms } => *modified_ms,
-            Original::Object { manifest, .. } => manifest.modified_ms,
+            OriginalVersion::DeleteMarker { modified_ms } => *modified_ms,
+            OriginalVersion::Object { manifest, .. } => manifest.modified_ms,
         };
         match newest_version {
-            Some(newest) if task.version.foreign.is_some() && newest.modified_ms >= modified_ms => {
+            Some(newest)
+                if task.version.foreign_id.is_some() && newest.modified_ms >= modified_ms =>
+            {
                 self.source.has_version(&task.key, &newest.version_id).await
             }
             _ => Ok(false),
@@ -248,23 +262,30 @@ impl Transfer<'_> {
     async fn is_replica(
         &self,
         candidate: &ListedVersion,
-        original: &Original,
+        original: &OriginalVersion,
     ) -> Result<bool, ReplicationFailure> {
-        let Original::Object { manifest, .. } = original else {
+        let OriginalVersion::Object { manifest, .. } = original else {
             return Ok(candidate.is_marker);
         };
         let task = &self.task_view.task;
-        adoption::is_replica(self.source, self.target, task, manifest, candidate).await
+        adoption::is_replica(
+            self.source,
+            self.destination_bucket,
+            task,
+            manifest,
+            candidate,
+        )
+        .await
     }
 
-    async fn read_original(&self) -> Result<Original, ReplicationFailure> {
+    async fn read_original(&self) -> Result<OriginalVersion, ReplicationFailure> {
         let object = match self
             .source
             .open(&self.task_view.task, ReadRange::Head)
             .await
         {
             Err(ReadError::DeleteMarker { modified_ms, .. }) => {
-                return Ok(Original::DeleteMarker { modified_ms });
+                return Ok(OriginalVersion::DeleteMarker { modified_ms });
             }
             result => result?,
         };
@@ -276,34 +297,47 @@ impl Transfer<'_> {
                     .to_owned(),
             ));
         }
-        Ok(Original::Object {
+        Ok(OriginalVersion::Object {
             manifest: object.manifest,
             attributes: Box::new(object.attributes),
             is_multipart: object.part_count.is_some(),
         })
     }
 
-    /// Updates the attributes of the replica `id`. Returns false if there is no such replica.
+    /// Updates the attributes of the replica `replica_id`. Returns false if there is no such replica.
     async fn update_replica_if_exists(
         &self,
-        id: &str,
-        original: &Original,
+        replica_id: &str,
+        original: &OriginalVersion,
     ) -> Result<bool, ReplicationFailure> {
-        match (self.target.look_up(self.key(), id).await?, original) {
+        match (
+            self.destination_bucket
+                .look_up_version(self.key(), replica_id)
+                .await?,
+            original,
+        ) {
             (VersionLookup::Missing, _) => return Ok(false),
-            (VersionLookup::DeleteMarker, Original::DeleteMarker { .. }) => return Ok(true),
+            (VersionLookup::DeleteMarker, OriginalVersion::DeleteMarker { .. }) => return Ok(true),
             (
                 VersionLookup::Object(response),
-                Original::Object {
+                OriginalVersion::Object {
                     manifest,
                     attributes,
                     ..
                 },
             ) => {
-                let replica = ObjectHead::parse(&response)?;
+                let replica_head = ObjectHead::parse(&response)?;
                 // Other stores compute their own ETags, which differ under encryption.
-                if !self.target.keeps_identity() || replica.etag == Some(manifest.etag) {
-                    attributes::update(self.target, (self.key(), id), &replica, attributes).await?;
+                if !self.destination_bucket.keeps_identity()
+                    || replica_head.etag == Some(manifest.etag)
+                {
+                    attributes::update(
+                        self.destination_bucket,
+                        (self.key(), replica_id),
+                        &replica_head,
+                        attributes,
+                    )
+                    .await?;
                     return Ok(true);
                 }
             }
@@ -315,68 +349,71 @@ impl Transfer<'_> {
     /// Whether the destination already has the replica of a newer version of the key. This matters
     /// for stores other than tenfour, which order versions by arrival.
     async fn has_newer_replica(&self) -> Result<bool, ReplicationFailure> {
-        let Some(newer_id) = &self.task_view.newer_replica_id else {
+        let Some(newer_id) = &self.task_view.newer_destination_version_id else {
             return Ok(false);
         };
-        let lookup = self.target.look_up(self.key(), newer_id).await?;
+        let lookup = self
+            .destination_bucket
+            .look_up_version(self.key(), newer_id)
+            .await?;
         Ok(!matches!(lookup, VersionLookup::Missing))
     }
 
     /// Creates the replica, and returns the version id that the destination responded with.
     async fn create_replica(
         &self,
-        original: &Original,
-        previous_id: Option<String>,
+        original: &OriginalVersion,
+        previous_newest_id: Option<String>,
     ) -> Result<Option<String>, ReplicationFailure> {
         let is_multipart = matches!(
             original,
-            Original::Object {
+            OriginalVersion::Object {
                 is_multipart: true,
                 ..
             }
         );
-        if self.target.keeps_identity() && !is_multipart {
-            return self.send(original, None).await;
+        if self.destination_bucket.keeps_identity() && !is_multipart {
+            return self.send_original(original, None).await;
         }
-        let claim = Claim::acquire(self.source, &self.task_view.task, previous_id).await?;
+        let claim = Claim::acquire(self.source, &self.task_view.task, previous_newest_id).await?;
         tokio::select! {
-            result = self.send(original, is_multipart.then_some(&claim)) => result,
+            result = self.send_original(original, is_multipart.then_some(&claim)) => result,
             failure = claim.keep() => Err(failure),
         }
     }
 
-    async fn send(
+    async fn send_original(
         &self,
-        original: &Original,
+        original: &OriginalVersion,
         multipart_claim: Option<&Claim<'_>>,
     ) -> Result<Option<String>, ReplicationFailure> {
-        let headers = self.headers(original);
-        let Original::Object { manifest, .. } = original else {
-            let request = self.target.request(Method::DELETE, self.key());
+        let headers = self.replica_request_headers(original);
+        let OriginalVersion::Object { manifest, .. } = original else {
+            let request = self.destination_bucket.request(Method::DELETE, self.key());
             let request = headers.iter().fold(request, |request, (name, value)| {
                 request.header(name, value)
             });
             let response = request.send().await?;
             return Ok(response.header(VERSION_ID_HEADER).map(str::to_owned));
         };
-        let upload = Upload {
+        let upload = ReplicaUpload {
             source: self.source,
-            target: self.target,
+            destination_bucket: self.destination_bucket,
             task: &self.task_view.task,
             manifest,
             headers,
         };
         match multipart_claim {
-            Some(claim) => upload.put_parts(claim).await,
+            Some(claim) => upload.send_multipart(claim).await,
             None => upload.put().await,
         }
     }
 
     /// Returns the headers of the request that creates the replica.
-    fn headers(&self, original: &Original) -> Vec<(String, String)> {
+    fn replica_request_headers(&self, original: &OriginalVersion) -> Vec<(String, String)> {
         let (mut headers, modified_ms, etag) = match original {
-            Original::DeleteMarker { modified_ms } => (Vec::new(), *modified_ms, None),
-            Original::Object {
+            OriginalVersion::DeleteMarker { modified_ms } => (Vec::new(), *modified_ms, None),
+            OriginalVersion::Object {
                 manifest,
                 attributes,
                 ..
@@ -386,7 +423,7 @@ impl Transfer<'_> {
                 Some(manifest.etag),
             ),
         };
-        if self.target.keeps_identity() {
+        if self.destination_bucket.keeps_identity() {
             let identity = VersionIdentity {
                 id: self.task_view.task.version,
                 modified_ms,
@@ -415,7 +452,7 @@ impl Transfer<'_> {
             storage_class: storage_class.or(attributes.storage_class.as_ref()).cloned(),
             ..Attributes::default()
         };
-        let mut headers = join(manifest.headers.clone(), &sent_attributes).0;
+        let mut headers = join_attributes(manifest.headers.clone(), &sent_attributes).0;
         headers.retain(|(name, _)| is_stored(name));
         for (name, value) in &mut headers {
             if name.starts_with(USER_METADATA_PREFIX) {

@@ -30,9 +30,9 @@ const FIRST_BACKOFF: Duration = Duration::from_secs(1);
 /// A request fails if the destination neither accepts data nor responds for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(120);
 
-pub(super) struct Upload<'a> {
+pub(super) struct ReplicaUpload<'a> {
     pub(super) source: &'a Source,
-    pub(super) target: &'a DestinationBucket,
+    pub(super) destination_bucket: &'a DestinationBucket,
     pub(super) task: &'a Task,
     pub(super) manifest: &'a Manifest,
     /// The headers that describe the new object.
@@ -45,7 +45,7 @@ struct BodyProgress {
     read_error: Option<ReadError>,
 }
 
-impl Upload<'_> {
+impl ReplicaUpload<'_> {
     /// Sends the version with one PUT. Returns the version id that the destination responded with.
     pub(super) async fn put(&self) -> Result<Option<String>, ReplicationFailure> {
         let request = with_checksum(
@@ -58,20 +58,25 @@ impl Upload<'_> {
 
     /// Sends the version as a multipart upload, after aborting any upload left by an earlier
     /// attempt. Returns the version id that the destination responded with.
-    pub(super) async fn put_parts(
+    pub(super) async fn send_multipart(
         &self,
         claim: &Claim<'_>,
     ) -> Result<Option<String>, ReplicationFailure> {
         let attempt = self.task.attempt.as_ref();
         if let Some(old_upload_id) = attempt.and_then(|attempt| attempt.upload_id.as_deref()) {
-            self.abort(old_upload_id).await;
+            self.abort_multipart_upload(old_upload_id).await;
         }
         let parts = self.source.parts(self.task, self.manifest).await?;
         let mut request = self
             .request_with_object_headers(Method::POST)
             .query("uploads", "");
-        if let Some(Checksum { kind, parts, .. }) = self.manifest.checksums.first() {
-            let checksum_type = if parts.is_some() {
+        if let Some(Checksum {
+            kind,
+            parts: part_count,
+            ..
+        }) = self.manifest.checksums.first()
+        {
+            let checksum_type = if part_count.is_some() {
                 "COMPOSITE"
             } else {
                 "FULL_OBJECT"
@@ -90,29 +95,29 @@ impl Upload<'_> {
                 )
             })?;
         let result = async {
-            claim.set_upload(&upload_id).await?;
-            self.send_parts(&upload_id, &parts).await
+            claim.record_upload_id(&upload_id).await?;
+            self.send_parts_and_complete(&upload_id, &parts).await
         };
         let result = result.await;
         if result.is_err() {
-            self.abort(&upload_id).await;
+            self.abort_multipart_upload(&upload_id).await;
         }
         result
     }
 
-    async fn send_parts(
+    async fn send_parts_and_complete(
         &self,
         upload_id: &str,
         parts: &[Part],
     ) -> Result<Option<String>, ReplicationFailure> {
-        let (mut uploads, mut offset) = (Vec::new(), 0);
+        let (mut part_uploads, mut offset) = (Vec::new(), 0);
         for part in parts {
-            uploads.push(self.send_part(upload_id, part, offset).boxed());
+            part_uploads.push(self.send_part(upload_id, part, offset).boxed());
             offset += part.size;
         }
-        let uploads = futures::stream::iter(uploads).buffered(PARTS_IN_FLIGHT_MAX);
-        let part_elements: Vec<String> = uploads.try_collect().await?;
-        let document = format!(
+        let part_uploads = futures::stream::iter(part_uploads).buffered(PARTS_IN_FLIGHT_MAX);
+        let part_elements: Vec<String> = part_uploads.try_collect().await?;
+        let request_xml = format!(
             "<CompleteMultipartUpload>{}</CompleteMultipartUpload>",
             part_elements.concat()
         );
@@ -126,7 +131,7 @@ impl Upload<'_> {
             request =
                 with_checksum(request, Some(checksum)).header("x-amz-checksum-type", "FULL_OBJECT");
         }
-        let response = request.body(document).send().await?;
+        let response = request.body(request_xml).send().await?;
         let version_id = response.header(VERSION_ID_HEADER).map(str::to_owned);
         // CompleteMultipartUpload can report an error in the body of a 200 response.
         let response_xml = response.text().await?;
@@ -149,7 +154,7 @@ impl Upload<'_> {
         part: &Part,
         offset: u64,
     ) -> Result<String, ReplicationFailure> {
-        let kind = self
+        let checksum_kind = self
             .manifest
             .checksums
             .first()
@@ -157,8 +162,8 @@ impl Upload<'_> {
         let checksum = part
             .checksums
             .iter()
-            .find(|checksum| Some(checksum.kind) == kind);
-        let mut attempt = 1;
+            .find(|checksum| Some(checksum.kind) == checksum_kind);
+        let mut attempt_number = 1;
         let response = loop {
             let request = self
                 .request(Method::PUT)
@@ -168,11 +173,11 @@ impl Upload<'_> {
                 .send_range(with_checksum(request, checksum), offset, part.size)
                 .await
             {
-                Err(ReplicationFailure::Temporary(_)) if attempt < PART_ATTEMPTS_MAX => {}
+                Err(ReplicationFailure::Temporary(_)) if attempt_number < PART_ATTEMPTS_MAX => {}
                 result => break result?,
             }
-            sleep(FIRST_BACKOFF.scaled() * (1 << (attempt - 1))).await;
-            attempt += 1;
+            sleep(FIRST_BACKOFF.scaled() * (1 << (attempt_number - 1))).await;
+            attempt_number += 1;
         };
         let etag = response.header("etag").unwrap_or_default();
         let checksum_element = checksum.map_or_else(String::new, |checksum| {
@@ -182,14 +187,14 @@ impl Upload<'_> {
             );
             format!("<Checksum{name}>{value}</Checksum{name}>")
         });
-        let number = part.number;
+        let part_number = part.number;
         Ok(format!(
-            "<Part><PartNumber>{number}</PartNumber><ETag>{etag}</ETag>{checksum_element}</Part>"
+            "<Part><PartNumber>{part_number}</PartNumber><ETag>{etag}</ETag>{checksum_element}</Part>"
         ))
     }
 
     /// Aborts a multipart upload. A failure only wastes space at the destination.
-    async fn abort(&self, upload_id: &str) {
+    async fn abort_multipart_upload(&self, upload_id: &str) {
         let request = self.request(Method::DELETE).query("uploadId", upload_id);
         if let Err(error) = request.send().await {
             tracing::debug!(%error, upload_id, "failed to abort a replica's multipart upload");
@@ -197,7 +202,8 @@ impl Upload<'_> {
     }
 
     fn request(&self, method: Method) -> Request<'_> {
-        self.target.request(method, self.task.key.as_str())
+        self.destination_bucket
+            .request(method, self.task.key.as_str())
     }
 
     fn request_with_object_headers(&self, method: Method) -> Request<'_> {
@@ -240,7 +246,7 @@ impl Upload<'_> {
             }
         };
         let result = tokio::select! {
-            result = request.stream(size, chunks.fuse()).send() => result,
+            result = request.streaming_body(size, chunks.fuse()).send() => result,
             () = wait_for_stall => Err(RemoteError::Unreachable("the upload made no progress for 120 s".to_owned())),
         };
         let read_error = progress.lock().read_error.take();

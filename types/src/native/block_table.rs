@@ -37,9 +37,9 @@ impl BlockChecksumKind {
         }
     }
 
-    /// Returns the size of the table for an object of `size` bytes.
-    pub fn table_bytes(self, size: usize) -> usize {
-        size.div_ceil(self.block_bytes()) * self.entry_bytes()
+    /// Returns the size of the table for an object of `object_bytes` bytes.
+    pub fn table_bytes(self, object_bytes: usize) -> usize {
+        object_bytes.div_ceil(self.block_bytes()) * self.entry_bytes()
     }
 
     /// Computes the block checksums of `data` and writes them to the start of `table`.
@@ -58,10 +58,10 @@ impl BlockChecksumKind {
     }
 }
 
-fn blake3_entry(seed: u64, index: usize, block: &[u8]) -> [u8; BLAKE3_ENTRY_BYTES] {
+fn blake3_entry(seed: u64, block_index: usize, block: &[u8]) -> [u8; BLAKE3_ENTRY_BYTES] {
     let (mut key, mut entry) = ([0; 32], [0; BLAKE3_ENTRY_BYTES]);
     key[..8].copy_from_slice(&seed.to_le_bytes());
-    key[8..16].copy_from_slice(&(index as u64).to_le_bytes());
+    key[8..16].copy_from_slice(&(block_index as u64).to_le_bytes());
     entry.copy_from_slice(&blake3::keyed_hash(&key, block).as_bytes()[..BLAKE3_ENTRY_BYTES]);
     entry
 }

@@ -8,17 +8,17 @@
 //! A name with this suffix is not a valid bucket name. A gateway that does not support bucket-level
 //! requests therefore responds with `InvalidBucketName` and keeps the connection open.
 
-const BUCKET_SUFFIX: &str = "?bucket";
+const BUCKET_REQUEST_SUFFIX: &str = "?bucket";
 
 /// Returns the value of the bucket field for a bucket-level request. An empty `bucket` addresses
 /// all buckets.
 pub fn encode_bucket_field(bucket: &str) -> String {
-    format!("{bucket}{BUCKET_SUFFIX}")
+    format!("{bucket}{BUCKET_REQUEST_SUFFIX}")
 }
 
 /// Returns the bucket name if `bucket_field` is the bucket field of a bucket-level request.
 pub fn parse_bucket_field(bucket_field: &str) -> Option<&str> {
-    bucket_field.strip_suffix(BUCKET_SUFFIX)
+    bucket_field.strip_suffix(BUCKET_REQUEST_SUFFIX)
 }
 
 #[cfg(test)]
@@ -27,7 +27,7 @@ mod tests {
     use crate::BucketName;
 
     #[test]
-    fn bucket_resource_is_not_a_valid_bucket_name() {
+    fn suffixed_bucket_name_is_invalid() {
         assert_eq!(encode_bucket_field("photos"), "photos?bucket");
         for name in ["photos", ""] {
             assert_eq!(parse_bucket_field(&encode_bucket_field(name)), Some(name));

@@ -35,7 +35,7 @@ pub(crate) fn documented_vector_hex(name: &str) -> String {
 }
 
 /// Formats bytes as lower-case hexadecimal, as in docs/PROTOCOL.md.
-pub(crate) fn hex(bytes: &[u8]) -> String {
+pub(crate) fn to_hex(bytes: &[u8]) -> String {
     bytes.iter().fold(String::new(), |mut digits, byte| {
         let _ = write!(digits, "{byte:02x}");
         digits
@@ -44,11 +44,11 @@ pub(crate) fn hex(bytes: &[u8]) -> String {
 
 /// Asserts that each named byte string equals the test vector of that name in docs/PROTOCOL.md.
 pub(crate) fn assert_documented(vectors: &[(&str, &[u8])]) {
-    let is_mismatch = |(name, bytes): &&(&str, &[u8])| documented_vector_hex(name) != hex(bytes);
+    let is_mismatch = |(name, bytes): &&(&str, &[u8])| documented_vector_hex(name) != to_hex(bytes);
     let mismatches: Vec<String> = vectors
         .iter()
         .filter(is_mismatch)
-        .map(|(name, bytes)| format!("{name}  {}", hex(bytes)))
+        .map(|(name, bytes)| format!("{name}  {}", to_hex(bytes)))
         .collect();
     assert!(
         mismatches.is_empty(),

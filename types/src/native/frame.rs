@@ -86,21 +86,24 @@ fn compute_mac(
 /// Numbers and authenticates the outgoing messages of one direction.
 pub struct FrameSigner {
     key: [u8; 32],
-    sequence: u64,
+    next_sequence: u64,
 }
 
 impl FrameSigner {
     /// Creates a signer with the session key of the sending direction. The first message has
     /// sequence number 0.
     pub fn new(key: [u8; 32]) -> Self {
-        Self { key, sequence: 0 }
+        Self {
+            key,
+            next_sequence: 0,
+        }
     }
 
     /// Returns the header for the next message. The sequence number is not consumed until
-    /// [`FrameSigner::advance`], so an unsent message leaves no gap.
+    /// [`FrameSigner::advance_sequence`], so an unsent message leaves no gap.
     pub fn header(&self, message: &[u8]) -> Result<[u8; HEADER_BYTES], FrameError> {
-        let message_len = u32::try_from(message.len()).map_err(|_| FrameError::Malformed)?;
-        let signed_prefix = FrameHeader::signed_prefix(message_len, self.sequence);
+        let message_bytes = u32::try_from(message.len()).map_err(|_| FrameError::Malformed)?;
+        let signed_prefix = FrameHeader::signed_prefix(message_bytes, self.next_sequence);
         let mut header = [0; HEADER_BYTES];
         header[..SIGNED_PREFIX_BYTES].copy_from_slice(&signed_prefix);
         header[SIGNED_PREFIX_BYTES..]
@@ -109,28 +112,31 @@ impl FrameSigner {
     }
 
     /// Advances the sequence number after a message has been posted.
-    pub fn advance(&mut self) {
-        self.sequence += 1;
+    pub fn advance_sequence(&mut self) {
+        self.next_sequence += 1;
     }
 }
 
 /// Verifies the incoming messages of one direction, accepting each once and in order.
 pub struct FrameVerifier {
     key: [u8; 32],
-    sequence: u64,
+    expected_sequence: u64,
 }
 
 impl FrameVerifier {
     /// Creates a verifier with the session key of the receiving direction.
     pub fn new(key: [u8; 32]) -> Self {
-        Self { key, sequence: 0 }
+        Self {
+            key,
+            expected_sequence: 0,
+        }
     }
 
     /// Verifies the frame at the start of `bytes`, and returns its message and the bytes after it.
     /// A rejected frame does not advance the sequence, but the caller should close the connection.
     pub fn open<'a>(&mut self, bytes: &'a [u8]) -> Result<(&'a [u8], &'a [u8]), FrameError> {
-        let message_and_rest = open(&self.key, self.sequence, bytes)?;
-        self.sequence += 1;
+        let message_and_rest = open(&self.key, self.expected_sequence, bytes)?;
+        self.expected_sequence += 1;
         Ok(message_and_rest)
     }
 }
@@ -143,8 +149,8 @@ pub fn open<'a>(
     bytes: &'a [u8],
 ) -> Result<(&'a [u8], &'a [u8]), FrameError> {
     let header = FrameHeader::decode(bytes)?;
-    let rest = bytes.get(HEADER_BYTES..).ok_or(FrameError::Malformed)?;
-    let (message, trailing_bytes) = rest
+    let after_header = bytes.get(HEADER_BYTES..).ok_or(FrameError::Malformed)?;
+    let (message, trailing_bytes) = after_header
         .split_at_checked(header.message_bytes as usize)
         .ok_or(FrameError::Malformed)?;
     let expected_mac = compute_mac(

@@ -28,7 +28,7 @@ pub enum HandleOperation {
 /// How a client accesses an object that is loaded into the gateway's memory, and the object's
 /// [table of block checksums](super::block_table).
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum CopyAccess {
+pub enum LoadedObjectAccess {
     /// A memfd that holds the data followed by the checksum table. The gateway sends the memfd over
     /// the socket of the shared-memory transport, tagged with `token`.
     Mapped {
@@ -40,7 +40,7 @@ pub enum CopyAccess {
     /// of [`BYTES_PER_READ_GRANT`].
     Granted {
         data: Vec<Remote>,
-        table: Vec<Remote>,
+        table_grants: Vec<Remote>,
         /// Digest of the table, computed with the algorithm that the connection uses for object
         /// data.
         table_digest: [u8; 32],

@@ -40,7 +40,7 @@ pub use crate::sigv4::SigningKey;
 pub const GREETING_BYTES: usize = 36;
 const MAGIC: [u8; 3] = *b"S3R";
 const TRANSCRIPT_CONTEXT: &str = "tenfour S3 over RDMA login v1";
-const TOKEN_SEPARATOR: &str = "?token=";
+const SESSION_TOKEN_SEPARATOR: &str = "?token=";
 /// Suffix of the nonce if the sender supports encryption.
 const ENCRYPTION_MARKER: [u8; 8] = *b"ENCRYPTS";
 /// Prefix of the gateway's nonce if it accepts CRC digests on this connection. The login proofs
@@ -173,15 +173,15 @@ impl Wire for LoginResponse {
 /// Formats the access key of a login, appending the session token if there is one.
 pub fn format_access_key(access_key: &str, session_token: Option<&str>) -> String {
     match session_token {
-        Some(token) => format!("{access_key}{TOKEN_SEPARATOR}{token}"),
+        Some(token) => format!("{access_key}{SESSION_TOKEN_SEPARATOR}{token}"),
         None => access_key.to_owned(),
     }
 }
 
 impl Login {
     /// Splits the access key field into the access key and the session token.
-    pub fn credentials(&self) -> (&str, Option<&str>) {
-        match self.access_key.split_once(TOKEN_SEPARATOR) {
+    pub fn access_key_and_token(&self) -> (&str, Option<&str>) {
+        match self.access_key.split_once(SESSION_TOKEN_SEPARATOR) {
             Some((access_key, token)) => (access_key, Some(token)),
             None => (&self.access_key, None),
         }
@@ -190,7 +190,7 @@ impl Login {
     /// Whether all fields have valid lengths and formats.
     pub fn is_well_formed(&self) -> bool {
         let has_valid_length = |text: &str| (1..=LOGIN_FIELD_BYTES_MAX).contains(&text.len());
-        let (access_key, token) = self.credentials();
+        let (access_key, token) = self.access_key_and_token();
         has_valid_length(access_key)
             && token.is_none_or(|token| (1..=SESSION_TOKEN_BYTES_MAX).contains(&token.len()))
             && has_valid_length(&self.region)
@@ -242,8 +242,8 @@ pub fn format_date(days_since_epoch: i64) -> String {
 
 /// Derives a login's proofs and session keys from the signing key and the transcript.
 pub struct LoginSecrets {
-    key: SigningKey,
-    transcript: [u8; 32],
+    signing_key: SigningKey,
+    transcript_hash: [u8; 32],
 }
 
 /// The session's MAC keys, one for each direction.
@@ -324,48 +324,48 @@ impl LoginSecrets {
             hasher.update(binding);
         }
         Self {
-            key: signing_key,
-            transcript: *hasher.finalize().as_bytes(),
+            signing_key,
+            transcript_hash: *hasher.finalize().as_bytes(),
         }
     }
 
     #[cfg(test)]
-    pub(super) fn transcript(&self) -> [u8; 32] {
-        self.transcript
+    pub(super) fn transcript_hash(&self) -> [u8; 32] {
+        self.transcript_hash
     }
 
-    fn derive(&self, label: &str) -> blake3::Hash {
-        blake3::Hasher::new_keyed(&self.key.0)
-            .update(&self.transcript)
+    fn derive_secret(&self, label: &str) -> blake3::Hash {
+        blake3::Hasher::new_keyed(&self.signing_key.0)
+            .update(&self.transcript_hash)
             .update(label.as_bytes())
             .finalize()
     }
 
     /// Returns the proof that the client sends.
     pub fn client_proof(&self) -> [u8; 32] {
-        *self.derive("client proof").as_bytes()
+        *self.derive_secret("client proof").as_bytes()
     }
 
     /// Checks the client's proof in constant time.
     pub fn verify_client_proof(&self, proof: [u8; 32]) -> bool {
-        self.derive("client proof") == blake3::Hash::from_bytes(proof)
+        self.derive_secret("client proof") == blake3::Hash::from_bytes(proof)
     }
 
     /// Returns the proof that the gateway sends.
     pub fn gateway_proof(&self) -> [u8; 32] {
-        *self.derive("gateway proof").as_bytes()
+        *self.derive_secret("gateway proof").as_bytes()
     }
 
     /// Checks the gateway's proof in constant time.
     pub fn verify_gateway_proof(&self, proof: [u8; 32]) -> bool {
-        self.derive("gateway proof") == blake3::Hash::from_bytes(proof)
+        self.derive_secret("gateway proof") == blake3::Hash::from_bytes(proof)
     }
 
     /// Returns the MAC keys for the rest of the session.
     pub fn session_keys(&self) -> SessionKeys {
         SessionKeys {
-            to_gateway: *self.derive("client to gateway").as_bytes(),
-            to_client: *self.derive("gateway to client").as_bytes(),
+            to_gateway: *self.derive_secret("client to gateway").as_bytes(),
+            to_client: *self.derive_secret("gateway to client").as_bytes(),
         }
     }
 }

@@ -61,7 +61,7 @@ pub const REQUEST_SLOT_BYTES: usize = 64 << 10;
 /// Alignment of the object bytes that follow the message in a slot.
 pub const SLOT_ALIGN_BYTES: usize = 64;
 /// Maximum number of request slots per connection.
-pub const SLOTS_MAX: usize = 4;
+pub const REQUEST_SLOTS_MAX: usize = 4;
 /// Maximum outstanding requests per connection.
 pub const REQUESTS_MAX: usize = 64;
 /// Maximum object bytes in one chunk. In a push-mode PUT, the client writes the body into a series

@@ -23,7 +23,7 @@ pub enum ToGateway {
         /// Request id of the PUT.
         id: u32,
         /// The chunk number from [`super::ToClient::WriteHere`].
-        chunk: u32,
+        chunk_number: u32,
     },
     /// Continues the part list of an [`Operation::CompleteUpload`].
     MoreParts {
@@ -37,7 +37,7 @@ pub enum ToGateway {
         /// Request id.
         id: u32,
         /// Number of additional messages allowed.
-        messages: u32,
+        message_count: u32,
     },
     /// A [`ToGateway::Request`] for an object encrypted with a customer key (SSE-C). Sent only over
     /// encrypted connections; every gateway that supports connection encryption also supports this

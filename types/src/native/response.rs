@@ -1,7 +1,7 @@
 //! Messages from a gateway to a client.
 #![allow(clippy::large_enum_variant)] // Messages are consumed right after decoding, and never stored.
 
-use crate::direct::{Chunk, Offer};
+use crate::direct::{Chunk, DirectReadOffer};
 use crate::{Checksum, ChecksumKind, DecodeError, ETag, Headers, NodeId, Remote, Wire};
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -17,7 +17,7 @@ pub enum ToClient {
     WriteHere {
         /// Request id of the PUT.
         id: u32,
-        chunk: u32,
+        chunk_number: u32,
         remote: Remote,
     },
     /// A batch of listing entries, in order.
@@ -54,12 +54,12 @@ pub enum ToClient {
     /// The client must stop one-sided reads through these object handles, because the gateway is
     /// about to revoke access to the objects' memory. A handle may still be open; the client finds
     /// out with its next request on that handle.
-    Withdrawn { handles: Vec<u64> },
+    Withdrawn { handle_ids: Vec<u64> },
     /// The results of the next items of the [batch](super::batch) request with this `id`.
     ItemResults { id: u32, results: Vec<ItemResult> },
     /// Offers direct reads, in which nodes write to the client's memory. Precedes `Welcome`, and is
     /// sent only if the client's greeting announces support for direct reads.
-    DirectReads(Offer),
+    DirectReads(DirectReadOffer),
     /// The endpoints on which a node accepts client connections. Precedes the first `Assign` that
     /// names the node.
     NodeEndpoints {
@@ -198,7 +198,7 @@ pub enum Response {
     Loaded {
         kind: super::block_table::BlockChecksumKind,
         seed: u64,
-        access: super::handles::CopyAccess,
+        access: super::handles::LoadedObjectAccess,
     },
     /// A handle was closed, or was no longer open.
     Closed,

@@ -177,7 +177,7 @@ fn operations() -> impl Strategy<Value = Operation> {
     ]
 }
 
-fn client_messages() -> impl Strategy<Value = ToGateway> {
+fn messages_to_gateway() -> impl Strategy<Value = ToGateway> {
     let bucket_key_owner = (".{0,20}", ".{0,20}", proptest::option::of(".{0,9}"));
     let customer_key_byte = proptest::option::of(any::<u8>());
     prop_oneof![
@@ -205,14 +205,19 @@ fn client_messages() -> impl Strategy<Value = ToGateway> {
                     }
                 }
             ),
-        (any::<u32>(), any::<u32>()).prop_map(|(id, chunk)| ToGateway::Written { id, chunk }),
+        (any::<u32>(), any::<u32>()).prop_map(|(id, chunk)| ToGateway::Written {
+            id,
+            chunk_number: chunk
+        }),
         (any::<u32>(), parts()).prop_map(|(id, parts)| ToGateway::MoreParts { id, parts }),
-        (any::<u32>(), any::<u32>())
-            .prop_map(|(id, messages)| ToGateway::MoreEntries { id, messages }),
+        (any::<u32>(), any::<u32>()).prop_map(|(id, messages)| ToGateway::MoreEntries {
+            id,
+            message_count: messages
+        }),
     ]
 }
 
-fn gateway_messages() -> impl Strategy<Value = ToClient> {
+fn messages_to_client() -> impl Strategy<Value = ToClient> {
     let error = (".{0,20}", ".{0,40}").prop_map(|(code, message)| Refusal {
         code,
         message,
@@ -279,8 +284,13 @@ fn gateway_messages() -> impl Strategy<Value = ToClient> {
                 })
             }
         ),
-        (any::<u32>(), any::<u32>(), remote_buffers())
-            .prop_map(|(id, chunk, remote)| ToClient::WriteHere { id, chunk, remote }),
+        (any::<u32>(), any::<u32>(), remote_buffers()).prop_map(|(id, chunk, remote)| {
+            ToClient::WriteHere {
+                id,
+                chunk_number: chunk,
+                remote,
+            }
+        }),
         (any::<u32>(), ".{0,20}").prop_map(|(id, prefix)| ToClient::Entries {
             id,
             entries: vec![Entry::CommonPrefix(prefix)]
@@ -302,20 +312,20 @@ fn gateway_messages() -> impl Strategy<Value = ToClient> {
 }
 
 fn build_frame(key: [u8; 32], sequence: u64, message: &[u8]) -> Vec<u8> {
-    let mut sealer = FrameSigner::new(key);
-    (0..sequence).for_each(|_| sealer.advance());
-    [&sealer.header(message).unwrap()[..], message].concat()
+    let mut signer = FrameSigner::new(key);
+    (0..sequence).for_each(|_| signer.advance_sequence());
+    [&signer.header(message).unwrap()[..], message].concat()
 }
 
 proptest! {
     #[test]
-    fn messages_round_trip(client_message in client_messages(), gateway_message in gateway_messages()) {
+    fn messages_round_trip(client_message in messages_to_gateway(), gateway_message in messages_to_client()) {
         prop_assert_eq!(request::decode(&client_message.to_bytes()).unwrap(), client_message);
         prop_assert_eq!(response::decode(&gateway_message.to_bytes()).unwrap(), gateway_message);
     }
 
     #[test]
-    fn truncated_messages_are_rejected(client_message in client_messages(), gateway_message in gateway_messages(), cut_index in any::<proptest::sample::Index>()) {
+    fn truncated_messages_are_rejected(client_message in messages_to_gateway(), gateway_message in messages_to_client(), cut_index in any::<proptest::sample::Index>()) {
         let bytes = client_message.to_bytes();
         prop_assert!(request::decode(&bytes[..cut_index.index(bytes.len())]).is_err());
         let bytes = gateway_message.to_bytes();
@@ -361,13 +371,13 @@ proptest! {
 
 #[test]
 fn each_frame_is_accepted_only_once() {
-    let mut opener = FrameVerifier::new([7; 32]);
+    let mut verifier = FrameVerifier::new([7; 32]);
     let frames: Vec<Vec<u8>> = (0..3)
         .map(|sequence| build_frame([7; 32], sequence, b"hello"))
         .collect();
-    assert!(opener.open(&frames[0]).is_ok());
+    assert!(verifier.open(&frames[0]).is_ok());
     assert_eq!(
-        opener.open(&frames[0]),
+        verifier.open(&frames[0]),
         Err(FrameError::OutOfSequence {
             found: 0,
             expected: 1
@@ -375,16 +385,16 @@ fn each_frame_is_accepted_only_once() {
         "a replayed frame must be rejected"
     );
     assert_eq!(
-        opener.open(&frames[2]),
+        verifier.open(&frames[2]),
         Err(FrameError::OutOfSequence {
             found: 2,
             expected: 1
         }),
         "a reordered frame must be rejected"
     );
-    assert!(opener.open(&frames[1]).is_ok());
+    assert!(verifier.open(&frames[1]).is_ok());
     assert!(
-        opener.open(&build_frame([8; 32], 2, b"hello")).is_err(),
+        verifier.open(&build_frame([8; 32], 2, b"hello")).is_err(),
         "a frame signed with the other direction's key must be rejected"
     );
 }
@@ -422,7 +432,7 @@ fn dates_match_the_calendar() {
 fn signing_key_matches_aws_example() {
     // Uses the secret and date of the example in the AWS General Reference, for the service s3. The
     // expected key was computed with Python's hmac.
-    let key = SigningKey::derive(
+    let key = SigningKey::derive_for_s3(
         "wJalrXUtnFEMI/K7MDENG+bPxRfiCYEXAMPLEKEY",
         "20150830",
         "us-east-1",
@@ -442,13 +452,13 @@ fn proofs_match_only_for_identical_inputs() {
     let derive_secrets = |secret: &str,
                           client_greeting: &Greeting,
                           gateway_greeting: &Greeting,
-                          transport: u8,
+                          transport_id: u8,
                           credential_scope: (&str, &str, &str)| {
         LoginSecrets::new(
-            SigningKey::derive(secret, credential_scope.1, credential_scope.2),
+            SigningKey::derive_for_s3(secret, credential_scope.1, credential_scope.2),
             client_greeting,
             gateway_greeting,
-            transport,
+            transport_id,
             credential_scope,
         )
     };
@@ -542,13 +552,14 @@ fn proofs_match_only_for_identical_inputs() {
 fn login_is_bound_to_its_encrypted_connection() {
     let make_greeting = |can_encrypt| Greeting::new([1; 32]).with_encryption(can_encrypt);
     assert!(make_greeting(true).can_encrypt() && !make_greeting(false).can_encrypt());
-    let compute_proof = |can_encrypt, binding| {
+    let compute_proof = |can_encrypt, channel_binding| {
         let (key, credential_scope) = (
-            SigningKey::derive("secret", "20261224", "here"),
+            SigningKey::derive_for_s3("secret", "20261224", "here"),
             ("user", "20261224", "here"),
         );
         let transport =
-            TransportBinding::new("tcp", binding, false, &make_greeting(can_encrypt)).unwrap();
+            TransportBinding::new("tcp", channel_binding, false, &make_greeting(can_encrypt))
+                .unwrap();
         LoginSecrets::new(
             key,
             &make_greeting(can_encrypt),

@@ -11,16 +11,22 @@ const SECRET_KEY: &str = "wJalrXUtnFEMI/K7MDENG+bPxRfiCYEXAMPLEKEY";
 const CREDENTIAL_SCOPE: (&str, &str, &str) = ("alice", "20261128", "us-east-1");
 const TCP_TRANSPORT_CODE: u8 = 2;
 const OBJECT_DATA: &[u8] = b"tenfour";
-const MD5: [u8; 16] = 0x7167_6e07_0789_efdd_519f_8e30_b534_b34b_u128.to_be_bytes();
-const CRC64: [u8; 8] = 0x4bb2_40fd_7722_0188_u64.to_be_bytes();
+const OBJECT_MD5: [u8; 16] = 0x7167_6e07_0789_efdd_519f_8e30_b534_b34b_u128.to_be_bytes();
+const OBJECT_CRC64: [u8; 8] = 0x4bb2_40fd_7722_0188_u64.to_be_bytes();
 
 fn greetings_and_secrets() -> (Greeting, Greeting, LoginSecrets) {
-    let (client, gateway) = (Greeting::new([3; 32]), Greeting::new([4; 32]));
-    let key = SigningKey::derive(SECRET_KEY, CREDENTIAL_SCOPE.1, CREDENTIAL_SCOPE.2);
+    let (client_greeting, gateway_greeting) = (Greeting::new([3; 32]), Greeting::new([4; 32]));
+    let key = SigningKey::derive_for_s3(SECRET_KEY, CREDENTIAL_SCOPE.1, CREDENTIAL_SCOPE.2);
     (
-        client,
-        gateway,
-        LoginSecrets::new(key, &client, &gateway, TCP_TRANSPORT_CODE, CREDENTIAL_SCOPE),
+        client_greeting,
+        gateway_greeting,
+        LoginSecrets::new(
+            key,
+            &client_greeting,
+            &gateway_greeting,
+            TCP_TRANSPORT_CODE,
+            CREDENTIAL_SCOPE,
+        ),
     )
 }
 
@@ -47,13 +53,13 @@ fn put_request() -> ToGateway {
         precondition: Precondition::Absent,
         content,
     };
-    request(1, operation)
+    request_message(1, operation)
 }
 
 fn get_request() -> ToGateway {
     let conditions = Conditions {
         matches: Some(Tag::OneOf(vec![ETag {
-            md5: MD5,
+            md5: OBJECT_MD5,
             parts: None,
         }])),
         none_matches: None,
@@ -70,10 +76,10 @@ fn get_request() -> ToGateway {
         bytes: 4,
         key: 0xfeed,
     });
-    request(2, Operation::Get { read, destination })
+    request_message(2, Operation::Get { read, destination })
 }
 
-fn request(id: u32, operation: Operation) -> ToGateway {
+fn request_message(id: u32, operation: Operation) -> ToGateway {
     let (bucket, key) = ("bucket".to_owned(), "key".to_owned());
     ToGateway::Request {
         id,
@@ -89,12 +95,12 @@ fn request(id: u32, operation: Operation) -> ToGateway {
 fn put_reply() -> ToClient {
     let checksum = Checksum {
         kind: ChecksumKind::Crc64Nvme,
-        value: CRC64.to_vec(),
+        value: OBJECT_CRC64.to_vec(),
         parts: None,
     };
     let response = Response::Stored {
         etag: ETag {
-            md5: MD5,
+            md5: OBJECT_MD5,
             parts: None,
         },
         checksums: vec![checksum],
@@ -122,14 +128,14 @@ fn error_reply() -> ToClient {
 }
 
 /// Frames `messages` with consecutive sequence numbers, using one direction's key.
-fn seal_frames(key: [u8; 32], messages: &[Vec<u8>]) -> Vec<Vec<u8>> {
-    let mut sealer = FrameSigner::new(key);
-    let seal_frame = |message: &Vec<u8>| {
-        let header = sealer.header(message).unwrap();
-        sealer.advance();
+fn sign_frames(key: [u8; 32], messages: &[Vec<u8>]) -> Vec<Vec<u8>> {
+    let mut signer = FrameSigner::new(key);
+    let sign_frame = |message: &Vec<u8>| {
+        let header = signer.header(message).unwrap();
+        signer.advance_sequence();
         [&header[..], message].concat()
     };
-    messages.iter().map(seal_frame).collect()
+    messages.iter().map(sign_frame).collect()
 }
 
 #[test]
@@ -149,9 +155,10 @@ fn login_matches_documented_vectors() {
         ("gateway's greeting", &gateway_greeting.encode()),
         (
             "signing key",
-            &SigningKey::derive(SECRET_KEY, CREDENTIAL_SCOPE.1, CREDENTIAL_SCOPE.2).expose_secret(),
+            &SigningKey::derive_for_s3(SECRET_KEY, CREDENTIAL_SCOPE.1, CREDENTIAL_SCOPE.2)
+                .expose_secret(),
         ),
-        ("login transcript", &secrets.transcript()),
+        ("login transcript", &secrets.transcript_hash()),
         ("client proof", &secrets.client_proof()),
         ("gateway proof", &secrets.gateway_proof()),
         ("client to gateway", &keys.to_gateway),
@@ -166,13 +173,14 @@ fn login_matches_documented_vectors() {
 
 #[test]
 fn encrypted_login_matches_documented_vectors() {
-    let make_greeting = |nonce| Greeting::new([nonce; 32]).with_encryption(true);
+    let make_greeting = |nonce_byte| Greeting::new([nonce_byte; 32]).with_encryption(true);
     let (client_greeting, gateway_greeting) = (make_greeting(3), make_greeting(4));
     let binding_hex = documented_vector_hex("binding");
-    let binding =
+    let channel_binding =
         std::array::from_fn(|i| u8::from_str_radix(&binding_hex[2 * i..2 * i + 2], 16).unwrap());
-    let transport = TransportBinding::new("tcp", Some(binding), true, &gateway_greeting).unwrap();
-    let key = SigningKey::derive(SECRET_KEY, CREDENTIAL_SCOPE.1, CREDENTIAL_SCOPE.2);
+    let transport =
+        TransportBinding::new("tcp", Some(channel_binding), true, &gateway_greeting).unwrap();
+    let key = SigningKey::derive_for_s3(SECRET_KEY, CREDENTIAL_SCOPE.1, CREDENTIAL_SCOPE.2);
     let secrets = LoginSecrets::new(
         key,
         &client_greeting,
@@ -190,7 +198,7 @@ fn encrypted_login_matches_documented_vectors() {
 fn messages_and_frames_match_documented_vectors() {
     let keys = greetings_and_secrets().2.session_keys();
     let (put_bytes, get_bytes) = (put_request().to_bytes(), get_request().to_bytes());
-    let client_frames = seal_frames(keys.to_gateway, &[put_bytes.clone(), get_bytes.clone()]);
+    let client_frames = sign_frames(keys.to_gateway, &[put_bytes.clone(), get_bytes.clone()]);
     let mut slot_bytes = client_frames[0].clone();
     slot_bytes.resize(slot_body_offset(put_bytes.len()), 0);
     slot_bytes.extend_from_slice(OBJECT_DATA);
@@ -199,7 +207,7 @@ fn messages_and_frames_match_documented_vectors() {
         requests_max: REQUESTS_MAX as u32,
         transport: "tcp".to_owned(),
     });
-    let gateway_frames = seal_frames(
+    let gateway_frames = sign_frames(
         keys.to_client,
         &[
             welcome.to_bytes(),

@@ -36,20 +36,20 @@ impl<'a> VersionSelector<'a> {
             Self::Id(id) => format!("{bucket}?{VERSION_ID_QUERY}={id}"),
             Self::Open(None) => format!("{bucket}?{OPEN_QUERY}"),
             Self::Open(Some(id)) => format!("{bucket}?{OPEN_QUERY}={id}"),
-            Self::Handle(handle) => format!("{bucket}?{HANDLE_QUERY}={handle}"),
+            Self::Handle(handle_id) => format!("{bucket}?{HANDLE_QUERY}={handle_id}"),
         }
     }
 
     /// Splits a bucket field into the bucket name and the selector. An unknown suffix is left in
     /// the name, so that name validation rejects it.
-    pub fn split(bucket_field: &'a str) -> (&'a str, Self) {
+    pub fn split_bucket_field(bucket_field: &'a str) -> (&'a str, Self) {
         let parse_query = |(name, query): (&'a str, &'a str)| {
             let selector = match query.split_once('=') {
                 None if query == VERSIONS_QUERY => Self::ReportVersions,
                 None if query == OPEN_QUERY => Self::Open(None),
                 Some((VERSION_ID_QUERY, id)) => Self::Id(id),
                 Some((OPEN_QUERY, id)) => Self::Open(Some(id)),
-                Some((HANDLE_QUERY, handle)) => Self::Handle(handle.parse().ok()?),
+                Some((HANDLE_QUERY, handle_id)) => Self::Handle(handle_id.parse().ok()?),
                 _ => return None,
             };
             Some((name, selector))
@@ -77,12 +77,12 @@ mod tests {
             VersionSelector::Handle(u64::MAX),
         ] {
             assert_eq!(
-                VersionSelector::split(&selector.append_to("photos")),
+                VersionSelector::split_bucket_field(&selector.append_to("photos")),
                 ("photos", selector)
             );
         }
         assert_eq!(
-            VersionSelector::split("photos?versioning"),
+            VersionSelector::split_bucket_field("photos?versioning"),
             ("photos?versioning", VersionSelector::None)
         );
     }

@@ -50,7 +50,7 @@ pub trait HeaderLookup {
     fn header(&self, name: &str) -> Option<&str>;
 
     /// Returns the header's value, or an error if it is missing.
-    fn required(&self, name: &'static str) -> Result<&str, ControlError> {
+    fn required_header(&self, name: &'static str) -> Result<&str, ControlError> {
         self.header(name).ok_or(ControlError::Missing(name))
     }
 }
@@ -76,7 +76,7 @@ impl Connect {
     pub fn from_headers(headers: &(impl HeaderLookup + ?Sized)) -> Result<Self, ControlError> {
         Ok(Self {
             queue_pair: parse_rc_queue_pair(headers)?,
-            psn: headers.required(PSN)?.parse()?,
+            psn: headers.required_header(PSN)?.parse()?,
         })
     }
 
@@ -101,19 +101,19 @@ pub struct ConnectResponse {
 
 impl ConnectResponse {
     pub fn from_headers(headers: &(impl HeaderLookup + ?Sized)) -> Result<Self, ControlError> {
-        let reply = headers.required(REPLY)?.strip_prefix("200:");
-        let queue_pair = reply
+        let queue_pair_text = headers.required_header(REPLY)?.strip_prefix("200:");
+        let queue_pair = queue_pair_text
             .ok_or(ControlError::Malformed(
                 REPLY,
                 "'200:' followed by a queue pair",
             ))?
             .parse()?;
-        let (session, psn) = (
-            headers.required(SESSION)?.parse()?,
-            headers.required(PSN)?.parse()?,
+        let (session_id, psn) = (
+            headers.required_header(SESSION)?.parse()?,
+            headers.required_header(PSN)?.parse()?,
         );
         Ok(Self {
-            session,
+            session: session_id,
             queue_pair,
             psn,
         })
@@ -159,7 +159,7 @@ pub struct PrepareRequest {
     pub op: TransferDirection,
     /// `/bucket/key`, percent-encoded. A query string is appended to address a part of a multipart
     /// upload.
-    pub target: String,
+    pub object_path: String,
     /// Size of the transfer, from 1 to `HIPOBJ_BYTES_MAX`.
     pub bytes: u64,
     /// Offset within the object.
@@ -169,16 +169,16 @@ pub struct PrepareRequest {
 impl PrepareRequest {
     pub fn from_headers(headers: &(impl HeaderLookup + ?Sized)) -> Result<Self, ControlError> {
         check_hipobj_protocol(headers)?;
-        let op = match headers.required(OP)? {
+        let direction = match headers.required_header(OP)? {
             "GET" => TransferDirection::Get,
             "PUT" => TransferDirection::Put,
             _ => return Err(ControlError::Malformed(OP, "GET or PUT")),
         };
-        let target = headers.required(TARGET)?;
-        if !target.starts_with('/') {
+        let object_path = headers.required_header(TARGET)?;
+        if !object_path.starts_with('/') {
             return Err(ControlError::Malformed(TARGET, "/BUCKET/KEY"));
         }
-        let bytes = parse_decimal(headers.required(SIZE)?)
+        let bytes = parse_decimal(headers.required_header(SIZE)?)
             .filter(|bytes| (1..=HIPOBJ_BYTES_MAX).contains(bytes));
         let bytes = bytes.ok_or(ControlError::Malformed(
             SIZE,
@@ -188,17 +188,17 @@ impl PrepareRequest {
         let offset = offset.filter(|offset| offset.checked_add(bytes).is_some());
         Ok(Self {
             queue_pair: parse_rc_queue_pair(headers)?,
-            psn: headers.required(PSN)?.parse()?,
+            psn: headers.required_header(PSN)?.parse()?,
             cookie: parse_cookie(headers)?,
-            op,
-            target: target.to_owned(),
+            op: direction,
+            object_path: object_path.to_owned(),
             bytes,
             offset: offset.ok_or(ControlError::Malformed(OFFSET, "an offset in the object"))?,
         })
     }
 
     pub fn to_headers(&self) -> HeaderList {
-        let op = if self.op == TransferDirection::Get {
+        let method = if self.op == TransferDirection::Get {
             "GET"
         } else {
             "PUT"
@@ -208,8 +208,8 @@ impl PrepareRequest {
             (TOKEN, self.queue_pair.to_string()),
             (PSN, self.psn.to_string()),
             (COOKIE, format!("{:08x}", self.cookie)),
-            (OP, op.to_owned()),
-            (TARGET, self.target.clone()),
+            (OP, method.to_owned()),
+            (TARGET, self.object_path.clone()),
             (SIZE, self.bytes.to_string()),
             (OFFSET, self.offset.to_string()),
         ]
@@ -241,7 +241,7 @@ impl ReadyRequest {
         };
         let to_u32 = |number: u64| u32::try_from(number).unwrap_or(u32::MAX);
         Ok(Self {
-            session: headers.required(SESSION)?.parse()?,
+            session: headers.required_header(SESSION)?.parse()?,
             cookie: parse_cookie(headers)?,
             queue_pair_number: parse_header(QPN, 8, "1 to 8 hexadecimal digits")?
                 .map(to_u32)
@@ -268,8 +268,8 @@ impl ReadyRequest {
 }
 
 /// Parses the session header of a request that ends a session.
-pub fn parse_session(headers: &(impl HeaderLookup + ?Sized)) -> Result<SessionId, ControlError> {
-    Ok(headers.required(SESSION)?.parse()?)
+pub fn parse_session_id(headers: &(impl HeaderLookup + ?Sized)) -> Result<SessionId, ControlError> {
+    Ok(headers.required_header(SESSION)?.parse()?)
 }
 
 /// Checks that the request uses `hipobj-rc-v2`.
@@ -284,7 +284,7 @@ pub fn check_hipobj_protocol(headers: &(impl HeaderLookup + ?Sized)) -> Result<(
 fn parse_rc_queue_pair(
     headers: &(impl HeaderLookup + ?Sized),
 ) -> Result<QueuePairToken, ControlError> {
-    match headers.required(TOKEN)?.parse::<Token>()? {
+    match headers.required_header(TOKEN)?.parse::<Token>()? {
         Token::QueuePair(queue_pair, _)
             if queue_pair.transport == QueuePairTransport::Rc || queue_pair.has_zero_gid() =>
         {
@@ -299,8 +299,8 @@ fn parse_rc_queue_pair(
 }
 
 fn parse_cookie(headers: &(impl HeaderLookup + ?Sized)) -> Result<u32, ControlError> {
-    let cookie =
-        parse_hex(headers.required(COOKIE)?, 8..=8).and_then(|number| u32::try_from(number).ok());
+    let cookie = parse_hex(headers.required_header(COOKIE)?, 8..=8)
+        .and_then(|number| u32::try_from(number).ok());
     cookie.ok_or(ControlError::Malformed(COOKIE, "8 hexadecimal digits"))
 }
 

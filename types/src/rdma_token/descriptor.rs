@@ -9,7 +9,7 @@
 //!            little-endian, as 88 digits; a client may append :ADDRESS:SIZE
 //! ```
 
-use super::{Hexadecimal, SessionId, TokenError, parse_hex, parse_hex_bytes};
+use super::{HexDisplay, SessionId, TokenError, parse_hex, parse_hex_bytes};
 use std::fmt;
 use std::str::FromStr;
 
@@ -24,7 +24,7 @@ pub struct DcDescriptor {
     /// The port's local identifier.
     pub lid: u16,
     /// The DC target number (DCTN), 24 bits.
-    pub target: u32,
+    pub dc_target_number: u32,
     /// The port's GID, if the GID flag is set.
     pub gid: Option<[u8; 16]>,
     /// Address and length of the buffer to transfer. Older clients append these two fields to the
@@ -71,7 +71,7 @@ impl FromStr for DcDescriptor {
         let bytes = parse_field("size", 8, "8 hexadecimal digits")?;
         let key = parse_field("rkey", 8, "8 hexadecimal digits")?;
         let lid = parse_field("LID", 4, "4 hexadecimal digits")?;
-        let target = parse_field("DC target", 6, "6 hexadecimal digits")?;
+        let dc_target_number = parse_field("DC target", 6, "6 hexadecimal digits")?;
         let has_gid = match parse_field("GID flag", 1, "0 or 1")? {
             0 => false,
             1 => true,
@@ -99,14 +99,14 @@ impl FromStr for DcDescriptor {
             }
         };
         let to_u32 = |number: u64| u32::try_from(number).unwrap_or(u32::MAX);
-        let (bytes, key, target) = (to_u32(bytes), to_u32(key), to_u32(target));
+        let (bytes, key, dc_target_number) = (to_u32(bytes), to_u32(key), to_u32(dc_target_number));
         let lid = u16::try_from(lid).unwrap_or(u16::MAX);
         Ok(Self {
             address,
             bytes,
             key,
             lid,
-            target,
+            dc_target_number,
             gid: has_gid.then_some(gid),
             appended_buffer,
         })
@@ -120,7 +120,7 @@ impl fmt::Display for DcDescriptor {
             bytes,
             key,
             lid,
-            target,
+            dc_target_number: target,
             gid,
             appended_buffer,
         } = self;
@@ -129,7 +129,7 @@ impl fmt::Display for DcDescriptor {
             out,
             "{address:016x}:{bytes:08x}:{key:08x}:{lid:04x}:{target:06x}:{has_gid}:"
         )?;
-        Hexadecimal(&gid.unwrap_or_default()).fmt(out)?;
+        HexDisplay(&gid.unwrap_or_default()).fmt(out)?;
         appended_buffer.map_or(Ok(()), |(address, bytes)| {
             write!(out, ":{address:016x}:{bytes:016x}")
         })
@@ -226,10 +226,10 @@ impl QueuePairToken {
     pub const HEX_DIGIT_COUNT: usize = 88;
 
     /// Creates a token for an RC queue pair, without memory.
-    pub fn new(number: u32, gid: [u8; 16], port: u8, lid: u16) -> Self {
+    pub fn new(queue_pair_number: u32, gid: [u8; 16], port: u8, lid: u16) -> Self {
         Self {
             transport: QueuePairTransport::Rc,
-            number,
+            number: queue_pair_number,
             gid,
             key: 0,
             address: 0,
@@ -268,7 +268,7 @@ impl QueuePairToken {
 
     fn decode(bytes: &[u8; 44]) -> Option<Self> {
         let (&[transport], rest) = bytes.split_first_chunk()?;
-        let (number, rest) = rest.split_first_chunk()?;
+        let (queue_pair_number, rest) = rest.split_first_chunk()?;
         let (gid, rest) = rest.split_first_chunk()?;
         let (key, rest) = rest.split_first_chunk()?;
         let (address, rest) = rest.split_first_chunk()?;
@@ -281,7 +281,7 @@ impl QueuePairToken {
         };
         Some(Self {
             transport,
-            number: u32::from_le_bytes(*number),
+            number: u32::from_le_bytes(*queue_pair_number),
             gid: *gid,
             key: u32::from_le_bytes(*key),
             address: u64::from_le_bytes(*address),
@@ -304,6 +304,6 @@ impl FromStr for QueuePairToken {
 
 impl fmt::Display for QueuePairToken {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        Hexadecimal(&self.encode()).fmt(out)
+        HexDisplay(&self.encode()).fmt(out)
     }
 }

@@ -48,7 +48,7 @@ pub const READY_PATH: &str = "/.hipobj-rc/ready";
 pub const CANCEL_PATH: &str = "/.hipobj-rc/cancel";
 /// Path prefixes of the control requests. Neither prefix is a valid bucket name, so the paths
 /// cannot collide with S3 requests.
-pub const CONTROL_PREFIXES: [&str; 2] = ["/.s3rdma-rc/", "/.hipobj-rc/"];
+pub const CONTROL_PATH_PREFIXES: [&str; 2] = ["/.s3rdma-rc/", "/.hipobj-rc/"];
 /// Name of the protocol of AMD's hipObject client, which sends the prepare, ready and cancel
 /// requests.
 pub const HIPOBJ_RC_V2: &str = "hipobj-rc-v2";

@@ -79,7 +79,7 @@ impl FromStr for Token {
                 let (queue_pair_text, buffer_text) = text
                     .split_once(':')
                     .map_or((text, None), |(head, tail)| (head, Some(tail)));
-                let buffer_range = buffer_text.map(parse_buffer).transpose()?;
+                let buffer_range = buffer_text.map(parse_buffer_range).transpose()?;
                 Ok(Self::QueuePair(queue_pair_text.parse()?, buffer_range))
             }
             (_, 7 | 9) => text.parse().map(Self::Dc),
@@ -106,7 +106,7 @@ impl fmt::Display for Token {
 }
 
 /// Parses `ADDRESS:SIZE`.
-fn parse_buffer(text: &str) -> Result<(u64, u64), TokenError> {
+fn parse_buffer_range(text: &str) -> Result<(u64, u64), TokenError> {
     let (address, bytes) = text
         .split_once(':')
         .ok_or(TokenError::Field("buffer", "ADDRESS:SIZE"))?;
@@ -147,9 +147,9 @@ pub(crate) fn parse_hex_bytes<const N: usize>(text: &str) -> Option<[u8; N]> {
 }
 
 /// Displays bytes in lower-case hexadecimal.
-pub(crate) struct Hexadecimal<'a>(pub(crate) &'a [u8]);
+pub(crate) struct HexDisplay<'a>(pub(crate) &'a [u8]);
 
-impl fmt::Display for Hexadecimal<'_> {
+impl fmt::Display for HexDisplay<'_> {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.iter().try_for_each(|byte| write!(out, "{byte:02x}"))
     }
@@ -172,7 +172,7 @@ impl FromStr for SessionId {
 
 impl fmt::Display for SessionId {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        Hexadecimal(&self.0).fmt(out)
+        HexDisplay(&self.0).fmt(out)
     }
 }
 

@@ -11,7 +11,7 @@ use super::*;
 use proptest::prelude::*;
 
 /// A cuObject descriptor (81 characters) for RoCE v2 on 10.0.0.7.
-const DC_DESCRIPTOR: &str =
+const DC_DESCRIPTOR_TEXT: &str =
     "00007f12a4000000:00100000:0001a2b3:0000:0012ab:1:00000000000000000000ffff0a000007";
 
 fn dc_descriptors() -> impl Strategy<Value = DcDescriptor> {
@@ -32,7 +32,7 @@ fn dc_descriptors() -> impl Strategy<Value = DcDescriptor> {
                 bytes,
                 key,
                 lid,
-                target,
+                dc_target_number: target,
                 gid,
                 appended_buffer,
             },
@@ -111,7 +111,7 @@ proptest! {
         prop_assert_eq!(ConnectResponse::from_headers(&connected.to_headers()[..]), Ok(connected));
         prop_assert_eq!(ConnectResponse::from_headers(&connected.to_prepare_headers()[..]), Ok(connected));
         let op = if is_put { TransferDirection::Put } else { TransferDirection::Get };
-        let prepare = PrepareRequest { queue_pair: queue_pair_token, psn, cookie, op, target: "/b/k%20".to_owned(), bytes, offset };
+        let prepare = PrepareRequest { queue_pair: queue_pair_token, psn, cookie, op, object_path: "/b/k%20".to_owned(), bytes, offset };
         prop_assert_eq!(PrepareRequest::from_headers(&prepare.to_headers()[..]), Ok(prepare));
         let ready = ReadyRequest { session, cookie, queue_pair_number: Some(number).filter(|number| *number != 0), address, key };
         prop_assert_eq!(ReadyRequest::from_headers(&ready.to_headers()[..]), Ok(ready));
@@ -120,8 +120,8 @@ proptest! {
 
 #[test]
 fn parses_descriptors_of_third_party_clients() {
-    let Ok(Token::Dc(descriptor)) = DC_DESCRIPTOR.parse() else {
-        panic!("{:?}", DC_DESCRIPTOR.parse::<Token>())
+    let Ok(Token::Dc(descriptor)) = DC_DESCRIPTOR_TEXT.parse() else {
+        panic!("{:?}", DC_DESCRIPTOR_TEXT.parse::<Token>())
     };
     assert_eq!(
         (descriptor.address, descriptor.bytes, descriptor.key),
@@ -130,7 +130,7 @@ fn parses_descriptors_of_third_party_clients() {
     assert_eq!(
         (
             descriptor.lid,
-            descriptor.target,
+            descriptor.dc_target_number,
             descriptor.appended_buffer
         ),
         (0, 0x12ab, None)
@@ -139,12 +139,12 @@ fn parses_descriptors_of_third_party_clients() {
         descriptor.gid.map(|gid| gid[10..].to_vec()),
         Some(vec![0xff, 0xff, 10, 0, 0, 7])
     );
-    let dc_with_buffer = format!("{DC_DESCRIPTOR}:00007f12a4000000:0000000000100000");
+    let dc_with_buffer = format!("{DC_DESCRIPTOR_TEXT}:00007f12a4000000:0000000000100000");
     assert_eq!(dc_with_buffer.len(), 115);
     for text in [
         dc_with_buffer.clone(),
         dc_with_buffer + ";",
-        format!("{DC_DESCRIPTOR};"),
+        format!("{DC_DESCRIPTOR_TEXT};"),
     ] {
         assert!(matches!(text.parse(), Ok(Token::Dc(_))), "{text}");
     }
@@ -185,20 +185,20 @@ fn parses_descriptors_of_third_party_clients() {
 
 #[test]
 fn dc_descriptor_yields_request_buffer() {
-    let parse_buffer = |appended_text: &str| {
-        let Ok(Token::Dc(descriptor)) = format!("{DC_DESCRIPTOR}{appended_text}").parse() else {
-            panic!("{appended_text}")
+    let buffer_with_suffix = |suffix: &str| {
+        let Ok(Token::Dc(descriptor)) = format!("{DC_DESCRIPTOR_TEXT}{suffix}").parse() else {
+            panic!("{suffix}")
         };
         descriptor.buffer()
     };
     let full_registration = Some((0x7f12_a400_0000, 1 << 20));
-    assert_eq!(parse_buffer(""), full_registration);
+    assert_eq!(buffer_with_suffix(""), full_registration);
     assert_eq!(
-        parse_buffer(":00007f12a4000000:0000000000100000"),
+        buffer_with_suffix(":00007f12a4000000:0000000000100000"),
         full_registration
     );
     assert_eq!(
-        parse_buffer(":00007f12a4001000:0000000000002000"),
+        buffer_with_suffix(":00007f12a4001000:0000000000002000"),
         Some((0x7f12_a400_1000, 0x2000))
     );
     // An appended buffer outside the registered memory is ignored.
@@ -207,19 +207,19 @@ fn dc_descriptor_yields_request_buffer() {
         ":00007f12a4001000:0000000000100000",
     ] {
         assert_eq!(
-            parse_buffer(out_of_range_suffix),
+            buffer_with_suffix(out_of_range_suffix),
             full_registration,
             "{out_of_range_suffix}"
         );
     }
     assert_eq!(
-        parse_buffer(":00007f12a4001000:0000000000000000"),
+        buffer_with_suffix(":00007f12a4001000:0000000000000000"),
         full_registration
     );
     // A buffer that is empty or ends beyond the address space is rejected.
     for invalid_text in [
-        DC_DESCRIPTOR.replace(":00100000:", ":00000000:"),
-        DC_DESCRIPTOR.replace("00007f12a4", "ffffffffff"),
+        DC_DESCRIPTOR_TEXT.replace(":00100000:", ":00000000:"),
+        DC_DESCRIPTOR_TEXT.replace("00007f12a4", "ffffffffff"),
     ] {
         let invalid_text = invalid_text.replace("ffffffffff000000", "ffffffffffff0000");
         let Ok(Token::Dc(descriptor)) = invalid_text.parse() else {
@@ -243,54 +243,54 @@ fn recognizes_libfabric_descriptors() {
 
 #[test]
 fn invalid_descriptors_are_rejected_with_a_reason() {
-    let session = "00".repeat(16);
-    for (text, expected) in [
+    let session_hex = "00".repeat(16);
+    for (text, expected_fragment) in [
         (String::new(), "0 characters"),
         ("hello".to_owned(), "5 characters"),
         ("a".repeat(10_000), "10000 characters"),
         (
-            DC_DESCRIPTOR.replace("0000:0012ab", "0000:0012aZ"),
+            DC_DESCRIPTOR_TEXT.replace("0000:0012ab", "0000:0012aZ"),
             "DC target",
         ),
-        (DC_DESCRIPTOR.replace("00100000", "0010000"), "size"),
-        (DC_DESCRIPTOR.replace(":1:", ":2:"), "GID flag"),
-        (format!("{DC_DESCRIPTOR}0"), "GID"),
-        (format!("{DC_DESCRIPTOR};;"), "GID"),
-        (format!("{DC_DESCRIPTOR}:1:2"), "appended"),
+        (DC_DESCRIPTOR_TEXT.replace("00100000", "0010000"), "size"),
+        (DC_DESCRIPTOR_TEXT.replace(":1:", ":2:"), "GID flag"),
+        (format!("{DC_DESCRIPTOR_TEXT}0"), "GID"),
+        (format!("{DC_DESCRIPTOR_TEXT};;"), "GID"),
+        (format!("{DC_DESCRIPTOR_TEXT}:1:2"), "appended"),
         ("rc:12:0:1:2".to_owned(), "session"),
-        (format!("rc:{session}:0:0:2"), "empty"),
+        (format!("rc:{session_hex}:0:0:2"), "empty"),
         (
-            format!("rc:{session}:ffffffffffffffff:2:2"),
+            format!("rc:{session_hex}:ffffffffffffffff:2:2"),
             "address space",
         ),
-        (format!("rc:{session}:0:1:123456789"), "rkey"),
-        (format!("rc:{session}:0:1"), "rkey"),
-        (format!("rc:{session}:0:1:2:3"), "fields"),
-        (format!("rc:{session}:-1:1:2"), "address"),
-        (format!("rc:{session}:+1:1:2"), "address"),
+        (format!("rc:{session_hex}:0:1:123456789"), "rkey"),
+        (format!("rc:{session_hex}:0:1"), "rkey"),
+        (format!("rc:{session_hex}:0:1:2:3"), "fields"),
+        (format!("rc:{session_hex}:-1:1:2"), "address"),
+        (format!("rc:{session_hex}:+1:1:2"), "address"),
         ("2".repeat(88), "transport"),
         ("g".repeat(88), "queue pair"),
         (format!("{}:1", "01".repeat(44)), "2 fields"),
         (format!("{}::1", "01".repeat(44)), "address"),
     ] {
         let error = text.parse::<Token>().expect_err(&text).to_string();
-        assert!(error.contains(expected), "{text}: {error}");
+        assert!(error.contains(expected_fragment), "{text}: {error}");
     }
 }
 
 #[test]
 fn invalid_control_headers_are_rejected_with_specific_errors() {
-    let prepare = PrepareRequest {
+    let prepare_request = PrepareRequest {
         queue_pair: QueuePairToken::new(7, [1; 16], 1, 0),
         psn: Psn::new(9),
         cookie: 0xdead_beef,
         op: TransferDirection::Put,
-        target: "/bucket/key".to_owned(),
+        object_path: "/bucket/key".to_owned(),
         bytes: 5,
         offset: 0,
     };
     let parse_with_header = |name: &'static str, value: Option<&str>| {
-        let mut headers: HeaderList = prepare.to_headers();
+        let mut headers: HeaderList = prepare_request.to_headers();
         headers.retain(|(header_name, _)| *header_name != name);
         headers.extend(value.map(|value| (name, value.to_owned())));
         PrepareRequest::from_headers(&headers[..])
@@ -336,10 +336,10 @@ fn invalid_control_headers_are_rejected_with_specific_errors() {
         );
     }
     assert_eq!(
-        parse_with_header(TOKEN, Some(DC_DESCRIPTOR)),
+        parse_with_header(TOKEN, Some(DC_DESCRIPTOR_TEXT)),
         Err(ControlError::NotReliable)
     );
-    let dc_queue_pair = format!("00{}", &prepare.queue_pair.to_string()[2..]);
+    let dc_queue_pair = format!("00{}", &prepare_request.queue_pair.to_string()[2..]);
     assert_eq!(
         parse_with_header(TOKEN, Some(&dc_queue_pair)),
         Err(ControlError::NotReliable)
@@ -348,7 +348,7 @@ fn invalid_control_headers_are_rejected_with_specific_errors() {
     // though the transport field says DC.
     assert!(
         parse_with_header(TOKEN, Some(&"0".repeat(88)))
-            .is_ok_and(|prepare| prepare.queue_pair.has_zero_gid())
+            .is_ok_and(|prepare_request| prepare_request.queue_pair.has_zero_gid())
     );
     let reply_headers = [(REPLY, "501".to_owned())];
     assert!(matches!(

@@ -30,30 +30,30 @@ const FOREIGN_FLAG: u128 = 1 << 64;
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 pub struct VersionId {
     /// Increases with each version of the key. Imported versions are numbered separately.
-    pub order: u64,
+    pub sequence: u64,
     /// Random, to make ids unguessable. Two values are fixed: 0 for a null version, and 1 for an
     /// imported version that is not a null version.
     pub nonce: u64,
     /// The id in the store from which the version was imported.
-    pub foreign: Option<ForeignId>,
+    pub foreign_id: Option<ForeignId>,
 }
 
 impl VersionId {
     /// Returns the id of a version that was not imported.
-    pub const fn new(order: u64, nonce: u64) -> Self {
+    pub const fn new(sequence: u64, nonce: u64) -> Self {
         Self {
-            order,
+            sequence,
             nonce,
-            foreign: None,
+            foreign_id: None,
         }
     }
 
     /// Returns the id of an imported version.
-    pub fn imported(order: u64, foreign: ForeignId) -> Self {
+    pub fn imported(sequence: u64, foreign_id: ForeignId) -> Self {
         Self {
-            order,
-            nonce: u64::from(foreign != ForeignId::NULL),
-            foreign: Some(foreign),
+            sequence,
+            nonce: u64::from(foreign_id != ForeignId::NULL),
+            foreign_id: Some(foreign_id),
         }
     }
 
@@ -65,14 +65,14 @@ impl VersionId {
     /// Returns a sort key for the key's history: whether the version was written locally, and then
     /// its `order`. Newer versions have a greater rank.
     pub const fn rank(self) -> (bool, u64) {
-        (self.foreign.is_none(), self.order)
+        (self.foreign_id.is_none(), self.sequence)
     }
 
     /// Returns the reference by which clients name this version.
     pub const fn to_ref(self) -> VersionRef {
-        match self.foreign {
+        match self.foreign_id {
             _ if self.is_null() => VersionRef::Null,
-            Some(foreign) => VersionRef::Foreign(foreign),
+            Some(foreign_id) => VersionRef::Foreign(foreign_id),
             None => VersionRef::Id(self),
         }
     }
@@ -80,10 +80,10 @@ impl VersionId {
     /// Formats the id as a pagination marker for version listings. Unlike `Display`, always
     /// includes the version's position, and parses back to exactly this id.
     pub fn to_listing_marker(self) -> String {
-        let position = format!("{:016x}{:016x}", self.order, self.nonce);
-        match self.foreign {
+        let position = format!("{:016x}{:016x}", self.sequence, self.nonce);
+        match self.foreign_id {
             None => position,
-            Some(foreign) => format!("{position}{LISTING_MARKER_SEPARATOR}{foreign}"),
+            Some(foreign_id) => format!("{position}{LISTING_MARKER_SEPARATOR}{foreign_id}"),
         }
     }
 }
@@ -92,7 +92,7 @@ impl Ord for VersionId {
     /// Orders by rank. Ties are broken by descending nonce and foreign id, to match the order of
     /// the rows in the metadata tables.
     fn cmp(&self, other: &Self) -> Ordering {
-        let sort_key = |id: &Self| (id.rank(), Reverse((id.nonce, id.foreign)));
+        let sort_key = |id: &Self| (id.rank(), Reverse((id.nonce, id.foreign_id)));
         sort_key(self).cmp(&sort_key(other))
     }
 }
@@ -105,9 +105,9 @@ impl PartialOrd for VersionId {
 
 impl fmt::Display for VersionId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.foreign {
+        match self.foreign_id {
             _ if self.is_null() => f.write_str(NULL_VERSION_ID),
-            Some(foreign) => f.write_str(foreign.as_str()),
+            Some(foreign_id) => f.write_str(foreign_id.as_str()),
             None => f.write_str(&self.to_listing_marker()),
         }
     }
@@ -115,11 +115,14 @@ impl fmt::Display for VersionId {
 
 impl Serialize for VersionId {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        match self.foreign {
-            None => (self.order, self.nonce).serialize(serializer),
-            Some(foreign) => {
-                (u128::from(self.order) | FOREIGN_FLAG, self.nonce, foreign).serialize(serializer)
-            }
+        match self.foreign_id {
+            None => (self.sequence, self.nonce).serialize(serializer),
+            Some(foreign_id) => (
+                u128::from(self.sequence) | FOREIGN_FLAG,
+                self.nonce,
+                foreign_id,
+            )
+                .serialize(serializer),
         }
     }
 }
@@ -141,17 +144,18 @@ impl<'de> Visitor<'de> for VersionIdVisitor {
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut fields: A) -> Result<VersionId, A::Error> {
         let invalid_id_error = || A::Error::custom(VersionIdError);
-        let flagged_order: u128 = fields.next_element()?.ok_or_else(invalid_id_error)?;
-        let order = u64::try_from(flagged_order & !FOREIGN_FLAG).map_err(|_| invalid_id_error())?;
+        let flagged_sequence: u128 = fields.next_element()?.ok_or_else(invalid_id_error)?;
+        let sequence =
+            u64::try_from(flagged_sequence & !FOREIGN_FLAG).map_err(|_| invalid_id_error())?;
         let nonce = fields.next_element()?.ok_or_else(invalid_id_error)?;
-        let foreign = match flagged_order & FOREIGN_FLAG {
+        let foreign_id = match flagged_sequence & FOREIGN_FLAG {
             0 => None,
             _ => Some(fields.next_element()?.ok_or_else(invalid_id_error)?),
         };
         Ok(VersionId {
-            order,
+            sequence,
             nonce,
-            foreign,
+            foreign_id,
         })
     }
 }
@@ -166,10 +170,10 @@ impl ForeignId {
     const BYTES_MIN: usize = 16;
     const BYTES_MAX: usize = 46;
     /// The id of the other store's null version.
-    pub const NULL: Self = Self::padded(NULL_VERSION_ID);
+    pub const NULL: Self = Self::zero_padded(NULL_VERSION_ID);
 
     /// Pads a text of at most `BYTES_MAX` bytes with zeros.
-    const fn padded(text: &str) -> Self {
+    const fn zero_padded(text: &str) -> Self {
         let mut bytes = [0; Self::BYTES_MAX];
         bytes
             .split_at_mut(text.len())
@@ -193,7 +197,9 @@ impl FromStr for ForeignId {
         let is_valid = text == NULL_VERSION_ID
             || ((Self::BYTES_MIN..=Self::BYTES_MAX).contains(&text.len())
                 && text.bytes().all(is_allowed_byte));
-        is_valid.then(|| Self::padded(text)).ok_or(VersionIdError)
+        is_valid
+            .then(|| Self::zero_padded(text))
+            .ok_or(VersionIdError)
     }
 }
 
@@ -237,11 +243,11 @@ impl VersionRef {
     /// Returns the foreign id that has the same text as this reference. Even a `VersionRef::Id` may
     /// name an imported version, because another tenfour cluster's ids have the same format as this
     /// cluster's.
-    pub fn to_foreign(self) -> Option<ForeignId> {
+    pub fn to_foreign_id(self) -> Option<ForeignId> {
         match self {
             Self::Null => None,
             Self::Id(id) => id.to_listing_marker().parse().ok(),
-            Self::Foreign(foreign) => Some(foreign),
+            Self::Foreign(foreign_id) => Some(foreign_id),
         }
     }
 
@@ -249,7 +255,10 @@ impl VersionRef {
     pub fn matches(self, id: VersionId) -> bool {
         match self {
             Self::Null => id.is_null(),
-            _ => self == Self::Id(id) || (id.foreign.is_some() && id.foreign == self.to_foreign()),
+            _ => {
+                self == Self::Id(id)
+                    || (id.foreign_id.is_some() && id.foreign_id == self.to_foreign_id())
+            }
         }
     }
 
@@ -260,7 +269,7 @@ impl VersionRef {
             self,
             Self::Foreign(_)
                 | Self::Id(VersionId {
-                    foreign: Some(_),
+                    foreign_id: Some(_),
                     ..
                 })
         )
@@ -272,7 +281,7 @@ impl fmt::Display for VersionRef {
         match self {
             Self::Null => f.write_str(NULL_VERSION_ID),
             Self::Id(id) => id.fmt(f),
-            Self::Foreign(foreign) => foreign.fmt(f),
+            Self::Foreign(foreign_id) => foreign_id.fmt(f),
         }
     }
 }
@@ -288,9 +297,12 @@ impl FromStr for VersionRef {
         if text == NULL_VERSION_ID {
             return Ok(Self::Null);
         }
-        if let Some((position, foreign)) = text.split_once(LISTING_MARKER_SEPARATOR) {
-            let order = parse_position(position).ok_or(VersionIdError)?.order;
-            return Ok(Self::Id(VersionId::imported(order, foreign.parse()?)));
+        if let Some((position, foreign_id_text)) = text.split_once(LISTING_MARKER_SEPARATOR) {
+            let sequence = parse_position(position).ok_or(VersionIdError)?.sequence;
+            return Ok(Self::Id(VersionId::imported(
+                sequence,
+                foreign_id_text.parse()?,
+            )));
         }
         parse_position(text).map_or_else(|| text.parse().map(Self::Foreign), |id| Ok(Self::Id(id)))
     }
@@ -302,16 +314,19 @@ fn parse_position(text: &str) -> Option<VersionId> {
         && text
             .bytes()
             .all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
-    let (order, nonce) = text.split_at_checked(16).filter(|_| is_valid)?;
+    let (sequence_hex, nonce_hex) = text.split_at_checked(16).filter(|_| is_valid)?;
     let parse_hex = |digits| u64::from_str_radix(digits, 16).ok();
-    Some(VersionId::new(parse_hex(order)?, parse_hex(nonce)?))
+    Some(VersionId::new(
+        parse_hex(sequence_hex)?,
+        parse_hex(nonce_hex)?,
+    ))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const UUID: &str = "0b1d9f0e-6c1a-4a52-9d57-3f1c2e7a8b90";
+    const FOREIGN_UUID: &str = "0b1d9f0e-6c1a-4a52-9d57-3f1c2e7a8b90";
 
     #[test]
     fn version_ids_round_trip() {
@@ -344,7 +359,7 @@ mod tests {
 
     #[test]
     fn imported_versions_keep_their_ids_and_are_older_than_all_others() {
-        for text in [UUID, "null", "0000000000000007ffffffffffffffff"] {
+        for text in [FOREIGN_UUID, "null", "0000000000000007ffffffffffffffff"] {
             let id = VersionId::imported(u64::MAX, text.parse().unwrap());
             assert_eq!(id.to_string(), text);
             assert!(text.parse::<VersionRef>().unwrap().matches(id), "{text}");
@@ -362,7 +377,7 @@ mod tests {
         );
         let ids = [
             local_id,
-            VersionId::imported(5, UUID.parse().unwrap()),
+            VersionId::imported(5, FOREIGN_UUID.parse().unwrap()),
             local_id,
         ];
         assert_eq!(

@@ -38,16 +38,20 @@ pub struct OverviewCache(Mutex<Option<CachedOverview>>);
 
 struct CachedOverview {
     result: OverviewResult,
-    fetched_at: Instant,
+    collected_at: Instant,
     expires_at: Instant,
 }
 
 impl OverviewCache {
     /// Returns the overview. Its `encryption_keys` field is read from `config` on every call, so
     /// that key changes appear immediately.
-    pub async fn to_json(&self, metadata: &Metadata, config: &Config) -> Result<Value, ApiError> {
+    pub async fn overview_json(
+        &self,
+        metadata: &Metadata,
+        config: &Config,
+    ) -> Result<Value, ApiError> {
         let mut overview = Value::clone(&*self.get_or_collect(metadata).await?);
-        overview["encryption_keys"] = Keyring::from_config(config).as_json();
+        overview["encryption_keys"] = Keyring::from_config(config).metadata_json();
         Ok(overview)
     }
 
@@ -59,7 +63,7 @@ impl OverviewCache {
         // Do so even for an error, because collecting again may be slow.
         if let Some(entry) = cache
             .as_ref()
-            .filter(|entry| entry.expires_at > called_at || entry.fetched_at > called_at)
+            .filter(|entry| entry.expires_at > called_at || entry.collected_at > called_at)
         {
             return entry.result.clone();
         }
@@ -75,15 +79,15 @@ impl OverviewCache {
             Ok(overview_json) => overview_json.map_err(ApiError::from),
             Err(error) => Err(ApiError::new("InternalError", 500, error.to_string())),
         };
-        let fetched_at = Instant::now();
+        let collected_at = Instant::now();
         let expires_at = if overview_result.is_ok() {
-            fetched_at + OVERVIEW_TTL_MIN.max((fetched_at - started_at) * OVERVIEW_TTL_FACTOR)
+            collected_at + OVERVIEW_TTL_MIN.max((collected_at - started_at) * OVERVIEW_TTL_FACTOR)
         } else {
-            fetched_at
+            collected_at
         };
         *cache = Some(CachedOverview {
             result: overview_result.clone(),
-            fetched_at,
+            collected_at,
             expires_at,
         });
         overview_result

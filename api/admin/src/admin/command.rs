@@ -1,9 +1,10 @@
 //! Runs an admin command inside this gateway. The client receives either the final result, or a
 //! stream of the command's events (output, notices and progress).
 
-use super::{GET_CLUSTER, invalid_request, response};
+use super::{GET_CLUSTER, invalid_request, json_response};
 use crate::commands::{
-    CallerPermissions, EVENT_STREAM_MEDIA_TYPE, Event, InvalidCommand, Outcome, PreparedCommand,
+    CallerPermissions, CommandEvent, CommandOutcome, EVENT_STREAM_MEDIA_TYPE, InvalidCommand,
+    PreparedCommand,
 };
 use crate::response::ApiError;
 use bytes::Bytes;
@@ -41,11 +42,11 @@ pub struct CommandLimiter {
 
 impl Default for CommandLimiter {
     fn default() -> Self {
-        let [read_only_slots, mutating_slots] =
+        let [read_only_permits, mutating_permits] =
             [RUNNING_COMMANDS_MAX; 2].map(|count| Arc::new(Semaphore::new(count)));
         Self {
-            read_only_permits: read_only_slots,
-            mutating_permits: mutating_slots,
+            read_only_permits,
+            mutating_permits,
         }
     }
 }
@@ -58,7 +59,7 @@ impl From<InvalidCommand> for ApiError {
                 404,
                 "This gateway does not support the requested admin command.",
             ),
-            InvalidCommand::Arguments(message) => invalid_request(message),
+            InvalidCommand::InvalidArguments(message) => invalid_request(message),
         }
     }
 }
@@ -68,9 +69,9 @@ impl CommandLimiter {
     pub fn start(
         &self,
         command: PreparedCommand,
-        caller: CallerPermissions,
-        request: &RequestContext,
-    ) -> Result<mpsc::Receiver<Event>, ApiError> {
+        caller_permissions: CallerPermissions,
+        request_context: &RequestContext,
+    ) -> Result<mpsc::Receiver<CommandEvent>, ApiError> {
         let semaphore = if command.action == GET_CLUSTER {
             &self.read_only_permits
         } else {
@@ -84,20 +85,21 @@ impl CommandLimiter {
             ApiError::new("SlowDown", 503, message)
         })?;
         let (sender, receiver) = mpsc::channel(BUFFERED_EVENTS_MAX);
-        let (event_sender, request) = (sender.clone(), request.clone());
+        let (event_sender, request_context) = (sender.clone(), request_context.clone());
         // Commands can be CPU-intensive in large clusters, so keep them off the async workers.
         spawn_blocking(move || {
             let _slot = permit;
-            let send = move |event| drop(block_in_place(|| event_sender.blocking_send(event)));
+            let send_event =
+                move |event| drop(block_in_place(|| event_sender.blocking_send(event)));
             Handle::current().block_on(async {
                 let outcome = tokio::select! {
-                    outcome = (command.start)(caller, Box::new(send)) => outcome,
+                    outcome = (command.start)(caller_permissions, Box::new(send_event)) => outcome,
                     () = sender.closed() => return,
                 };
-                if matches!(outcome, Outcome::Failed { .. }) {
-                    request.trail().record_error(COMMAND_FAILED_CODE);
+                if matches!(outcome, CommandOutcome::Failed { .. }) {
+                    request_context.trail().record_error(COMMAND_FAILED_CODE);
                 }
-                drop(sender.send(Event::End(outcome)).await);
+                drop(sender.send(CommandEvent::End(outcome)).await);
             });
         });
         Ok(receiver)
@@ -105,18 +107,20 @@ impl CommandLimiter {
 }
 
 /// Waits for the command to end, and responds with its result.
-pub async fn result_response(mut events: mpsc::Receiver<Event>) -> Result<HttpResponse, ApiError> {
+pub async fn wait_for_result_response(
+    mut events: mpsc::Receiver<CommandEvent>,
+) -> Result<HttpResponse, ApiError> {
     let mut result = Value::Null;
     while let Some(event) = events.recv().await {
         match event {
-            Event::Result(value) => result = value,
-            Event::End(Outcome::Failed { message }) => {
+            CommandEvent::Result(value) => result = value,
+            CommandEvent::End(CommandOutcome::Failed { message }) => {
                 let error =
                     json!({ "code": COMMAND_FAILED_CODE, "message": message, "result": result });
-                return Ok(response(StatusCode::CONFLICT, &error));
+                return Ok(json_response(StatusCode::CONFLICT, &error));
             }
-            Event::End(_) => return Ok(response(StatusCode::OK, &result)),
-            Event::Output(_) | Event::Notice(_) | Event::Progress(_) => {}
+            CommandEvent::End(_) => return Ok(json_response(StatusCode::OK, &result)),
+            CommandEvent::Output(_) | CommandEvent::Notice(_) | CommandEvent::Progress(_) => {}
         }
     }
     Err(ApiError::new(
@@ -127,10 +131,13 @@ pub async fn result_response(mut events: mpsc::Receiver<Event>) -> Result<HttpRe
 }
 
 /// Responds with the command's events as they happen.
-pub fn stream_response(events: mpsc::Receiver<Event>) -> HttpResponse {
-    let mut keepalive = interval(KEEPALIVE_INTERVAL);
-    keepalive.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut response = HttpResponse::new(Body::http_body_unsync(EventBody { events, keepalive }));
+pub fn stream_response(events: mpsc::Receiver<CommandEvent>) -> HttpResponse {
+    let mut keepalive_timer = interval(KEEPALIVE_INTERVAL);
+    keepalive_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut response = HttpResponse::new(Body::http_body_unsync(EventBody {
+        events,
+        keepalive_timer,
+    }));
     let headers = response.headers_mut();
     headers.insert(
         CONTENT_TYPE,
@@ -143,8 +150,8 @@ pub fn stream_response(events: mpsc::Receiver<Event>) -> HttpResponse {
 }
 
 struct EventBody {
-    events: mpsc::Receiver<Event>,
-    keepalive: Interval,
+    events: mpsc::Receiver<CommandEvent>,
+    keepalive_timer: Interval,
 }
 
 impl hyper::body::Body for EventBody {
@@ -161,7 +168,7 @@ impl hyper::body::Body for EventBody {
                 Poll::Ready(event.map(|event| serde_json::to_string(&event).map(to_line_frame)))
             }
             Poll::Pending => self
-                .keepalive
+                .keepalive_timer
                 .poll_tick(context)
                 .map(|_| Some(Ok(to_line_frame(String::new())))),
         }

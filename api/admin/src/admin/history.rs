@@ -12,7 +12,7 @@ use std::time::Duration;
 use tenfour_metadata_client::Metadata;
 use tenfour_ops::counters::{Operation, RequestCounters, RequestMetrics};
 use tenfour_ops::now_ms;
-use tenfour_report::cluster_status;
+use tenfour_report::fetch_cluster_status;
 use tenfour_report::space::SpaceUsage;
 use tenfour_types::metrics::HistogramSnapshot;
 use tokio::time::{Instant, sleep, timeout};
@@ -35,8 +35,8 @@ struct Sample {
     /// clock does not distort them.
     uptime: Duration,
     latencies: HistogramSnapshot,
-    client_errors: u64,
-    server_errors: u64,
+    client_error_count: u64,
+    server_error_count: u64,
     bytes_in: u64,
     bytes_out: u64,
     /// Used and total bytes of the cluster's disks, if known.
@@ -49,45 +49,45 @@ impl Sample {
     fn from_metrics(metrics: &RequestMetrics) -> Self {
         let excluded_operations = [Operation::Other.name(), Operation::Iam.name()];
         let mut sample = Self::default();
-        for requests in metrics
+        for latency_entry in metrics
             .requests
             .iter()
             .filter(|requests| !excluded_operations.contains(&requests.operation))
         {
-            sample.latencies.add(&requests.times);
-            match requests.status.as_str() {
-                "4xx" => sample.client_errors += requests.times.count(),
-                "5xx" => sample.server_errors += requests.times.count(),
+            sample.latencies.merge(&latency_entry.times);
+            match latency_entry.status.as_str() {
+                "4xx" => sample.client_error_count += latency_entry.times.count(),
+                "5xx" => sample.server_error_count += latency_entry.times.count(),
                 _ => {}
             }
         }
-        for flow in metrics
+        for traffic in metrics
             .flows
             .iter()
             .filter(|flow| !excluded_operations.contains(&flow.operation))
         {
-            sample.bytes_in += flow.received;
-            sample.bytes_out += flow.sent;
+            sample.bytes_in += traffic.received;
+            sample.bytes_out += traffic.sent;
         }
         sample
     }
 
     /// Returns the rates and latencies between `previous` and this sample.
     fn chart_point_since(&self, previous: &Self) -> Value {
-        let seconds = self.uptime.saturating_sub(previous.uptime).as_secs_f64();
-        let rate = |counter: fn(&Self) -> u64| {
-            counter(self).saturating_sub(counter(previous)) as f64 / seconds
+        let elapsed_s = self.uptime.saturating_sub(previous.uptime).as_secs_f64();
+        let rate_per_second = |counter: fn(&Self) -> u64| {
+            counter(self).saturating_sub(counter(previous)) as f64 / elapsed_s
         };
         let latencies = self.latencies.since(&previous.latencies);
         json!({
             "time_ms": self.time_ms,
-            "requests": rate(|sample| sample.latencies.count()),
-            "client_errors": rate(|sample| sample.client_errors),
-            "server_errors": rate(|sample| sample.server_errors),
-            "bytes_in": rate(|sample| sample.bytes_in),
-            "bytes_out": rate(|sample| sample.bytes_out),
-            "p50": latencies.quantile(0.5),
-            "p99": latencies.quantile(0.99),
+            "requests": rate_per_second(|sample| sample.latencies.count()),
+            "client_errors": rate_per_second(|sample| sample.client_error_count),
+            "server_errors": rate_per_second(|sample| sample.server_error_count),
+            "bytes_in": rate_per_second(|sample| sample.bytes_in),
+            "bytes_out": rate_per_second(|sample| sample.bytes_out),
+            "p50": latencies.quantile_seconds(0.5),
+            "p99": latencies.quantile_seconds(0.99),
             "used_bytes": self.used_and_total_bytes.map(|(used, _)| used),
             "capacity_bytes": self.used_and_total_bytes.map(|(_, capacity)| capacity),
         })
@@ -96,28 +96,28 @@ impl Sample {
 
 /// The retained samples, in one queue per entry of `PERIODS_S`. Clones share the queues.
 #[derive(Clone, Debug, Default)]
-pub struct History(Arc<Mutex<[VecDeque<Sample>; PERIODS_S.len()]>>);
+pub struct MetricsHistory(Arc<Mutex<[VecDeque<Sample>; PERIODS_S.len()]>>);
 
-impl History {
+impl MetricsHistory {
     /// Takes samples until the future is dropped.
-    pub async fn record(&self, metadata: &Metadata, requests: &RequestCounters) {
-        let (started_at, mut space) = (Instant::now(), None);
+    pub async fn run_sampler(&self, metadata: &Metadata, request_counters: &RequestCounters) {
+        let (started_at, mut used_and_total_bytes) = (Instant::now(), None);
         for sample_number in 0.. {
             // Just after startup, query capacity for every sample, because some nodes have not
             // reported their capacity yet.
             if sample_number < SAMPLES_PER_CAPACITY_QUERY
                 || sample_number % SAMPLES_PER_CAPACITY_QUERY == 0
             {
-                space = query_used_and_total_bytes(metadata).await;
+                used_and_total_bytes = query_used_and_total_bytes(metadata).await;
             }
-            let counters = Sample::from_metrics(&requests.metrics());
+            let traffic_sample = Sample::from_metrics(&request_counters.metrics());
             self.push(
                 sample_number,
                 &Sample {
                     time_ms: now_ms(),
                     uptime: started_at.elapsed(),
-                    used_and_total_bytes: space,
-                    ..counters
+                    used_and_total_bytes,
+                    ..traffic_sample
                 },
             );
             sleep(SAMPLE_INTERVAL).await;
@@ -128,8 +128,8 @@ impl History {
     /// evenly spaced older samples for `POINTS_PER_PERIOD` chart points.
     fn push(&self, sample_number: u64, sample: &Sample) {
         for (samples, period_s) in self.0.lock().iter_mut().zip(PERIODS_S) {
-            let stride = period_s / POINTS_PER_PERIOD / SAMPLE_INTERVAL.as_secs();
-            if sample_number > 0 && !(sample_number - 1).is_multiple_of(stride) {
+            let samples_per_point = period_s / POINTS_PER_PERIOD / SAMPLE_INTERVAL.as_secs();
+            if sample_number > 0 && !(sample_number - 1).is_multiple_of(samples_per_point) {
                 samples.pop_back();
             } else if samples.len() as u64 > POINTS_PER_PERIOD {
                 samples.pop_front();
@@ -139,7 +139,7 @@ impl History {
     }
 
     /// Returns the chart points, oldest first, for the period that the `seconds` parameter selects.
-    pub(super) fn to_json(&self, parameters: &Parameters) -> Result<Value, ApiError> {
+    pub(super) fn chart_points_json(&self, parameters: &Parameters) -> Result<Value, ApiError> {
         let requested_period_s = parameters
             .get("seconds")
             .map_or(Some(PERIODS_S[0]), |text| text.parse().ok());
@@ -167,7 +167,7 @@ impl History {
 }
 
 async fn query_used_and_total_bytes(metadata: &Metadata) -> Option<(u64, u64)> {
-    let status = timeout(SAMPLE_INTERVAL, cluster_status(metadata))
+    let status = timeout(SAMPLE_INTERVAL, fetch_cluster_status(metadata))
         .await
         .ok()?
         .ok()?;
@@ -180,11 +180,11 @@ mod tests {
     use super::*;
     use tenfour_ops::counters::{RequestLatency, RequestTraffic};
 
-    fn points(history: &History, seconds: &str) -> Vec<Value> {
+    fn chart_points(history: &MetricsHistory, seconds: &str) -> Vec<Value> {
         let parameters = [("seconds".to_owned(), seconds.to_owned())]
             .into_iter()
             .collect();
-        history.to_json(&parameters).unwrap()["points"]
+        history.chart_points_json(&parameters).unwrap()["points"]
             .as_array()
             .unwrap()
             .clone()
@@ -192,7 +192,7 @@ mod tests {
 
     #[test]
     fn each_period_is_bounded_and_ends_with_the_newest_sample() {
-        let history = History::default();
+        let history = MetricsHistory::default();
         for sample_number in 0..=1002 {
             let sample = Sample {
                 time_ms: sample_number * 5000,
@@ -202,17 +202,17 @@ mod tests {
             };
             history.push(sample_number, &sample);
         }
-        for (seconds, count, first_ms) in [
+        for (seconds, point_count, first_time_ms) in [
             ("900", 180, 4_115_000),
             ("3600", 180, 1_440_000),
             ("86400", 11, 480_000),
         ] {
-            let points = points(&history, seconds);
+            let points = chart_points(&history, seconds);
             assert_eq!(
                 (points.len(), &points[0]["time_ms"]),
-                (count, &json!(first_ms))
+                (point_count, &json!(first_time_ms))
             );
-            assert_eq!(points[count - 1]["time_ms"], 5_010_000);
+            assert_eq!(points[point_count - 1]["time_ms"], 5_010_000);
             assert!(
                 points
                     .iter()
@@ -244,7 +244,7 @@ mod tests {
         assert_eq!(
             (
                 sample.latencies.count(),
-                sample.client_errors,
+                sample.client_error_count,
                 sample.bytes_out
             ),
             (3, 3, 7)

@@ -12,11 +12,11 @@ mod process;
 mod route;
 mod services;
 
-pub use history::History;
+pub use history::MetricsHistory;
 pub use services::Deployment;
 
 use crate::call::Call;
-use crate::commands::{self, CallerPermissions, Commands, InvalidCommand};
+use crate::commands::{self, CallerPermissions, CommandRegistry, InvalidCommand};
 use crate::response::ApiError;
 use crate::{ApiHandler, caller, form, iam, signature};
 use cluster::OverviewCache;
@@ -51,16 +51,16 @@ const GET_CLUSTER: &str = "tenfour:GetCluster";
 /// Permission to drain, add, replace and remove nodes.
 const UPDATE_CLUSTER: &str = "tenfour:UpdateCluster";
 /// Permission to read the audit log.
-const GET_AUDIT_LOG: &str = "tenfour:GetAuditLog";
+const GET_AUDIT_LOG_ACTION: &str = "tenfour:GetAuditLog";
 
 /// State of the admin API that is shared between requests.
 pub struct AdminState {
     overview_cache: OverviewCache,
-    audit: AuditLog,
-    history: History,
+    audit_log: AuditLog,
+    metrics_history: MetricsHistory,
     deployment: Deployment,
     started_at: Instant,
-    commands: Option<Arc<dyn Commands>>,
+    commands: Option<Arc<dyn CommandRegistry>>,
     command_limiter: CommandLimiter,
 }
 
@@ -68,15 +68,15 @@ impl AdminState {
     /// Creates the state. Call this at gateway startup, because the reported uptime counts from
     /// this call.
     pub fn new(
-        audit: &AuditLog,
-        history: History,
+        audit_log: &AuditLog,
+        metrics_history: MetricsHistory,
         deployment: Deployment,
-        commands: Option<Arc<dyn Commands>>,
+        commands: Option<Arc<dyn CommandRegistry>>,
     ) -> Self {
         Self {
             overview_cache: OverviewCache::default(),
-            audit: audit.clone(),
-            history,
+            audit_log: audit_log.clone(),
+            metrics_history,
             deployment,
             started_at: Instant::now(),
             commands,
@@ -110,18 +110,18 @@ pub async fn handle(
     request_context: RequestContext,
 ) -> HttpResponse {
     let handle_request = async {
-        let form = form::read_json(parts, body, &api.memory_budget).await?;
-        let body_bytes = form.bytes.clone();
+        let payload = form::read_json(parts, body, &api.memory_budget).await?;
+        let body_bytes = payload.bytes.clone();
         let call = api
-            .authenticate_call(parts, form, SIGNING_SERVICE, request_context)
+            .authenticate_call(parts, payload, SIGNING_SERVICE, request_context)
             .await?;
-        call.signer()?;
-        if let Some(name) = parts.uri.path().strip_prefix(commands::PATH_PREFIX) {
-            return Ok(run_command(api, &call, parts, name, &body_bytes).await?);
+        call.require_signer()?;
+        if let Some(command_name) = parts.uri.path().strip_prefix(commands::PATH_PREFIX) {
+            return Ok(run_command(api, &call, parts, command_name, &body_bytes).await?);
         }
         let route = Route::from_request(&parts.method, parts.uri.path())?;
-        let json = dispatch(api, &call, route, &body_bytes).await?;
-        Ok(response(StatusCode::OK, &json))
+        let json = authorize_and_dispatch(api, &call, route, &body_bytes).await?;
+        Ok(json_response(StatusCode::OK, &json))
     };
     match handle_request.await {
         Ok(response) => response,
@@ -134,7 +134,7 @@ pub async fn handle(
             if let Some(field) = override_field {
                 json["overridden_by"] = json!(field);
             }
-            response(
+            json_response(
                 StatusCode::from_u16(status).unwrap_or(StatusCode::BAD_REQUEST),
                 &json,
             )
@@ -142,7 +142,7 @@ pub async fn handle(
     }
 }
 
-fn response(status: StatusCode, json: &Value) -> HttpResponse {
+fn json_response(status: StatusCode, json: &Value) -> HttpResponse {
     let mut response = HttpResponse::new(Body::from(json.to_string()));
     *response.status_mut() = status;
     let headers = response.headers_mut();
@@ -160,13 +160,14 @@ async fn authorize(
     action: Option<&str>,
 ) -> Result<(Arc<Config>, Arc<Identity>), ApiError> {
     let config = api.backend.refresh_config().await?;
-    let (requester, _) = call.signer()?;
+    let (requester, _) = call.require_signer()?;
     let identity = requester
         .identity(&config)
         .map_err(|_| signature::unknown_key_error())?;
     if let Some(action) = action {
-        let context = caller::condition_keys(call, &iam_directory(&config), &identity.principal);
-        caller::authorize(call, &identity, action, CLUSTER_ARN, &context)?;
+        let condition_keys =
+            caller::condition_keys(call, &iam_directory(&config), &identity.principal);
+        caller::authorize_and_record(call, &identity, action, CLUSTER_ARN, &condition_keys)?;
     }
     Ok((config, identity))
 }
@@ -175,7 +176,7 @@ async fn run_command(
     api: &ApiHandler,
     call: &Call,
     parts: &Parts,
-    name: &str,
+    command_name: &str,
     body: &[u8],
 ) -> Result<HttpResponse, ApiError> {
     if parts.method != Method::POST {
@@ -186,36 +187,38 @@ async fn run_command(
         ));
     }
     let available_commands = api.admin.commands.as_ref().ok_or(InvalidCommand::Unknown)?;
-    let command = available_commands.prepare(name, &parse_body(body)?)?;
+    let command = available_commands.prepare(command_name, &parse_body(body)?)?;
     if !command.audited_arguments.is_empty() {
         let arguments = json!(command.audited_arguments).to_string();
-        call.request_context.trail().record_arguments(arguments);
+        call.request_context
+            .trail()
+            .record_admin_arguments(arguments);
     }
     let (config, identity) = authorize(api, call, Some(command.action)).await?;
-    let context = caller::condition_keys(call, &iam_directory(&config), &identity.principal);
+    let condition_keys = caller::condition_keys(call, &iam_directory(&config), &identity.principal);
     if !command.additional_actions.is_empty() && !iam::may_use_iam(call) {
         let message = "Temporary credentials of a user or federated session cannot manage users. Use an access key or a role.";
         return Err(ApiError::new("AccessDenied", 403, message));
     }
     for action in command.additional_actions {
-        caller::authorize(call, &identity, action, "*", &context)?;
+        caller::authorize_and_record(call, &identity, action, "*", &condition_keys)?;
     }
-    let caller = CallerPermissions {
+    let caller_permissions = CallerPermissions {
         // Temporary credentials of the root user do not count as root, so that they cannot be used
         // to obtain permanent credentials.
         is_root: identity.principal.kind == PrincipalKind::Root && call.session.is_none(),
         may_read_audit_log: caller::evaluate_identity_policies(
             &identity,
-            GET_AUDIT_LOG,
+            GET_AUDIT_LOG_ACTION,
             CLUSTER_ARN,
-            &context,
+            &condition_keys,
         )
         .is_allowed,
     };
-    let events = api
-        .admin
-        .command_limiter
-        .start(command, caller, &call.request_context)?;
+    let events =
+        api.admin
+            .command_limiter
+            .start(command, caller_permissions, &call.request_context)?;
     let accepted_types = parts
         .headers
         .get(ACCEPT)
@@ -223,11 +226,11 @@ async fn run_command(
     if accepted_types.is_some_and(|types| types.contains(commands::EVENT_STREAM_MEDIA_TYPE)) {
         Ok(command::stream_response(events))
     } else {
-        command::result_response(events).await
+        command::wait_for_result_response(events).await
     }
 }
 
-async fn dispatch(
+async fn authorize_and_dispatch(
     api: &ApiHandler,
     call: &Call,
     route: Route,
@@ -237,17 +240,17 @@ async fn dispatch(
     let admin_handles = || api.backend.admin_handles().ok_or_else(no_cluster_error);
     Ok(match route {
         Route::WhoAmI => describe_caller(call, &identity, &config),
-        Route::Cluster => {
+        Route::ClusterOverview => {
             api.admin
                 .overview_cache
-                .to_json(admin_handles()?.metadata, &config)
+                .overview_json(admin_handles()?.metadata, &config)
                 .await?
         }
-        Route::Usage => {
+        Route::BucketUsage => {
             cluster::bucket_usage_page(admin_handles()?.metadata, &config, &call.parameters).await?
         }
         Route::NodeAction(node_id, node_action) => {
-            let outcome = node_actions::run(
+            let outcome = node_actions::run_node_action(
                 admin_handles()?.metadata,
                 node_id,
                 node_action,
@@ -263,14 +266,17 @@ async fn dispatch(
                 .commands
                 .as_ref()
                 .map(|commands| commands.openapi_paths());
-            commands::openapi(command_paths.unwrap_or_default())
+            commands::openapi_document(command_paths.unwrap_or_default())
         }
         Route::TrafficMetrics => process::traffic_metrics(api, &admin_handles()?),
-        Route::Audit => process::recent_requests(&api.admin.audit, &call.parameters)?,
-        Route::Explain => explain_access(&config, parse_body(body)?)?,
-        Route::Permissions => permissions::allowed_actions(api, call, &identity, &config)?,
+        Route::Audit => process::recent_requests(&api.admin.audit_log, &call.parameters)?,
+        Route::ExplainAccess => explain_access(&config, parse_body(body)?)?,
+        Route::AllowedActions => permissions::allowed_actions(api, call, &identity, &config)?,
         Route::UsableBuckets => permissions::usable_buckets(api, call, &identity, &config).await?,
-        Route::History => api.admin.history.to_json(&call.parameters)?,
+        Route::History => api
+            .admin
+            .metrics_history
+            .chart_points_json(&call.parameters)?,
         Route::ReplicasAndBackups => {
             services::replicas_and_backups(admin_handles()?.metadata).await?
         }
@@ -301,29 +307,30 @@ fn invalid_request(message: impl Into<String>) -> ApiError {
 /// Parses the `limit` query parameter, which must be in `1..=max`.
 fn parse_limit(
     parameters: &super::call::Parameters,
-    default: usize,
-    max: usize,
+    default_limit: usize,
+    max_limit: usize,
 ) -> Result<usize, ApiError> {
     let Some(text) = parameters.get("limit") else {
-        return Ok(default);
+        return Ok(default_limit);
     };
     let limit = text
         .parse()
         .ok()
-        .filter(|number| (1..=max).contains(number));
+        .filter(|number| (1..=max_limit).contains(number));
     limit.ok_or_else(|| {
         invalid_request(format!(
-            "Invalid query parameter limit={text}: must be a number from 1 to {max}."
+            "Invalid query parameter limit={text}: must be a number from 1 to {max_limit}."
         ))
     })
 }
 
 fn describe_caller(call: &Call, identity: &Identity, config: &Arc<Config>) -> Value {
     let principal = &identity.principal;
-    let context = caller::condition_keys(call, &iam_directory(config), principal);
-    let actions = [GET_CLUSTER, UPDATE_CLUSTER, GET_AUDIT_LOG];
+    let condition_keys = caller::condition_keys(call, &iam_directory(config), principal);
+    let actions = [GET_CLUSTER, UPDATE_CLUSTER, GET_AUDIT_LOG_ACTION];
     let allowed_actions = actions.into_iter().filter(|action| {
-        caller::evaluate_identity_policies(identity, action, CLUSTER_ARN, &context).is_allowed
+        caller::evaluate_identity_policies(identity, action, CLUSTER_ARN, &condition_keys)
+            .is_allowed
     });
     let arn_resource = principal.arn.rsplit(':').next().unwrap_or_default();
     json!({
@@ -358,11 +365,11 @@ fn explain_access(config: &Config, request: ExplainRequest) -> Result<Value, Api
         user,
         action,
         resource,
-        context: context.into_iter().collect(),
+        condition_keys: context.into_iter().collect(),
     };
     let verdict = explain(config, &query).map_err(|error| invalid_request(error.to_string()))?;
     let Verdict {
-        principal,
+        principal_arn: principal,
         action,
         resource,
         decision,

@@ -28,7 +28,7 @@ pub struct NodeActionOptions {
 
 /// Executes a node action, and returns a description of the outcome. The action runs to completion
 /// even if the client disconnects.
-pub async fn run(
+pub async fn run_node_action(
     metadata: &Metadata,
     node_id: NodeId,
     action: NodeAction,
@@ -38,7 +38,7 @@ pub async fn run(
     // Computing the resulting data movement is slow in large clusters, so run the action on a
     // blocking thread.
     let task = spawn_blocking(move || {
-        Handle::current().block_on(execute(&metadata, node_id, action, options))
+        Handle::current().block_on(dispatch_node_action(&metadata, node_id, action, options))
     });
     match task.await {
         Ok(outcome) => outcome,
@@ -46,14 +46,14 @@ pub async fn run(
     }
 }
 
-async fn execute(
+async fn dispatch_node_action(
     metadata: &Metadata,
     node_id: NodeId,
     action: NodeAction,
     options: NodeActionOptions,
 ) -> Result<String, AdminError> {
     let action_result = match action {
-        NodeAction::Add => node_actions::add(metadata, vec![node_id]).await,
+        NodeAction::Add => node_actions::admit_nodes(metadata, vec![node_id]).await,
         NodeAction::Drain => node_actions::drain(metadata, node_id, options.force).await,
         NodeAction::Replace => {
             let replacement_id = options.replacement_id.ok_or_else(|| {
@@ -70,7 +70,7 @@ async fn execute(
                 format!("{outcome}; remove the node without `force` once no data depends on it")
             })
         }
-        NodeAction::Remove => node_actions::remove(metadata, node_id).await,
+        NodeAction::Remove => node_actions::close_and_remove(metadata, node_id).await,
         NodeAction::ReturnToService => node_actions::return_to_service(metadata, node_id).await,
     };
     action_result.map_err(AdminError::from)

@@ -30,8 +30,8 @@ fn is_cluster_action_allowed(
     config: &Config,
     action: &str,
 ) -> bool {
-    let context = caller::condition_keys(call, &iam_directory(config), &identity.principal);
-    caller::evaluate_identity_policies(identity, action, CLUSTER_ARN, &context).is_allowed
+    let condition_keys = caller::condition_keys(call, &iam_directory(config), &identity.principal);
+    caller::evaluate_identity_policies(identity, action, CLUSTER_ARN, &condition_keys).is_allowed
 }
 
 /// Returns the actions that the caller may perform on the bucket named by the `bucket` parameter.
@@ -43,8 +43,8 @@ pub fn allowed_actions(
     identity: &Arc<Identity>,
     config: &Config,
 ) -> Result<Value, ApiError> {
-    let permission_checker = Probe::new(config, call.signer()?.0, identity.clone());
-    let Some(name) = call.parameters.get("bucket") else {
+    let permission_checker = Probe::new(config, call.require_signer()?.0, identity.clone());
+    let Some(bucket_name) = call.parameters.get("bucket") else {
         let mut actions = iam::allowed_actions(call, identity, config);
         let cluster_actions = CLUSTER_ACTIONS
             .into_iter()
@@ -56,25 +56,26 @@ pub fn allowed_actions(
         );
         return Ok(json!({ "actions": actions }));
     };
-    let bucket = BucketName::new(name)
+    let bucket = BucketName::new(bucket_name)
         .ok()
-        .and_then(|name| config.buckets.get(&name));
+        .and_then(|bucket_name| config.buckets.get(&bucket_name));
     let bucket = bucket.ok_or_else(|| {
         ApiError::new(
             "NoSuchBucket",
             404,
-            format!("The bucket {name} does not exist."),
+            format!("The bucket {bucket_name} does not exist."),
         )
     })?;
-    let prefix = call.parameters.get("prefix").unwrap_or_default();
-    let actions = permission_checker.allowed_actions(bucket, prefix, call.parameters.get("key"));
+    let key_prefix = call.parameters.get("prefix").unwrap_or_default();
+    let actions =
+        permission_checker.allowed_actions(bucket, key_prefix, call.parameters.get("key"));
     let event_targets = if actions.contains(&"s3:PutBucketNotification") {
         api.backend.event_targets().arns()
     } else {
         Vec::new()
     };
     Ok(
-        json!({ "actions": actions, "prefixes": permission_checker.granted_prefixes(bucket, prefix), "event_targets": event_targets }),
+        json!({ "actions": actions, "prefixes": permission_checker.granted_prefixes(bucket, key_prefix), "event_targets": event_targets }),
     )
 }
 
@@ -89,11 +90,11 @@ struct PageCursor {
 
 impl PageCursor {
     fn parse(token: &str) -> Option<Self> {
-        let (name, count) = token.split_once('/')?;
+        let (name, skip_count) = token.split_once('/')?;
         let name = Some(name).filter(|name| !name.is_empty());
         Some(Self {
             last_visible_bucket: name.map(BucketName::new).transpose().ok()?,
-            hidden_buckets_to_skip: count.parse().ok()?,
+            hidden_buckets_to_skip: skip_count.parse().ok()?,
         })
     }
 
@@ -115,8 +116,8 @@ fn find_page<'a>(
     is_visible: impl Fn(&Bucket) -> bool,
 ) -> (Vec<Bucket>, Option<PageCursor>) {
     let mut page = Vec::new();
-    for (index, bucket) in buckets.skip(cursor.hidden_buckets_to_skip).enumerate() {
-        if index == EVALUATED_BUCKETS_MAX {
+    for (evaluated_count, bucket) in buckets.skip(cursor.hidden_buckets_to_skip).enumerate() {
+        if evaluated_count == EVALUATED_BUCKETS_MAX {
             return (page, Some(cursor));
         }
         if !is_visible(bucket) {
@@ -157,20 +158,27 @@ pub async fn usable_buckets(
     let cursor = cursor.ok_or_else(|| {
         invalid_request("Invalid pagination token: pass the `next` value from the previous page.")
     })?;
-    let prefix = call.parameters.get("prefix").unwrap_or_default().to_owned();
+    let bucket_name_prefix = call.parameters.get("prefix").unwrap_or_default().to_owned();
     let can_see_all_buckets = is_cluster_action_allowed(call, identity, config, GET_CLUSTER);
-    let checker_inputs = (config.clone(), call.signer()?.0.clone(), identity.clone());
+    let checker_inputs = (
+        config.clone(),
+        call.require_signer()?.0.clone(),
+        identity.clone(),
+    );
     // Evaluating the policies of thousands of buckets would stall an async worker.
     let task = spawn_blocking(move || {
         let (config, requester, identity) = checker_inputs;
         let permission_checker = Probe::new(&config, &requester, identity);
-        let start = cursor.last_visible_bucket.clone();
-        let start = start.as_ref().map_or(Bound::Unbounded, Bound::Excluded);
+        let start_after = cursor.last_visible_bucket.clone();
+        let start_after = start_after
+            .as_ref()
+            .map_or(Bound::Unbounded, Bound::Excluded);
         let buckets = config
             .buckets
-            .range::<BucketName, _>((start, Bound::Unbounded))
+            .range::<BucketName, _>((start_after, Bound::Unbounded))
             .map(|(_, bucket)| bucket);
-        let buckets = buckets.filter(|bucket| bucket.name.as_str().starts_with(&prefix));
+        let buckets =
+            buckets.filter(|bucket| bucket.name.as_str().starts_with(&bucket_name_prefix));
         find_page(buckets, cursor, limit, |bucket| {
             can_see_all_buckets || permission_checker.has_non_public_access(bucket)
         })
@@ -193,7 +201,7 @@ pub async fn usable_buckets(
     {
         Some(handles) => handles
             .metadata
-            .usage(&usage_bucket_ids)
+            .bucket_usages(&usage_bucket_ids)
             .await
             .ok()
             .flatten(),
@@ -219,27 +227,29 @@ mod tests {
 
     #[test]
     fn pages_cover_sparse_visible_buckets_without_naming_hidden_ones() {
-        let bucket = |number: u64| Bucket {
+        let make_bucket = |number: u64| Bucket {
             id: BucketId(number),
             name: BucketName::new(&format!("b-{number:05}")).unwrap(),
             owner: String::new(),
             created_ms: 0,
             state: BucketState::Open,
         };
-        let buckets: Vec<Bucket> = (0..9000).map(bucket).collect();
+        let buckets: Vec<Bucket> = (0..9000).map(make_bucket).collect();
         let visible_ids = [2500, 2501, 2502, 8999];
-        let is_visible = |bucket: &Bucket| visible_ids.contains(&bucket.id.0);
+        let is_visible = |make_bucket: &Bucket| visible_ids.contains(&make_bucket.id.0);
         let (mut listed_buckets, mut next_cursor) = (Vec::new(), Some(PageCursor::default()));
         while let Some(cursor) = next_cursor {
-            let start = cursor.last_visible_bucket.clone();
+            let start_after = cursor.last_visible_bucket.clone();
             assert_eq!(PageCursor::parse(&cursor.to_token()), Some(cursor.clone()));
             assert_eq!(
-                start.as_ref(),
-                listed_buckets.last().map(|bucket: &Bucket| &bucket.name)
+                start_after.as_ref(),
+                listed_buckets
+                    .last()
+                    .map(|make_bucket: &Bucket| &make_bucket.name)
             );
             let remaining_buckets = buckets
                 .iter()
-                .filter(|bucket| Some(&bucket.name) > start.as_ref());
+                .filter(|make_bucket| Some(&make_bucket.name) > start_after.as_ref());
             let page;
             (page, next_cursor) = find_page(remaining_buckets, cursor, 2, is_visible);
             assert!(page.len() <= 2);
@@ -248,7 +258,7 @@ mod tests {
         assert_eq!(
             listed_buckets
                 .iter()
-                .map(|bucket| bucket.id.0)
+                .map(|make_bucket| make_bucket.id.0)
                 .collect::<Vec<_>>(),
             visible_ids
         );

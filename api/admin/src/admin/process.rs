@@ -20,10 +20,10 @@ pub fn traffic_metrics(api: &ApiHandler, handles: &AdminHandles<'_>) -> Value {
         .snapshot()
         .into_iter()
         .chain(api.backend.keys().master_key_metrics());
-    let counters: BTreeMap<String, u64> = counters.chain(api.admin.audit.counters()).collect();
+    let counters: BTreeMap<String, u64> = counters.chain(api.admin.audit_log.counters()).collect();
     let metrics = handles.counters.requests.metrics();
-    let bytes_received: u64 = metrics.flows.iter().map(|flow| flow.received).sum();
-    let bytes_sent: u64 = metrics.flows.iter().map(|flow| flow.sent).sum();
+    let bytes_received: u64 = metrics.flows.iter().map(|traffic| traffic.received).sum();
+    let bytes_sent: u64 = metrics.flows.iter().map(|traffic| traffic.sent).sum();
     json!({
         "gateway": handles.gateway_name, "uptime_seconds": api.admin.started_at.elapsed().as_secs_f64(), "counters": counters,
         "requests": metrics.requests.iter().map(latency_json).collect::<Vec<_>>(), "bytes_in": bytes_received, "bytes_out": bytes_sent,
@@ -41,7 +41,7 @@ fn latency_json(
 ) -> Value {
     json!({
         "operation": operation, "status": status, "transport": transport, "count": times.count(), "seconds": {
-            "total": times.seconds(), "mean": times.mean(), "p50": times.quantile(0.5), "p99": times.quantile(0.99),
+            "total": times.total_seconds(), "mean": times.mean_seconds(), "p50": times.quantile_seconds(0.5), "p99": times.quantile_seconds(0.99),
         },
     })
 }
@@ -49,7 +49,7 @@ fn latency_json(
 /// Returns the most recent requests, newest first.
 pub fn recent_requests(audit_log: &AuditLog, parameters: &Parameters) -> Result<Value, ApiError> {
     let max_requests = parse_limit(parameters, DEFAULT_REQUEST_LIMIT, RECENT_REQUESTS_MAX)?;
-    let audit_lines = audit_log.recent_requests(max_requests).ok_or_else(|| {
+    let audit_lines = audit_log.recent_request_lines(max_requests).ok_or_else(|| {
         let message = "This gateway does not keep recent requests. Enable its console (`console` in \
              gateway.toml) to keep them.";
         ApiError::new("NotRemembered", 404, message)

@@ -1,7 +1,7 @@
 //! Routes of the admin API, and the permission that each requires.
 
 use super::super::response::ApiError;
-use super::{ADMIN_PATH_PREFIX, GET_AUDIT_LOG, GET_CLUSTER, UPDATE_CLUSTER};
+use super::{ADMIN_PATH_PREFIX, GET_AUDIT_LOG_ACTION, GET_CLUSTER, UPDATE_CLUSTER};
 use hyper::Method;
 use tenfour_types::NodeId;
 
@@ -12,16 +12,16 @@ pub enum Route {
     WhoAmI,
     /// The OpenAPI description of this API.
     OpenApi,
-    Cluster,
+    ClusterOverview,
     /// This gateway's metrics.
     TrafficMetrics,
-    Usage,
+    BucketUsage,
     /// This gateway's recent requests, from its audit log.
     Audit,
     /// Explains whether a user may perform an action.
-    Explain,
+    ExplainAccess,
     /// The actions that the caller may perform.
-    Permissions,
+    AllowedActions,
     /// The buckets that the caller may use.
     UsableBuckets,
     /// Traffic and capacity over time.
@@ -85,19 +85,22 @@ impl Route {
         Some(match segments[..] {
             ["whoami"] => (Method::GET, Self::WhoAmI),
             ["openapi.json"] => (Method::GET, Self::OpenApi),
-            ["cluster"] => (Method::GET, Self::Cluster),
+            ["cluster"] => (Method::GET, Self::ClusterOverview),
             ["traffic"] => (Method::GET, Self::TrafficMetrics),
-            ["usage"] => (Method::GET, Self::Usage),
+            ["usage"] => (Method::GET, Self::BucketUsage),
             ["audit"] => (Method::GET, Self::Audit),
-            ["explain"] => (Method::POST, Self::Explain),
-            ["permissions"] => (Method::GET, Self::Permissions),
+            ["explain"] => (Method::POST, Self::ExplainAccess),
+            ["permissions"] => (Method::GET, Self::AllowedActions),
             ["usable-buckets"] => (Method::GET, Self::UsableBuckets),
             ["history"] => (Method::GET, Self::History),
             ["services"] => (Method::GET, Self::ReplicasAndBackups),
             ["deployment"] => (Method::GET, Self::Deployment),
-            ["nodes", node, action] => (
+            ["nodes", node_id, action] => (
                 Method::POST,
-                Self::NodeAction(NodeId(node.parse().ok()?), NodeAction::from_name(action)?),
+                Self::NodeAction(
+                    NodeId(node_id.parse().ok()?),
+                    NodeAction::from_name(action)?,
+                ),
             ),
             _ => return None,
         })
@@ -107,15 +110,15 @@ impl Route {
     /// API require no action.
     pub fn required_action(self) -> Option<&'static str> {
         match self {
-            Self::WhoAmI | Self::OpenApi | Self::Permissions | Self::UsableBuckets => None,
-            Self::Cluster
+            Self::WhoAmI | Self::OpenApi | Self::AllowedActions | Self::UsableBuckets => None,
+            Self::ClusterOverview
             | Self::TrafficMetrics
-            | Self::Usage
-            | Self::Explain
+            | Self::BucketUsage
+            | Self::ExplainAccess
             | Self::History
             | Self::ReplicasAndBackups
             | Self::Deployment => Some(GET_CLUSTER),
-            Self::Audit => Some(GET_AUDIT_LOG),
+            Self::Audit => Some(GET_AUDIT_LOG_ACTION),
             Self::NodeAction(..) => Some(UPDATE_CLUSTER),
         }
     }
@@ -127,12 +130,12 @@ mod tests {
 
     #[test]
     fn openapi_description_matches_the_routes() {
-        let document = crate::commands::openapi(serde_json::Map::new());
+        let document = crate::commands::openapi_document(serde_json::Map::new());
         let paths = document["paths"].as_object().unwrap();
         assert_eq!(paths.len(), 17);
-        for (path, item) in paths {
+        for (path, path_item) in paths {
             let (method, route) = Route::for_path(&path.replace("{node}", "3")).expect(path);
-            let operation = &item[method.as_str().to_lowercase()];
+            let operation = &path_item[method.as_str().to_lowercase()];
             assert!(operation.is_object(), "{path}");
             assert_eq!(operation["x-iam-action"].as_str(), route.required_action());
         }
@@ -140,29 +143,35 @@ mod tests {
 
     #[test]
     fn each_route_requires_its_permission() {
-        let route =
+        let parse_route =
             |method, path: &str| Route::from_request(&method, &format!("/-/admin/v1/{path}"));
         assert_eq!(
-            route(Method::GET, "whoami").unwrap().required_action(),
+            parse_route(Method::GET, "whoami")
+                .unwrap()
+                .required_action(),
             None
         );
         assert_eq!(
-            route(Method::GET, "audit").unwrap().required_action(),
+            parse_route(Method::GET, "audit").unwrap().required_action(),
             Some("tenfour:GetAuditLog")
         );
         for action in ["add", "drain", "replace", "remove", "return"] {
-            let node_route = route(Method::POST, &format!("nodes/3/{action}")).unwrap();
+            let node_route = parse_route(Method::POST, &format!("nodes/3/{action}")).unwrap();
             assert!(matches!(node_route, Route::NodeAction(NodeId(3), _)));
             assert_eq!(node_route.required_action(), Some("tenfour:UpdateCluster"));
         }
-        for (method, path, code) in [
+        for (method, path, expected_error_code) in [
             (Method::GET, "nodes/3/drain", "MethodNotAllowed"),
             (Method::POST, "nodes/three/drain", "NotFound"),
             (Method::POST, "nodes/3/burn", "NotFound"),
             (Method::GET, "", "NotFound"),
             (Method::GET, "cluster/", "NotFound"),
         ] {
-            assert_eq!(route(method, path).unwrap_err().code(), code, "{path}");
+            assert_eq!(
+                parse_route(method, path).unwrap_err().code(),
+                expected_error_code,
+                "{path}"
+            );
         }
         assert_eq!(
             Route::from_request(&Method::GET, "/-/admin/v2/cluster")

@@ -41,20 +41,20 @@ pub async fn replicas_and_backups(metadata: &Metadata) -> Result<Value, ApiError
 }
 
 fn replicas_json(status: &MetadataStatus) -> Vec<Value> {
-    let responding_replicas = status.replicas.iter().map(|(address, replica)| {
-        let groups = replica.groups.iter().map(|group| {
-            let authoritative_status = status.group(group.group).unwrap_or(group);
+    let responding_replicas = status.replicas.iter().map(|(address, replica_status)| {
+        let groups = replica_status.groups.iter().map(|group_status| {
+            let authoritative_status = status.group_status(group_status.group).unwrap_or(group_status);
             json!({
-                "group": group.group.0,
-                "leader": status.leader(group.group) == Some(replica.replica),
-                "voter": authoritative_status.voters.contains(&replica.replica),
-                "entries_behind": authoritative_status.applied_index.saturating_sub(group.applied_index),
+                "group": group_status.group.0,
+                "leader": status.leader(group_status.group) == Some(replica_status.replica_id),
+                "voter": authoritative_status.voters.contains(&replica_status.replica_id),
+                "entries_behind": authoritative_status.applied_index.saturating_sub(group_status.applied_index),
             })
         });
-        json!({ "id": replica.replica, "address": address.to_string(), "groups": groups.collect::<Vec<_>>() })
+        json!({ "id": replica_status.replica_id, "address": address.to_string(), "groups": groups.collect::<Vec<_>>() })
     });
     let unreachable_replicas = status
-        .unreachable
+        .unreachable_addresses
         .iter()
         .map(|address| json!({ "id": null, "address": address.to_string(), "groups": [] }));
     responding_replicas.chain(unreachable_replicas).collect()

@@ -59,21 +59,21 @@ pub struct ConsoleConfig {
 }
 
 /// Serves the console's pages and sign-in flow.
-pub(crate) struct Console {
+pub(crate) struct ConsoleHandler {
     /// JSON with the settings that the console page needs before sign-in.
     pre_sign_in_json: String,
     sign_in: SignInHandler,
 }
 
-impl Console {
+impl ConsoleHandler {
     pub fn new(config: &ConsoleConfig, http_config: &HttpConfig, issuers: Issuers) -> Self {
         let to_provider_json = |provider: &SignInConfig| json!({ "name": provider.name, "url": provider.url, "role_arn": provider.role_arn });
-        let bootstrap_json = json!({
+        let pre_sign_in_json = json!({
             "region": http_config.region, "s3": { "port": config.s3_port, "tls": http_config.tls.is_some() },
             "providers": config.sign_in_providers.iter().map(to_provider_json).collect::<Vec<_>>(),
         });
         Self {
-            pre_sign_in_json: bootstrap_json.to_string(),
+            pre_sign_in_json: pre_sign_in_json.to_string(),
             sign_in: SignInHandler::new(&config.sign_in_providers, issuers),
         }
     }
@@ -84,7 +84,7 @@ impl Console {
     pub async fn serve_page(&self, parts: &Parts, is_tls: bool) -> Option<HttpResponse> {
         let path = parts.uri.path();
         if is_browser_request_for_root(parts) || path == PAGES_PREFIX.trim_end_matches('/') {
-            return Some(redirect(PAGES_PREFIX));
+            return Some(redirect_response(PAGES_PREFIX));
         }
         let Some(page_path) = path.strip_prefix(PAGES_PREFIX) else {
             let message = "Scripts stored in buckets are not served on the console port. Load them from the \
@@ -112,7 +112,7 @@ impl Console {
             }
             "sign-in/begin" => self.sign_in.start(parts, is_tls).await,
             "sign-in/done" => self.sign_in.handle_callback(parts, is_tls).await,
-            _ => match tenfour_console::asset(page_path) {
+            _ => match tenfour_console::find_asset(page_path) {
                 Some(asset) => asset_response(asset, &parts.headers),
                 None => text_response(
                     StatusCode::NOT_FOUND,
@@ -145,7 +145,7 @@ fn is_browser_request_for_root(parts: &Parts) -> bool {
         && parts.method == Method::GET
         && parts.headers.get(ACCEPT).is_some_and(accepts_html)
         && !parts.headers.contains_key(AUTHORIZATION)
-        && Query::parse(parts.uri.query()).is_some_and(|query| query.count() == 0)
+        && Query::parse(parts.uri.query()).is_some_and(|query| query.parameter_count() == 0)
 }
 
 /// Whether the browser would run the response as a script. The gateway must reject such requests
@@ -160,8 +160,8 @@ fn is_script_request(headers: &HeaderMap) -> bool {
 }
 
 /// Serves an asset. HTML is never cached, and other assets are revalidated by ETag.
-fn asset_response(asset: &'static Asset, headers: &HeaderMap) -> HttpResponse {
-    let if_none_match = headers
+fn asset_response(asset: &'static Asset, request_headers: &HeaderMap) -> HttpResponse {
+    let if_none_match = request_headers
         .get(IF_NONE_MATCH)
         .and_then(|if_none_match| if_none_match.to_str().ok());
     let etag_matches =
@@ -174,11 +174,11 @@ fn asset_response(asset: &'static Asset, headers: &HeaderMap) -> HttpResponse {
     } else {
         HttpResponse::new(Body::from(bytes::Bytes::from_static(asset.bytes)))
     };
-    let headers = response.headers_mut();
-    headers.insert(CONTENT_TYPE, HeaderValue::from_static(asset.content_type));
+    let request_headers = response.headers_mut();
+    request_headers.insert(CONTENT_TYPE, HeaderValue::from_static(asset.content_type));
     if !is_html {
-        headers.insert(ETAG, HeaderValue::from_static(asset.etag));
-        headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));
+        request_headers.insert(ETAG, HeaderValue::from_static(asset.etag));
+        request_headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));
     }
     response
 }
@@ -194,7 +194,7 @@ fn text_response(status: StatusCode, text: &'static str) -> HttpResponse {
 }
 
 /// Redirects to the given URL, or to the console if the URL is not a valid header value.
-fn redirect(location: &str) -> HttpResponse {
+fn redirect_response(location: &str) -> HttpResponse {
     let mut response = HttpResponse::new(Body::empty());
     *response.status_mut() = StatusCode::SEE_OTHER;
     let location =

@@ -7,7 +7,7 @@
 //! in a cookie. Any gateway with the same configuration can therefore finish a sign-in that another
 //! gateway started.
 
-use super::{OAuthClient, PAGES_PREFIX, redirect};
+use super::{OAuthClient, PAGES_PREFIX, redirect_response};
 use crate::sts::oidc::Issuers;
 use crate::sts::oidc::code_flow::{SignInAttempt, SignInError};
 use hyper::header::{COOKIE, HOST, HeaderValue, SET_COOKIE};
@@ -69,21 +69,21 @@ impl SignInHandler {
                 .try_acquire()
                 .map_err(|_| SignInError::busy())?;
             let attempt = SignInAttempt::new();
-            let location = provider
+            let authorization_url = provider
                 .client
                 .authorization_url(
                     self.issuers.get(&provider.url),
                     &attempt,
-                    &redirect_uri(parts, is_tls),
+                    &build_callback_url(parts, is_tls),
                 )
                 .await?;
-            let cookie = format!("{}.{}", attempt.secret(), percent_encode(&provider.name));
-            Ok((location, cookie))
+            let cookie_value = format!("{}.{}", attempt.secret(), percent_encode(&provider.name));
+            Ok((authorization_url, cookie_value))
         };
         match start_attempt.await {
-            Ok((location, cookie)) => with_cookie(
-                redirect(&location),
-                &cookie,
+            Ok((authorization_url, cookie_value)) => with_cookie(
+                redirect_response(&authorization_url),
+                &cookie_value,
                 ATTEMPT_TIMEOUT_SECONDS,
                 is_tls,
             ),
@@ -129,7 +129,7 @@ impl SignInHandler {
                 .request_permits
                 .try_acquire()
                 .map_err(|_| SignInError::busy())?;
-            let callback_url = redirect_uri(parts, is_tls);
+            let callback_url = build_callback_url(parts, is_tls);
             let id_token = provider
                 .client
                 .exchange_code(
@@ -148,7 +148,7 @@ impl SignInHandler {
             ))
         };
         let response = match finish_attempt.await {
-            Ok(location) => redirect(&location),
+            Ok(location) => redirect_response(&location),
             Err(error) => error_redirect(&error),
         };
         with_cookie(response, "", 0, is_tls)
@@ -165,11 +165,11 @@ fn error_redirect(error: &SignInError) -> HttpResponse {
     // The error may contain untrusted input. Log it as a string field, so that newlines are
     // escaped.
     tracing::info!(error, "console sign-in failed");
-    redirect(&format!("{PAGES_PREFIX}#error={}", percent_encode(&error)))
+    redirect_response(&format!("{PAGES_PREFIX}#error={}", percent_encode(&error)))
 }
 
 /// Returns the callback URL, using the host name by which the browser reached this server.
-fn redirect_uri(parts: &Parts, is_tls: bool) -> String {
+fn build_callback_url(parts: &Parts, is_tls: bool) -> String {
     let host = parts
         .headers
         .get(HOST)
@@ -183,15 +183,15 @@ fn redirect_uri(parts: &Parts, is_tls: bool) -> String {
 
 /// Reads the sign-in attempt and its provider's name from the cookie.
 fn attempt_from_cookie(parts: &Parts) -> Option<(SignInAttempt, String)> {
-    let cookies = parts
+    let cookie_headers = parts
         .headers
         .get_all(COOKIE)
         .into_iter()
-        .filter_map(|cookies| cookies.to_str().ok());
-    let mut cookies = cookies
-        .flat_map(|cookies| cookies.split(';'))
+        .filter_map(|header_value| header_value.to_str().ok());
+    let mut cookie_headers = cookie_headers
+        .flat_map(|cookie_headers| cookie_headers.split(';'))
         .filter_map(|cookie| cookie.trim().split_once('='));
-    let (_, value) = cookies.find(|(name, _)| *name == COOKIE_NAME)?;
+    let (_, value) = cookie_headers.find(|(name, _)| *name == COOKIE_NAME)?;
     let (secret, provider_name) = value.split_once('.')?;
     Some((
         SignInAttempt::from_secret(secret)?,
@@ -201,13 +201,13 @@ fn attempt_from_cookie(parts: &Parts) -> Option<(SignInAttempt, String)> {
 
 fn with_cookie(
     mut response: HttpResponse,
-    value: &str,
+    cookie_value: &str,
     max_age_seconds: u64,
     is_tls: bool,
 ) -> HttpResponse {
     let secure_attribute = if is_tls { "; Secure" } else { "" };
     let cookie = format!(
-        "{COOKIE_NAME}={value}; Path={COOKIE_PATH}; Max-Age={max_age_seconds}; HttpOnly; SameSite=Lax{secure_attribute}"
+        "{COOKIE_NAME}={cookie_value}; Path={COOKIE_PATH}; Max-Age={max_age_seconds}; HttpOnly; SameSite=Lax{secure_attribute}"
     );
     if let Ok(cookie) = HeaderValue::from_str(&cookie) {
         response.headers_mut().insert(SET_COOKIE, cookie);

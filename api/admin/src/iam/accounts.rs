@@ -4,7 +4,7 @@ use super::ChangeResult;
 use super::view::CallContext;
 use crate::response::{ApiError, Xml};
 
-pub(super) fn get_summary(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
+pub(super) fn get_account_summary(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
     let directory = ctx.directory;
     let version_count = directory
         .customer_policies()
@@ -48,25 +48,25 @@ pub(super) fn get_summary(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
 
 pub(super) fn list_aliases(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
     Ok(Xml::default()
-        .text_member_list("AccountAliases", ctx.directory.alias())
+        .text_member_list("AccountAliases", ctx.directory.account_alias())
         .text("IsTruncated", "false"))
 }
 
 pub(super) fn create_alias(ctx: &CallContext<'_>) -> ChangeResult {
     Ok((
         ctx.directory
-            .set_alias(Some(ctx.required("AccountAlias")?))?,
+            .set_account_alias(Some(ctx.required_parameter("AccountAlias")?))?,
         Xml::default(),
     ))
 }
 
 pub(super) fn delete_alias(ctx: &CallContext<'_>) -> ChangeResult {
-    let alias = ctx.required("AccountAlias")?;
-    if ctx.directory.alias() != Some(alias) {
+    let alias = ctx.required_parameter("AccountAlias")?;
+    if ctx.directory.account_alias() != Some(alias) {
         let message = format!("The account alias {alias} cannot be found.");
         return Err(ApiError::new("NoSuchEntity", 404, message));
     }
-    Ok((ctx.directory.set_alias(None)?, Xml::default()))
+    Ok((ctx.directory.set_account_alias(None)?, Xml::default()))
 }
 
 /// Passwords are not supported, so there is never a password policy.

@@ -32,19 +32,22 @@ pub fn allowed_actions(call: &Call, identity: &Identity, config: &Config) -> Vec
         generated_values: &GeneratedValues::new(),
     };
     let mut actions = Vec::new();
-    for kind in [
+    for resource_kind in [
         ResourceKind::All,
         ResourceKind::User,
         ResourceKind::Group,
         ResourceKind::Role,
     ] {
-        let (resource, context) = (ctx.resource_arn(kind), ctx.condition_context(kind));
+        let (resource, condition_keys) = (
+            ctx.resource_arn(resource_kind),
+            ctx.condition_context(resource_kind),
+        );
         let operations = OPERATIONS
             .iter()
-            .filter(|(_, operation_kind, _)| *operation_kind == kind);
+            .filter(|(_, operation_kind, _)| *operation_kind == resource_kind);
         let candidate_actions = operations.map(|(name, ..)| format!("iam:{name}"));
         actions.extend(candidate_actions.filter(|action| {
-            evaluate_identity_policies(identity, action, &resource, &context).is_allowed
+            evaluate_identity_policies(identity, action, &resource, &condition_keys).is_allowed
         }));
     }
     actions

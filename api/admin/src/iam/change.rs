@@ -7,7 +7,7 @@ use crate::ApiHandler;
 use crate::call::Call;
 use crate::response::{ApiError, Xml};
 use std::time::Duration;
-use tenfour_access::directory::{Changes, KeyChange};
+use tenfour_access::directory::{AccessKeyChange, Changes};
 use tenfour_metadata_client::api::cluster::IdentityChange;
 use tenfour_metadata_client::api::{ClusterCommand, ClusterRejection, Config, User};
 use tenfour_ops::requester::{Requester, iam_directory};
@@ -62,7 +62,7 @@ pub async fn run_and_commit(
                 None => return Ok(response),
             }
         };
-        if submit(backend, change).await? {
+        if try_commit_change(backend, change).await? {
             return Ok(response);
         }
     }
@@ -76,7 +76,10 @@ fn throttling_error() -> ApiError {
 }
 
 /// Returns false if a conflicting change was committed first.
-async fn submit(backend: &dyn Backend, mut change: IdentityChange) -> Result<bool, ApiError> {
+async fn try_commit_change(
+    backend: &dyn Backend,
+    mut change: IdentityChange,
+) -> Result<bool, ApiError> {
     for _ in 0..ATTEMPTS_MAX {
         match backend
             .commit_cluster_command(ClusterCommand::ChangeIdentities {
@@ -87,7 +90,7 @@ async fn submit(backend: &dyn Backend, mut change: IdentityChange) -> Result<boo
             Ok(_) => return Ok(true),
             Err(OpError::Cluster(ClusterRejection::IdentitiesChanged)) => {}
             Err(OpError::Cluster(
-                ClusterRejection::SettingTooLong | ClusterRejection::TooManyBuckets,
+                ClusterRejection::ConfigTooLarge | ClusterRejection::TooManyBuckets,
             )) => {
                 let message = "The cluster's limit on users, groups, roles and policies has been reached. Delete \
                      some that are no longer needed.";
@@ -121,7 +124,7 @@ fn is_applied(change: &IdentityChange, config: &Config) -> bool {
             .iter()
             .all(|user| config.users.get(&user.access_key) == Some(user))
         && change
-            .removed_users
+            .removed_access_keys
             .iter()
             .all(|access_key| !config.users.contains_key(access_key))
 }
@@ -139,22 +142,24 @@ fn to_identity_change(
         ..IdentityChange::default()
     };
     for (access_key, key_change) in changes.access_keys {
-        let existing_user = || config.users.get(&access_key).cloned();
+        let existing_key_record = || config.users.get(&access_key).cloned();
         let key_record = match key_change {
-            KeyChange::Create(name) => Some(User {
+            AccessKeyChange::Create(display_name) => Some(User {
                 access_key: access_key.clone(),
                 secret_key: generated_values.secret_key.clone(),
-                display_name: name,
+                display_name,
                 enabled: true,
                 root: false,
             }),
-            KeyChange::SetEnabled(enabled) => existing_user().map(|user| User { enabled, ..user }),
-            KeyChange::RenameUser(display_name) => existing_user().map(|user| User {
+            AccessKeyChange::SetEnabled(enabled) => {
+                existing_key_record().map(|user| User { enabled, ..user })
+            }
+            AccessKeyChange::RenameUser(display_name) => existing_key_record().map(|user| User {
                 display_name,
                 ..user
             }),
-            KeyChange::Remove => None,
-            KeyChange::Retire => existing_user().map(|user| User {
+            AccessKeyChange::Remove => None,
+            AccessKeyChange::Retire => existing_key_record().map(|user| User {
                 enabled: false,
                 secret_key: generated_values.secret_key.clone(),
                 ..user
@@ -162,7 +167,7 @@ fn to_identity_change(
         };
         match key_record {
             Some(key_record) => identity_change.put_users.push(key_record),
-            None => identity_change.removed_users.push(access_key),
+            None => identity_change.removed_access_keys.push(access_key),
         }
     }
     identity_change

@@ -23,16 +23,18 @@ enum Item<'a> {
 }
 
 pub(super) fn get_authorization_details(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
-    let requested_kinds = ctx.call.parameters.list("Filter");
-    if let Some(unknown_kind) = requested_kinds.iter().find(|requested_kind| {
+    let requested_filters = ctx.call.parameters.list("Filter");
+    if let Some(unknown_filter) = requested_filters.iter().find(|requested_filter| {
         !FILTERS_AND_LIST_ELEMENTS
             .iter()
-            .any(|(kind, _)| kind == *requested_kind)
+            .any(|(filter, _)| filter == *requested_filter)
     }) {
-        let valid_kinds = FILTERS_AND_LIST_ELEMENTS.map(|(kind, _)| kind).join(", ");
+        let valid_filters = FILTERS_AND_LIST_ELEMENTS
+            .map(|(filter, _)| filter)
+            .join(", ");
         let message = format!(
-            "Value '{unknown_kind}' at 'filter' failed to satisfy constraint: must be one of \
-             {valid_kinds}"
+            "Value '{unknown_filter}' at 'filter' failed to satisfy constraint: must be one of \
+             {valid_filters}"
         );
         return Err(ApiError::new("ValidationError", 400, message));
     }
@@ -55,12 +57,12 @@ pub(super) fn get_authorization_details(ctx: &CallContext<'_>) -> Result<Xml, Ap
         )
     });
     let items = users.chain(groups).chain(roles).chain(policies);
-    let is_requested = |kind_index: usize| {
-        requested_kinds.is_empty()
-            || requested_kinds.contains(&FILTERS_AND_LIST_ELEMENTS[kind_index].0)
+    let is_requested = |filter_index: usize| {
+        requested_filters.is_empty()
+            || requested_filters.contains(&FILTERS_AND_LIST_ELEMENTS[filter_index].0)
     };
-    let items = items.filter(|(kind_index, ..)| is_requested(*kind_index));
-    let items = items.map(|(kind_index, arn, item)| (format!("{kind_index}{arn}"), item));
+    let items = items.filter(|(filter_index, ..)| is_requested(*filter_index));
+    let items = items.map(|(filter_index, arn, item)| (format!("{filter_index}{arn}"), item));
     let (page, pagination_xml) = paginate(ctx, items)?;
     let mut members_by_list = [Vec::new(), Vec::new(), Vec::new(), Vec::new()];
     for item in page {

@@ -19,12 +19,12 @@ pub(super) fn create(ctx: &CallContext<'_>) -> ChangeResult {
 }
 
 pub(super) fn get(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
-    let group = ctx.directory.group(ctx.required("GroupName")?)?;
+    let group = ctx.directory.group(ctx.required_parameter("GroupName")?)?;
     let members = ctx
         .directory
-        .members(group)
+        .group_members(group)
         .map(|user| (user.entity.name.as_str(), user));
-    let members_xml = render_page(ctx, "Users", members, render::user)?;
+    let members_xml = render_page(ctx, "Users", members, render::user_summary)?;
     Ok(Xml::default()
         .element("Group", render::group(group))
         .append(members_xml))
@@ -44,8 +44,8 @@ pub(super) fn list(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
     )
 }
 
-pub(super) fn list_for_user(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
-    let user = ctx.directory.user(ctx.required("UserName")?)?;
+pub(super) fn list_groups_for_user(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
+    let user = ctx.directory.user(ctx.required_parameter("UserName")?)?;
     let groups = ctx
         .directory
         .groups_of(user)
@@ -54,7 +54,7 @@ pub(super) fn list_for_user(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
 }
 
 pub(super) fn update(ctx: &CallContext<'_>) -> ChangeResult {
-    let name = ctx.required("GroupName")?;
+    let name = ctx.required_parameter("GroupName")?;
     let changes = ctx
         .directory
         .update_group(name, ctx.get("NewGroupName"), ctx.get("NewPath"))?;
@@ -63,7 +63,8 @@ pub(super) fn update(ctx: &CallContext<'_>) -> ChangeResult {
 
 pub(super) fn delete(ctx: &CallContext<'_>) -> ChangeResult {
     Ok((
-        ctx.directory.delete_group(ctx.required("GroupName")?)?,
+        ctx.directory
+            .delete_group(ctx.required_parameter("GroupName")?)?,
         Xml::default(),
     ))
 }
@@ -77,9 +78,13 @@ pub(super) fn remove_user(ctx: &CallContext<'_>) -> ChangeResult {
 }
 
 fn set_membership(ctx: &CallContext<'_>, is_member: bool) -> ChangeResult {
-    let (user, group) = (ctx.required("UserName")?, ctx.required("GroupName")?);
+    let (user_name, group_name) = (
+        ctx.required_parameter("UserName")?,
+        ctx.required_parameter("GroupName")?,
+    );
     Ok((
-        ctx.directory.set_membership(user, group, is_member)?,
+        ctx.directory
+            .set_group_membership(user_name, group_name, is_member)?,
         Xml::default(),
     ))
 }

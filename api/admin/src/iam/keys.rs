@@ -10,7 +10,7 @@ use crate::response::{ApiError, Xml};
 use tenfour_access::directory::AccessKeyInfo;
 use tenfour_ops::{Backend, key_usage};
 
-pub(super) fn create(ctx: &CallContext<'_>) -> ChangeResult {
+pub(super) fn create_access_key(ctx: &CallContext<'_>) -> ChangeResult {
     if ctx.targets_root() {
         let message = "Root has exactly one access key. Use `tenfour admin user rotate-secret` to change \
              its secret.";
@@ -51,7 +51,7 @@ pub(super) fn list(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
 }
 
 pub(super) fn update(ctx: &CallContext<'_>) -> ChangeResult {
-    let is_enabled = match ctx.required("Status")? {
+    let is_enabled = match ctx.required_parameter("Status")? {
         "Active" => true,
         "Inactive" => false,
         _ => {
@@ -64,14 +64,14 @@ pub(super) fn update(ctx: &CallContext<'_>) -> ChangeResult {
     };
     let changes = ctx.directory.set_key_enabled(
         key_owner_name(ctx)?,
-        ctx.required("AccessKeyId")?,
+        ctx.required_parameter("AccessKeyId")?,
         is_enabled,
     )?;
     Ok((changes, Xml::default()))
 }
 
 pub(super) fn delete(ctx: &CallContext<'_>) -> ChangeResult {
-    let access_key_id = ctx.required("AccessKeyId")?;
+    let access_key_id = ctx.required_parameter("AccessKeyId")?;
     let key_owns_buckets = !ctx.config.buckets_owned_by(access_key_id).is_empty();
     Ok((
         ctx.directory
@@ -94,7 +94,7 @@ fn key_owner_name<'a>(ctx: &CallContext<'a>) -> Result<&'a str, ApiError> {
 /// `GetAccessKeyLastUsed`: checks that the access key exists, and returns the name of its user.
 /// [`append_last_use`] adds the rest of the response.
 pub(super) fn get_last_used(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
-    let access_key_id = ctx.required("AccessKeyId")?;
+    let access_key_id = ctx.required_parameter("AccessKeyId")?;
     let user_name = ctx
         .directory
         .user_for_key(access_key_id)

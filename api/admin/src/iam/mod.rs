@@ -54,17 +54,17 @@ pub fn may_use_iam(call: &Call) -> bool {
 
 /// Handles an IAM call.
 pub async fn handle(api: &ApiHandler, call: &Call) -> Result<Xml, ApiError> {
-    let (requester, _) = call.signer()?;
+    let (requester, _) = call.require_signer()?;
     if !may_use_iam(call) {
         return Err(unknown_key_error());
     }
     let table_entry = table::OPERATIONS
         .iter()
-        .find(|(name, ..)| *name == call.action);
+        .find(|(name, ..)| *name == call.operation_name);
     let Some((_, resource_kind, handler)) = table_entry else {
         let message = format!(
             "Could not find operation {} for version 2010-05-08",
-            call.action
+            call.operation_name
         );
         return Err(ApiError::new("InvalidAction", 400, message));
     };
@@ -91,7 +91,7 @@ pub async fn handle(api: &ApiHandler, call: &Call) -> Result<Xml, ApiError> {
         operation,
     )
     .await?;
-    if call.action == "GetAccessKeyLastUsed" {
+    if call.operation_name == "GetAccessKeyLastUsed" {
         return keys::append_last_use(api.backend(), call, response).await;
     }
     Ok(response)
@@ -104,8 +104,8 @@ fn authorize(
     resource_kind: ResourceKind,
     resource_arn: &str,
 ) -> Result<(), ApiError> {
-    let action = format!("iam:{}", ctx.call.action);
-    caller::authorize(
+    let action = format!("iam:{}", ctx.call.operation_name);
+    caller::authorize_and_record(
         ctx.call,
         ctx.caller_identity,
         &action,

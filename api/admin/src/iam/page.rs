@@ -10,13 +10,13 @@ const MAX_PAGE_SIZE: usize = 1000;
 /// names in lower case. The page's `Marker` is its last name, also in lower case.
 pub fn render_page<T>(
     ctx: &CallContext<'_>,
-    list_name: &str,
+    list_element_name: &str,
     items: impl IntoIterator<Item = (impl AsRef<str>, T)>,
-    render: impl Fn(T) -> Xml,
+    render_item: impl Fn(T) -> Xml,
 ) -> Result<Xml, ApiError> {
     let (items, pagination_xml) = paginate(ctx, items)?;
     Ok(Xml::default()
-        .member_list(list_name, items.into_iter().map(render))
+        .member_list(list_element_name, items.into_iter().map(render_item))
         .append(pagination_xml))
 }
 

@@ -10,44 +10,47 @@ use tenfour_access::directory::PolicyHolder;
 /// Returns the user, group or role that the call applies to. The operation's name, such as
 /// `PutGroupPolicy`, determines which of the three it is.
 fn policy_holder<'a>(ctx: &CallContext<'a>) -> Result<PolicyHolder<'a>, ApiError> {
-    let action_mentions = |kind: &str| ctx.call.action.contains(kind);
+    let action_mentions = |kind: &str| ctx.call.operation_name.contains(kind);
     Ok(if action_mentions("User") {
-        PolicyHolder::User(ctx.required("UserName")?)
+        PolicyHolder::User(ctx.required_parameter("UserName")?)
     } else if action_mentions("Group") {
-        PolicyHolder::Group(ctx.required("GroupName")?)
+        PolicyHolder::Group(ctx.required_parameter("GroupName")?)
     } else {
-        PolicyHolder::Role(ctx.required("RoleName")?)
+        PolicyHolder::Role(ctx.required_parameter("RoleName")?)
     })
 }
 
 pub(super) fn put(ctx: &CallContext<'_>) -> ChangeResult {
-    let (name, document) = (ctx.required("PolicyName")?, ctx.required("PolicyDocument")?);
+    let (policy_name, document) = (
+        ctx.required_parameter("PolicyName")?,
+        ctx.required_parameter("PolicyDocument")?,
+    );
     Ok((
         ctx.directory
-            .put_inline_policy(policy_holder(ctx)?, name, document)?,
+            .put_inline_policy(policy_holder(ctx)?, policy_name, document)?,
         Xml::default(),
     ))
 }
 
 pub(super) fn get(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
-    let (holder, name) = (policy_holder(ctx)?, ctx.required("PolicyName")?);
-    let document = ctx.directory.inline_policy(holder, name)?;
+    let (holder, policy_name) = (policy_holder(ctx)?, ctx.required_parameter("PolicyName")?);
+    let document = ctx.directory.inline_policy(holder, policy_name)?;
     let (element_name, holder_name) = match holder {
-        PolicyHolder::User(name) => ("UserName", name),
-        PolicyHolder::Group(name) => ("GroupName", name),
-        PolicyHolder::Role(name) => ("RoleName", name),
+        PolicyHolder::User(policy_name) => ("UserName", policy_name),
+        PolicyHolder::Group(policy_name) => ("GroupName", policy_name),
+        PolicyHolder::Role(policy_name) => ("RoleName", policy_name),
     };
     let response = Xml::default()
         .text(element_name, holder_name)
-        .text("PolicyName", name);
+        .text("PolicyName", policy_name);
     Ok(response.text("PolicyDocument", render::encode_document(document)))
 }
 
 pub(super) fn delete(ctx: &CallContext<'_>) -> ChangeResult {
-    let name = ctx.required("PolicyName")?;
+    let policy_name = ctx.required_parameter("PolicyName")?;
     Ok((
         ctx.directory
-            .delete_inline_policy(policy_holder(ctx)?, name)?,
+            .delete_inline_policy(policy_holder(ctx)?, policy_name)?,
         Xml::default(),
     ))
 }
@@ -69,7 +72,7 @@ pub(super) fn list(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
 pub(super) fn attach(ctx: &CallContext<'_>) -> ChangeResult {
     Ok((
         ctx.directory
-            .attach_policy(policy_holder(ctx)?, ctx.required("PolicyArn")?)?,
+            .attach_policy(policy_holder(ctx)?, ctx.required_parameter("PolicyArn")?)?,
         Xml::default(),
     ))
 }
@@ -77,12 +80,12 @@ pub(super) fn attach(ctx: &CallContext<'_>) -> ChangeResult {
 pub(super) fn detach(ctx: &CallContext<'_>) -> ChangeResult {
     Ok((
         ctx.directory
-            .detach_policy(policy_holder(ctx)?, ctx.required("PolicyArn")?)?,
+            .detach_policy(policy_holder(ctx)?, ctx.required_parameter("PolicyArn")?)?,
         Xml::default(),
     ))
 }
 
-pub(super) fn list_attached(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
+pub(super) fn list_attached_policies(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
     let arns = ctx
         .directory
         .policy_set_of(policy_holder(ctx)?)?

@@ -8,11 +8,16 @@ use crate::response::{ApiError, Xml};
 use tenfour_access::directory::{Document, Entity, ManagedPolicy, no_such_version_error};
 
 fn requested_policy<'a>(ctx: &CallContext<'a>) -> Result<&'a ManagedPolicy, ApiError> {
-    Ok(ctx.directory.managed_policy(ctx.required("PolicyArn")?)?)
+    Ok(ctx
+        .directory
+        .managed_policy(ctx.required_parameter("PolicyArn")?)?)
 }
 
 pub(super) fn create(ctx: &CallContext<'_>) -> ChangeResult {
-    let (document, description) = (ctx.required("PolicyDocument")?, ctx.get("Description"));
+    let (document, description) = (
+        ctx.required_parameter("PolicyDocument")?,
+        ctx.get("Description"),
+    );
     let spec = ctx.entity_spec("PolicyName")?;
     let (changes, policy) =
         ctx.directory
@@ -31,7 +36,7 @@ pub(super) fn get(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
 }
 
 pub(super) fn list(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
-    let prefix = ctx.get("PathPrefix").unwrap_or("/");
+    let path_prefix = ctx.get("PathPrefix").unwrap_or("/");
     let scope = ctx.get("Scope").unwrap_or("All");
     let only_attached = ctx.get("OnlyAttached") == Some("true");
     let policies = ctx.directory.all_managed_policies().filter(|policy| {
@@ -41,30 +46,31 @@ pub(super) fn list(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
             _ => true,
         };
         is_in_scope
-            && policy.path().starts_with(prefix)
+            && policy.path().starts_with(path_prefix)
             && (!only_attached || ctx.directory.policy_usage_counts(&policy.arn()).0 > 0)
     });
     // Paginate by ARN, because a customer managed policy may have the same name as an AWS managed
     // policy.
     let policies = policies.map(|policy| (policy.arn(), policy));
     render_page(ctx, "Policies", policies, |policy| {
-        render::policy(ctx.directory, policy)
+        render::policy_summary(ctx.directory, policy)
     })
 }
 
 pub(super) fn delete(ctx: &CallContext<'_>) -> ChangeResult {
     Ok((
-        ctx.directory.delete_policy(ctx.required("PolicyArn")?)?,
+        ctx.directory
+            .delete_policy(ctx.required_parameter("PolicyArn")?)?,
         Xml::default(),
     ))
 }
 
 /// Parses the `VersionId` parameter, such as `v1`, into a policy version number.
 fn parse_version_number(ctx: &CallContext<'_>) -> Result<u32, ApiError> {
-    let text = ctx.required("VersionId")?;
-    text.strip_prefix('v').and_then(|number| number.parse().ok()).ok_or_else(|| {
+    let version_id = ctx.required_parameter("VersionId")?;
+    version_id.strip_prefix('v').and_then(|number| number.parse().ok()).ok_or_else(|| {
         let message = format!(
-            "Value '{text}' at 'versionId' failed to satisfy constraint: expected a version such \
+            "Value '{version_id}' at 'versionId' failed to satisfy constraint: expected a version such \
              as v1"
         );
         ApiError::new("ValidationError", 400, message)
@@ -72,7 +78,10 @@ fn parse_version_number(ctx: &CallContext<'_>) -> Result<u32, ApiError> {
 }
 
 pub(super) fn create_version(ctx: &CallContext<'_>) -> ChangeResult {
-    let (arn, document) = (ctx.required("PolicyArn")?, ctx.required("PolicyDocument")?);
+    let (arn, document) = (
+        ctx.required_parameter("PolicyArn")?,
+        ctx.required_parameter("PolicyDocument")?,
+    );
     let is_default = ctx.get("SetAsDefault") == Some("true");
     let (changes, version_number) = ctx.directory.add_policy_version(
         arn,
@@ -115,7 +124,7 @@ pub(super) fn list_versions(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
 }
 
 pub(super) fn set_default_version(ctx: &CallContext<'_>) -> ChangeResult {
-    let arn = ctx.required("PolicyArn")?;
+    let arn = ctx.required_parameter("PolicyArn")?;
     Ok((
         ctx.directory.set_default_policy_version(
             arn,
@@ -128,15 +137,17 @@ pub(super) fn set_default_version(ctx: &CallContext<'_>) -> ChangeResult {
 
 pub(super) fn delete_version(ctx: &CallContext<'_>) -> ChangeResult {
     Ok((
-        ctx.directory
-            .delete_policy_version(ctx.required("PolicyArn")?, parse_version_number(ctx)?)?,
+        ctx.directory.delete_policy_version(
+            ctx.required_parameter("PolicyArn")?,
+            parse_version_number(ctx)?,
+        )?,
         Xml::default(),
     ))
 }
 
-pub(super) fn tag(ctx: &CallContext<'_>) -> ChangeResult {
-    let tags = ctx.tags()?;
-    let arn = ctx.required("PolicyArn")?;
+pub(super) fn tag_policy(ctx: &CallContext<'_>) -> ChangeResult {
+    let tags = ctx.parse_tags()?;
+    let arn = ctx.required_parameter("PolicyArn")?;
     Ok((
         ctx.directory
             .update_policy_tags(arn, |existing_tags| existing_tags.extend(tags))?,
@@ -144,9 +155,9 @@ pub(super) fn tag(ctx: &CallContext<'_>) -> ChangeResult {
     ))
 }
 
-pub(super) fn untag(ctx: &CallContext<'_>) -> ChangeResult {
+pub(super) fn untag_policy(ctx: &CallContext<'_>) -> ChangeResult {
     let tag_keys = ctx.call.parameters.list("TagKeys");
-    let arn = ctx.required("PolicyArn")?;
+    let arn = ctx.required_parameter("PolicyArn")?;
     let changes = ctx.directory.update_policy_tags(arn, |existing_tags| {
         existing_tags.retain(|key, _| !tag_keys.contains(&key.as_str()));
     })?;
@@ -167,7 +178,10 @@ pub(super) fn list_tags(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
 pub(super) fn list_entities(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
     let (directory, arn) = (ctx.directory, requested_policy(ctx)?.arn());
     let usage_filter = ctx.get("PolicyUsageFilter");
-    let is_requested = |kind: &str| ctx.get("EntityFilter").is_none_or(|filter| filter == kind);
+    let is_requested = |entity_type: &str| {
+        ctx.get("EntityFilter")
+            .is_none_or(|filter| filter == entity_type)
+    };
     let uses_policy = |attached_arns: &std::collections::BTreeSet<String>,
                        boundary_arn: Option<&String>| {
         let (is_attached, is_boundary) = (attached_arns.contains(&arn), boundary_arn == Some(&arn));
@@ -177,10 +191,10 @@ pub(super) fn list_entities(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
             None => is_attached || is_boundary,
         }
     };
-    let render_entity = |kind: &str, entity: &Entity| {
+    let render_entity = |entity_type: &str, entity: &Entity| {
         Xml::default()
-            .text(&format!("{kind}Name"), &entity.name)
-            .text(&format!("{kind}Id"), &entity.id)
+            .text(&format!("{entity_type}Name"), &entity.name)
+            .text(&format!("{entity_type}Id"), &entity.id)
     };
     let groups = directory
         .groups()

@@ -8,14 +8,14 @@ use crate::response::{ApiError, Xml};
 use std::collections::BTreeSet;
 use tenfour_access::directory::{Document as _, OidcProvider};
 
-fn provider_arn<'a>(ctx: &CallContext<'a>) -> Result<&'a str, ApiError> {
-    ctx.required("OpenIDConnectProviderArn")
+fn requested_provider_arn<'a>(ctx: &CallContext<'a>) -> Result<&'a str, ApiError> {
+    ctx.required_parameter("OpenIDConnectProviderArn")
 }
 
-fn list_parameter_as_set(ctx: &CallContext<'_>, parameter: &str) -> BTreeSet<String> {
+fn list_parameter_as_set(ctx: &CallContext<'_>, parameter_name: &str) -> BTreeSet<String> {
     ctx.call
         .parameters
-        .list(parameter)
+        .list(parameter_name)
         .into_iter()
         .map(str::to_owned)
         .collect()
@@ -30,10 +30,10 @@ fn requested_thumbprints(ctx: &CallContext<'_>) -> BTreeSet<String> {
 
 pub(super) fn create(ctx: &CallContext<'_>) -> ChangeResult {
     let (changes, provider) = ctx.directory.create_provider(
-        ctx.required("Url")?,
+        ctx.required_parameter("Url")?,
         list_parameter_as_set(ctx, "ClientIDList"),
         requested_thumbprints(ctx),
-        ctx.tags()?,
+        ctx.parse_tags()?,
         &ctx.generated_values.creation,
     )?;
     let response = Xml::default().text("OpenIDConnectProviderArn", provider.arn());
@@ -49,7 +49,7 @@ pub(super) fn create(ctx: &CallContext<'_>) -> ChangeResult {
 }
 
 pub(super) fn get(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
-    let provider = ctx.directory.provider(provider_arn(ctx)?)?;
+    let provider = ctx.directory.provider(requested_provider_arn(ctx)?)?;
     Ok(Xml::default()
         .text("Url", &provider.name)
         .text_member_list("ClientIDList", &provider.client_ids)
@@ -68,14 +68,16 @@ pub(super) fn list(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
 
 pub(super) fn delete(ctx: &CallContext<'_>) -> ChangeResult {
     Ok((
-        ctx.directory.delete_provider(provider_arn(ctx)?)?,
+        ctx.directory
+            .delete_provider(requested_provider_arn(ctx)?)?,
         Xml::default(),
     ))
 }
 
 fn update(ctx: &CallContext<'_>, modify: impl FnOnce(&mut OidcProvider)) -> ChangeResult {
     Ok((
-        ctx.directory.update_provider(provider_arn(ctx)?, modify)?,
+        ctx.directory
+            .update_provider(requested_provider_arn(ctx)?, modify)?,
         Xml::default(),
     ))
 }
@@ -87,14 +89,14 @@ pub(super) fn update_thumbprints(ctx: &CallContext<'_>) -> ChangeResult {
 }
 
 pub(super) fn add_client_id(ctx: &CallContext<'_>) -> ChangeResult {
-    let client_id = ctx.required("ClientID")?;
+    let client_id = ctx.required_parameter("ClientID")?;
     update(ctx, |provider| {
         provider.client_ids.extend([client_id.to_owned()]);
     })
 }
 
 pub(super) fn remove_client_id(ctx: &CallContext<'_>) -> ChangeResult {
-    let client_id = ctx.required("ClientID")?;
+    let client_id = ctx.required_parameter("ClientID")?;
     update(ctx, |provider| {
         provider
             .client_ids
@@ -102,12 +104,12 @@ pub(super) fn remove_client_id(ctx: &CallContext<'_>) -> ChangeResult {
     })
 }
 
-pub(super) fn tag(ctx: &CallContext<'_>) -> ChangeResult {
-    let tags = ctx.tags()?;
+pub(super) fn tag_provider(ctx: &CallContext<'_>) -> ChangeResult {
+    let tags = ctx.parse_tags()?;
     update(ctx, |provider| provider.tags.extend(tags))
 }
 
-pub(super) fn untag(ctx: &CallContext<'_>) -> ChangeResult {
+pub(super) fn untag_provider(ctx: &CallContext<'_>) -> ChangeResult {
     let tag_keys = ctx.call.parameters.list("TagKeys");
     update(ctx, |provider| {
         provider

@@ -20,8 +20,8 @@ pub fn encode_document(text: &str) -> String {
 }
 
 /// Formats a policy version id, such as `v1`.
-pub fn version(number: u32) -> String {
-    format!("v{number}")
+pub fn version(version_number: u32) -> String {
+    format!("v{version_number}")
 }
 
 pub fn tag((key, value): (&String, &String)) -> Xml {
@@ -40,8 +40,8 @@ fn append_tags(xml: Xml, entity: &Entity) -> Xml {
     }
 }
 
-fn append_boundary(xml: Xml, boundary: Option<&String>) -> Xml {
-    let Some(arn) = boundary else { return xml };
+fn append_boundary(xml: Xml, boundary_arn: Option<&String>) -> Xml {
+    let Some(arn) = boundary_arn else { return xml };
     let boundary_xml = Xml::default()
         .text("PermissionsBoundaryType", "PermissionsBoundaryPolicy")
         .text("PermissionsBoundaryArn", arn);
@@ -49,7 +49,7 @@ fn append_boundary(xml: Xml, boundary: Option<&String>) -> Xml {
 }
 
 /// Renders a user in the short form that list responses use.
-pub fn user(user: &User) -> Xml {
+pub fn user_summary(user: &User) -> Xml {
     Xml::default()
         .text("Path", user.path())
         .text("UserName", &user.entity.name)
@@ -61,7 +61,7 @@ pub fn user(user: &User) -> Xml {
 /// Renders a user with its permissions boundary and tags.
 pub fn user_details(stored_user: &User) -> Xml {
     append_tags(
-        append_boundary(user(stored_user), stored_user.boundary.as_ref()),
+        append_boundary(user_summary(stored_user), stored_user.boundary.as_ref()),
         &stored_user.entity,
     )
 }
@@ -76,7 +76,7 @@ pub fn group(group: &Group) -> Xml {
 }
 
 /// Renders a role in the short form that list responses use.
-pub fn role(role: &Role) -> Xml {
+pub fn role_summary(role: &Role) -> Xml {
     Xml::default()
         .text("Path", role.path())
         .text("RoleName", &role.entity.name)
@@ -91,13 +91,13 @@ pub fn role(role: &Role) -> Xml {
 /// Renders a role with its permissions boundary and tags.
 pub fn role_details(stored_role: &Role) -> Xml {
     append_tags(
-        append_boundary(role(stored_role), stored_role.boundary.as_ref()),
+        append_boundary(role_summary(stored_role), stored_role.boundary.as_ref()),
         &stored_role.entity,
     )
 }
 
 /// Renders a managed policy in the short form that list responses use.
-pub fn policy(directory: &Directory, policy: &ManagedPolicy) -> Xml {
+pub fn policy_summary(directory: &Directory, policy: &ManagedPolicy) -> Xml {
     let arn = policy.arn();
     let (attachment_count, boundary_usage_count) = directory.policy_usage_counts(&arn);
     Xml::default()
@@ -118,16 +118,23 @@ pub fn policy(directory: &Directory, policy: &ManagedPolicy) -> Xml {
 
 /// Renders a managed policy with its description and tags.
 pub fn policy_details(directory: &Directory, stored_policy: &ManagedPolicy) -> Xml {
-    let xml = policy(directory, stored_policy)
+    let xml = policy_summary(directory, stored_policy)
         .optional_text_element("Description", stored_policy.description.as_ref());
     append_tags(xml, &stored_policy.entity)
 }
 
 /// Renders a policy version, without its document.
-pub fn policy_version(policy: &ManagedPolicy, number: u32, stored_version: &PolicyVersion) -> Xml {
+pub fn policy_version(
+    policy: &ManagedPolicy,
+    version_number: u32,
+    stored_version: &PolicyVersion,
+) -> Xml {
     Xml::default()
-        .text("VersionId", version(number))
-        .text("IsDefaultVersion", (policy.default == number).to_string())
+        .text("VersionId", version(version_number))
+        .text(
+            "IsDefaultVersion",
+            (policy.default == version_number).to_string(),
+        )
         .text("CreateDate", format_date(stored_version.created_s))
 }
 

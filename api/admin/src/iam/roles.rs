@@ -8,7 +8,7 @@ use crate::response::{ApiError, Xml};
 use tenfour_access::directory::{Document as _, Role, RoleUpdate};
 
 fn requested_role<'a>(ctx: &CallContext<'a>) -> Result<&'a Role, ApiError> {
-    Ok(ctx.directory.role(ctx.required("RoleName")?)?)
+    Ok(ctx.directory.role(ctx.required_parameter("RoleName")?)?)
 }
 
 fn parse_max_session_duration_s(ctx: &CallContext<'_>) -> Result<Option<u32>, ApiError> {
@@ -24,15 +24,18 @@ fn parse_max_session_duration_s(ctx: &CallContext<'_>) -> Result<Option<u32>, Ap
 
 pub(super) fn create(ctx: &CallContext<'_>) -> ChangeResult {
     let role_update = RoleUpdate {
-        trust_policy: Some(ctx.required("AssumeRolePolicyDocument")?),
+        trust_policy: Some(ctx.required_parameter("AssumeRolePolicyDocument")?),
         description: ctx.get("Description"),
         max_session_duration_s: parse_max_session_duration_s(ctx)?,
     };
-    let boundary = ctx.get("PermissionsBoundary");
+    let boundary_arn = ctx.get("PermissionsBoundary");
     let spec = ctx.entity_spec("RoleName")?;
-    let (changes, role) =
-        ctx.directory
-            .create_role(spec, boundary, role_update, &ctx.generated_values.creation)?;
+    let (changes, role) = ctx.directory.create_role(
+        spec,
+        boundary_arn,
+        role_update,
+        &ctx.generated_values.creation,
+    )?;
     Ok((
         changes,
         Xml::default().element("Role", render::role_details(&role)),
@@ -54,16 +57,16 @@ pub(super) fn get(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
 }
 
 pub(super) fn list(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
-    let prefix = ctx.get("PathPrefix").unwrap_or("/");
+    let path_prefix = ctx.get("PathPrefix").unwrap_or("/");
     let roles = ctx
         .directory
         .roles()
-        .filter(|role| role.path().starts_with(prefix));
+        .filter(|role| role.path().starts_with(path_prefix));
     render_page(
         ctx,
         "Roles",
         roles.map(|role| (role.entity.name.as_str(), role)),
-        render::role,
+        render::role_summary,
     )
 }
 
@@ -76,14 +79,14 @@ pub(super) fn update(ctx: &CallContext<'_>) -> ChangeResult {
     };
     Ok((
         ctx.directory
-            .update_role(ctx.required("RoleName")?, role_update)?,
+            .update_role(ctx.required_parameter("RoleName")?, role_update)?,
         Xml::default(),
     ))
 }
 
 pub(super) fn update_description(ctx: &CallContext<'_>) -> ChangeResult {
     let (name, description) = (
-        ctx.required("RoleName")?,
+        ctx.required_parameter("RoleName")?,
         ctx.call.parameters.get_allowing_empty("Description"),
     );
     let mut role = ctx.directory.role(name)?.clone();
@@ -103,37 +106,38 @@ pub(super) fn update_description(ctx: &CallContext<'_>) -> ChangeResult {
 
 pub(super) fn update_trust_policy(ctx: &CallContext<'_>) -> ChangeResult {
     let role_update = RoleUpdate {
-        trust_policy: Some(ctx.required("PolicyDocument")?),
+        trust_policy: Some(ctx.required_parameter("PolicyDocument")?),
         ..RoleUpdate::default()
     };
     Ok((
         ctx.directory
-            .update_role(ctx.required("RoleName")?, role_update)?,
+            .update_role(ctx.required_parameter("RoleName")?, role_update)?,
         Xml::default(),
     ))
 }
 
 pub(super) fn delete(ctx: &CallContext<'_>) -> ChangeResult {
     Ok((
-        ctx.directory.delete_role(ctx.required("RoleName")?)?,
+        ctx.directory
+            .delete_role(ctx.required_parameter("RoleName")?)?,
         Xml::default(),
     ))
 }
 
-pub(super) fn tag(ctx: &CallContext<'_>) -> ChangeResult {
-    let tags = ctx.tags()?;
+pub(super) fn tag_role(ctx: &CallContext<'_>) -> ChangeResult {
+    let tags = ctx.parse_tags()?;
     Ok((
         ctx.directory
-            .update_role_tags(ctx.required("RoleName")?, |existing_tags| {
+            .update_role_tags(ctx.required_parameter("RoleName")?, |existing_tags| {
                 existing_tags.extend(tags);
             })?,
         Xml::default(),
     ))
 }
 
-pub(super) fn untag(ctx: &CallContext<'_>) -> ChangeResult {
+pub(super) fn untag_role(ctx: &CallContext<'_>) -> ChangeResult {
     let tag_keys = ctx.call.parameters.list("TagKeys");
-    let name = ctx.required("RoleName")?;
+    let name = ctx.required_parameter("RoleName")?;
     let changes = ctx.directory.update_role_tags(name, |existing_tags| {
         existing_tags.retain(|key, _| !tag_keys.contains(&key.as_str()));
     })?;
@@ -151,10 +155,10 @@ pub(super) fn list_tags(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
 }
 
 pub(super) fn put_boundary(ctx: &CallContext<'_>) -> ChangeResult {
-    let boundary = Some(ctx.required("PermissionsBoundary")?);
+    let boundary_arn = Some(ctx.required_parameter("PermissionsBoundary")?);
     Ok((
         ctx.directory
-            .set_role_boundary(ctx.required("RoleName")?, boundary)?,
+            .set_role_boundary(ctx.required_parameter("RoleName")?, boundary_arn)?,
         Xml::default(),
     ))
 }
@@ -162,7 +166,7 @@ pub(super) fn put_boundary(ctx: &CallContext<'_>) -> ChangeResult {
 pub(super) fn delete_boundary(ctx: &CallContext<'_>) -> ChangeResult {
     Ok((
         ctx.directory
-            .set_role_boundary(ctx.required("RoleName")?, None)?,
+            .set_role_boundary(ctx.required_parameter("RoleName")?, None)?,
         Xml::default(),
     ))
 }

@@ -12,9 +12,9 @@ use tenfour_access::{
 const EVALUATIONS_MAX: usize = 1_000;
 
 pub(super) fn simulate_principal_policy(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
-    let identity = ctx
-        .directory
-        .identity(parse_policy_source_arn(ctx.required("PolicySourceArn")?))?;
+    let identity = ctx.directory.identity_for_holder(parse_policy_source_arn(
+        ctx.required_parameter("PolicySourceArn")?,
+    ))?;
     let parameters = &ctx.call.parameters;
     let actions = parameters.list("ActionNames");
     let mut resources = parameters.list("ResourceArns");
@@ -60,17 +60,19 @@ pub(super) fn simulate_principal_policy(ctx: &CallContext<'_>) -> Result<Xml, Ap
 
 fn render_evaluation_result(identity: &Identity, request: &Request<'_>) -> Xml {
     let Identity {
-        policies, boundary, ..
+        identity_policies: policies,
+        permissions_boundary: boundary,
+        ..
     } = identity;
     let applicable_policies = ApplicablePolicies {
-        identity: policies,
-        boundary: boundary.as_deref(),
+        identity_policies: policies,
+        permissions_boundary: boundary.as_deref(),
         ..ApplicablePolicies::default()
     };
     let is_allowed = decide(&applicable_policies, request).is_allowed;
-    let all_policies = policies.iter().chain(boundary).map(|policy| &**policy);
+    let policies_and_boundary = policies.iter().chain(boundary).map(|policy| &**policy);
     let (allow_statements, deny_statements): (Vec<_>, Vec<_>) =
-        matching_statements(all_policies, request)
+        matching_statements(policies_and_boundary, request)
             .into_iter()
             .partition(|statement| statement.is_allow);
     // For an explicit deny, report only the `Deny` statements.
@@ -90,9 +92,9 @@ fn render_evaluation_result(identity: &Identity, request: &Request<'_>) -> Xml {
 /// as `policy P of the user alice`.
 fn render_source_policy(statement: &MatchedStatement<'_>) -> Xml {
     let policy_label = statement
-        .policy
+        .policy_name
         .strip_prefix("policy ")
-        .unwrap_or(statement.policy);
+        .unwrap_or(statement.policy_name);
     let (name, policy_type) = match policy_label.split_once(" of the ") {
         Some((name, holder_label)) => (name, holder_label.split(' ').next().unwrap_or_default()),
         None if builtin::find(policy_label).is_some() => (policy_label, "aws-managed"),

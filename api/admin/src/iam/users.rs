@@ -9,10 +9,10 @@ use tenfour_access::directory::{Document as _, User};
 use tenfour_ops::policy_check::find_unbound_deny;
 
 pub(super) fn create(ctx: &CallContext<'_>) -> ChangeResult {
-    let boundary = ctx.get("PermissionsBoundary");
+    let boundary_arn = ctx.get("PermissionsBoundary");
     let (changes, user) = ctx.directory.create_user(
         ctx.entity_spec("UserName")?,
-        boundary,
+        boundary_arn,
         &ctx.generated_values.creation,
     )?;
     Ok((
@@ -26,7 +26,7 @@ pub(super) fn get(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
         let root_xml = Xml::default()
             .text("Path", "/")
             .text("UserName", "root")
-            .text("UserId", tenfour_access::ACCOUNT)
+            .text("UserId", tenfour_access::ACCOUNT_ID)
             .text("Arn", &ctx.caller_identity.principal.arn)
             .text("CreateDate", render::format_date(0));
         return Ok(Xml::default().element("User", root_xml));
@@ -41,30 +41,32 @@ pub(super) fn requested_user<'a>(ctx: &CallContext<'a>) -> Result<&'a User, ApiE
 }
 
 pub(super) fn list(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
-    let prefix = ctx.get("PathPrefix").unwrap_or("/");
+    let path_prefix = ctx.get("PathPrefix").unwrap_or("/");
     let users = ctx
         .directory
         .users()
-        .filter(|user| user.path().starts_with(prefix));
+        .filter(|user| user.path().starts_with(path_prefix));
     render_page(
         ctx,
         "Users",
         users.map(|user| (user.entity.name.as_str(), user)),
-        render::user,
+        render::user_summary,
     )
 }
 
 pub(super) fn update(ctx: &CallContext<'_>) -> ChangeResult {
-    let name = ctx.required("UserName")?;
+    let name = ctx.required_parameter("UserName")?;
     let changes = ctx
         .directory
         .update_user(name, ctx.get("NewUserName"), ctx.get("NewPath"))?;
-    let arn = ctx.directory.user(name)?.arn();
-    if ctx.arn_after_rename().is_some_and(|new_arn| new_arn != arn)
-        && let Some(policy_label) = find_unbound_deny(ctx.config, &arn)
+    let old_arn = ctx.directory.user(name)?.arn();
+    if ctx
+        .arn_after_rename()
+        .is_some_and(|new_arn| new_arn != old_arn)
+        && let Some(policy_label) = find_unbound_deny(ctx.config, &old_arn)
     {
         let message = format!(
-            "Cannot rename {arn}: a Deny in the {policy_label} matches the user by name, and \
+            "Cannot rename {old_arn}: a Deny in the {policy_label} matches the user by name, and \
              would stop applying. Save that policy again at cluster feature level 4 or later, \
              then retry the rename."
         );
@@ -74,7 +76,7 @@ pub(super) fn update(ctx: &CallContext<'_>) -> ChangeResult {
 }
 
 pub(super) fn delete(ctx: &CallContext<'_>) -> ChangeResult {
-    let name = ctx.required("UserName")?;
+    let name = ctx.required_parameter("UserName")?;
     let changes = ctx.directory.delete_user(name)?;
     if let Some(owner) = &ctx.directory.user(name)?.owner
         && ctx
@@ -90,20 +92,20 @@ pub(super) fn delete(ctx: &CallContext<'_>) -> ChangeResult {
     Ok((changes, Xml::default()))
 }
 
-pub(super) fn tag(ctx: &CallContext<'_>) -> ChangeResult {
-    let tags = ctx.tags()?;
+pub(super) fn tag_user(ctx: &CallContext<'_>) -> ChangeResult {
+    let tags = ctx.parse_tags()?;
     Ok((
         ctx.directory
-            .update_user_tags(ctx.required("UserName")?, |existing_tags| {
+            .update_user_tags(ctx.required_parameter("UserName")?, |existing_tags| {
                 existing_tags.extend(tags);
             })?,
         Xml::default(),
     ))
 }
 
-pub(super) fn untag(ctx: &CallContext<'_>) -> ChangeResult {
+pub(super) fn untag_user(ctx: &CallContext<'_>) -> ChangeResult {
     let tag_keys = ctx.call.parameters.list("TagKeys");
-    let name = ctx.required("UserName")?;
+    let name = ctx.required_parameter("UserName")?;
     let changes = ctx.directory.update_user_tags(name, |existing_tags| {
         existing_tags.retain(|key, _| !tag_keys.contains(&key.as_str()));
     })?;
@@ -121,10 +123,10 @@ pub(super) fn list_tags(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
 }
 
 pub(super) fn put_boundary(ctx: &CallContext<'_>) -> ChangeResult {
-    let boundary = Some(ctx.required("PermissionsBoundary")?);
+    let boundary_arn = Some(ctx.required_parameter("PermissionsBoundary")?);
     Ok((
         ctx.directory
-            .set_user_boundary(ctx.required("UserName")?, boundary)?,
+            .set_user_boundary(ctx.required_parameter("UserName")?, boundary_arn)?,
         Xml::default(),
     ))
 }
@@ -132,7 +134,7 @@ pub(super) fn put_boundary(ctx: &CallContext<'_>) -> ChangeResult {
 pub(super) fn delete_boundary(ctx: &CallContext<'_>) -> ChangeResult {
     Ok((
         ctx.directory
-            .set_user_boundary(ctx.required("UserName")?, None)?,
+            .set_user_boundary(ctx.required_parameter("UserName")?, None)?,
         Xml::default(),
     ))
 }

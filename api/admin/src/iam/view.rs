@@ -7,7 +7,7 @@ use crate::response::ApiError;
 use rand::RngExt as _;
 use std::collections::BTreeMap;
 use tenfour_access::directory::{CreationInfo, Document, EntitySpec, PolicyHolder, Role, User};
-use tenfour_access::{ACCOUNT, Context, Directory, Identity, PrincipalKind};
+use tenfour_access::{ACCOUNT_ID, Context, Directory, Identity, PrincipalKind};
 use tenfour_metadata_client::api::Config;
 use tenfour_ops::now_ms;
 
@@ -32,7 +32,7 @@ impl GeneratedValues {
     pub fn new() -> Self {
         let creation = CreationInfo {
             now_s: now_ms() / 1000,
-            id: random_string(ID_ALPHABET, 17),
+            unique_id: random_string(ID_ALPHABET, 17),
         };
         Self {
             creation,
@@ -44,8 +44,9 @@ impl GeneratedValues {
 
 fn random_string(alphabet: &[u8], length: usize) -> String {
     let mut rng = rand::rng();
-    let chars = (0..length).filter_map(|_| alphabet.get(rng.random_range(0..alphabet.len())));
-    chars.map(|byte| char::from(*byte)).collect()
+    let random_bytes =
+        (0..length).filter_map(|_| alphabet.get(rng.random_range(0..alphabet.len())));
+    random_bytes.map(|byte| char::from(*byte)).collect()
 }
 
 /// The kind of resource that an operation's authorization checks. Each variant's comment names the
@@ -97,7 +98,7 @@ impl<'a> CallContext<'a> {
         self.call.parameters.get(name)
     }
 
-    pub fn required(&self, name: &str) -> Result<&'a str, ApiError> {
+    pub fn required_parameter(&self, name: &str) -> Result<&'a str, ApiError> {
         self.call.parameters.required(name)
     }
 
@@ -119,14 +120,14 @@ impl<'a> CallContext<'a> {
     /// Returns the name, path and tags of the entity to create.
     pub fn entity_spec(&self, name_parameter: &'static str) -> Result<EntitySpec<'a>, ApiError> {
         Ok(EntitySpec {
-            name: self.required(name_parameter)?,
+            name: self.required_parameter(name_parameter)?,
             path: self.get("Path"),
-            tags: self.tags()?,
+            tags: self.parse_tags()?,
         })
     }
 
     /// Parses the call's `Tags` parameter.
-    pub fn tags(&self) -> Result<BTreeMap<String, String>, ApiError> {
+    pub fn parse_tags(&self) -> Result<BTreeMap<String, String>, ApiError> {
         let mut tags = BTreeMap::new();
         for [key, value] in self
             .call
@@ -157,9 +158,12 @@ impl<'a> CallContext<'a> {
     /// builds the ARN from the call's parameters.
     pub fn resource_arn(&self, resource_kind: ResourceKind) -> String {
         let directory = self.directory;
-        let build_arn = |kind: &str, name: Option<&str>| {
+        let build_arn = |resource_type: &str, name: Option<&str>| {
             let path = self.get("Path").unwrap_or("/");
-            format!("arn:aws:iam::{ACCOUNT}:{kind}{path}{}", name.unwrap_or("*"))
+            format!(
+                "arn:aws:iam::{ACCOUNT_ID}:{resource_type}{path}{}",
+                name.unwrap_or("*")
+            )
         };
         match resource_kind {
             ResourceKind::All => "*".to_owned(),
@@ -240,14 +244,14 @@ impl<'a> CallContext<'a> {
         }
     }
 
-    /// Returns the ARN in `parameter`. For a call that creates the resource, ignores the parameter
+    /// Returns the ARN in `parameter_name`. For a call that creates the resource, ignores the parameter
     /// and returns `None`, because a new resource has no ARN yet.
-    fn existing_resource_arn(&self, parameter: &str) -> Option<String> {
+    fn existing_resource_arn(&self, parameter_name: &str) -> Option<String> {
         let is_create = matches!(
-            &*self.call.action,
+            &*self.call.operation_name,
             "CreatePolicy" | "CreateOpenIDConnectProvider"
         );
-        self.get(parameter)
+        self.get(parameter_name)
             .filter(|_| !is_create)
             .map(str::to_owned)
     }
@@ -255,7 +259,7 @@ impl<'a> CallContext<'a> {
     /// For `UpdateUser` and `UpdateGroup`, returns the ARN that the user or group will have after
     /// the call. The caller needs permission for both the old and the new ARN.
     pub fn arn_after_rename(&self) -> Option<String> {
-        let (kind, path, name, new_name_parameter) = match &*self.call.action {
+        let (resource_type, path, name, new_name_parameter) = match &*self.call.operation_name {
             "UpdateUser" => {
                 let user = self.directory.user(self.get("UserName")?).ok()?;
                 ("user", user.path(), user.name(), "NewUserName")
@@ -270,15 +274,17 @@ impl<'a> CallContext<'a> {
             self.get("NewPath").unwrap_or(path),
             self.get(new_name_parameter).unwrap_or(name),
         );
-        Some(format!("arn:aws:iam::{ACCOUNT}:{kind}{path}{name}"))
+        Some(format!(
+            "arn:aws:iam::{ACCOUNT_ID}:{resource_type}{path}{name}"
+        ))
     }
 
     /// Returns the value of the `iam:PermissionsBoundary` condition key: the requested boundary if
     /// the call sets one, and otherwise the stored boundary of the user or role. Returns `None` for
     /// operations that do not support this key.
-    fn permissions_boundary(&self) -> Option<&str> {
+    fn permissions_boundary_arn(&self) -> Option<&str> {
         let directory = self.directory;
-        match &*self.call.action {
+        match &*self.call.operation_name {
             "CreateUser"
             | "CreateRole"
             | "PutUserPermissionsBoundary"
@@ -322,15 +328,16 @@ impl<'a> CallContext<'a> {
         if let Some((_, tags)) = self.resource_arn_and_tags(resource_kind) {
             caller::add_resource_tags(&mut context, tags);
         }
-        let action = &*self.call.action;
-        if let Some(arn) = self.permissions_boundary() {
+        let operation_name = &*self.call.operation_name;
+        if let Some(arn) = self.permissions_boundary_arn() {
             context.add("iam:PermissionsBoundary", arn);
         }
-        let is_attach_or_detach = action.starts_with("Attach") || action.starts_with("Detach");
+        let is_attach_or_detach =
+            operation_name.starts_with("Attach") || operation_name.starts_with("Detach");
         if let Some(arn) = self.get("PolicyArn").filter(|_| is_attach_or_detach) {
             context.add("iam:PolicyARN", arn);
         }
-        if action.starts_with("Create") || action.starts_with("Tag") {
+        if operation_name.starts_with("Create") || operation_name.starts_with("Tag") {
             let tags = self
                 .call
                 .parameters
@@ -342,7 +349,7 @@ impl<'a> CallContext<'a> {
                 }
             }
         }
-        if action.starts_with("Untag") {
+        if operation_name.starts_with("Untag") {
             for key in self.call.parameters.list("TagKeys") {
                 context.add("aws:TagKeys", key);
             }

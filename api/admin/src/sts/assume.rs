@@ -9,7 +9,8 @@ use super::params::{self, SOURCE_IDENTITY_KEY, SessionTags, inherited_condition_
 use tenfour_access::directory::Document as _;
 use tenfour_access::session::SessionSubject;
 use tenfour_access::{
-    ACCOUNT, ApplicablePolicies, Context, Decision, Identity, NamedPolicy, Request, builtin, decide,
+    ACCOUNT_ID, ApplicablePolicies, Context, Decision, Identity, NamedPolicy, Request, builtin,
+    decide,
 };
 use tenfour_metadata_client::api::Config;
 use tenfour_ops::requester::{Verdict, iam_directory};
@@ -22,8 +23,8 @@ const SESSION_SECONDS_DEFAULT: u64 = 3600;
 
 /// Handles `AssumeRole`.
 pub async fn assume_role(api: &ApiHandler, call: &Call) -> Result<Xml, ApiError> {
-    let (_, identity) = call.signer()?;
-    let mut request = RoleSessionRequest::from_parameters(&call.parameters)?;
+    let (_, identity) = call.require_signer()?;
+    let mut session_request = RoleSessionRequest::from_parameters(&call.parameters)?;
     if call.parameters.get("SerialNumber").is_some() || call.parameters.get("TokenCode").is_some() {
         let message = "MultiFactorAuthentication failed with invalid MFA one time pass code.";
         return Err(ApiError::new("AccessDenied", 403, message));
@@ -35,27 +36,27 @@ pub async fn assume_role(api: &ApiHandler, call: &Call) -> Result<Xml, ApiError>
         let message = "Cannot call AssumeRole with the credentials of a federated user";
         return Err(ApiError::new("AccessDenied", 403, message));
     }
-    let (config, keyring) = issue::latest_config_and_keyring(api.backend()).await?;
+    let (config, keyring) = issue::ensure_session_keyring(api.backend()).await?;
     let is_chained = matches!(
         call.session.as_ref().map(|session| &session.subject),
         Some(SessionSubject::Role { .. })
     );
     if let Some(session) = &call.session {
-        request.inherited_condition_keys = inherited_condition_keys(&session.context);
+        session_request.inherited_condition_keys = inherited_condition_keys(&session.context);
     }
     let mut condition_keys =
         caller::condition_keys(call, &iam_directory(&config), &identity.principal);
     if let Some(external_id) = call.parameters.get("ExternalId") {
         condition_keys.add("sts:ExternalId", external_id);
     }
-    let role_caller = RoleCaller {
+    let attempt = AssumeRoleAttempt {
         call,
         identity,
-        condition_context: condition_keys,
+        condition_keys,
         action: "sts:AssumeRole",
         is_chained,
     };
-    let assumed_role = role_caller.assume(&config, &keyring, &request)?;
+    let assumed_role = attempt.authorize_and_issue(&config, &keyring, &session_request)?;
     Ok(assumed_role.to_xml())
 }
 
@@ -100,11 +101,11 @@ impl<'a> RoleSessionRequest<'a> {
 }
 
 /// A principal that is trying to assume a role, and the inputs for authorizing the attempt.
-pub struct RoleCaller<'a> {
+pub struct AssumeRoleAttempt<'a> {
     pub call: &'a Call,
     /// The caller's principal and policies.
     pub identity: &'a Identity,
-    pub condition_context: Context,
+    pub condition_keys: Context,
     /// The IAM action, such as `sts:AssumeRole`.
     pub action: &'static str,
     /// Whether the caller is already in a role session (role chaining).
@@ -114,74 +115,84 @@ pub struct RoleCaller<'a> {
 /// A new role session.
 pub struct AssumedRole {
     issued_credentials: IssuedCredentials,
-    arn: String,
+    assumed_role_arn: String,
     /// `role-id:session-name`.
     assumed_role_id: String,
     source_identity: Option<String>,
 }
 
-impl RoleCaller<'_> {
+impl AssumeRoleAttempt<'_> {
     /// Checks that the caller may assume the role, and issues the session's credentials.
-    pub fn assume(
+    pub fn authorize_and_issue(
         mut self,
         config: &Config,
         keyring: &SessionKeyring,
-        request: &RoleSessionRequest<'_>,
+        session_request: &RoleSessionRequest<'_>,
     ) -> Result<AssumedRole, ApiError> {
-        self.condition_context
-            .add("sts:RoleSessionName", request.session_name);
-        request.tags.add_to_context(&mut self.condition_context);
-        let inherited_source_identity = request
+        self.condition_keys
+            .add("sts:RoleSessionName", session_request.session_name);
+        session_request
+            .tags
+            .add_to_context(&mut self.condition_keys);
+        let inherited_source_identity = session_request
             .inherited_condition_keys
             .iter()
             .find(|(name, _)| name == SOURCE_IDENTITY_KEY)
             .map(|(_, source_identity)| source_identity.clone());
         if let (Some(inherited_identity), Some(requested_identity)) =
-            (&inherited_source_identity, &request.source_identity)
+            (&inherited_source_identity, &session_request.source_identity)
             && inherited_identity != requested_identity
         {
             let message = "The source identity of a session cannot be changed by role chaining.";
             return Err(ApiError::new("AccessDenied", 403, message));
         }
-        if let Some(requested_identity) = &request.source_identity {
-            self.condition_context
+        if let Some(requested_identity) = &session_request.source_identity {
+            self.condition_keys
                 .add("sts:SourceIdentity", requested_identity.clone());
         }
         let directory = iam_directory(config);
         // Return the same error for a missing role as for a denied one, so that
         // callers cannot probe for role names.
-        let role_name = request.role_arn.rsplit('/').next().unwrap_or_default();
+        let role_name = session_request
+            .role_arn
+            .rsplit('/')
+            .next()
+            .unwrap_or_default();
         let role = directory
             .role(role_name)
             .ok()
-            .filter(|role| role.arn() == request.role_arn);
+            .filter(|role| role.arn() == session_request.role_arn);
         let Some((role, trust_policy)) =
             role.and_then(|role| Some((role, directory.named_trust_policy(role)?)))
         else {
             let reason = "the role does not exist, or its trust policy cannot be parsed".to_owned();
             return Err(self.record_denial_and_build_error(
                 self.action,
-                request.role_arn,
+                session_request.role_arn,
                 Decision {
                     is_allowed: false,
                     reason,
                 },
             ));
         };
-        caller::add_resource_tags(&mut self.condition_context, &role.entity.tags);
-        self.check_allowed(self.action, request.role_arn, &trust_policy)?;
-        if !request.tags.pairs.is_empty() {
-            self.check_allowed("sts:TagSession", request.role_arn, &trust_policy)?;
+        caller::add_resource_tags(&mut self.condition_keys, &role.entity.tags);
+        self.authorize_and_record(self.action, session_request.role_arn, &trust_policy)?;
+        if !session_request.tags.pairs.is_empty() {
+            self.authorize_and_record("sts:TagSession", session_request.role_arn, &trust_policy)?;
         }
-        if request.source_identity.is_some() {
-            self.check_allowed("sts:SetSourceIdentity", request.role_arn, &trust_policy)?;
+        if session_request.source_identity.is_some() {
+            self.authorize_and_record(
+                "sts:SetSourceIdentity",
+                session_request.role_arn,
+                &trust_policy,
+            )?;
         }
         let role_max_duration_s = u64::from(role.session_s_max);
-        let mut session_condition_keys = request
+        let mut session_condition_keys = session_request
             .tags
-            .new_session_condition_keys(&request.inherited_condition_keys)?;
+            .new_session_condition_keys(&session_request.inherited_condition_keys)?;
         if let (None, Some(requested_identity)) =
-            (&inherited_source_identity, &request.source_identity)
+            (&inherited_source_identity, &session_request.source_identity)
         {
             session_condition_keys
                 .push((SOURCE_IDENTITY_KEY.to_owned(), requested_identity.clone()));
@@ -189,10 +200,11 @@ impl RoleCaller<'_> {
         let (role_name, role_id, session_name) = (
             role.entity.name.clone(),
             role.entity.id.clone(),
-            request.session_name.to_owned(),
+            session_request.session_name.to_owned(),
         );
-        let arn = format!("arn:aws:sts::{ACCOUNT}:assumed-role/{role_name}/{session_name}");
-        let session_id = format!("{role_id}:{session_name}");
+        let assumed_role_arn =
+            format!("arn:aws:sts::{ACCOUNT_ID}:assumed-role/{role_name}/{session_name}");
+        let assumed_role_id = format!("{role_id}:{session_name}");
         let credentials_request = CredentialsRequest {
             subject: SessionSubject::Role {
                 role: role_name,
@@ -200,16 +212,17 @@ impl RoleCaller<'_> {
                 name: session_name,
             },
             lifetime_seconds: self
-                .validated_duration_seconds(request.parameters, role_max_duration_s)?,
-            policies: requested_session_policies(config, request.parameters)?,
+                .validated_duration_seconds(session_request.parameters, role_max_duration_s)?,
+            session_policies: requested_session_policies(config, session_request.parameters)?,
             session_condition_keys,
         };
         let issued_credentials = issue::issue_credentials(config, keyring, credentials_request)?;
-        let source_identity = inherited_source_identity.or_else(|| request.source_identity.clone());
+        let source_identity =
+            inherited_source_identity.or_else(|| session_request.source_identity.clone());
         Ok(AssumedRole {
             issued_credentials,
-            arn,
-            assumed_role_id: session_id,
+            assumed_role_arn,
+            assumed_role_id,
             source_identity,
         })
     }
@@ -242,7 +255,7 @@ impl RoleCaller<'_> {
 
     /// Evaluates the role's trust policy together with the caller's policies, and records the
     /// decision for the audit log.
-    fn check_allowed(
+    fn authorize_and_record(
         &self,
         action: &str,
         role_arn: &str,
@@ -250,24 +263,24 @@ impl RoleCaller<'_> {
     ) -> Result<(), ApiError> {
         let Identity {
             principal,
-            policies: identity_policies,
-            boundary,
+            identity_policies,
+            permissions_boundary: boundary,
             session_policies,
             ..
         } = self.identity;
         let (identity, boundary) = (identity_policies.as_slice(), boundary.as_deref());
         let applicable_policies = ApplicablePolicies {
-            identity,
-            boundary,
+            identity_policies: identity,
+            permissions_boundary: boundary,
             session: session_policies,
-            resource: Some(trust_policy),
+            resource_policy: Some(trust_policy),
             ..ApplicablePolicies::default()
         };
         let request = Request {
             principal,
             action,
             resource: role_arn,
-            context: &self.condition_context,
+            context: &self.condition_keys,
         };
         let decision = decide(&applicable_policies, &request);
         if !decision.is_allowed {
@@ -300,7 +313,7 @@ impl RoleCaller<'_> {
         let principal_arn = self.identity.principal.arn.clone();
         let (action, resource) = (action.to_owned(), resource.to_owned());
         self.call.request_context.record_verdict(Verdict {
-            principal: principal_arn,
+            principal_arn,
             action,
             resource,
             decision,
@@ -345,7 +358,7 @@ impl AssumedRole {
     pub fn to_xml(&self) -> Xml {
         let Self {
             issued_credentials,
-            arn,
+            assumed_role_arn: arn,
             assumed_role_id: id,
             source_identity,
         } = self;

@@ -9,7 +9,8 @@ use tenfour_metadata_client::api::cluster::IdentityChange;
 use tenfour_metadata_client::api::{ClusterCommand, ClusterRejection, Config};
 use tenfour_ops::dates::iso_date;
 use tenfour_ops::sessions::{
-    self, ACCESS_KEY_PREFIX, KEY_DOCUMENT, SessionKeyring, TOKEN_BYTES_MAX, new_key_document,
+    self, SESSION_ACCESS_KEY_PREFIX, SESSION_SECRET_DOCUMENT, SessionKeyring, TOKEN_BYTES_MAX,
+    new_session_secret_document,
 };
 use tenfour_ops::{Backend, OpError, now_ms};
 
@@ -24,7 +25,7 @@ pub struct CredentialsRequest {
     pub subject: SessionSubject,
     pub lifetime_seconds: u64,
     /// The text of each session policy.
-    pub policies: Vec<String>,
+    pub session_policies: Vec<String>,
     /// Condition keys that the session carries.
     pub session_condition_keys: Vec<(String, String)>,
 }
@@ -40,7 +41,7 @@ pub struct IssuedCredentials {
 
 /// Returns the latest configuration and the session keyring, which holds the cluster-wide secret.
 /// First creates the secret if it does not exist yet.
-pub async fn latest_config_and_keyring(
+pub async fn ensure_session_keyring(
     backend: &dyn Backend,
 ) -> Result<(Arc<Config>, Arc<SessionKeyring>), ApiError> {
     for _ in 0..SECRET_CREATION_ATTEMPTS_MAX {
@@ -49,8 +50,8 @@ pub async fn latest_config_and_keyring(
             return Ok((config, keyring));
         }
         let document = (
-            KEY_DOCUMENT.to_owned(),
-            Some(new_key_document(rand::random())),
+            SESSION_SECRET_DOCUMENT.to_owned(),
+            Some(new_session_secret_document(rand::random())),
         );
         let revision = config.identities.revision;
         let change = IdentityChange {
@@ -87,7 +88,9 @@ pub fn issue_credentials(
     condition_keys.push(("aws:MultiFactorAuthPresent".to_owned(), "false".to_owned()));
     let access_key = format_access_key(rand::random());
     let CredentialsRequest {
-        subject, policies, ..
+        subject,
+        session_policies: policies,
+        ..
     } = request;
     let session = Session {
         access_key,
@@ -102,13 +105,13 @@ pub fn issue_credentials(
              would be too long.";
         ApiError::new("PackedPolicyTooLarge", 400, message)
     })?;
-    let credentials = Xml::default()
+    let credentials_xml = Xml::default()
         .text("AccessKeyId", &session.access_key)
         .text("SecretAccessKey", keyring.secret_key(&session.access_key))
         .text("SessionToken", &token)
         .text("Expiration", format_date(expires_at_s));
     Ok(IssuedCredentials {
-        credentials_xml: credentials,
+        credentials_xml,
         packed_size_percent: (token.len() * 100).div_ceil(TOKEN_BYTES_MAX) as u64,
     })
 }
@@ -122,7 +125,10 @@ fn format_access_key(random_bytes: [u8; ACCESS_KEY_RANDOM_CHARS]) -> String {
     let random_chars = random_bytes
         .iter()
         .map(|byte| char::from(ACCESS_KEY_ALPHABET[usize::from(byte % 32)]));
-    ACCESS_KEY_PREFIX.chars().chain(random_chars).collect()
+    SESSION_ACCESS_KEY_PREFIX
+        .chars()
+        .chain(random_chars)
+        .collect()
 }
 
 #[cfg(test)]

@@ -13,15 +13,16 @@ use crate::response::{ApiError, Xml};
 
 /// Handles an STS call.
 pub async fn handle(api: &ApiHandler, call: &Call) -> Result<Xml, ApiError> {
-    match call.action.as_str() {
+    match call.operation_name.as_str() {
         "AssumeRole" => assume::assume_role(api, call).await,
         "AssumeRoleWithWebIdentity" => web_identity::assume_role(api, call).await,
         "GetCallerIdentity" => user::get_caller_identity(call),
         "GetSessionToken" => user::get_session_token(api, call).await,
         "GetFederationToken" => user::get_federation_token(api, call).await,
         "GetAccessKeyInfo" => user::get_access_key_info(call),
-        action => {
-            let message = format!("Could not find operation {action} for version 2011-06-15");
+        operation_name => {
+            let message =
+                format!("Could not find operation {operation_name} for version 2011-06-15");
             Err(ApiError::new("InvalidAction", 400, message))
         }
     }

@@ -20,9 +20,9 @@ pub const PRINCIPAL_TAG_PREFIX: &str = "aws:PrincipalTag/";
 pub const SOURCE_IDENTITY_KEY: &str = "aws:SourceIdentity";
 
 /// Builds a `ValidationError` in AWS's format.
-pub fn validation_error(name: &str, value: &str, constraint: &str) -> ApiError {
+pub fn validation_error(parameter_name: &str, value: &str, constraint: &str) -> ApiError {
     let message = format!(
-        "1 validation error detected: Value '{value}' at '{name}' failed to satisfy constraint: \
+        "1 validation error detected: Value '{value}' at '{parameter_name}' failed to satisfy constraint: \
          {constraint}"
     );
     ApiError::new("ValidationError", 400, message)
@@ -109,7 +109,7 @@ pub struct SessionTags {
     /// All tags, as key-value pairs.
     pub pairs: Vec<(String, String)>,
     /// Keys of the tags that chained sessions inherit.
-    pub transitive_keys: Vec<String>,
+    pub transitive_tag_keys: Vec<String>,
 }
 
 impl SessionTags {
@@ -124,14 +124,14 @@ impl SessionTags {
                 )
             })
             .collect();
-        let transitive_keys = parameters
+        let transitive_tag_keys = parameters
             .list("TransitiveTagKeys")
             .into_iter()
             .map(str::to_owned)
             .collect();
         Self {
             pairs,
-            transitive_keys,
+            transitive_tag_keys,
         }
         .validated()
     }
@@ -140,7 +140,7 @@ impl SessionTags {
     pub fn validated(self) -> Result<Self, ApiError> {
         let validation_failure =
             |message: &str| Err(ApiError::new("ValidationError", 400, message.to_owned()));
-        if self.pairs.len() > TAGS_MAX || self.transitive_keys.len() > TAGS_MAX {
+        if self.pairs.len() > TAGS_MAX || self.transitive_tag_keys.len() > TAGS_MAX {
             return validation_failure("A session can have at most 50 tags.");
         }
         let is_valid_key = |key: &str| {
@@ -170,7 +170,7 @@ impl SessionTags {
             ));
         }
         if self
-            .transitive_keys
+            .transitive_tag_keys
             .iter()
             .any(|key| !lowercase_keys.contains(&key.to_lowercase()))
         {
@@ -187,7 +187,7 @@ impl SessionTags {
             context.add(&format!("aws:RequestTag/{key}"), value.clone());
             context.add("aws:TagKeys", key.clone());
         }
-        for key in &self.transitive_keys {
+        for key in &self.transitive_tag_keys {
             context.add(TRANSITIVE_TAG_KEYS, key.clone());
         }
     }
@@ -206,25 +206,25 @@ impl SessionTags {
         if self.pairs.iter().any(|(key, _)| {
             inherited_keys
                 .iter()
-                .any(|(name, _)| is_condition_key_for_tag(name, key))
+                .any(|(condition_key, _)| is_condition_key_for_tag(condition_key, key))
         }) {
             let message = "One of the specified transitive tag keys can't be set because it conflicts with \
                  a transitive tag key from the calling session.";
             return Err(ApiError::new("InvalidParameterValue", 400, message));
         }
-        let requested_tags = self
+        let requested_tag_entries = self
             .pairs
             .iter()
             .map(|(key, value)| (format!("{PRINCIPAL_TAG_PREFIX}{key}"), value.clone()));
-        let transitive_keys = self
-            .transitive_keys
+        let transitive_tag_entries = self
+            .transitive_tag_keys
             .iter()
             .map(|key| (TRANSITIVE_TAG_KEYS.to_owned(), key.clone()));
         Ok(inherited_keys
             .iter()
             .cloned()
-            .chain(requested_tags)
-            .chain(transitive_keys)
+            .chain(requested_tag_entries)
+            .chain(transitive_tag_entries)
             .collect())
     }
 }
@@ -234,24 +234,24 @@ impl SessionTags {
 pub fn inherited_condition_keys(
     session_condition_keys: &[(String, String)],
 ) -> Vec<(String, String)> {
-    let transitive_keys: Vec<&str> = session_condition_keys
+    let transitive_tag_keys: Vec<&str> = session_condition_keys
         .iter()
-        .filter(|(name, _)| name == TRANSITIVE_TAG_KEYS)
-        .map(|(_, key)| key.as_str())
+        .filter(|(condition_key, _)| condition_key == TRANSITIVE_TAG_KEYS)
+        .map(|(_, tag_key)| tag_key.as_str())
         .collect();
-    let is_inherited = |name: &str| {
-        let tag_key = name.strip_prefix(PRINCIPAL_TAG_PREFIX);
-        name == TRANSITIVE_TAG_KEYS
-            || name == SOURCE_IDENTITY_KEY
-            || tag_key.is_some_and(|tag| {
-                transitive_keys
+    let is_inherited = |condition_key: &str| {
+        let tag_key = condition_key.strip_prefix(PRINCIPAL_TAG_PREFIX);
+        condition_key == TRANSITIVE_TAG_KEYS
+            || condition_key == SOURCE_IDENTITY_KEY
+            || tag_key.is_some_and(|tag_key| {
+                transitive_tag_keys
                     .iter()
-                    .any(|key| key.eq_ignore_ascii_case(tag))
+                    .any(|transitive_tag_key| transitive_tag_key.eq_ignore_ascii_case(tag_key))
             })
     };
     session_condition_keys
         .iter()
-        .filter(|(name, _)| is_inherited(name))
+        .filter(|(condition_key, _)| is_inherited(condition_key))
         .cloned()
         .collect()
 }
@@ -329,7 +329,7 @@ mod tests {
         );
         let conflicting_tags = SessionTags {
             pairs: vec![("TEAM".into(), "b".into())],
-            transitive_keys: Vec::new(),
+            transitive_tag_keys: Vec::new(),
         };
         assert_eq!(
             conflicting_tags
@@ -341,7 +341,7 @@ mod tests {
         for invalid_tag in [("aws:a", "b"), ("", "b")] {
             let tags = SessionTags {
                 pairs: vec![(invalid_tag.0.into(), invalid_tag.1.into())],
-                transitive_keys: Vec::new(),
+                transitive_tag_keys: Vec::new(),
             };
             assert!(tags.validated().is_err());
         }

@@ -9,7 +9,7 @@ use super::assume::requested_session_policies;
 use super::issue::{self, CredentialsRequest};
 use super::params::{self, SessionTags};
 use tenfour_access::session::{SessionSubject, UNAUTHORIZED_NAME_KEY};
-use tenfour_access::{ACCOUNT, PrincipalKind};
+use tenfour_access::{ACCOUNT_ID, PrincipalKind};
 use tenfour_ops::OpError;
 use tenfour_ops::requester::iam_directory;
 
@@ -21,27 +21,30 @@ const ROOT_SESSION_SECONDS_MAX: u64 = 3600;
 
 /// Handles `GetCallerIdentity`, which any authenticated caller may use.
 pub fn get_caller_identity(call: &Call) -> Result<Xml, ApiError> {
-    let (_, identity) = call.signer()?;
+    let (_, identity) = call.require_signer()?;
     let principal = &identity.principal;
     Ok(Xml::default()
         .text("Arn", &principal.arn)
         .text("UserId", &principal.id)
-        .text("Account", ACCOUNT))
+        .text("Account", ACCOUNT_ID))
 }
 
 /// Handles `GetAccessKeyInfo`. All keys belong to the cluster's single account.
 pub fn get_access_key_info(call: &Call) -> Result<Xml, ApiError> {
-    call.signer()?;
+    call.require_signer()?;
     call.parameters.required("AccessKeyId")?;
-    Ok(Xml::default().text("Account", ACCOUNT))
+    Ok(Xml::default().text("Account", ACCOUNT_ID))
 }
 
 /// Returns the requested session duration, capped at `ROOT_SESSION_SECONDS_MAX` for root. Also
 /// rejects callers that signed with temporary credentials.
 fn parse_session_duration_seconds(call: &Call) -> Result<u64, ApiError> {
-    let (_, identity) = call.signer()?;
+    let (_, identity) = call.require_signer()?;
     if call.session.is_some() {
-        let message = format!("Cannot call {} with session credentials", call.action);
+        let message = format!(
+            "Cannot call {} with session credentials",
+            call.operation_name
+        );
         return Err(ApiError::new("AccessDenied", 403, message));
     }
     let is_root = identity.principal.kind == PrincipalKind::Root;
@@ -60,13 +63,13 @@ fn parse_session_duration_seconds(call: &Call) -> Result<u64, ApiError> {
 
 /// Handles `GetSessionToken`, which issues temporary credentials for the calling user.
 pub async fn get_session_token(api: &ApiHandler, call: &Call) -> Result<Xml, ApiError> {
-    let (requester, _) = call.signer()?;
+    let (requester, _) = call.require_signer()?;
     let lifetime_seconds = parse_session_duration_seconds(call)?;
     if call.parameters.get("SerialNumber").is_some() || call.parameters.get("TokenCode").is_some() {
         let message = "MultiFactorAuthentication failed with invalid MFA one time pass code.";
         return Err(ApiError::new("AccessDenied", 403, message));
     }
-    let (config, keyring) = issue::latest_config_and_keyring(api.backend()).await?;
+    let (config, keyring) = issue::ensure_session_keyring(api.backend()).await?;
     let secret_digest = keyring.digest_user_secret(requester.secret_key());
     let subject = SessionSubject::User {
         access_key: requester.access_key.clone(),
@@ -75,7 +78,7 @@ pub async fn get_session_token(api: &ApiHandler, call: &Call) -> Result<Xml, Api
     let credentials_request = CredentialsRequest {
         subject,
         lifetime_seconds,
-        policies: Vec::new(),
+        session_policies: Vec::new(),
         session_condition_keys: Vec::new(),
     };
     Ok(Xml::default().element(
@@ -88,37 +91,52 @@ pub async fn get_session_token(api: &ApiHandler, call: &Call) -> Result<Xml, Api
 /// allow only what both the caller's policies and the session policies allow.
 pub async fn get_federation_token(api: &ApiHandler, call: &Call) -> Result<Xml, ApiError> {
     const ACTION: &str = "sts:GetFederationToken";
-    let (requester, _) = call.signer()?;
+    let (requester, _) = call.require_signer()?;
     let lifetime_seconds = parse_session_duration_seconds(call)?;
     let federated_user_name = params::parse_name(&call.parameters, "Name", 2..=32)?;
     let tags = SessionTags::from_parameters(&call.parameters)?;
-    let (config, keyring) = issue::latest_config_and_keyring(api.backend()).await?;
-    let (arn, federated_user_id) = (
-        format!("arn:aws:sts::{ACCOUNT}:federated-user/{federated_user_name}"),
-        format!("{ACCOUNT}:{federated_user_name}"),
+    let (config, keyring) = issue::ensure_session_keyring(api.backend()).await?;
+    let (federated_user_arn, federated_user_id) = (
+        format!("arn:aws:sts::{ACCOUNT_ID}:federated-user/{federated_user_name}"),
+        format!("{ACCOUNT_ID}:{federated_user_name}"),
     );
     let identity = requester.identity(&config).map_err(OpError::from)?;
-    let mut condition_context =
+    let mut condition_keys =
         caller::condition_keys(call, &iam_directory(&config), &identity.principal);
-    tags.add_to_context(&mut condition_context);
-    let (policies, mut session_condition_keys) = (
+    tags.add_to_context(&mut condition_keys);
+    let (session_policies, mut session_condition_keys) = (
         requested_session_policies(&config, &call.parameters)?,
         tags.new_session_condition_keys(&[])?,
     );
-    if let Err(denial_error) = caller::authorize(call, &identity, ACTION, &arn, &condition_context)
-    {
+    if let Err(denial_error) = caller::authorize_and_record(
+        call,
+        &identity,
+        ACTION,
+        &federated_user_arn,
+        &condition_keys,
+    ) {
         // No policy explicitly allows this action. A user that can own buckets may still use
         // session policies to delegate some of its own permissions. However, that user could pick a
         // federated user name to which some policy grants access. Mark the name as unauthorized, so
         // that such grants do not apply to the session.
-        if policies.is_empty() || requester.authorize(&config, ACTION, &arn).is_err() {
+        if session_policies.is_empty()
+            || requester
+                .authorize(&config, ACTION, &federated_user_arn)
+                .is_err()
+        {
             return Err(denial_error);
         }
         session_condition_keys.push((UNAUTHORIZED_NAME_KEY.to_owned(), "true".to_owned()));
     }
     // Session tags override the user's own tags, so setting them always requires permission.
     if !tags.pairs.is_empty() {
-        caller::authorize(call, &identity, "sts:TagSession", &arn, &condition_context)?;
+        caller::authorize_and_record(
+            call,
+            &identity,
+            "sts:TagSession",
+            &federated_user_arn,
+            &condition_keys,
+        )?;
     }
     let secret_digest = keyring.digest_user_secret(requester.secret_key());
     let subject = SessionSubject::Federated {
@@ -132,7 +150,7 @@ pub async fn get_federation_token(api: &ApiHandler, call: &Call) -> Result<Xml, 
         CredentialsRequest {
             subject,
             lifetime_seconds,
-            policies,
+            session_policies,
             session_condition_keys,
         },
     )?;
@@ -142,7 +160,7 @@ pub async fn get_federation_token(api: &ApiHandler, call: &Call) -> Result<Xml, 
             "FederatedUser",
             Xml::default()
                 .text("FederatedUserId", federated_user_id)
-                .text("Arn", arn),
+                .text("Arn", federated_user_arn),
         )
         .text(
             "PackedPolicySize",

@@ -4,7 +4,7 @@
 use super::super::ApiHandler;
 use super::super::call::Call;
 use super::super::response::{ApiError, Xml};
-use super::assume::{RoleCaller, RoleSessionRequest};
+use super::assume::{AssumeRoleAttempt, RoleSessionRequest};
 use super::issue;
 use super::oidc::{self, Claims, TokenError, audiences, claim_strings};
 use super::params::SessionTags;
@@ -29,41 +29,44 @@ const TOKEN_METADATA_CLAIMS: [&str; 7] = ["iss", "exp", "iat", "nbf", "jti", "az
 pub async fn assume_role(api: &ApiHandler, call: &Call) -> Result<Xml, ApiError> {
     let mut request = RoleSessionRequest::from_parameters(&call.parameters)?;
     let token = call.parameters.required("WebIdentityToken")?;
-    let issuer = oidc::claimed_issuer(token)
+    let issuer_url = oidc::claimed_issuer(token)
         .ok_or_else(|| invalid_token_error(oidc::INVALID_JWT_MESSAGE))?;
     // Check the cached configuration first, so that an unauthenticated call does not normally cause
     // a query to the metadata service.
-    let provider = match find_provider(&api.backend().config(), &issuer) {
+    let provider = match find_provider(&api.backend().config(), &issuer_url) {
         Some(provider) => Some(provider),
-        None => find_provider(&*api.secret_keys.refresh_config().await?, &issuer),
+        None => find_provider(
+            &*api.secret_key_provider.refresh_config().await?,
+            &issuer_url,
+        ),
     };
-    let unknown_provider_error = || {
+    let make_unknown_provider_error = || {
         invalid_token_error(format!(
-            "No OpenIDConnect provider found in your account for {issuer}"
+            "No OpenIDConnect provider found in your account for {issuer_url}"
         ))
     };
-    let trusted_provider = provider.ok_or_else(unknown_provider_error)?;
+    let trusted_provider = provider.ok_or_else(make_unknown_provider_error)?;
     let claims = oidc::verify_token(token, &trusted_provider, now_ms() / 1000, &api.oidc_issuers)
         .await
         .map_err(to_api_error)?;
-    let (config, keyring) = issue::latest_config_and_keyring(api.backend()).await?;
-    if self::find_provider(&config, &issuer).as_ref() != Some(&trusted_provider) {
+    let (config, keyring) = issue::ensure_session_keyring(api.backend()).await?;
+    if self::find_provider(&config, &issuer_url).as_ref() != Some(&trusted_provider) {
         // The provider was changed or deleted while the token was being verified.
-        return Err(unknown_provider_error());
+        return Err(make_unknown_provider_error());
     }
 
     (request.tags, request.source_identity) = parse_tags_and_source_identity(&claims)?;
     let (provider_name, provider_arn) = (trusted_provider.name.as_str(), trusted_provider.arn());
     let subject = claim_strings(claims.get("sub")).concat();
     let condition_keys = claims_to_condition_keys(provider_name, &claims);
-    let mut context = call.condition_keys.clone();
+    let mut condition_context = call.condition_keys.clone();
     for (key, value) in &condition_keys {
-        context.add(key, value.clone());
+        condition_context.add(key, value.clone());
     }
     let identity = Identity {
         principal: Principal::web_identity(&provider_arn, &subject),
-        policies: Vec::new(),
-        boundary: None,
+        identity_policies: Vec::new(),
+        permissions_boundary: None,
         session_policies: Vec::new(),
         owner: None,
     };
@@ -78,14 +81,14 @@ pub async fn assume_role(api: &ApiHandler, call: &Call) -> Result<Xml, ApiError>
         .inherited_condition_keys
         .push(("aws:FederatedProvider".to_owned(), provider_arn.clone()));
     let action = "sts:AssumeRoleWithWebIdentity";
-    let role_caller = RoleCaller {
+    let role_caller = AssumeRoleAttempt {
         call,
         identity: &identity,
-        condition_context: context,
+        condition_keys: condition_context,
         action,
         is_chained: false,
     };
-    let assumed_role = role_caller.assume(&config, &keyring, &request)?;
+    let assumed_role = role_caller.authorize_and_issue(&config, &keyring, &request)?;
     let audience = audiences(&claims)
         .into_iter()
         .find(|audience| trusted_provider.client_ids.contains(*audience));
@@ -97,10 +100,10 @@ pub async fn assume_role(api: &ApiHandler, call: &Call) -> Result<Xml, ApiError>
         .text("Provider", provider_arn))
 }
 
-fn find_provider(config: &Config, issuer: &str) -> Option<OidcProvider> {
+fn find_provider(config: &Config, issuer_url: &str) -> Option<OidcProvider> {
     iam_directory(config)
         .providers()
-        .find(|provider| provider.url == issuer)
+        .find(|provider| provider.url == issuer_url)
         .cloned()
 }
 
@@ -122,19 +125,19 @@ fn to_api_error(error: TokenError) -> ApiError {
 /// `oaud` key holds the token's `aud` claim.
 fn claims_to_condition_keys(provider_name: &str, claims: &Claims) -> Vec<(String, String)> {
     let mut condition_keys = Vec::new();
-    let mut add_claim = |claim: &str, values: Vec<String>| {
+    let mut add_condition_keys = |claim_name: &str, values: Vec<String>| {
         condition_keys.extend(
             values
                 .into_iter()
-                .map(|value| (format!("{provider_name}:{claim}"), value)),
+                .map(|value| (format!("{provider_name}:{claim_name}"), value)),
         );
     };
     let to_owned_strings = |values: Vec<&str>| values.into_iter().map(str::to_owned).collect();
-    add_claim("aud", to_owned_strings(audiences(claims)));
+    add_condition_keys("aud", to_owned_strings(audiences(claims)));
     if claims.contains_key("azp") {
-        add_claim("oaud", to_owned_strings(claim_strings(claims.get("aud"))));
+        add_condition_keys("oaud", to_owned_strings(claim_strings(claims.get("aud"))));
     }
-    for (claim, value) in claims
+    for (claim_name, value) in claims
         .iter()
         .filter(|(claim, _)| !TOKEN_METADATA_CLAIMS.contains(&claim.as_str()))
     {
@@ -142,7 +145,7 @@ fn claims_to_condition_keys(provider_name: &str, claims: &Claims) -> Vec<(String
             Value::Bool(_) | Value::Number(_) => vec![value.to_string()],
             value => to_owned_strings(claim_strings(Some(value))),
         };
-        add_claim(claim, values);
+        add_condition_keys(claim_name, values);
     }
     condition_keys
 }
@@ -164,7 +167,7 @@ fn parse_tags_and_source_identity(
         claim_strings(tags_claim.and_then(|tags| tags.get("transitive_tag_keys")));
     let tags = SessionTags {
         pairs,
-        transitive_keys: transitive_keys.into_iter().map(str::to_owned).collect(),
+        transitive_tag_keys: transitive_keys.into_iter().map(str::to_owned).collect(),
     }
     .validated()?;
     let source_identity = claims

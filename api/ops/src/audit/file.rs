@@ -11,7 +11,7 @@ const FILE_MODE: u32 = 0o640;
 
 /// Path and rotation settings of the audit log file.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct FileTarget {
+pub struct LogFileConfig {
     pub path: PathBuf,
     /// Size at which the file is rotated. On rotation, each older file `.N` is renamed to `.N+1`,
     /// and the current file to `.1`. A value of 0 disables rotation. Symlinks and special files are
@@ -22,7 +22,7 @@ pub struct FileTarget {
 }
 
 pub(super) struct LogFile {
-    target: FileTarget,
+    config: LogFileConfig,
     open_file: Option<OpenFile>,
 }
 
@@ -38,23 +38,23 @@ struct OpenFile {
 }
 
 impl LogFile {
-    pub(super) fn open(target: FileTarget) -> io::Result<Self> {
-        let open_file = Some(OpenFile::open(&target)?);
-        Ok(Self { target, open_file })
+    pub(super) fn open(config: LogFileConfig) -> io::Result<Self> {
+        let open_file = Some(OpenFile::open(&config)?);
+        Ok(Self { config, open_file })
     }
 
     /// Writes all of `lines` or none of them.
     pub(super) fn write(&mut self, lines: &[u8]) -> io::Result<()> {
         let is_still_at_path = |open_file: &OpenFile| {
-            std::fs::metadata(&self.target.path)
+            std::fs::metadata(&self.config.path)
                 .is_ok_and(|metadata| file_id(&metadata) == open_file.file_id)
         };
         let mut open_file = match self.open_file.take().filter(is_still_at_path) {
             Some(open_file) => open_file,
-            None => OpenFile::open(&self.target)?,
+            None => OpenFile::open(&self.config)?,
         };
         if open_file.len > 0 && open_file.len + lines.len() as u64 > open_file.rotation_threshold {
-            open_file = self.target.rotate_and_reopen(open_file)?;
+            open_file = self.config.rotate_and_reopen(open_file)?;
         }
         let write_result = open_file.file.write_all(lines);
         match write_result {
@@ -71,11 +71,11 @@ impl LogFile {
     }
 }
 
-impl FileTarget {
+impl LogFileConfig {
     /// Rotates a full file and opens a new one. If rotation fails, keeps appending to the full file
     /// and retries once it has grown by another `rotate_bytes`.
     fn rotate_and_reopen(&self, full_file: OpenFile) -> io::Result<OpenFile> {
-        match rotate(&self.path, self.max_rotated_files) {
+        match rotate_files(&self.path, self.max_rotated_files) {
             Ok(()) => OpenFile::open(self),
             Err(error) => {
                 let path = self.path.display();
@@ -95,9 +95,9 @@ impl FileTarget {
 
 impl OpenFile {
     fn open(
-        FileTarget {
+        LogFileConfig {
             path, rotate_bytes, ..
-        }: &FileTarget,
+        }: &LogFileConfig,
     ) -> io::Result<Self> {
         let file = OpenOptions::new()
             .append(true)
@@ -128,17 +128,17 @@ fn file_id(metadata: &std::fs::Metadata) -> (u64, u64) {
 
 /// Renames each older file `.N` to `.N+1`, which overwrites the oldest, and then renames the file
 /// at `path` to `.1`. If `max_rotated_files` is 0, deletes the file instead.
-fn rotate(path: &Path, max_rotated_files: u32) -> io::Result<()> {
-    let rotated_path = |number: u32| {
+fn rotate_files(path: &Path, max_rotated_files: u32) -> io::Result<()> {
+    let rotated_path = |suffix_number: u32| {
         let mut name = path.as_os_str().to_owned();
-        name.push(format!(".{number}"));
+        name.push(format!(".{suffix_number}"));
         PathBuf::from(name)
     };
     if max_rotated_files == 0 {
         return std::fs::remove_file(path);
     }
-    for number in (1..max_rotated_files).rev() {
-        match std::fs::rename(rotated_path(number), rotated_path(number + 1)) {
+    for suffix_number in (1..max_rotated_files).rev() {
+        match std::fs::rename(rotated_path(suffix_number), rotated_path(suffix_number + 1)) {
             Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
             _ => {}
         }
@@ -154,12 +154,12 @@ mod tests {
     fn file_is_rotated_when_full_and_recreated_when_moved() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("audit.log");
-        let target = FileTarget {
+        let config = LogFileConfig {
             path: path.clone(),
             rotate_bytes: 10,
             max_rotated_files: 2,
         };
-        let mut file = LogFile::open(target.clone()).unwrap();
+        let mut file = LogFile::open(config.clone()).unwrap();
         let read_file =
             |name: &str| std::fs::read_to_string(dir.path().join(name)).unwrap_or_default();
         for lines in [
@@ -181,7 +181,7 @@ mod tests {
             ["six\n", "five\n"]
         );
         drop(file);
-        LogFile::open(target).unwrap().write(b"x\n").unwrap();
+        LogFile::open(config).unwrap().write(b"x\n").unwrap();
         assert_eq!(read_file("audit.log"), "six\nx\n");
     }
 
@@ -189,14 +189,14 @@ mod tests {
     fn appending_continues_if_rotation_fails_or_path_is_symlink() {
         let dir = tempfile::tempdir().unwrap();
         let (path, real_path) = (dir.path().join("audit.log"), dir.path().join("real"));
-        let target = FileTarget {
+        let config = LogFileConfig {
             path: path.clone(),
             rotate_bytes: 4,
             max_rotated_files: 1,
         };
         // A directory at the rotated name makes the rename fail.
         std::fs::create_dir_all(dir.path().join("audit.log.1")).unwrap();
-        let mut file = LogFile::open(target.clone()).unwrap();
+        let mut file = LogFile::open(config.clone()).unwrap();
         for lines in ["one\n", "two\n", "six\n"] {
             file.write(lines.as_bytes()).unwrap();
         }
@@ -204,7 +204,7 @@ mod tests {
         std::fs::remove_dir(dir.path().join("audit.log.1")).unwrap();
         std::fs::rename(&path, &real_path).unwrap();
         std::os::unix::fs::symlink(&real_path, &path).unwrap();
-        let mut file = LogFile::open(target).unwrap();
+        let mut file = LogFile::open(config).unwrap();
         file.write(b"ten\n").unwrap();
         assert!(std::fs::symlink_metadata(&path).unwrap().is_symlink());
         assert_eq!(
@@ -217,14 +217,14 @@ mod tests {
     fn writes_fail_while_log_directory_is_missing() {
         let dir = tempfile::tempdir().unwrap();
         let log_dir = dir.path().join("logs");
-        let target = FileTarget {
+        let config = LogFileConfig {
             path: log_dir.join("audit.log"),
             rotate_bytes: 0,
             max_rotated_files: 1,
         };
-        assert!(LogFile::open(target.clone()).is_err());
+        assert!(LogFile::open(config.clone()).is_err());
         std::fs::create_dir(&log_dir).unwrap();
-        let mut file = LogFile::open(target).unwrap();
+        let mut file = LogFile::open(config).unwrap();
         std::fs::remove_dir_all(&log_dir).unwrap();
         assert!(file.write(b"x\n").is_err());
         std::fs::create_dir(&log_dir).unwrap();
@@ -240,7 +240,7 @@ mod tests {
         use std::os::fd::AsRawFd as _;
 
         let (reader, writer) = io::pipe().unwrap();
-        let target = FileTarget {
+        let target = LogFileConfig {
             path: format!("/proc/self/fd/{}", writer.as_raw_fd()).into(),
             rotate_bytes: 0,
             max_rotated_files: 1,

@@ -18,15 +18,15 @@ mod syslog;
 mod webhook;
 mod writer;
 
-pub use file::FileTarget;
+pub use file::LogFileConfig;
 pub use recent::RECENT_REQUESTS_MAX;
-pub use record::Record;
+pub use record::AuditRecord;
 pub use syslog::{SyslogAddress, SyslogAddressError};
 
 use crate::requester::Entry;
 use buckets::AccessLogBuffer;
 use parking_lot::Mutex;
-use queue::Queue;
+use queue::AuditQueue;
 use recent::RecentRequests;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -37,7 +37,7 @@ use tenfour_types::Scaled as _;
 use thiserror::Error;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
-use writer::{AuditSink, Writer};
+use writer::{AuditSink, AuditWriter};
 
 /// Error message for requests that are rejected because they cannot be logged.
 pub const UNAVAILABLE_MESSAGE: &str =
@@ -55,7 +55,7 @@ pub struct AuditConfig {
 /// Destination of the audit log.
 #[derive(Clone, Debug)]
 pub enum AuditTarget {
-    File(FileTarget),
+    File(LogFileConfig),
     /// A syslog server, which receives each line as an RFC 5424 message.
     Syslog(SyslogAddress),
     /// An HTTP endpoint, which receives batches of lines as POSTs.
@@ -102,7 +102,7 @@ pub struct AuditLog {
 }
 
 struct ActiveLog {
-    queue: Arc<Queue>,
+    queue: Arc<AuditQueue>,
     on_failure: OnFailure,
     writer_task: Mutex<Option<JoinHandle<()>>>,
 }
@@ -118,15 +118,15 @@ impl AuditLog {
     /// A remote target need not be reachable yet.
     pub fn open(config: AuditConfig) -> Result<Self, AuditError> {
         let sink = AuditSink::open(config.target)?;
-        let queue = Arc::new(Queue::new(config.on_failure == OnFailure::Reject));
-        let writer = tokio::spawn(Writer::new(sink, queue.clone()).run());
-        let log = ActiveLog {
+        let queue = Arc::new(AuditQueue::new(config.on_failure == OnFailure::Reject));
+        let writer_task = tokio::spawn(AuditWriter::new(sink, queue.clone()).run());
+        let active_log = ActiveLog {
             queue,
             on_failure: config.on_failure,
-            writer_task: Mutex::new(Some(writer)),
+            writer_task: Mutex::new(Some(writer_task)),
         };
         Ok(Self {
-            active_log: Some(Arc::new(log)),
+            active_log: Some(Arc::new(active_log)),
             ..Self::default()
         })
     }
@@ -141,7 +141,7 @@ impl AuditLog {
 
     /// Returns the log lines of the `limit` most recent requests, or `None` if this log does not
     /// keep recent requests.
-    pub fn recent_requests(&self, limit: usize) -> Option<Vec<String>> {
+    pub fn recent_request_lines(&self, limit: usize) -> Option<Vec<String>> {
         self.recent_requests
             .as_ref()
             .map(|recent_requests| recent_requests.lines(limit))
@@ -157,22 +157,22 @@ impl AuditLog {
     /// to the audit target are failing, or while the queue is too full to guarantee that new lines
     /// are kept.
     pub fn accepts_requests(&self) -> bool {
-        self.active_log.as_ref().is_none_or(|log| {
-            log.on_failure == OnFailure::DropLines || log.queue.can_admit_request()
+        self.active_log.as_ref().is_none_or(|active_log| {
+            active_log.on_failure == OnFailure::DropLines || active_log.queue.can_admit_request()
         })
     }
 
     /// Logs a request. Each entry describes one object that the request touched, and becomes one
     /// line. If `entries` is empty, logs `request_record` alone. Only the first line includes the
     /// request's byte counts.
-    pub fn write_entries(&self, request_record: &Record<'_>, entries: &[Entry]) {
+    pub fn write_entries(&self, request_record: &AuditRecord<'_>, entries: &[Entry]) {
         if entries.is_empty() {
             self.write(request_record);
         }
         for (index, entry) in entries.iter().enumerate() {
             let base_record = match index {
                 0 => *request_record,
-                _ => Record {
+                _ => AuditRecord {
                     entry_index: index,
                     version_id: None,
                     bytes_in: None,
@@ -180,9 +180,9 @@ impl AuditLog {
                     ..*request_record
                 },
             };
-            self.write(&Record {
+            self.write(&AuditRecord {
                 verdict: Some(&entry.verdict),
-                arguments: entry.arguments.as_deref(),
+                admin_arguments: entry.admin_arguments.as_deref(),
                 version_id: entry.version_id.as_deref().or(base_record.version_id),
                 error: entry.error.as_deref().or(base_record.error),
                 ..base_record
@@ -191,10 +191,10 @@ impl AuditLog {
     }
 
     /// Logs one line.
-    pub fn write(&self, record: &Record<'_>) {
-        if let Some(log) = &self.active_log {
-            log.queue.push(
-                &record.json_line(),
+    pub fn write(&self, record: &AuditRecord<'_>) {
+        if let Some(active_log) = &self.active_log {
+            active_log.queue.push(
+                &record.format_json_line(),
                 record.is_rejected_because_log_unavailable,
             );
         }
@@ -205,10 +205,10 @@ impl AuditLog {
 
     /// Returns the counts of written and dropped lines, by counter name.
     pub fn counters(&self) -> Vec<(String, u64)> {
-        let log_counters = self.active_log.iter().flat_map(|log| {
+        let log_counters = self.active_log.iter().flat_map(|active_log| {
             [
-                ("audit_lines", &log.queue.lines_written),
-                ("audit_lines_dropped", &log.queue.lines_dropped),
+                ("audit_lines", &active_log.queue.lines_written),
+                ("audit_lines_dropped", &active_log.queue.lines_dropped),
             ]
         });
         let all_counters =
@@ -227,15 +227,17 @@ impl AuditLog {
     /// Flushes the queue. Call it after the last request has finished. Lines not written within
     /// `SHUTDOWN_TIMEOUT` are lost.
     pub async fn close(&self) {
-        let Some(log) = &self.active_log else { return };
-        log.queue.close();
-        let writer = log.writer_task.lock().take();
-        if let Some(mut writer) = writer
-            && timeout(SHUTDOWN_TIMEOUT.scaled(), &mut writer)
+        let Some(active_log) = &self.active_log else {
+            return;
+        };
+        active_log.queue.close();
+        let writer_task = active_log.writer_task.lock().take();
+        if let Some(mut writer_task) = writer_task
+            && timeout(SHUTDOWN_TIMEOUT.scaled(), &mut writer_task)
                 .await
                 .is_err()
         {
-            writer.abort();
+            writer_task.abort();
             tracing::warn!(
                 "failed to flush the audit log before shutdown; its last lines are lost"
             );

@@ -13,7 +13,7 @@ const QUEUE_BYTES_MAX: usize = 16 << 20;
 const ADMISSION_BYTES_MAX: usize = QUEUE_BYTES_MAX / 2;
 
 #[derive(Default)]
-pub(super) struct Queue {
+pub(super) struct AuditQueue {
     pending: Mutex<PendingLines>,
     /// `true` with `OnFailure::Reject`. The lines of admitted requests are then never dropped, even
     /// if they exceed the queue's capacity (one multi-object delete can produce 1,000 lines). The
@@ -21,7 +21,7 @@ pub(super) struct Queue {
     is_lossless: bool,
     writer_wakeup: Notify,
     /// Whether the last write to the audit target (file, syslog or webhook) failed.
-    pub(super) is_failing: AtomicBool,
+    pub(super) last_write_failed: AtomicBool,
     pub(super) lines_written: AtomicU64,
     /// Number of lines that did not fit, arrived after `close`, or were rejected by the audit
     /// target.
@@ -34,7 +34,7 @@ struct PendingLines {
     is_closed: bool,
 }
 
-impl Queue {
+impl AuditQueue {
     pub(super) fn new(is_lossless: bool) -> Self {
         Self {
             is_lossless,
@@ -68,7 +68,7 @@ impl Queue {
     /// Whether a new request can be admitted: the last write succeeded, and the queue is below
     /// `ADMISSION_BYTES_MAX`.
     pub(super) fn can_admit_request(&self) -> bool {
-        !self.is_failing.load(Ordering::Relaxed)
+        !self.last_write_failed.load(Ordering::Relaxed)
             && self.pending.lock().text.len() < ADMISSION_BYTES_MAX
     }
 
@@ -100,7 +100,7 @@ mod tests {
 
     #[tokio::test]
     async fn dropped_lines_are_counted() {
-        let queue = Queue::default();
+        let queue = AuditQueue::default();
         let line = "x".repeat(QUEUE_BYTES_MAX / 4);
         assert!(queue.can_admit_request());
         for _ in 0..6 {
@@ -120,7 +120,7 @@ mod tests {
 
     #[test]
     fn lossless_queue_keeps_every_line_of_admitted_requests() {
-        let queue = Queue::new(true);
+        let queue = AuditQueue::new(true);
         let line = "x".repeat(QUEUE_BYTES_MAX / 4);
         for _ in 0..6 {
             queue.push(&line, false);
@@ -136,7 +136,7 @@ mod tests {
 
     #[tokio::test]
     async fn low_priority_lines_leave_space_for_normal_lines() {
-        let queue = Queue::default();
+        let queue = AuditQueue::default();
         let line = "x".repeat(QUEUE_BYTES_MAX / 8);
         for _ in 0..6 {
             queue.push(&line, true);

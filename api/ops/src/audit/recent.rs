@@ -2,7 +2,9 @@
 //!
 //! Records are stored unformatted, and rendered only when they are viewed.
 
-use super::record::{FIELD_BYTES_MAX, METHOD_BYTES_MAX, Record, SHORT_FIELD_BYTES_MAX, truncate};
+use super::record::{
+    AuditRecord, FIELD_BYTES_MAX, METHOD_BYTES_MAX, SHORT_FIELD_BYTES_MAX, truncate,
+};
 use crate::requester::Verdict;
 use parking_lot::Mutex;
 use std::collections::VecDeque;
@@ -28,9 +30,9 @@ struct OwnedRecord {
     verdict: Option<Verdict>,
     method: String,
     path: String,
-    arguments: Option<String>,
+    admin_arguments: Option<String>,
     status: Option<u16>,
-    error: Option<String>,
+    error_code: Option<String>,
     bytes_in: Option<u64>,
     bytes_out: u64,
     duration: Duration,
@@ -40,7 +42,7 @@ struct OwnedRecord {
 impl RecentRequests {
     /// Adds a request, evicting the oldest if the buffer is full. Successful admin API reads are
     /// skipped, because the console's polling would crowd out all other requests.
-    pub(super) fn push(&self, record: &Record<'_>) {
+    pub(super) fn push(&self, record: &AuditRecord<'_>) {
         // Distinguish admin API requests from object requests. In a virtual-hosted bucket, the path
         // of an object can also start with `/-/`. Object requests are authorized with `s3:`
         // actions. Admin requests have a `tenfour:` action or no action.
@@ -64,7 +66,7 @@ impl RecentRequests {
         } else {
             OwnedRecord::default()
         };
-        owned_record.overwrite(record);
+        owned_record.copy_from(record);
         records.push_back(owned_record);
     }
 
@@ -75,21 +77,21 @@ impl RecentRequests {
             .iter()
             .rev()
             .take(limit)
-            .map(|owned_record| owned_record.as_record().json_line())
+            .map(|owned_record| owned_record.as_record().format_json_line())
             .collect()
     }
 }
 
-fn assign_truncated(field: &mut String, text: &str, max_bytes: usize) {
+fn assign_truncated(destination: &mut String, text: &str, max_bytes: usize) {
     let text = truncate(text, max_bytes);
-    field.clear();
-    field.reserve_exact(text.len());
-    field.push_str(&text);
+    destination.clear();
+    destination.reserve_exact(text.len());
+    destination.push_str(&text);
 }
 
 impl OwnedRecord {
-    /// Copies `record`, reusing the memory of this record's strings.
-    fn overwrite(&mut self, record: &Record<'_>) {
+    /// Copies `make_get_record`, reusing the memory of this record's strings.
+    fn copy_from(&mut self, record: &AuditRecord<'_>) {
         self.time_ms = record.time_ms;
         self.entry_index = record.entry_index;
         self.client_ip = record.client_ip;
@@ -107,14 +109,18 @@ impl OwnedRecord {
                 record.version_id,
                 SHORT_FIELD_BYTES_MAX,
             ),
-            (&mut self.arguments, record.arguments, SHORT_FIELD_BYTES_MAX),
+            (
+                &mut self.admin_arguments,
+                record.admin_arguments,
+                SHORT_FIELD_BYTES_MAX,
+            ),
             (
                 &mut self.user_agent,
                 record.user_agent,
                 SHORT_FIELD_BYTES_MAX,
             ),
             (&mut self.access_key, record.access_key, usize::MAX),
-            (&mut self.error, record.error, usize::MAX),
+            (&mut self.error_code, record.error, usize::MAX),
         ] {
             match text {
                 Some(text) => assign_truncated(field.get_or_insert_default(), text, max_bytes),
@@ -126,7 +132,7 @@ impl OwnedRecord {
             return;
         };
         let owned_verdict = self.verdict.get_or_insert_with(|| Verdict {
-            principal: String::new(),
+            principal_arn: String::new(),
             action: String::new(),
             resource: String::new(),
             decision: Decision {
@@ -134,25 +140,29 @@ impl OwnedRecord {
                 reason: String::new(),
             },
         });
-        assign_truncated(&mut owned_verdict.principal, &verdict.principal, usize::MAX);
+        assign_truncated(
+            &mut owned_verdict.principal_arn,
+            &verdict.principal_arn,
+            usize::MAX,
+        );
         assign_truncated(&mut owned_verdict.action, &verdict.action, usize::MAX);
         assign_truncated(
             &mut owned_verdict.resource,
             &verdict.resource,
             FIELD_BYTES_MAX,
         );
-        let (decision, reason) = (&mut owned_verdict.decision, &verdict.decision.reason);
-        decision.is_allowed = verdict.decision.is_allowed;
-        assign_truncated(&mut decision.reason, reason, SHORT_FIELD_BYTES_MAX);
+        let (owned_decision, reason) = (&mut owned_verdict.decision, &verdict.decision.reason);
+        owned_decision.is_allowed = verdict.decision.is_allowed;
+        assign_truncated(&mut owned_decision.reason, reason, SHORT_FIELD_BYTES_MAX);
     }
 
-    fn as_record(&self) -> Record<'_> {
-        Record {
+    fn as_record(&self) -> AuditRecord<'_> {
+        AuditRecord {
             time_ms: self.time_ms,
             request_id: &self.request_id,
             entry_index: self.entry_index,
             version_id: self.version_id.as_deref(),
-            arguments: self.arguments.as_deref(),
+            admin_arguments: self.admin_arguments.as_deref(),
             client_ip: self.client_ip,
             transport: &self.transport,
             access_key: self.access_key.as_deref(),
@@ -160,7 +170,7 @@ impl OwnedRecord {
             method: &self.method,
             path: &self.path,
             status: self.status,
-            error: self.error.as_deref(),
+            error: self.error_code.as_deref(),
             bytes_in: self.bytes_in,
             bytes_out: self.bytes_out,
             duration: self.duration,
@@ -174,13 +184,13 @@ impl OwnedRecord {
 mod tests {
     use super::*;
 
-    fn record<'a>(path: &'a str, status: u16) -> Record<'a> {
-        Record {
+    fn make_get_record<'a>(path: &'a str, status: u16) -> AuditRecord<'a> {
+        AuditRecord {
             time_ms: 0,
             request_id: "00AB",
             entry_index: 0,
             version_id: None,
-            arguments: None,
+            admin_arguments: None,
             client_ip: None,
             transport: "http",
             access_key: Some("ALICE"),
@@ -200,14 +210,14 @@ mod tests {
     #[test]
     fn newest_requests_are_kept_in_log_format() {
         let recent_requests = RecentRequests::default();
-        for number in 0..=RECENT_REQUESTS_MAX {
-            recent_requests.push(&record(&format!("/photos/{number}"), 200));
+        for key_number in 0..=RECENT_REQUESTS_MAX {
+            recent_requests.push(&make_get_record(&format!("/photos/{key_number}"), 200));
         }
         let lines = recent_requests.lines(usize::MAX);
         assert_eq!(lines.len(), RECENT_REQUESTS_MAX);
         assert_eq!(
             lines[0],
-            record(&format!("/photos/{RECENT_REQUESTS_MAX}"), 200).json_line()
+            make_get_record(&format!("/photos/{RECENT_REQUESTS_MAX}"), 200).format_json_line()
         );
         assert!(
             lines[RECENT_REQUESTS_MAX - 1].contains("\"/photos/1\""),
@@ -219,12 +229,12 @@ mod tests {
     #[test]
     fn admin_api_reads_are_recorded_only_when_denied() {
         let recent_requests = RecentRequests::default();
-        recent_requests.push(&record("/-/admin/v1/cluster", 200));
+        recent_requests.push(&make_get_record("/-/admin/v1/cluster", 200));
         assert!(recent_requests.lines(9).is_empty());
-        recent_requests.push(&record("/-/admin/v1/cluster", 403));
+        recent_requests.push(&make_get_record("/-/admin/v1/cluster", 403));
         assert_eq!(recent_requests.lines(9).len(), 1);
         let verdict = Verdict {
-            principal: "alice".to_owned(),
+            principal_arn: "alice".to_owned(),
             action: "s3:GetObject".to_owned(),
             resource: "arn:aws:s3:::photos/-/a".to_owned(),
             decision: Decision {
@@ -232,9 +242,9 @@ mod tests {
                 reason: "alice owns the bucket".into(),
             },
         };
-        recent_requests.push(&Record {
+        recent_requests.push(&AuditRecord {
             verdict: Some(&verdict),
-            ..record("/-/a", 200)
+            ..make_get_record("/-/a", 200)
         });
         assert_eq!(
             recent_requests.lines(9).len(),

@@ -18,7 +18,7 @@ pub(super) const METHOD_BYTES_MAX: usize = 32;
 
 /// One line of the audit log.
 #[derive(Clone, Copy, Debug)]
-pub struct Record<'a> {
+pub struct AuditRecord<'a> {
     /// Arrival time, in milliseconds since the Unix epoch.
     pub time_ms: u64,
     /// The request id returned to the client.
@@ -42,7 +42,7 @@ pub struct Record<'a> {
     /// The URL path, without the query. Empty for the native RDMA protocol.
     pub path: &'a str,
     /// For an admin command, its arguments as JSON, without secrets.
-    pub arguments: Option<&'a str>,
+    pub admin_arguments: Option<&'a str>,
     /// The HTTP status. `None` if the client disconnected before the response, or if a native RDMA
     /// request failed.
     pub status: Option<u16>,
@@ -101,9 +101,9 @@ struct JsonLine<'a> {
     user_agent: Option<Cow<'a, str>>,
 }
 
-impl Record<'_> {
+impl AuditRecord<'_> {
     /// Returns the record as a newline-terminated JSON line.
-    pub(super) fn json_line(&self) -> String {
+    pub(super) fn format_json_line(&self) -> String {
         let verdict = self.verdict;
         let line = JsonLine {
             time: iso_date(self.time_ms),
@@ -111,7 +111,7 @@ impl Record<'_> {
             entry: NonZeroUsize::new(self.entry_index),
             source: self.client_ip.map(|address| address.to_canonical()),
             transport: self.transport,
-            principal: verdict.map(|verdict| verdict.principal.as_str()),
+            principal: verdict.map(|verdict| verdict.principal_arn.as_str()),
             access_key: self.access_key,
             action: verdict.map(|verdict| verdict.action.as_str()),
             resource: verdict.map(|verdict| truncate(&verdict.resource, FIELD_BYTES_MAX)),
@@ -130,7 +130,7 @@ impl Record<'_> {
             method: truncate(self.method, METHOD_BYTES_MAX),
             path: truncate(self.path, FIELD_BYTES_MAX),
             arguments: self
-                .arguments
+                .admin_arguments
                 .map(|text| truncate(text, SHORT_FIELD_BYTES_MAX)),
             status: self.status,
             error: self.error,
@@ -165,7 +165,7 @@ mod tests {
     #[test]
     fn line_is_valid_json_for_any_input() {
         let verdict = Verdict {
-            principal: "arn:aws:iam::000000000000:user/alice".into(),
+            principal_arn: "arn:aws:iam::000000000000:user/alice".into(),
             action: "s3:GetObject".into(),
             resource: "arn:aws:s3:::photos/a\n\"b\"".into(),
             decision: Decision {
@@ -173,12 +173,12 @@ mod tests {
                 reason: "é".repeat(SHORT_FIELD_BYTES_MAX),
             },
         };
-        let record = Record {
+        let record = AuditRecord {
             time_ms: 784_111_777_123,
             request_id: "00AB",
             entry_index: 0,
             version_id: None,
-            arguments: None,
+            admin_arguments: None,
             client_ip: Some("::ffff:10.0.0.9".parse().unwrap()),
             transport: "http",
             access_key: Some("ALICE"),
@@ -193,7 +193,7 @@ mod tests {
             user_agent: Some("a\"b"),
             is_rejected_because_log_unavailable: false,
         };
-        let line = record.json_line();
+        let line = record.format_json_line();
         assert!(
             line.ends_with("}\n") && line.matches('\n').count() == 1,
             "{line}"
@@ -221,25 +221,25 @@ mod tests {
             (Some(403), Some(1.5))
         );
         assert!(json_value.get("bytes_in").is_none());
-        let minimal_record = Record {
+        let unauthenticated_record = AuditRecord {
             verdict: None,
             status: None,
             access_key: None,
             ..record
         };
         let json_value: serde_json::Value =
-            serde_json::from_str(&minimal_record.json_line()).unwrap();
+            serde_json::from_str(&unauthenticated_record.format_json_line()).unwrap();
         assert!(json_value["status"].is_null() && json_value.get("principal").is_none());
         assert_eq!(json_value["path"], "/photos/a%0A%22b%22");
     }
 
     #[test]
-    fn line_always_fits_in_a_datagram() {
+    fn line_fits_in_udp_datagram() {
         const DATAGRAM_BYTES_MAX: usize = 65_507;
         // Control characters have the longest JSON escapes.
         let long_text = "\u{1}".repeat(DATAGRAM_BYTES_MAX);
         let verdict = Verdict {
-            principal: "arn:aws:iam::000000000000:user/alice".into(),
+            principal_arn: "arn:aws:iam::000000000000:user/alice".into(),
             action: "s3:GetObject".into(),
             resource: long_text.clone(),
             decision: Decision {
@@ -247,12 +247,12 @@ mod tests {
                 reason: long_text.clone(),
             },
         };
-        let record = Record {
+        let record = AuditRecord {
             time_ms: 0,
             request_id: "00AB",
             entry_index: 0,
             version_id: None,
-            arguments: None,
+            admin_arguments: None,
             client_ip: None,
             transport: "http",
             access_key: None,
@@ -268,9 +268,9 @@ mod tests {
             is_rejected_because_log_unavailable: false,
         };
         assert!(
-            record.json_line().len() < DATAGRAM_BYTES_MAX - 1000,
+            record.format_json_line().len() < DATAGRAM_BYTES_MAX - 1000,
             "{}",
-            record.json_line().len()
+            record.format_json_line().len()
         );
     }
 }

@@ -62,7 +62,7 @@ impl fmt::Display for SyslogAddress {
 
 pub(super) struct SyslogSender {
     address: SyslogAddress,
-    hostname: String,
+    local_hostname: String,
     connection: Option<Connection>,
 }
 
@@ -74,12 +74,18 @@ enum Connection {
 
 impl SyslogSender {
     pub(super) fn new(address: SyslogAddress) -> Self {
-        let hostname = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
-        let hostname = hostname.trim();
-        let hostname = if hostname.is_empty() { "-" } else { hostname }.to_owned();
+        let local_hostname =
+            std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
+        let local_hostname = local_hostname.trim();
+        let local_hostname = if local_hostname.is_empty() {
+            "-"
+        } else {
+            local_hostname
+        }
+        .to_owned();
         Self {
             address,
-            hostname,
+            local_hostname,
             connection: None,
         }
     }
@@ -101,10 +107,10 @@ impl SyslogSender {
     }
 
     fn format_message(&self, line: &str) -> String {
-        let (time, pid) = (iso_date(now_ms()), std::process::id());
+        let (timestamp, pid) = (iso_date(now_ms()), std::process::id());
         format!(
-            "<{SYSLOG_PRIORITY}>1 {time} {} tenfour {pid} audit - {line}",
-            self.hostname
+            "<{SYSLOG_PRIORITY}>1 {timestamp} {} tenfour {pid} audit - {line}",
+            self.local_hostname
         )
     }
 
@@ -116,12 +122,14 @@ impl SyslogSender {
                 Ok(Connection::Unix(socket))
             }
             SyslogAddress::Udp(host_port) => {
-                let addresses: Vec<_> = tokio::net::lookup_host(host_port.to_string())
+                let server_addresses: Vec<_> = tokio::net::lookup_host(host_port.to_string())
                     .await?
                     .collect();
-                let is_v6 = addresses.first().is_some_and(std::net::SocketAddr::is_ipv6);
+                let is_v6 = server_addresses
+                    .first()
+                    .is_some_and(std::net::SocketAddr::is_ipv6);
                 let socket = UdpSocket::bind(if is_v6 { "[::]:0" } else { "0.0.0.0:0" }).await?;
-                socket.connect(&addresses[..]).await?;
+                socket.connect(&server_addresses[..]).await?;
                 Ok(Connection::Udp(socket))
             }
             SyslogAddress::Tcp(host_port) => Ok(Connection::Tcp(
@@ -144,8 +152,8 @@ impl Connection {
             Self::Unix(socket) => socket.send(message.as_bytes()).await.map(drop),
             Self::Udp(socket) => socket.send(message.as_bytes()).await.map(drop),
             Self::Tcp(stream) => {
-                let frame = format!("{} {message}", message.len());
-                stream.write_all(frame.as_bytes()).await
+                let length_prefixed_message = format!("{} {message}", message.len());
+                stream.write_all(length_prefixed_message.as_bytes()).await
             }
         }
     }
@@ -177,15 +185,15 @@ mod tests {
         }
     }
 
-    fn assert_message(text: &str, line: &str) {
+    fn assert_message_wraps_line(message: &str, line: &str) {
         assert!(
-            text.starts_with("<110>1 20") && text.ends_with(&format!(" audit - {line}")),
-            "{text}"
+            message.starts_with("<110>1 20") && message.ends_with(&format!(" audit - {line}")),
+            "{message}"
         );
         assert_eq!(
-            text.split(' ').count(),
+            message.split(' ').count(),
             7 + line.split(' ').count(),
-            "{text}"
+            "{message}"
         );
     }
 
@@ -193,35 +201,35 @@ mod tests {
     async fn each_line_is_sent_as_one_datagram() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("log");
-        let mut syslog = SyslogSender::new(SyslogAddress::Unix(path.clone()));
+        let mut sender = SyslogSender::new(SyslogAddress::Unix(path.clone()));
         assert!(
-            syslog.send("{}").await.is_err(),
+            sender.send("{}").await.is_err(),
             "sending must fail while no server is listening"
         );
         let unix_socket = UnixDatagram::bind(&path).unwrap();
         let udp_socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         let mut buffer = [0; 1000];
-        syslog.send("{\"a\":1}").await.unwrap();
+        sender.send("{\"a\":1}").await.unwrap();
         let len = unix_socket.recv(&mut buffer).await.unwrap();
-        assert_message(std::str::from_utf8(&buffer[..len]).unwrap(), "{\"a\":1}");
-        let mut syslog =
+        assert_message_wraps_line(std::str::from_utf8(&buffer[..len]).unwrap(), "{\"a\":1}");
+        let mut sender =
             SyslogSender::new(SyslogAddress::Udp(udp_socket.local_addr().unwrap().into()));
         assert!(
-            !syslog.send(&"x".repeat(70_000)).await.unwrap(),
+            !sender.send(&"x".repeat(70_000)).await.unwrap(),
             "a line that is too long for a datagram must not be sent"
         );
-        assert!(syslog.send("{}").await.unwrap());
+        assert!(sender.send("{}").await.unwrap());
         let len = udp_socket.recv(&mut buffer).await.unwrap();
-        assert_message(std::str::from_utf8(&buffer[..len]).unwrap(), "{}");
+        assert_message_wraps_line(std::str::from_utf8(&buffer[..len]).unwrap(), "{}");
     }
 
     #[tokio::test]
     async fn reconnects_after_server_disconnect() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let mut syslog =
+        let mut sender =
             SyslogSender::new(SyslogAddress::Tcp(listener.local_addr().unwrap().into()));
         for line in ["{\"a\":1}", "{\"b\":2}"] {
-            syslog.send(line).await.unwrap();
+            sender.send(line).await.unwrap();
             let (mut stream, _) = listener.accept().await.unwrap();
             let mut buffer = [0; 1000];
             let len = stream.read(&mut buffer).await.unwrap();
@@ -230,9 +238,9 @@ mod tests {
                 .split_once(' ')
                 .unwrap();
             assert_eq!(length_prefix.parse(), Ok(message.len()));
-            assert_message(message, line);
+            assert_message_wraps_line(message, line);
             drop(stream);
-            let is_open = || syslog.connection.as_ref().is_some_and(Connection::is_open);
+            let is_open = || sender.connection.as_ref().is_some_and(Connection::is_open);
             while is_open() {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }

@@ -27,7 +27,7 @@ pub(super) struct WebhookSink {
     webhook: Webhook,
     /// Size limit of the next batch, in bytes. Set to half of a rejected batch's size, and
     /// increased gradually with each accepted batch.
-    batch_bytes_max: usize,
+    batch_size_limit: usize,
 }
 
 impl WebhookSink {
@@ -35,25 +35,25 @@ impl WebhookSink {
         let webhook = Webhook::new(url, token).map_err(AuditError::Webhook)?;
         Ok(Self {
             webhook,
-            batch_bytes_max: POST_BYTES_MAX,
+            batch_size_limit: POST_BYTES_MAX,
         })
     }
 
     /// Sends one batch from the start of `lines`.
-    pub(super) async fn send(&mut self, lines: &[u8]) -> Result<WriteOutcome, SendError> {
+    pub(super) async fn send_batch(&mut self, lines: &[u8]) -> Result<WriteOutcome, SendError> {
         loop {
-            let batch = whole_lines_within(lines, self.batch_bytes_max);
+            let batch = leading_lines_within(lines, self.batch_size_limit);
             let error = match self.webhook.send(to_json_array(batch)).await {
                 Ok(()) => {
-                    self.batch_bytes_max =
-                        (self.batch_bytes_max + self.batch_bytes_max / 8 + 1).min(POST_BYTES_MAX);
+                    self.batch_size_limit =
+                        (self.batch_size_limit + self.batch_size_limit / 8 + 1).min(POST_BYTES_MAX);
                     return Ok(WriteOutcome::Written(batch.len()));
                 }
                 Err(error) if !error.is_rejection() => return Err(error),
                 Err(error) => error,
             };
             if batch.iter().filter(|&&byte| byte == b'\n').count() > 1 {
-                self.batch_bytes_max = batch.len() / 2;
+                self.batch_size_limit = batch.len() / 2;
             } else {
                 let accepts_empty_batch = self.webhook.send(to_json_array(&[])).await.is_ok();
                 return if accepts_empty_batch {
@@ -67,12 +67,13 @@ impl WebhookSink {
 }
 
 /// Returns as many whole lines as fit in `max_bytes`, but at least one.
-fn whole_lines_within(lines: &[u8], max_bytes: usize) -> &[u8] {
+fn leading_lines_within(lines: &[u8], max_bytes: usize) -> &[u8] {
     if lines.len() <= max_bytes {
         return lines;
     }
-    let last_newline = lines[..max_bytes].iter().rposition(|&byte| byte == b'\n');
-    let newline_index = last_newline.or_else(|| lines.iter().position(|&byte| byte == b'\n'));
+    let last_fitting_newline = lines[..max_bytes].iter().rposition(|&byte| byte == b'\n');
+    let newline_index =
+        last_fitting_newline.or_else(|| lines.iter().position(|&byte| byte == b'\n'));
     &lines[..newline_index.map_or(lines.len(), |newline_index| newline_index + 1)]
 }
 
@@ -104,7 +105,7 @@ mod tests {
 
     /// Starts a server that accepts bodies of up to `max_bytes`. If `max_bytes` is `None`, the
     /// server rejects every request.
-    async fn mock_server(max_bytes: Option<usize>) -> (WebhookSink, ReceivedBodies) {
+    async fn start_mock_webhook(max_bytes: Option<usize>) -> (WebhookSink, ReceivedBodies) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let sink =
             WebhookSink::new(&format!("http://{}/", listener.local_addr().unwrap()), None).unwrap();
@@ -130,12 +131,12 @@ mod tests {
     }
 
     async fn read_body(stream: &mut TcpStream) -> String {
-        let (mut text, mut buffer) = (String::new(), [0; 4096]);
+        let (mut request_text, mut buffer) = (String::new(), [0; 4096]);
         loop {
             let len = stream.read(&mut buffer).await.unwrap();
-            assert!(len > 0, "{text}");
-            text.push_str(std::str::from_utf8(&buffer[..len]).unwrap());
-            let Some((head, body)) = text.split_once("\r\n\r\n") else {
+            assert!(len > 0, "{request_text}");
+            request_text.push_str(std::str::from_utf8(&buffer[..len]).unwrap());
+            let Some((head, body)) = request_text.split_once("\r\n\r\n") else {
                 continue;
             };
             let head = head.to_ascii_lowercase();
@@ -154,16 +155,16 @@ mod tests {
 
     #[tokio::test]
     async fn large_batches_are_split_and_oversized_lines_dropped() {
-        let (mut sink, received_bodies) = mock_server(Some(20)).await;
+        let (mut sink, received_bodies) = start_mock_webhook(Some(20)).await;
         let long_line = format!("\"{}\"\n", "x".repeat(30));
         let lines = ["1\n".repeat(20), long_line.clone(), "2\n".to_owned()].concat();
         let (mut remaining_lines, mut rejected_lines) = (lines.as_bytes(), Vec::new());
         while !remaining_lines.is_empty() {
-            let consumed_bytes = match sink.send(remaining_lines).await.unwrap() {
-                WriteOutcome::Written(bytes) => bytes,
-                WriteOutcome::Rejected(bytes) => {
-                    rejected_lines.extend_from_slice(&remaining_lines[..bytes]);
-                    bytes
+            let consumed_bytes = match sink.send_batch(remaining_lines).await.unwrap() {
+                WriteOutcome::Written(byte_count) => byte_count,
+                WriteOutcome::Rejected(byte_count) => {
+                    rejected_lines.extend_from_slice(&remaining_lines[..byte_count]);
+                    byte_count
                 }
             };
             remaining_lines = &remaining_lines[consumed_bytes..];
@@ -183,10 +184,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn nothing_is_dropped_while_the_target_rejects_everything() {
-        let (mut sink, _) = mock_server(None).await;
+    async fn nothing_is_dropped_while_webhook_rejects_everything() {
+        let (mut sink, _) = start_mock_webhook(None).await;
         for _ in 0..3 {
-            assert!(sink.send(b"1\n2\n3\n").await.is_err());
+            assert!(sink.send_batch(b"1\n2\n3\n").await.is_err());
         }
     }
 
@@ -194,13 +195,13 @@ mod tests {
     fn batches_are_json_arrays_of_whole_lines() {
         assert_eq!(to_json_array(b"{\"a\":1}\n{}\n"), "[{\"a\":1},{}]");
         let lines = b"{\"a\":1}\n".repeat(POST_BYTES_MAX / 4);
-        let batch = whole_lines_within(&lines, POST_BYTES_MAX);
+        let batch = leading_lines_within(&lines, POST_BYTES_MAX);
         assert!(
             batch.ends_with(b"}\n") && (POST_BYTES_MAX - 8..=POST_BYTES_MAX).contains(&batch.len())
         );
         let long_input = [vec![b'x'; 2 * POST_BYTES_MAX], b"\n{}\n".to_vec()].concat();
         assert_eq!(
-            whole_lines_within(&long_input, POST_BYTES_MAX).len(),
+            leading_lines_within(&long_input, POST_BYTES_MAX).len(),
             2 * POST_BYTES_MAX + 1
         );
     }

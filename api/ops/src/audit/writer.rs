@@ -2,7 +2,7 @@
 //! webhook). It writes in batches, and retries each write until it succeeds.
 
 use super::file::LogFile;
-use super::queue::Queue;
+use super::queue::AuditQueue;
 use super::syslog::SyslogSender;
 use super::webhook::{WebhookSink, WriteOutcome};
 use super::{AuditError, AuditTarget};
@@ -31,7 +31,7 @@ enum WriteError {
     #[error(transparent)]
     Io(#[from] io::Error),
     #[error(transparent)]
-    Task(#[from] JoinError),
+    BlockingTask(#[from] JoinError),
     #[error(transparent)]
     Webhook(#[from] SendError),
     #[error("timed out sending the audit log to the syslog server")]
@@ -49,10 +49,10 @@ pub(super) enum AuditSink {
 impl AuditSink {
     pub(super) fn open(target: AuditTarget) -> Result<Self, AuditError> {
         Ok(match target {
-            AuditTarget::File(target) => {
-                let path = target.path.clone();
-                let file =
-                    LogFile::open(target).map_err(|source| AuditError::File { path, source })?;
+            AuditTarget::File(file_config) => {
+                let path = file_config.path.clone();
+                let file = LogFile::open(file_config)
+                    .map_err(|source| AuditError::File { path, source })?;
                 Self::File(Arc::new(Mutex::new(file)))
             }
             AuditTarget::Syslog(address) => Self::Syslog(SyslogSender::new(address)),
@@ -93,23 +93,23 @@ impl AuditSink {
                 Ok(to_outcome(send_result?))
             }
             Self::Webhook(webhook) => {
-                let send_result = timeout(SEND_TIMEOUT.scaled(), webhook.send(lines)).await;
+                let send_result = timeout(SEND_TIMEOUT.scaled(), webhook.send_batch(lines)).await;
                 Ok(send_result.map_err(|_| WriteError::WebhookTimeout)??)
             }
         }
     }
 }
 
-pub(super) struct Writer {
+pub(super) struct AuditWriter {
     sink: AuditSink,
-    queue: Arc<Queue>,
+    queue: Arc<AuditQueue>,
     last_warning_at: Option<Instant>,
     /// Value of `Queue::lines_dropped` at the time of the last warning.
     dropped_lines_at_last_warning: u64,
 }
 
-impl Writer {
-    pub(super) fn new(sink: AuditSink, queue: Arc<Queue>) -> Self {
+impl AuditWriter {
+    pub(super) fn new(sink: AuditSink, queue: Arc<AuditQueue>) -> Self {
         Self {
             sink,
             queue,
@@ -124,7 +124,7 @@ impl Writer {
             while !lines.is_empty() {
                 match self.sink.write(&lines).await {
                     Ok(outcome) => {
-                        let (consumed_bytes, counter) = match outcome {
+                        let (consumed_bytes, line_counter) = match outcome {
                             WriteOutcome::Written(byte_count) => {
                                 (byte_count, &self.queue.lines_written)
                             }
@@ -136,15 +136,15 @@ impl Writer {
                             .iter()
                             .filter(|&&byte| byte == b'\n')
                             .count() as u64;
-                        counter.fetch_add(line_count, Ordering::Relaxed);
+                        line_counter.fetch_add(line_count, Ordering::Relaxed);
                         lines.advance(consumed_bytes);
-                        if self.queue.is_failing.swap(false, Ordering::Relaxed) {
+                        if self.queue.last_write_failed.swap(false, Ordering::Relaxed) {
                             tracing::info!("writes to the audit log have resumed");
                         }
                     }
                     Err(error) => {
-                        self.queue.is_failing.store(true, Ordering::Relaxed);
-                        self.warn_rate_limited(&error.to_string());
+                        self.queue.last_write_failed.store(true, Ordering::Relaxed);
+                        self.warn_about_write_failure(&error.to_string());
                         sleep(RETRY_DELAY.scaled()).await;
                     }
                 }
@@ -154,7 +154,7 @@ impl Writer {
         }
     }
 
-    fn warn_rate_limited(&mut self, error: &str) {
+    fn warn_about_write_failure(&mut self, error: &str) {
         if self
             .last_warning_at
             .is_none_or(|warned_at| warned_at.elapsed() >= WARN_INTERVAL)

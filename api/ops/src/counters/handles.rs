@@ -18,12 +18,12 @@ pub struct HandleCounters {
     /// Opens that were rejected because they exceeded a user's limits.
     pub rejected_opens: AtomicU64,
     /// Handles that were closed because their user lost permission to read the object.
-    pub revocations: AtomicU64,
+    pub revoked_handles: AtomicU64,
     pub loaded_copies: AtomicU64,
     /// Requests to load an object into gateway memory that were declined for lack of memory.
     pub declined_loads: AtomicU64,
     /// In-memory object copies that were evicted to make space for another user's copy.
-    pub evictions: AtomicU64,
+    pub evicted_copies: AtomicU64,
 }
 
 impl HandleCounters {
@@ -34,10 +34,10 @@ impl HandleCounters {
             ("open_loaded_bytes", &self.open_loaded_bytes),
             ("handles_opened", &self.opened_handles),
             ("handles_rejected", &self.rejected_opens),
-            ("handles_revoked", &self.revocations),
+            ("handles_revoked", &self.revoked_handles),
             ("copies_loaded", &self.loaded_copies),
             ("copies_declined", &self.declined_loads),
-            ("copies_evicted", &self.evictions),
+            ("copies_evicted", &self.evicted_copies),
         ]
     }
 }

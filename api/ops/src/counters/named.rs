@@ -91,26 +91,33 @@ mod tests {
     #[test]
     fn counter_count_never_exceeds_limit() {
         let counters = NamedCounters::<AtomicU64>::default();
-        let increment = |name: &str, evictable_name: &str| {
+        let try_increment = |name: &str, evictable_name: &str| {
             let counter = counters.get_or_insert(name, 2, |name| name != evictable_name);
             counter.map(|counter| counter.fetch_add(1, Ordering::Relaxed) + 1)
         };
         assert_eq!(
-            (increment("a", ""), increment("b", ""), increment("a", "")),
+            (
+                try_increment("a", ""),
+                try_increment("b", ""),
+                try_increment("a", "")
+            ),
             (Some(1), Some(1), Some(2))
         );
-        assert_eq!((increment("c", ""), increment("a", "")), (None, Some(3)));
         assert_eq!(
-            increment("c", "b"),
+            (try_increment("c", ""), try_increment("a", "")),
+            (None, Some(3))
+        );
+        assert_eq!(
+            try_increment("c", "b"),
             None,
             "eviction must not be attempted on every request"
         );
         assert_eq!(
-            (1..MISSES_PER_EVICTION_ATTEMPT).find_map(|_| increment("c", "b")),
+            (1..MISSES_PER_EVICTION_ATTEMPT).find_map(|_| try_increment("c", "b")),
             Some(1),
             "b must eventually be evicted to make space for c"
         );
-        assert_eq!(increment("b", ""), None);
+        assert_eq!(try_increment("b", ""), None);
         assert_eq!(counters.snapshot().len(), 2);
     }
 }

@@ -85,7 +85,7 @@ impl Operation {
     /// Classifies an HTTP request. `is_copy` is true if the request names a copy source.
     pub fn from_http(
         method: &str,
-        resource: ResourceKind,
+        resource_kind: ResourceKind,
         query: Option<&str>,
         is_copy: bool,
     ) -> Self {
@@ -96,7 +96,7 @@ impl Operation {
             .unwrap_or_default()
             .split('&')
             .map(|pair| pair.split('=').next().unwrap_or_default());
-        match resource {
+        match resource_kind {
             ResourceKind::Service => match method {
                 "GET" if parameter_names.clone().any(|name| name == "Action") => Self::Iam,
                 "GET" => Self::ListBuckets,
@@ -216,7 +216,7 @@ mod tests {
     #[test]
     fn requests_map_to_s3_operation_names() {
         use ResourceKind::{Bucket, Object, Service};
-        for (method, resource, query, expected) in [
+        for (method, resource_kind, query, expected) in [
             ("GET", Object, None, "GetObject"),
             (
                 "GET",
@@ -246,7 +246,7 @@ mod tests {
             ("OPTIONS", Object, None, "Preflight"),
         ] {
             assert_eq!(
-                Operation::from_http(method, resource, query, false).name(),
+                Operation::from_http(method, resource_kind, query, false).name(),
                 expected,
                 "{method} {query:?}"
             );

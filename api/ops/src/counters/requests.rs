@@ -59,7 +59,7 @@ struct TrafficCounters {
 #[derive(Debug, Default)]
 pub struct BucketCounters {
     latency: Histogram,
-    errors: AtomicU64,
+    error_count: AtomicU64,
     bytes_received: AtomicU64,
     bytes_sent: AtomicU64,
 }
@@ -119,11 +119,11 @@ impl RequestCounters {
     /// by `bucket_exists`. Returns `None` if that frees no space.
     pub fn bucket_counters(
         &self,
-        name: &str,
+        bucket_name: &str,
         bucket_exists: impl Fn(&str) -> bool,
     ) -> Option<Arc<BucketCounters>> {
         self.counters_by_bucket.get_or_insert(
-            name,
+            bucket_name,
             self.max_buckets.load(Ordering::Relaxed),
             bucket_exists,
         )
@@ -138,11 +138,11 @@ impl RequestCounters {
     ) {
         let (operation_index, transport_index) =
             (request.operation as usize, request.transport as usize);
-        let status_class = request.status.map_or(0, |status| {
+        let status_class_index = request.status.map_or(0, |status| {
             usize::from(status / 100).min(STATUS_CLASSES.len() - 1)
         });
         if let Some(histogram) = self.latencies.get(
-            (operation_index * STATUS_CLASSES.len() + status_class) * TRANSPORT_NAMES.len()
+            (operation_index * STATUS_CLASSES.len() + status_class_index) * TRANSPORT_NAMES.len()
                 + transport_index,
         ) {
             histogram.record(request.duration);
@@ -164,18 +164,18 @@ impl RequestCounters {
             // A response without a body, such as the response to a HEAD, has no error code. Count
             // it under its status instead.
             let code = request.error.map_or_else(status_text, str::to_owned);
-            if let Some(count) = self
-                .errors_by_code
-                .get_or_insert(&code, ERROR_CODES_MAX, |_| true)
+            if let Some(error_counter) =
+                self.errors_by_code
+                    .get_or_insert(&code, ERROR_CODES_MAX, |_| true)
             {
-                add_if_nonzero(&count, 1);
+                add_if_nonzero(&error_counter, 1);
             }
         }
-        if let Some(bucket) = request.bucket {
-            bucket.latency.record(request.duration);
-            add_if_nonzero(&bucket.errors, u64::from(is_error));
-            add_if_nonzero(&bucket.bytes_received, request.bytes_received);
-            add_if_nonzero(&bucket.bytes_sent, request.bytes_sent);
+        if let Some(bucket_counters) = request.bucket {
+            bucket_counters.latency.record(request.duration);
+            add_if_nonzero(&bucket_counters.error_count, u64::from(is_error));
+            add_if_nonzero(&bucket_counters.bytes_received, request.bytes_received);
+            add_if_nonzero(&bucket_counters.bytes_sent, request.bytes_sent);
         }
         self.slow_requests.record(request.duration, || SlowRequest {
             operation: request.operation.name(),
@@ -201,55 +201,55 @@ impl RequestCounters {
             if histogram.count() > 0 {
                 let operation =
                     Operation::ALL[operation_status_index / STATUS_CLASSES.len()].name();
-                let (status, transport) = (
+                let (status_class, transport) = (
                     STATUS_CLASSES[operation_status_index % STATUS_CLASSES.len()].to_owned(),
                     TRANSPORT_NAMES[transport_index].to_owned(),
                 );
                 metrics.requests.push(RequestLatency {
                     operation,
-                    status,
+                    status: status_class,
                     transport,
                     times: histogram,
                 });
             }
         }
         for (index, traffic) in self.traffic.iter().enumerate() {
-            let (first_byte, received, sent) = (
+            let (time_to_first_byte, bytes_received, bytes_sent) = (
                 traffic.time_to_first_byte.snapshot(),
                 load(&traffic.bytes_received),
                 load(&traffic.bytes_sent),
             );
-            if first_byte.count() + received + sent > 0 {
+            if time_to_first_byte.count() + bytes_received + bytes_sent > 0 {
                 let operation = Operation::ALL[index / TRANSPORT_NAMES.len()].name();
                 let transport = TRANSPORT_NAMES[index % TRANSPORT_NAMES.len()].to_owned();
                 metrics.flows.push(RequestTraffic {
                     operation,
                     transport,
-                    first_byte,
-                    received,
-                    sent,
+                    first_byte: time_to_first_byte,
+                    received: bytes_received,
+                    sent: bytes_sent,
                 });
             }
         }
-        let errors = self.errors_by_code.snapshot();
-        metrics.errors = errors
+        let errors_by_code = self.errors_by_code.snapshot();
+        metrics.errors = errors_by_code
             .iter()
             .map(|(code, count)| (code.to_string(), load(count)))
             .collect();
-        let buckets = self.counters_by_bucket.snapshot();
-        for (name, counters) in buckets.iter() {
-            let (errors, received, sent) = (
-                load(&counters.errors),
+        let counters_by_bucket = self.counters_by_bucket.snapshot();
+        for (name, counters) in counters_by_bucket.iter() {
+            let (errors_by_code, bytes_received, bytes_sent) = (
+                load(&counters.error_count),
                 load(&counters.bytes_received),
                 load(&counters.bytes_sent),
             );
-            let bucket = BucketMetrics {
+            let bucket_metrics = BucketMetrics {
                 times: counters.latency.snapshot(),
-                errors,
-                received,
-                sent,
+                errors: errors_by_code,
+                received: bytes_received,
+                sent: bytes_sent,
             };
-            metrics.buckets.insert(name.to_string(), bucket);
+            metrics.buckets.insert(name.to_string(), bucket_metrics);
         }
         metrics.slowest = self.slow_requests.snapshot();
         metrics
@@ -337,21 +337,25 @@ pub struct OperationMetrics {
 impl RequestMetrics {
     /// Aggregates the metrics by operation.
     pub fn by_operation(&self) -> BTreeMap<String, OperationMetrics> {
-        let mut totals = BTreeMap::<String, OperationMetrics>::new();
+        let mut totals_by_operation = BTreeMap::<String, OperationMetrics>::new();
         for latency in &self.requests {
-            let total = totals.entry(latency.operation.clone()).or_default();
-            total.times.add(&latency.times);
+            let total = totals_by_operation
+                .entry(latency.operation.clone())
+                .or_default();
+            total.times.merge(&latency.times);
             if ["4xx", "5xx"].contains(&latency.status.as_str()) {
                 total.errors += latency.times.count();
             }
         }
         for traffic in &self.flows {
-            let total = totals.entry(traffic.operation.clone()).or_default();
-            total.first_byte.add(&traffic.first_byte);
+            let total = totals_by_operation
+                .entry(traffic.operation.clone())
+                .or_default();
+            total.first_byte.merge(&traffic.first_byte);
             total.received += traffic.received;
             total.sent += traffic.sent;
         }
-        totals
+        totals_by_operation
     }
 }
 
@@ -359,7 +363,7 @@ impl RequestMetrics {
 mod tests {
     use super::*;
 
-    const GET: CompletedRequest<'static> = CompletedRequest {
+    const SUCCESSFUL_GET: CompletedRequest<'static> = CompletedRequest {
         operation: Operation::GetObject,
         transport: RequestTransport::Http,
         status: Some(200),
@@ -376,29 +380,29 @@ mod tests {
         let counters = RequestCounters::default();
         let record =
             |request: CompletedRequest<'_>| counters.record(&request, SlowRequest::default);
-        record(GET);
-        record(GET);
+        record(SUCCESSFUL_GET);
+        record(SUCCESSFUL_GET);
         record(CompletedRequest {
             status: Some(404),
             error: Some("NoSuchKey"),
-            ..GET
+            ..SUCCESSFUL_GET
         });
         record(CompletedRequest {
             status: Some(404),
             operation: Operation::HeadObject,
-            ..GET
+            ..SUCCESSFUL_GET
         });
         record(CompletedRequest {
             status: None,
             time_to_first_byte: None,
             bytes_sent: 0,
-            ..GET
+            ..SUCCESSFUL_GET
         });
         record(CompletedRequest {
             operation: Operation::Other,
             transport: RequestTransport::Rdma,
             status: Some(999),
-            ..GET
+            ..SUCCESSFUL_GET
         });
         let metrics = counters.metrics();
         let actual = metrics.requests.iter().map(|latency| {
@@ -452,12 +456,12 @@ mod tests {
             !counters.has_bucket_counters() && counters.bucket_counters("a", |_| true).is_none()
         );
         counters.set_bucket_limit(1);
-        let bucket = counters.bucket_counters("a\"b", |_| true).unwrap();
+        let bucket_counters = counters.bucket_counters("a\"b", |_| true).unwrap();
         counters.record(
             &CompletedRequest {
-                bucket: Some(&bucket),
+                bucket: Some(&bucket_counters),
                 status: Some(500),
-                ..GET
+                ..SUCCESSFUL_GET
             },
             SlowRequest::default,
         );

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 /// Number of requests kept per one-minute window.
 const REQUESTS_PER_WINDOW: usize = 10;
-const MINUTE_MS: u64 = 60_000;
+const WINDOW_MS: u64 = 60_000;
 /// Paths are truncated to this many bytes.
 const PATH_BYTES_MAX: usize = 300;
 
@@ -78,13 +78,13 @@ impl SlowRequestLog {
         let mut windows = self.current_and_previous_window.lock();
         self.rotate_windows(&mut windows, now_ms);
         let [current_window, _] = &mut *windows;
-        let position = current_window.partition_point(|other| other.seconds >= request.seconds);
-        current_window.insert(position, request);
+        let insert_index = current_window.partition_point(|other| other.seconds >= request.seconds);
+        current_window.insert(insert_index, request);
         current_window.truncate(REQUESTS_PER_WINDOW);
         let threshold_seconds = current_window
             .last()
             .filter(|_| current_window.len() == REQUESTS_PER_WINDOW)
-            .map_or(0.0, |last| last.seconds);
+            .map_or(0.0, |fastest_request| fastest_request.seconds);
         self.threshold_micros
             .store((threshold_seconds * 1e6) as u64, Ordering::Relaxed);
     }
@@ -104,14 +104,14 @@ impl SlowRequestLog {
             return;
         }
         let ended_window = std::mem::take(&mut windows[0]);
-        windows[1] = if now_ms < window_end_ms + MINUTE_MS {
+        windows[1] = if now_ms < window_end_ms + WINDOW_MS {
             ended_window
         } else {
             Vec::new()
         };
         self.threshold_micros.store(0, Ordering::Relaxed);
         self.window_end_ms
-            .store(now_ms + MINUTE_MS, Ordering::Relaxed);
+            .store(now_ms + WINDOW_MS, Ordering::Relaxed);
     }
 }
 

@@ -38,15 +38,15 @@ impl DefaultEncryptionRule {
     pub fn from_settings(settings: &BucketSettings) -> Option<Self> {
         let text = settings.documents.get(DOCUMENT_NAME)?;
         let parse = || ParsedRule(Some(serde_json::from_str(text).unwrap_or_default()));
-        settings.memo.get_or_init(parse).0.clone()
+        settings.parsed_cache.get_or_init(parse).0.clone()
     }
 
     /// Like `from_settings`, but looks up the bucket by name.
-    pub fn for_bucket(config: &Config, bucket: &BucketName) -> Option<Self> {
-        Self::from_settings(&config.bucket_settings(config.buckets.get(bucket)?.id))
+    pub fn for_bucket(config: &Config, bucket_name: &BucketName) -> Option<Self> {
+        Self::from_settings(&config.bucket_settings(config.buckets.get(bucket_name)?.id))
     }
 
-    pub fn to_text(&self) -> String {
+    pub fn to_json(&self) -> String {
         serde_json::to_string(self).unwrap_or_default()
     }
 
@@ -56,9 +56,9 @@ impl DefaultEncryptionRule {
             Self { is_kms: false, .. } => EncryptionRequest::S3,
             Self {
                 key_id, bucket_key, ..
-            } => EncryptionRequest::Kms {
+            } => EncryptionRequest::SseKms {
                 key_id,
-                context: None,
+                encryption_context: None,
                 is_bucket_key_enabled: bucket_key,
             },
         }
@@ -71,7 +71,7 @@ mod tests {
 
     #[test]
     fn bucket_default_round_trips() {
-        let parse = |text: &str| {
+        let rule_from_document = |text: &str| {
             let documents = [(DOCUMENT_NAME.to_owned(), text.to_owned())]
                 .into_iter()
                 .collect();
@@ -86,8 +86,11 @@ mod tests {
             bucket_key: true,
             ..DefaultEncryptionRule::default()
         };
-        assert_eq!(parse(&rule.to_text()), Some(rule));
-        assert_eq!(parse("odd"), Some(DefaultEncryptionRule::default()));
+        assert_eq!(rule_from_document(&rule.to_json()), Some(rule));
+        assert_eq!(
+            rule_from_document("odd"),
+            Some(DefaultEncryptionRule::default())
+        );
         assert_eq!(
             DefaultEncryptionRule::from_settings(&BucketSettings::default()),
             None

@@ -25,7 +25,7 @@ use crate::transfer::{
 use crate::{Backend, OpError};
 use bucket_default::DefaultEncryptionRule;
 use permission::KeyAuthorization;
-use sealed::{EncryptionGuard, KeyedSource};
+use sealed::{EncryptionGuard, SourceWithDataKey};
 use tenfour_encryption::DataKey;
 use tenfour_kms::{CustomerKey, EncryptionRequest, KeyError};
 use tenfour_types::level::OBJECT_VERSIONING_LEVEL;
@@ -86,40 +86,44 @@ impl WriteEncryption {
     /// default.
     pub async fn for_bucket_default(
         backend: &dyn Backend,
-        bucket: &BucketName,
+        bucket_name: &BucketName,
     ) -> Result<Self, OpError> {
-        Self::with_new_data_key(backend, bucket, None).await
+        Self::with_new_data_key(backend, bucket_name, None).await
     }
 
     /// Like `for_bucket_default`, but for an object that is copied from another S3 store. If the
     /// original is encrypted and the bucket has no default encryption, uses SSE-S3.
     pub async fn for_copy_from_remote(
         backend: &dyn Backend,
-        bucket: &BucketName,
+        bucket_name: &BucketName,
         is_original_encrypted: bool,
     ) -> Result<Self, OpError> {
-        let has_default = DefaultEncryptionRule::for_bucket(&backend.config(), bucket).is_some();
+        let has_bucket_rule =
+            DefaultEncryptionRule::for_bucket(&backend.config(), bucket_name).is_some();
         let encryption_request =
-            (is_original_encrypted && !has_default).then_some(EncryptionRequest::S3);
-        Self::with_new_data_key(backend, bucket, encryption_request).await
+            (is_original_encrypted && !has_bucket_rule).then_some(EncryptionRequest::S3);
+        Self::with_new_data_key(backend, bucket_name, encryption_request).await
     }
 
     async fn with_new_data_key(
         backend: &dyn Backend,
-        bucket: &BucketName,
+        bucket_name: &BucketName,
         encryption_request: Option<EncryptionRequest>,
     ) -> Result<Self, OpError> {
         let config = backend.config();
         let (encryption_request, bucket_rule_at_start) = match encryption_request {
-            Some(encryption_request @ EncryptionRequest::Customer(_)) => (
+            Some(encryption_request @ EncryptionRequest::SseC(_)) => (
                 encryption_request,
-                Some(check_sse_c_allowed(backend, bucket).await?),
+                Some(check_sse_c_allowed(backend, bucket_name).await?),
             ),
             Some(encryption_request) => (encryption_request, None),
             None => {
-                let rule = DefaultEncryptionRule::for_bucket(&config, bucket);
-                match rule.clone().or_else(|| fallback_encryption_rule(backend)) {
-                    Some(default_rule) => (default_rule.to_request(), Some(rule)),
+                let bucket_rule = DefaultEncryptionRule::for_bucket(&config, bucket_name);
+                match bucket_rule
+                    .clone()
+                    .or_else(|| fallback_encryption_rule(backend))
+                {
+                    Some(effective_rule) => (effective_rule.to_request(), Some(bucket_rule)),
                     None => {
                         return Ok(Self {
                             bucket_rule_at_start: Some(None),
@@ -129,19 +133,19 @@ impl WriteEncryption {
                 }
             }
         };
-        let data_key = backend
+        let data_key_and_params = backend
             .keys()
             .generate_data_key(&config, &encryption_request)
             .await?;
-        let (customer_key, key_name) = match encryption_request {
+        let (customer_key, requested_kms_key_name) = match encryption_request {
             EncryptionRequest::S3 => (None, None),
-            EncryptionRequest::Kms { key_id, .. } => (None, key_id),
-            EncryptionRequest::Customer(key) => (Some(key), None),
+            EncryptionRequest::SseKms { key_id, .. } => (None, key_id),
+            EncryptionRequest::SseC(key) => (Some(key), None),
         };
         Ok(Self {
-            data_key_and_params: Some(data_key),
+            data_key_and_params: Some(data_key_and_params),
             customer_key,
-            requested_kms_key_name: key_name,
+            requested_kms_key_name,
             bucket_rule_at_start,
             key_authorization: None,
         })
@@ -247,10 +251,10 @@ impl WriteEncryption {
     /// Records the encryption in the headers of the new object or upload.
     pub fn add_to_headers(&self, headers: &mut Headers) {
         if let Some((_, encryption)) = &self.data_key_and_params {
-            attributes::put_encryption(headers, encryption);
+            attributes::set_encryption_header(headers, encryption);
         }
-        if let Some(name) = &self.requested_kms_key_name {
-            attributes::put_kms_key_name(headers, name);
+        if let Some(key_name) = &self.requested_kms_key_name {
+            attributes::set_kms_key_name(headers, key_name);
         }
     }
 
@@ -270,7 +274,7 @@ impl WriteEncryption {
     /// Wraps `authorizer` with further checks: the bucket's default encryption must be unchanged,
     /// the encryption key must still be usable, and the requester must still be allowed to use that
     /// key.
-    pub fn guard_authorizer<'a>(&'a self, authorizer: &'a dyn Authorize) -> EncryptionGuard<'a> {
+    pub fn wrap_authorizer<'a>(&'a self, authorizer: &'a dyn Authorize) -> EncryptionGuard<'a> {
         let encryption = self
             .data_key_and_params
             .as_ref()
@@ -291,8 +295,8 @@ impl WriteEncryption {
     }
 
     /// Attaches the data key to `source`, so that the PUT pipeline encrypts the source's data.
-    pub fn attach_key<'a>(&'a self, source: &'a mut dyn Source) -> KeyedSource<'a> {
-        KeyedSource {
+    pub fn attach_key<'a>(&'a self, source: &'a mut dyn Source) -> SourceWithDataKey<'a> {
+        SourceWithDataKey {
             source,
             data_key: self
                 .data_key_and_params
@@ -309,12 +313,12 @@ impl WriteEncryption {
         destination: WriteDestination,
         source: &mut dyn Source,
     ) -> Result<PutResult, WriteError> {
-        let authorizer = self.guard_authorizer(authorizer);
+        let guard = self.wrap_authorizer(authorizer);
         let result = backend
-            .put(&authorizer, destination, &mut self.attach_key(source))
+            .put(&guard, destination, &mut self.attach_key(source))
             .await;
         result.map_err(|error| {
-            if authorizer.has_encryption_changed() {
+            if guard.has_encryption_changed() {
                 WriteError::EncryptionChanged
             } else {
                 error
@@ -327,15 +331,15 @@ impl WriteEncryption {
 /// that was checked.
 async fn check_sse_c_allowed(
     backend: &dyn Backend,
-    bucket: &BucketName,
+    bucket_name: &BucketName,
 ) -> Result<Option<DefaultEncryptionRule>, OpError> {
     let blocks_sse_c = |rule: &Option<DefaultEncryptionRule>| {
         rule.as_ref()
             .is_some_and(|rule| rule.blocks_customer_keys == Some(true))
     };
-    let mut rule = DefaultEncryptionRule::for_bucket(&backend.config(), bucket);
+    let mut rule = DefaultEncryptionRule::for_bucket(&backend.config(), bucket_name);
     if blocks_sse_c(&rule) {
-        rule = DefaultEncryptionRule::for_bucket(&*backend.refresh_config().await?, bucket);
+        rule = DefaultEncryptionRule::for_bucket(&*backend.refresh_config().await?, bucket_name);
     }
     if blocks_sse_c(&rule) {
         Err(AccessError::Denied.into())
@@ -378,7 +382,7 @@ pub enum ReadScope {
 
 /// Checks that the requester has the key permissions and the SSE-C key that `scope` requires. For
 /// `ReadScope::Bytes`, also unwraps the data key and passes it to the object's body stream.
-pub async fn unlock(
+pub async fn unlock_for_read(
     backend: &dyn Backend,
     access_request: &AccessRequest,
     object: &mut OpenObject,
@@ -407,7 +411,7 @@ pub async fn unlock(
                 .keys()
                 .unwrap_data_key(&backend.config(), encryption, customer_key)
                 .await?;
-            object.body.unlock(data_key);
+            object.body.set_data_key(data_key);
         }
         _ if is_sse_c => drop(
             backend
@@ -453,7 +457,7 @@ pub fn may_decrypt(
     encryption: &Encryption,
 ) -> bool {
     let actions = permission::READ_ACTIONS;
-    permission::is_allowed(backend, access_request, encryption, actions)
+    permission::is_key_use_allowed(backend, access_request, encryption, actions)
         && !backend
             .keys()
             .is_key_disabled(&backend.config(), encryption)
@@ -469,7 +473,7 @@ pub fn may_reveal_checksums(
     encryption
         .filter(|encryption| encryption.kind == EncryptionKind::Kms)
         .is_none_or(|encryption| {
-            permission::is_allowed(
+            permission::is_key_use_allowed(
                 backend,
                 access_request,
                 encryption,

@@ -25,9 +25,10 @@ pub(super) async fn authorize_key_actions(
     encryption: &Encryption,
     actions: &[&str],
 ) -> Result<(), OpError> {
-    let (keys, requester) = (backend.keys(), access_request.requester());
-    let check_with_config =
-        |config: &Config| check_key_permissions(&keys, requester, config, encryption, actions);
+    let (key_manager, requester) = (backend.keys(), access_request.requester());
+    let check_with_config = |config: &Config| {
+        check_key_permissions(&key_manager, requester, config, encryption, actions)
+    };
     match check_with_config(&backend.config()) {
         Err(_) if !requester.is_anonymous() => {
             Ok(check_with_config(&*backend.refresh_config().await?)?)
@@ -38,7 +39,7 @@ pub(super) async fn authorize_key_actions(
 
 /// Whether the cached configuration allows `actions` on the object's encryption key. This check is
 /// not recorded in the audit log.
-pub(super) fn is_allowed(
+pub(super) fn is_key_use_allowed(
     backend: &dyn Backend,
     access_request: &AccessRequest,
     encryption: &Encryption,
@@ -72,7 +73,7 @@ fn check_key_permissions(
 /// A write's authorization to use an SSE-KMS key. It is rechecked against each newer configuration
 /// until the write commits.
 pub(super) struct KeyAuthorization {
-    pub(super) keys: Arc<KeyManager>,
+    pub(super) key_manager: Arc<KeyManager>,
     pub(super) requester: Requester,
     pub(super) actions: &'static [&'static str],
 }
@@ -87,19 +88,19 @@ impl KeyAuthorization {
     ) -> Result<Self, OpError> {
         authorize_key_actions(backend, access_request, encryption, actions).await?;
         Ok(Self {
-            keys: backend.keys(),
+            key_manager: backend.keys(),
             requester: access_request.requester().clone(),
             actions,
         })
     }
 
-    pub(super) fn check(
+    pub(super) fn reauthorize(
         &self,
         config: &Config,
         encryption: &Encryption,
     ) -> Result<(), AccessError> {
         check_key_permissions(
-            &self.keys,
+            &self.key_manager,
             &self.requester,
             config,
             encryption,
@@ -109,6 +110,6 @@ impl KeyAuthorization {
 
     /// Whether the key has become unusable, which would make the new data unreadable.
     pub(super) fn is_key_unusable(&self, config: &Config, encryption: &Encryption) -> bool {
-        self.keys.is_key_disabled(config, encryption)
+        self.key_manager.is_key_disabled(config, encryption)
     }
 }

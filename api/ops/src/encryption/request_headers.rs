@@ -9,7 +9,7 @@ use tenfour_encryption::DataKey;
 use tenfour_erasure::Md5;
 use tenfour_kms::{CustomerKey, EncryptionRequest};
 
-/// `AES256` (SSE-S3) or `aws:kms` (SSE-KMS).
+/// `ALGORITHM_AES256` (SSE-S3) or `aws:kms` (SSE-KMS).
 pub const SSE_METHOD_HEADER: &str = "x-amz-server-side-encryption";
 /// The SSE-KMS key id.
 pub const KEY_ID_HEADER: &str = "x-amz-server-side-encryption-aws-kms-key-id";
@@ -18,17 +18,17 @@ pub const CONTEXT_HEADER: &str = "x-amz-server-side-encryption-context";
 /// Whether SSE-KMS should use a bucket key.
 pub const BUCKET_KEY_HEADER: &str = "x-amz-server-side-encryption-bucket-key-enabled";
 /// The encryption algorithm name for SSE-S3 and SSE-C.
-pub const AES256: &str = "AES256";
+pub const ALGORITHM_AES256: &str = "AES256";
 /// The encryption algorithm name for SSE-KMS.
-pub const AWS_KMS: &str = "aws:kms";
-const AWS_KMS_DSSE: &str = "aws:kms:dsse";
+pub const ALGORITHM_AWS_KMS: &str = "aws:kms";
+const ALGORITHM_AWS_KMS_DSSE: &str = "aws:kms:dsse";
 /// Maximum size of the encryption context's JSON in bytes. The context is stored with each object.
 const CONTEXT_BYTES_MAX: usize = 4 << 10;
 
 /// Names of the three headers that carry an SSE-C key.
 #[derive(Clone, Copy)]
-pub struct CustomerKeyHeaders {
-    /// Header for the algorithm, which must be [`AES256`].
+pub struct CustomerKeyHeaderNames {
+    /// Header for the algorithm, which must be [`ALGORITHM_AES256`].
     pub algorithm: &'static str,
     /// Header for the key: 32 bytes in base64.
     pub key: &'static str,
@@ -37,13 +37,13 @@ pub struct CustomerKeyHeaders {
 }
 
 /// The SSE-C headers for the object that the request reads or writes.
-pub const OBJECT_KEY_HEADERS: CustomerKeyHeaders = CustomerKeyHeaders {
+pub const OBJECT_KEY_HEADERS: CustomerKeyHeaderNames = CustomerKeyHeaderNames {
     algorithm: "x-amz-server-side-encryption-customer-algorithm",
     key: "x-amz-server-side-encryption-customer-key",
     md5: "x-amz-server-side-encryption-customer-key-md5",
 };
 /// The SSE-C headers for the source of a copy.
-pub const COPY_SOURCE_KEY_HEADERS: CustomerKeyHeaders = CustomerKeyHeaders {
+pub const COPY_SOURCE_KEY_HEADERS: CustomerKeyHeaderNames = CustomerKeyHeaderNames {
     algorithm: "x-amz-copy-source-server-side-encryption-customer-algorithm",
     key: "x-amz-copy-source-server-side-encryption-customer-key",
     md5: "x-amz-copy-source-server-side-encryption-customer-key-md5",
@@ -76,40 +76,40 @@ pub fn parse_for_write<T: AsRef<str>>(
     is_connection_secure: bool,
 ) -> Result<Option<EncryptionRequest>, Rejection> {
     let header_value = |name: &str| get_header(name).map(|value| value.as_ref().to_owned());
-    let (method, key_id, context) = (
+    let (sse_method, key_id, context) = (
         header_value(SSE_METHOD_HEADER),
         header_value(KEY_ID_HEADER),
         header_value(CONTEXT_HEADER),
     );
     if let Some(key) = parse_customer_key(header_value, OBJECT_KEY_HEADERS, is_connection_secure)? {
-        if method.is_some() || key_id.is_some() {
+        if sse_method.is_some() || key_id.is_some() {
             return Err(conflicting_modes_error());
         }
-        return Ok(Some(EncryptionRequest::Customer(key)));
+        return Ok(Some(EncryptionRequest::SseC(key)));
     }
-    match method.as_deref() {
-        Some(AWS_KMS) => {
-            let uses_bucket_key = header_value(BUCKET_KEY_HEADER)
+    match sse_method.as_deref() {
+        Some(ALGORITHM_AWS_KMS) => {
+            let is_bucket_key_enabled = header_value(BUCKET_KEY_HEADER)
                 .is_some_and(|value| value.eq_ignore_ascii_case("true"));
             let context = context.as_deref().map(parse_context).transpose()?;
-            Ok(Some(EncryptionRequest::Kms {
+            Ok(Some(EncryptionRequest::SseKms {
                 key_id: key_id.filter(|id| !id.is_empty()),
-                context,
-                is_bucket_key_enabled: uses_bucket_key,
+                encryption_context: context,
+                is_bucket_key_enabled,
             }))
         }
-        Some(AWS_KMS_DSSE) => {
+        Some(ALGORITHM_AWS_KMS_DSSE) => {
             let message = "Dual-layer encryption (aws:kms:dsse) is not supported. Use aws:kms, which is \
                  AES-256-GCM.";
             Err(Rejection::new("NotImplemented", message))
         }
-        None | Some(AES256) if key_id.is_some() || context.is_some() => {
+        None | Some(ALGORITHM_AES256) if key_id.is_some() || context.is_some() => {
             Err(invalid_argument_error(
                 "Server Side Encryption with AWS KMS managed key requires HTTP header \
              x-amz-server-side-encryption : aws:kms",
             ))
         }
-        Some(AES256) => Ok(Some(EncryptionRequest::S3)),
+        Some(ALGORITHM_AES256) => Ok(Some(EncryptionRequest::S3)),
         None => Ok(None),
         Some(_) => Err(invalid_argument_error(
             "The encryption method specified is not supported: use AES256 or aws:kms.",
@@ -120,15 +120,15 @@ pub fn parse_for_write<T: AsRef<str>>(
 /// Parses and validates the SSE-C key, if the request has one.
 pub fn parse_customer_key<T: AsRef<str>>(
     get_header: impl Fn(&str) -> Option<T>,
-    header_names: CustomerKeyHeaders,
+    header_names: CustomerKeyHeaderNames,
     is_connection_secure: bool,
 ) -> Result<Option<CustomerKey>, Rejection> {
-    let (algorithm, key, md5) = (
+    let (algorithm, key_base64, provided_md5) = (
         get_header(header_names.algorithm),
         get_header(header_names.key),
         get_header(header_names.md5),
     );
-    if algorithm.is_none() && key.is_none() && md5.is_none() {
+    if algorithm.is_none() && key_base64.is_none() && provided_md5.is_none() {
         return Ok(None);
     }
     let requirement_error = |requirement: &str| {
@@ -145,41 +145,42 @@ pub fn parse_customer_key<T: AsRef<str>>(
                 .to_owned(),
         ));
     }
-    let key = key.ok_or_else(|| requirement_error("provide an appropriate secret key"))?;
+    let key_base64 =
+        key_base64.ok_or_else(|| requirement_error("provide an appropriate secret key"))?;
     let algorithm =
         algorithm.ok_or_else(|| requirement_error("provide a valid encryption algorithm"))?;
-    if algorithm.as_ref() != AES256 {
+    if algorithm.as_ref() != ALGORITHM_AES256 {
         let message = "The Encryption request you specified is not valid. Supported value: AES256.";
         return Err(Rejection::new("InvalidEncryptionAlgorithmError", message).with_status(400));
     }
-    let md5 = md5
+    let provided_md5 = provided_md5
         .ok_or_else(|| requirement_error("provide the client calculated MD5 of the secret key"))?;
     let key_bytes = BASE64
-        .decode(key.as_ref())
+        .decode(key_base64.as_ref())
         .ok()
         .and_then(|bytes| <[u8; 32]>::try_from(bytes).ok());
     let key_bytes = key_bytes.ok_or_else(|| {
         invalid_argument_error("The secret key was invalid for the specified algorithm.")
     })?;
-    let key = CustomerKey(DataKey::new(key_bytes));
-    if key_md5(&key) != md5.as_ref() {
+    let key_base64 = CustomerKey(DataKey::new(key_bytes));
+    if key_md5_base64(&key_base64) != provided_md5.as_ref() {
         return Err(invalid_argument_error(
             "The calculated MD5 hash of the key did not match the hash that was provided.",
         ));
     }
-    Ok(Some(key))
+    Ok(Some(key_base64))
 }
 
 /// Returns the key's MD5 in base64, which clients use to identify the key.
-pub fn key_md5(key: &CustomerKey) -> String {
+pub fn key_md5_base64(key: &CustomerKey) -> String {
     let mut md5 = Md5::new();
     md5.update(key.0.bytes());
     BASE64.encode(md5.finish())
 }
 
-fn parse_context(text: &str) -> Result<String, Rejection> {
+fn parse_context(header_value: &str) -> Result<String, Rejection> {
     let json = BASE64
-        .decode(text)
+        .decode(header_value)
         .ok()
         .and_then(|bytes| String::from_utf8(bytes).ok());
     let valid_json =
@@ -202,12 +203,12 @@ fn parse_context(text: &str) -> Result<String, Rejection> {
 mod tests {
     use super::*;
 
-    const KEY: &str = "AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA=";
-    const MD5: &str = "cLyPS3KoaSFGi/joRB3OUQ==";
+    const ZERO_KEY_BASE64: &str = "AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA=";
+    const ZERO_KEY_MD5: &str = "cLyPS3KoaSFGi/joRB3OUQ==";
 
-    fn parse(pairs: &[(&str, &str)]) -> Result<Option<EncryptionRequest>, String> {
+    fn parse(headers: &[(&str, &str)]) -> Result<Option<EncryptionRequest>, String> {
         let get_header = |name: &str| {
-            pairs
+            headers
                 .iter()
                 .find(|(header_name, _)| *header_name == name)
                 .map(|(_, value)| *value)
@@ -216,11 +217,11 @@ mod tests {
             .map_err(|error| format!("{}: {}", error.code(), error.message()))
     }
 
-    fn assert_rejected(pairs: &[(&str, &str)], code: &str, expected_message: &str) {
-        let error = parse(pairs).unwrap_err();
+    fn assert_rejected(headers: &[(&str, &str)], expected_code: &str, expected_message: &str) {
+        let error = parse(headers).unwrap_err();
         assert!(
-            error.starts_with(code) && error.contains(expected_message),
-            "{pairs:?}: {error}"
+            error.starts_with(expected_code) && error.contains(expected_message),
+            "{headers:?}: {error}"
         );
     }
 
@@ -228,37 +229,37 @@ mod tests {
     fn each_mode_is_parsed_from_its_headers() {
         assert!(matches!(parse(&[]), Ok(None)));
         assert!(matches!(
-            parse(&[(SSE_METHOD_HEADER, AES256)]),
+            parse(&[(SSE_METHOD_HEADER, ALGORITHM_AES256)]),
             Ok(Some(EncryptionRequest::S3))
         ));
-        let context = BASE64.encode("{\"a\":\"b\"}");
+        let context_base64 = BASE64.encode("{\"a\":\"b\"}");
         let kms_result = parse(&[
-            (SSE_METHOD_HEADER, AWS_KMS),
+            (SSE_METHOD_HEADER, ALGORITHM_AWS_KMS),
             (KEY_ID_HEADER, "k"),
-            (CONTEXT_HEADER, &context),
+            (CONTEXT_HEADER, &context_base64),
             (BUCKET_KEY_HEADER, "True"),
         ]);
-        let Ok(Some(EncryptionRequest::Kms {
+        let Ok(Some(EncryptionRequest::SseKms {
             key_id,
-            context,
+            encryption_context: context_base64,
             is_bucket_key_enabled: true,
         })) = kms_result
         else {
             panic!("{kms_result:?}")
         };
         assert_eq!(
-            (key_id.as_deref(), context.as_deref()),
+            (key_id.as_deref(), context_base64.as_deref()),
             (Some("k"), Some("{\"a\":\"b\"}"))
         );
         let sse_c_result = parse(&[
-            (OBJECT_KEY_HEADERS.algorithm, AES256),
-            (OBJECT_KEY_HEADERS.key, KEY),
-            (OBJECT_KEY_HEADERS.md5, MD5),
+            (OBJECT_KEY_HEADERS.algorithm, ALGORITHM_AES256),
+            (OBJECT_KEY_HEADERS.key, ZERO_KEY_BASE64),
+            (OBJECT_KEY_HEADERS.md5, ZERO_KEY_MD5),
         ]);
-        let Ok(Some(EncryptionRequest::Customer(key))) = sse_c_result else {
+        let Ok(Some(EncryptionRequest::SseC(key))) = sse_c_result else {
             panic!("{sse_c_result:?}")
         };
-        assert_eq!(key_md5(&key), MD5);
+        assert_eq!(key_md5_base64(&key), ZERO_KEY_MD5);
     }
 
     #[test]
@@ -269,12 +270,12 @@ mod tests {
             "not supported",
         );
         assert_rejected(
-            &[(SSE_METHOD_HEADER, AWS_KMS_DSSE)],
+            &[(SSE_METHOD_HEADER, ALGORITHM_AWS_KMS_DSSE)],
             "NotImplemented",
             "aws:kms",
         );
         assert_rejected(
-            &[(SSE_METHOD_HEADER, AES256), (KEY_ID_HEADER, "k")],
+            &[(SSE_METHOD_HEADER, ALGORITHM_AES256), (KEY_ID_HEADER, "k")],
             "InvalidArgument",
             "requires HTTP header",
         );
@@ -286,7 +287,7 @@ mod tests {
         for malformed_context in ["{}", "e30", "WzFd", "eyJhIjoxfQ=="] {
             assert_rejected(
                 &[
-                    (SSE_METHOD_HEADER, AWS_KMS),
+                    (SSE_METHOD_HEADER, ALGORITHM_AWS_KMS),
                     (CONTEXT_HEADER, malformed_context),
                 ],
                 "InvalidArgument",
@@ -297,49 +298,70 @@ mod tests {
             BASE64.encode(format!("{{\"a\":\"{}\"}}", "x".repeat(CONTEXT_BYTES_MAX)));
         assert_rejected(
             &[
-                (SSE_METHOD_HEADER, AWS_KMS),
+                (SSE_METHOD_HEADER, ALGORITHM_AWS_KMS),
                 (CONTEXT_HEADER, &long_context),
             ],
             "InvalidArgument",
             "longer",
         );
-        let (algorithm, key, md5) = (
-            (OBJECT_KEY_HEADERS.algorithm, AES256),
-            (OBJECT_KEY_HEADERS.key, KEY),
-            (OBJECT_KEY_HEADERS.md5, MD5),
+        let (algorithm_header, key_header, md5_header) = (
+            (OBJECT_KEY_HEADERS.algorithm, ALGORITHM_AES256),
+            (OBJECT_KEY_HEADERS.key, ZERO_KEY_BASE64),
+            (OBJECT_KEY_HEADERS.md5, ZERO_KEY_MD5),
         );
         assert_rejected(
-            &[algorithm, key, md5, (SSE_METHOD_HEADER, AES256)],
+            &[
+                algorithm_header,
+                key_header,
+                md5_header,
+                (SSE_METHOD_HEADER, ALGORITHM_AES256),
+            ],
             "InvalidArgument",
             "incompatible",
         );
         assert_rejected(
-            &[algorithm, md5],
+            &[algorithm_header, md5_header],
             "InvalidArgument",
             "appropriate secret key",
         );
-        assert_rejected(&[key, md5], "InvalidArgument", "valid encryption algorithm");
         assert_rejected(
-            &[algorithm, key],
+            &[key_header, md5_header],
+            "InvalidArgument",
+            "valid encryption algorithm",
+        );
+        assert_rejected(
+            &[algorithm_header, key_header],
             "InvalidArgument",
             "client calculated MD5",
         );
         assert_rejected(
-            &[(OBJECT_KEY_HEADERS.algorithm, "AES128"), key, md5],
+            &[
+                (OBJECT_KEY_HEADERS.algorithm, "AES128"),
+                key_header,
+                md5_header,
+            ],
             "InvalidEncryptionAlgorithmError",
             "AES256",
         );
         assert_rejected(
-            &[algorithm, (OBJECT_KEY_HEADERS.key, "AAAA"), md5],
+            &[
+                algorithm_header,
+                (OBJECT_KEY_HEADERS.key, "AAAA"),
+                md5_header,
+            ],
             "InvalidArgument",
             "secret key was invalid",
         );
         assert_rejected(
-            &[algorithm, key, (OBJECT_KEY_HEADERS.md5, "AAAA")],
+            &[
+                algorithm_header,
+                key_header,
+                (OBJECT_KEY_HEADERS.md5, "AAAA"),
+            ],
             "InvalidArgument",
             "did not match",
         );
-        let get_header = |name: &str| (name == OBJECT_KEY_HEADERS.key).then_some(KEY);
+        let get_header = |name: &str| (name == OBJECT_KEY_HEADERS.key).then_some(ZERO_KEY_BASE64);
         let error = parse_for_write(get_header, false).unwrap_err();
         assert!(error.code() == "InvalidRequest" && error.message().contains("secure connection"));
     }

@@ -1,8 +1,8 @@
 //! Response headers that describe an object's encryption.
 
 use super::request_headers::{
-    AES256, AWS_KMS, BUCKET_KEY_HEADER, CONTEXT_HEADER, KEY_ID_HEADER, OBJECT_KEY_HEADERS,
-    SSE_METHOD_HEADER, key_md5,
+    ALGORITHM_AES256, ALGORITHM_AWS_KMS, BUCKET_KEY_HEADER, CONTEXT_HEADER, KEY_ID_HEADER,
+    OBJECT_KEY_HEADERS, SSE_METHOD_HEADER, key_md5_base64,
 };
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
@@ -21,20 +21,20 @@ pub fn for_object(
         return Vec::new();
     };
     match encryption.kind {
-        EncryptionKind::S3 => vec![(SSE_METHOD_HEADER, AES256.to_owned())],
+        EncryptionKind::S3 => vec![(SSE_METHOD_HEADER, ALGORITHM_AES256.to_owned())],
         EncryptionKind::Kms => {
             let bucket_key_header = encryption
                 .bucket_key
                 .then(|| (BUCKET_KEY_HEADER, "true".to_owned()));
             let kms_headers = [
-                (SSE_METHOD_HEADER, AWS_KMS.to_owned()),
+                (SSE_METHOD_HEADER, ALGORITHM_AWS_KMS.to_owned()),
                 (KEY_ID_HEADER, encryption.key_id.clone()),
             ];
             kms_headers.into_iter().chain(bucket_key_header).collect()
         }
         EncryptionKind::Customer => {
-            let md5_header = customer_key.map(|key| (OBJECT_KEY_HEADERS.md5, key_md5(key)));
-            [(OBJECT_KEY_HEADERS.algorithm, AES256.to_owned())]
+            let md5_header = customer_key.map(|key| (OBJECT_KEY_HEADERS.md5, key_md5_base64(key)));
+            [(OBJECT_KEY_HEADERS.algorithm, ALGORITHM_AES256.to_owned())]
                 .into_iter()
                 .chain(md5_header)
                 .collect()
@@ -56,7 +56,7 @@ mod tests {
 
     #[test]
     fn response_headers_match_s3_for_each_mode() {
-        let encryption = |kind| Encryption {
+        let make_encryption = |kind| Encryption {
             kind,
             data_key: vec![1],
             key_id: "k".into(),
@@ -64,7 +64,7 @@ mod tests {
             bucket_key: true,
         };
         let header_names = |kind| {
-            for_object(Some(&encryption(kind)), None)
+            for_object(Some(&make_encryption(kind)), None)
                 .into_iter()
                 .map(|(name, _)| name)
         };
@@ -81,7 +81,7 @@ mod tests {
             [OBJECT_KEY_HEADERS.algorithm]
         );
         assert_eq!(
-            context_header(&encryption(EncryptionKind::Kms)),
+            context_header(&make_encryption(EncryptionKind::Kms)),
             Some((CONTEXT_HEADER, "e30=".into()))
         );
         assert!(for_object(None, None).is_empty());

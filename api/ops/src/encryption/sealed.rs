@@ -1,4 +1,4 @@
-//! Wrappers that add encryption to a write: `KeyedSource` wraps its data source, and
+//! Wrappers that add encryption to a write: `SourceWithDataKey` wraps its data source, and
 //! `EncryptionGuard` wraps its authorizer.
 
 use super::bucket_default::DefaultEncryptionRule;
@@ -12,13 +12,13 @@ use tenfour_metadata_client::api::{Bucket, Config};
 use tenfour_types::{BucketName, Encryption, EncryptionKind};
 
 /// A write's data, and the key to encrypt it with.
-pub struct KeyedSource<'a> {
+pub struct SourceWithDataKey<'a> {
     pub(super) source: &'a mut dyn Source,
     pub(super) data_key: Option<(&'a DataKey, EncryptionKind)>,
 }
 
 #[async_trait::async_trait]
-impl Source for KeyedSource<'_> {
+impl Source for SourceWithDataKey<'_> {
     fn size(&self) -> u64 {
         self.source.size()
     }
@@ -49,7 +49,7 @@ impl Source for KeyedSource<'_> {
 
     /// True for SSE-KMS and SSE-C. With these, the ETag must not be the MD5 of the plaintext. Such
     /// an ETag would let someone without the key confirm a guess of the contents.
-    fn hides_md5(&self) -> bool {
+    fn needs_random_etag(&self) -> bool {
         self.data_key
             .is_some_and(|(_, kind)| kind != EncryptionKind::S3)
     }
@@ -64,7 +64,7 @@ impl Source for KeyedSource<'_> {
 /// plaintext after a `PutBucketEncryption` request has succeeded. The guard also rechecks that the
 /// SSE-KMS key is usable and that the requester may use it.
 pub struct EncryptionGuard<'a> {
-    inner: &'a dyn Authorize,
+    authorizer: &'a dyn Authorize,
     bucket_rule_at_start: Option<&'a Option<DefaultEncryptionRule>>,
     key_authorization: Option<(&'a KeyAuthorization, &'a Encryption)>,
     has_encryption_changed: AtomicBool,
@@ -72,12 +72,12 @@ pub struct EncryptionGuard<'a> {
 
 impl<'a> EncryptionGuard<'a> {
     pub(super) fn new(
-        inner: &'a dyn Authorize,
+        authorizer: &'a dyn Authorize,
         bucket_rule_at_start: Option<&'a Option<DefaultEncryptionRule>>,
         key_authorization: Option<(&'a KeyAuthorization, &'a Encryption)>,
     ) -> Self {
         Self {
-            inner,
+            authorizer,
             bucket_rule_at_start,
             key_authorization,
             has_encryption_changed: AtomicBool::new(false),
@@ -94,7 +94,7 @@ impl<'a> EncryptionGuard<'a> {
 impl Authorize for EncryptionGuard<'_> {
     fn check(&self, config: &Config) -> Result<Bucket, AccessError> {
         self.has_encryption_changed.store(false, Ordering::Relaxed);
-        let bucket = self.inner.check(config)?;
+        let bucket = self.authorizer.check(config)?;
         let mut has_changed = self
             .bucket_rule_at_start
             .is_some_and(|bucket_rule_at_start| {
@@ -102,7 +102,7 @@ impl Authorize for EncryptionGuard<'_> {
                     != *bucket_rule_at_start
             });
         if let Some((key_authorization, encryption)) = self.key_authorization {
-            key_authorization.check(config, encryption)?;
+            key_authorization.reauthorize(config, encryption)?;
             has_changed |= key_authorization.is_key_unusable(config, encryption);
         }
         if has_changed {
@@ -113,15 +113,15 @@ impl Authorize for EncryptionGuard<'_> {
     }
 
     fn bucket_name(&self) -> Option<&BucketName> {
-        self.inner.bucket_name()
+        self.authorizer.bucket_name()
     }
 
     fn event_origin(&self) -> EventOrigin {
-        self.inner.event_origin()
+        self.authorizer.event_origin()
     }
 
     fn writer(&self, config: &Config) -> Option<String> {
-        self.inner.writer(config)
+        self.authorizer.writer(config)
     }
 }
 
@@ -159,7 +159,7 @@ mod tests {
         assert!(guard.check(&config).is_ok() && !guard.has_encryption_changed());
         let documents = [(
             DOCUMENT_NAME.to_owned(),
-            DefaultEncryptionRule::default().to_text(),
+            DefaultEncryptionRule::default().to_json(),
         )]
         .into_iter()
         .collect();
@@ -188,7 +188,7 @@ mod tests {
     fn write_is_rejected_if_key_is_disabled_before_commit() {
         let requester = Requester::new("alice", "secret");
         let key_authorization = KeyAuthorization {
-            keys: Arc::default(),
+            key_manager: Arc::default(),
             requester,
             actions: WRITE_ACTIONS,
         };
@@ -205,11 +205,11 @@ mod tests {
             ("{\"id\":\"a\",\"state\":\"disabled\"}", false, true),
             ("{\"id\":\"a\",\"restricted\":true}", false, false),
         ] {
-            let documents = [("key/a".to_owned(), key_json.to_owned())]
+            let key_documents = [("key/a".to_owned(), key_json.to_owned())]
                 .into_iter()
                 .collect();
             let identities = Arc::new(Identities {
-                documents,
+                documents: key_documents,
                 ..Identities::default()
             });
             let config = Config {

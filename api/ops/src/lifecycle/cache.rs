@@ -1,6 +1,6 @@
 //! Caches each bucket's parsed lifecycle rules until they change.
 
-use super::{DOCUMENT_NAME, Lifecycle};
+use super::{DOCUMENT_NAME, LifecycleConfig};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,28 +11,28 @@ use tenfour_types::BucketId;
 const CACHED_BUCKETS_MAX: usize = 1000;
 
 #[derive(Default)]
-pub struct RulesCache(Mutex<BTreeMap<BucketId, CacheEntry>>);
+pub struct LifecycleRulesCache(Mutex<BTreeMap<BucketId, CacheEntry>>);
 
 /// Parsed rules and the settings that they came from.
-type CacheEntry = (Arc<BucketSettings>, Arc<Lifecycle>);
+type CacheEntry = (Arc<BucketSettings>, Arc<LifecycleConfig>);
 
-impl RulesCache {
+impl LifecycleRulesCache {
     /// Returns the bucket's rules, or `None` if it has none or they are unparsable.
     pub fn get(
         &self,
         bucket_id: BucketId,
         settings: &Arc<BucketSettings>,
-    ) -> Option<Arc<Lifecycle>> {
-        let text = settings.documents.get(DOCUMENT_NAME)?;
+    ) -> Option<Arc<LifecycleConfig>> {
+        let rules_text = settings.documents.get(DOCUMENT_NAME)?;
         let mut cache = self.0.lock();
         if let Some((cached_settings, rules)) = cache.get_mut(&bucket_id)
             && (Arc::ptr_eq(cached_settings, settings)
-                || cached_settings.documents.get(DOCUMENT_NAME) == Some(text))
+                || cached_settings.documents.get(DOCUMENT_NAME) == Some(rules_text))
         {
             *cached_settings = Arc::clone(settings);
             return Some(Arc::clone(rules));
         }
-        let Some(rules) = Lifecycle::from_text(text).map(Arc::new) else {
+        let Some(rules) = LifecycleConfig::from_text(rules_text).map(Arc::new) else {
             tracing::error!(
                 bucket = %bucket_id,
                 "failed to parse the bucket's lifecycle rules; no objects in the bucket will expire"
@@ -59,7 +59,7 @@ mod tests {
                 id: id.into(),
                 ..Rule::default()
             }];
-            let text = Lifecycle {
+            let text = LifecycleConfig {
                 rules,
                 transition_minimum: None,
             }
@@ -70,22 +70,22 @@ mod tests {
                 ..BucketSettings::default()
             })
         };
-        let (cache, bucket) = (RulesCache::default(), BucketId(1));
+        let (cache, bucket_id) = (LifecycleRulesCache::default(), BucketId(1));
         let first_rules = cache
-            .get(bucket, &settings_with_rule_id("a"))
+            .get(bucket_id, &settings_with_rule_id("a"))
             .expect("rules");
         let second_rules = cache
-            .get(bucket, &settings_with_rule_id("a"))
+            .get(bucket_id, &settings_with_rule_id("a"))
             .expect("rules");
         assert!(Arc::ptr_eq(&first_rules, &second_rules));
         assert_eq!(
             cache
-                .get(bucket, &settings_with_rule_id("b"))
+                .get(bucket_id, &settings_with_rule_id("b"))
                 .expect("rules")
                 .rules[0]
                 .id,
             "b"
         );
-        assert!(cache.get(bucket, &Arc::default()).is_none());
+        assert!(cache.get(bucket_id, &Arc::default()).is_none());
     }
 }

@@ -1,6 +1,6 @@
 //! Computes lifecycle expiry times. As in S3, they are rounded up to the next midnight UTC.
 
-use super::{Filter, Lifecycle, Rule};
+use super::{Filter, LifecycleConfig, Rule};
 use std::time::Duration;
 use tenfour_types::Attributes;
 
@@ -46,7 +46,7 @@ impl Filter {
 }
 
 /// Adds `days` days to `time_ms`, and rounds the result up to midnight.
-fn expiry_midnight(time_ms: u64, days: u32, day_length: Duration) -> u64 {
+fn add_days_rounding_up(time_ms: u64, days: u32, day_length: Duration) -> u64 {
     let day_length_ms = day_length_in_ms(day_length);
     time_ms
         .saturating_add(day_length_ms.saturating_mul(days.into()))
@@ -68,14 +68,14 @@ fn day_length_in_ms(day_length: Duration) -> u64 {
 /// Returns the earliest expiry. In a tie, the rule that comes first wins.
 fn earliest_expiry<'a>(candidates: impl Iterator<Item = (u64, &'a Rule)>) -> Option<Expiry<'a>> {
     candidates
-        .min_by_key(|(at_ms, _)| *at_ms)
-        .map(|(at_ms, rule)| Expiry {
-            expires_at_ms: at_ms,
+        .min_by_key(|(expires_at_ms, _)| *expires_at_ms)
+        .map(|(expires_at_ms, rule)| Expiry {
+            expires_at_ms,
             rule_id: &rule.id,
         })
 }
 
-impl Lifecycle {
+impl LifecycleConfig {
     fn matching_rules<'a>(
         &'a self,
         object: &LifecycleObject<'_>,
@@ -85,7 +85,7 @@ impl Lifecycle {
             .filter(move |rule| rule.is_enabled && rule.filter.matches(object))
     }
 
-    pub fn object_expiry(
+    pub fn current_version_expiry(
         &self,
         object: &LifecycleObject<'_>,
         day_length: Duration,
@@ -94,7 +94,7 @@ impl Lifecycle {
             let expiration = rule.expiration.as_ref()?;
             let expiry_by_age_ms = expiration
                 .days
-                .map(|days| expiry_midnight(object.modified_ms, days, day_length));
+                .map(|days| add_days_rounding_up(object.modified_ms, days, day_length));
             Some((expiry_by_age_ms.or(expiration.date_ms)?, rule))
         }))
     }
@@ -107,16 +107,16 @@ impl Lifecycle {
         object: &LifecycleObject<'_>,
         day_length: Duration,
     ) -> Option<Expiry<'_>> {
-        let mut marker_rules = self.matching_rules(object).filter(|rule| {
+        let mut delete_marker_rules = self.matching_rules(object).filter(|rule| {
             rule.expiration
                 .as_ref()
                 .is_some_and(|expiration| expiration.marker == Some(true))
         });
-        let immediate_expiry = marker_rules.next().map(|rule| Expiry {
+        let immediate_expiry = delete_marker_rules.next().map(|rule| Expiry {
             expires_at_ms: object.modified_ms,
             rule_id: &rule.id,
         });
-        immediate_expiry.or_else(|| self.object_expiry(object, day_length))
+        immediate_expiry.or_else(|| self.current_version_expiry(object, day_length))
     }
 
     /// Returns the expiry of a version that became noncurrent at `replaced_ms`.
@@ -133,7 +133,7 @@ impl Lifecycle {
                 .as_ref()
                 .filter(|noncurrent| newer_version_count >= noncurrent.newer.unwrap_or(0))?;
             Some((
-                expiry_midnight(replaced_ms, noncurrent_expiration.days, day_length),
+                add_days_rounding_up(replaced_ms, noncurrent_expiration.days, day_length),
                 rule,
             ))
         }))
@@ -154,7 +154,7 @@ impl Lifecycle {
         };
         earliest_expiry(self.matching_rules(&object).filter_map(|rule| {
             Some((
-                expiry_midnight(created_ms, rule.abort_days?, day_length),
+                add_days_rounding_up(created_ms, rule.abort_days?, day_length),
                 rule,
             ))
         }))
@@ -169,7 +169,7 @@ mod tests {
     const DAY_MS: u64 = 86_400_000;
     const NOON_MS: u64 = 10 * DAY_MS + DAY_MS / 2;
 
-    fn rule(id: &str, prefix: &str) -> Rule {
+    fn prefix_rule(id: &str, prefix: &str) -> Rule {
         let filter = Filter {
             prefix: Some(prefix.into()),
             ..Filter::default()
@@ -189,12 +189,12 @@ mod tests {
         });
         Rule {
             expiration,
-            ..rule(id, prefix)
+            ..prefix_rule(id, prefix)
         }
     }
 
-    fn lifecycle_with(rules: &[Rule]) -> Lifecycle {
-        Lifecycle {
+    fn lifecycle_with(rules: &[Rule]) -> LifecycleConfig {
+        LifecycleConfig {
             rules: rules.to_vec(),
             transition_minimum: None,
         }
@@ -223,18 +223,18 @@ mod tests {
             (11 * DAY_MS - 1, 1, 12),
         ] {
             assert_eq!(
-                expiry_midnight(modified_ms, days, DEFAULT_DAY_LENGTH),
+                add_days_rounding_up(modified_ms, days, DEFAULT_DAY_LENGTH),
                 expected_day * DAY_MS,
                 "{modified_ms} {days}"
             );
         }
         assert_eq!(
-            expiry_midnight(25_000, 1, Duration::from_secs(10)),
+            add_days_rounding_up(25_000, 1, Duration::from_secs(10)),
             40_000,
             "rounding must use the configured day length"
         );
         assert_eq!(
-            expiry_midnight(u64::MAX, u32::MAX, DEFAULT_DAY_LENGTH) / DAY_MS,
+            add_days_rounding_up(u64::MAX, u32::MAX, DEFAULT_DAY_LENGTH) / DAY_MS,
             u64::MAX / DAY_MS,
             "an overflow must saturate, so that the object never expires"
         );
@@ -249,101 +249,105 @@ mod tests {
 
     #[test]
     fn filter_requires_all_conditions() {
-        let tags = |names: &[&str]| {
-            names
+        let make_tags = |tag_names: &[&str]| {
+            tag_names
                 .iter()
                 .map(|name| ((*name).to_owned(), "1".to_owned()))
                 .collect::<Vec<_>>()
         };
-        let filter = |prefix: &str, tag_names: &[&str], larger_than, smaller_than| Filter {
+        let make_filter = |prefix: &str, tag_names: &[&str], larger_than, smaller_than| Filter {
             prefix: Some(prefix.into()),
-            tags: tags(tag_names),
+            tags: make_tags(tag_names),
             larger_than,
             smaller_than,
             ..Filter::default()
         };
-        let (no_tags, two_tags) = (tags(&[]), tags(&["a", "b"]));
-        for (filter, object, expected) in [
+        let (no_tags, two_tags) = (make_tags(&[]), make_tags(&["a", "b"]));
+        for (make_filter, object, expected) in [
             (
-                filter("", &[], None, None),
+                make_filter("", &[], None, None),
                 test_object("k", 0, &no_tags),
                 true,
             ),
             (
-                filter("logs/", &[], None, None),
+                make_filter("logs/", &[], None, None),
                 test_object("logs/1", 0, &no_tags),
                 true,
             ),
             (
-                filter("logs/", &[], None, None),
+                make_filter("logs/", &[], None, None),
                 test_object("log", 0, &no_tags),
                 false,
             ),
             (
-                filter("", &["a"], None, None),
+                make_filter("", &["a"], None, None),
                 test_object("k", 0, &two_tags),
                 true,
             ),
             (
-                filter("", &["a", "b"], None, None),
+                make_filter("", &["a", "b"], None, None),
                 test_object("k", 0, &two_tags),
                 true,
             ),
             (
-                filter("", &["a", "c"], None, None),
+                make_filter("", &["a", "c"], None, None),
                 test_object("k", 0, &two_tags),
                 false,
             ),
             (
-                filter("", &["a"], None, None),
+                make_filter("", &["a"], None, None),
                 test_object("k", 0, &no_tags),
                 false,
             ),
             (
-                filter("", &[], Some(5), None),
+                make_filter("", &[], Some(5), None),
                 test_object("k", 5, &no_tags),
                 false,
             ),
             (
-                filter("", &[], Some(5), None),
+                make_filter("", &[], Some(5), None),
                 test_object("k", 6, &no_tags),
                 true,
             ),
             (
-                filter("", &[], None, Some(5)),
+                make_filter("", &[], None, Some(5)),
                 test_object("k", 5, &no_tags),
                 false,
             ),
             (
-                filter("", &[], None, Some(5)),
+                make_filter("", &[], None, Some(5)),
                 test_object("k", 4, &no_tags),
                 true,
             ),
             (
-                filter("x", &["a"], Some(1), Some(9)),
+                make_filter("x", &["a"], Some(1), Some(9)),
                 test_object("xy", 5, &two_tags),
                 true,
             ),
             (
-                filter("x", &["a"], Some(1), Some(9)),
+                make_filter("x", &["a"], Some(1), Some(9)),
                 test_object("y", 5, &two_tags),
                 false,
             ),
         ] {
-            assert_eq!(filter.matches(&object), expected, "{filter:?} {object:?}");
+            assert_eq!(
+                make_filter.matches(&object),
+                expected,
+                "{make_filter:?} {object:?}"
+            );
         }
     }
 
     #[test]
     fn earliest_expiry_wins() {
-        let date_rule = |id: &str, day: u64| {
+        let date_rule = |id: &str, expiry_day: u64| {
             let expiration = Some(Expiration {
-                date_ms: Some(day * DAY_MS),
+                date_ms: Some(expiry_day * DAY_MS),
                 ..Expiration::default()
             });
             Rule {
                 expiration,
-                ..rule(id, "")
+                ..prefix_rule(id, "")
             }
         };
         let disabled_rule = Rule {
@@ -372,7 +376,8 @@ mod tests {
             ),
         ] {
             let lifecycle = lifecycle_with(&rules);
-            let expiry = lifecycle.object_expiry(&test_object("k", 1, &[]), DEFAULT_DAY_LENGTH);
+            let expiry =
+                lifecycle.current_version_expiry(&test_object("k", 1, &[]), DEFAULT_DAY_LENGTH);
             assert_eq!(
                 expiry.map(|expiry| (expiry.expires_at_ms / DAY_MS, expiry.rule_id)),
                 expected,
@@ -391,10 +396,10 @@ mod tests {
             expiration_rule("a", "", 2),
             Rule {
                 expiration,
-                ..rule("b", "")
+                ..prefix_rule("b", "")
             },
         ]);
-        let expiry_ms = |lifecycle: &Lifecycle| {
+        let expiry_ms = |lifecycle: &LifecycleConfig| {
             lifecycle
                 .lone_delete_marker_expiry(&test_object("k", 0, &[]), DEFAULT_DAY_LENGTH)
                 .map(|expiry| expiry.expires_at_ms)
@@ -405,12 +410,12 @@ mod tests {
             Some(13 * DAY_MS)
         );
         assert_eq!(expiry_ms(&lifecycle_with(&[])), None);
-        let marker_rule_only = Lifecycle {
+        let marker_rule_only = LifecycleConfig {
             rules: marker_lifecycle.rules[1..].to_vec(),
             ..marker_lifecycle
         };
         assert_eq!(
-            marker_rule_only.object_expiry(&test_object("k", 0, &[]), DEFAULT_DAY_LENGTH),
+            marker_rule_only.current_version_expiry(&test_object("k", 0, &[]), DEFAULT_DAY_LENGTH),
             None,
             "a rule for delete markers must not expire objects"
         );
@@ -418,16 +423,16 @@ mod tests {
 
     #[test]
     fn noncurrent_versions_expire_by_age_and_number_of_newer_versions() {
-        let noncurrent_lifecycle = |days, newer_count| {
+        let noncurrent_lifecycle = |days, versions_to_keep| {
             lifecycle_with(&[Rule {
                 noncurrent: Some(NoncurrentExpiration {
                     days,
-                    newer: newer_count,
+                    newer: versions_to_keep,
                 }),
-                ..rule("a", "")
+                ..prefix_rule("a", "")
             }])
         };
-        for (lifecycle, newer_count, expected_day) in [
+        for (lifecycle, newer_version_count, expected_day) in [
             (noncurrent_lifecycle(1, None), 0, Some(12)),
             (noncurrent_lifecycle(1, Some(2)), 1, None),
             (noncurrent_lifecycle(1, Some(2)), 2, Some(12)),
@@ -437,12 +442,15 @@ mod tests {
                 modified_ms: 1,
                 ..test_object("k", 0, &[])
             };
-            let expiry =
-                lifecycle.noncurrent_expiry(&object, (NOON_MS, newer_count), DEFAULT_DAY_LENGTH);
+            let expiry = lifecycle.noncurrent_expiry(
+                &object,
+                (NOON_MS, newer_version_count),
+                DEFAULT_DAY_LENGTH,
+            );
             assert_eq!(
                 expiry.map(|expiry| expiry.expires_at_ms / DAY_MS),
                 expected_day,
-                "{lifecycle:?} {newer_count}"
+                "{lifecycle:?} {newer_version_count}"
             );
         }
     }
@@ -451,7 +459,7 @@ mod tests {
     fn only_uploads_matching_the_prefix_are_aborted() {
         let lifecycle = lifecycle_with(&[Rule {
             abort_days: Some(7),
-            ..rule("a", "big/")
+            ..prefix_rule("a", "big/")
         }]);
         assert_eq!(
             lifecycle.upload_expiry("big/1", NOON_MS, DEFAULT_DAY_LENGTH),

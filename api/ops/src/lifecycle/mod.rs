@@ -6,7 +6,7 @@ mod cache;
 mod due;
 mod walk;
 
-pub use cache::RulesCache;
+pub use cache::LifecycleRulesCache;
 pub use due::{Expiry, LifecycleObject, round_down_to_midnight};
 pub use walk::{ExpiredEntry, ExpiryScan};
 
@@ -20,7 +20,7 @@ pub const DEFAULT_DAY_LENGTH: Duration = Duration::from_hours(24);
 
 /// A bucket's lifecycle configuration.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Lifecycle {
+pub struct LifecycleConfig {
     /// The rules, in the order in which the configuration lists them.
     pub rules: Vec<Rule>,
     /// The client's setting for the minimum object size of storage class transitions. It has no
@@ -105,7 +105,7 @@ pub struct NoncurrentExpiration {
     pub newer: Option<u32>,
 }
 
-impl Lifecycle {
+impl LifecycleConfig {
     /// Serializes the rules for storage.
     pub fn to_text(&self) -> String {
         // Serialization fails only for maps with non-string keys.
@@ -124,13 +124,13 @@ impl Lifecycle {
             .any(|rule| rule.is_enabled && !rule.filter.tags.is_empty())
     }
 
-    /// Returns the key prefixes to scan for the enabled rules that satisfy `predicate`. The
+    /// Returns the key prefixes to scan for the enabled rules that satisfy `should_include_rule`. The
     /// prefixes are sorted and do not overlap.
-    pub fn prefixes(&self, predicate: impl Fn(&Rule) -> bool) -> Vec<String> {
+    pub fn prefixes(&self, should_include_rule: impl Fn(&Rule) -> bool) -> Vec<String> {
         let rules = self
             .rules
             .iter()
-            .filter(|rule| rule.is_enabled && predicate(rule));
+            .filter(|rule| rule.is_enabled && should_include_rule(rule));
         let mut prefixes: Vec<String> = rules
             .map(|rule| rule.filter.prefix.clone().unwrap_or_default())
             .collect();
@@ -173,22 +173,28 @@ mod tests {
             }),
             ..Rule::default()
         };
-        let lifecycle = Lifecycle {
+        let lifecycle = LifecycleConfig {
             rules: vec![rule],
             transition_minimum: None,
         };
-        assert_eq!(Lifecycle::from_text(&lifecycle.to_text()), Some(lifecycle));
+        assert_eq!(
+            LifecycleConfig::from_text(&lifecycle.to_text()),
+            Some(lifecycle)
+        );
         let minimal_json = r#"{"rules":[{"id":"a","is_enabled":true}]}"#;
         assert!(
-            Lifecycle::from_text(minimal_json).is_some(),
+            LifecycleConfig::from_text(minimal_json).is_some(),
             "missing fields must default to empty"
         );
-        assert_eq!(Lifecycle::from_text("<LifecycleConfiguration/>"), None);
+        assert_eq!(
+            LifecycleConfig::from_text("<LifecycleConfiguration/>"),
+            None
+        );
     }
 
     #[test]
     fn scan_prefixes_do_not_overlap() {
-        let rule = |prefix: &str, is_enabled| Rule {
+        let make_rule = |prefix: &str, is_enabled| Rule {
             is_enabled,
             filter: Filter {
                 prefix: Some(prefix.into()),
@@ -197,26 +203,26 @@ mod tests {
             abort_days: Some(1),
             ..Rule::default()
         };
-        let prefixes = |prefixes_and_enabled_flags: &[(&str, bool)]| {
+        let scan_prefixes_for = |prefixes_and_enabled_flags: &[(&str, bool)]| {
             let rules = prefixes_and_enabled_flags
                 .iter()
-                .map(|(prefix, is_enabled)| rule(prefix, *is_enabled))
+                .map(|(prefix, is_enabled)| make_rule(prefix, *is_enabled))
                 .collect();
-            Lifecycle {
+            LifecycleConfig {
                 rules,
                 transition_minimum: None,
             }
             .prefixes(Rule::aborts_uploads)
         };
         assert_eq!(
-            prefixes(&[("b/", true), ("a/b/", true), ("a/", true), ("a/c", true)]),
+            scan_prefixes_for(&[("b/", true), ("a/b/", true), ("a/", true), ("a/c", true)]),
             ["a/", "b/"]
         );
-        assert_eq!(prefixes(&[("b/", true), ("", true)]), [""]);
-        assert_eq!(prefixes(&[("b/", true), ("", false)]), ["b/"]);
+        assert_eq!(scan_prefixes_for(&[("b/", true), ("", true)]), [""]);
+        assert_eq!(scan_prefixes_for(&[("b/", true), ("", false)]), ["b/"]);
         assert!(
-            Lifecycle {
-                rules: vec![rule("", true)],
+            LifecycleConfig {
+                rules: vec![make_rule("", true)],
                 transition_minimum: None
             }
             .prefixes(Rule::expires_objects_or_versions)

@@ -1,7 +1,7 @@
 //! Finds the versions that a bucket's lifecycle rules expire, in one pass over a version listing
 //! from one metadata group.
 
-use super::{Lifecycle, LifecycleObject};
+use super::{LifecycleConfig, LifecycleObject};
 use std::time::Duration;
 use tenfour_metadata_client::api::index::VersionEntry;
 
@@ -26,7 +26,7 @@ pub struct ExpiryScan {
     noncurrent_count: u32,
     /// The current key's latest version, if it is a delete marker that is due to expire. The marker
     /// expires only if the key has no other version.
-    pending_marker: Option<VersionEntry>,
+    pending_delete_marker: Option<VersionEntry>,
 }
 
 impl ExpiryScan {
@@ -35,41 +35,41 @@ impl ExpiryScan {
     pub fn process_entry(
         &mut self,
         entry: VersionEntry,
-        rules: &Lifecycle,
+        lifecycle: &LifecycleConfig,
         (now_ms, day_length): (u64, Duration),
     ) -> [Option<ExpiredEntry>; 2] {
         let is_first_version_of_key = entry.is_latest || entry.key != self.current_key;
-        let previous_key_marker = if is_first_version_of_key {
+        let expired_delete_marker = if is_first_version_of_key {
             self.finish()
         } else {
             None
         };
-        let (modified_ms, is_marker) = (entry.modified_ms, entry.attributes.is_marker);
+        let (modified_ms, is_delete_marker) = (entry.modified_ms, entry.attributes.is_marker);
         let object = LifecycleObject::new(&entry.key, entry.size, &entry.attributes, modified_ms);
         let is_due = |expiry: Option<super::Expiry<'_>>| {
             expiry.is_some_and(|expiry| expiry.expires_at_ms <= now_ms)
         };
         let expired_entry = if is_first_version_of_key {
-            let has_expired = is_due(if is_marker {
-                rules.lone_delete_marker_expiry(&object, day_length)
+            let has_expired = is_due(if is_delete_marker {
+                lifecycle.lone_delete_marker_expiry(&object, day_length)
             } else {
-                rules.object_expiry(&object, day_length)
+                lifecycle.current_version_expiry(&object, day_length)
             });
             self.noncurrent_count = 0;
             self.current_key.clone_from(&entry.key);
-            if is_marker {
-                self.pending_marker = has_expired.then_some(entry);
+            if is_delete_marker {
+                self.pending_delete_marker = has_expired.then_some(entry);
                 None
             } else {
                 has_expired.then_some(ExpiredEntry::Object(entry))
             }
         } else {
-            self.pending_marker = None;
+            self.pending_delete_marker = None;
             // `replaced_ms` is not recorded for delete markers, nor for versions whose successor
             // was deleted. In those cases, use the modification time of the next newer version.
             let replaced_ms = Some(entry.attributes.replaced_ms).filter(|time_ms| *time_ms > 0);
             let replaced_ms = replaced_ms.unwrap_or(self.successor_modified_ms);
-            let has_expired = is_due(rules.noncurrent_expiry(
+            let has_expired = is_due(lifecycle.noncurrent_expiry(
                 &object,
                 (replaced_ms, self.noncurrent_count),
                 day_length,
@@ -80,13 +80,13 @@ impl ExpiryScan {
                 .then_some(ExpiredEntry::Version(entry))
         };
         self.successor_modified_ms = modified_ms;
-        [previous_key_marker, expired_entry]
+        [expired_delete_marker, expired_entry]
     }
 
     /// Finishes the current key. Returns the key's delete marker if it has expired and is the key's
     /// only version. The caller must also call this at the end of the listing.
     pub fn finish(&mut self) -> Option<ExpiredEntry> {
-        self.pending_marker
+        self.pending_delete_marker
             .take()
             .map(ExpiredEntry::LoneDeleteMarker)
     }
@@ -102,12 +102,12 @@ mod tests {
 
     /// Parses a space-separated list of versions. `k1` is a version of key `k` stored at time 1,
     /// `k1-` is a delete marker, and `k1!` is a version under legal hold.
-    fn parse_entries(text: &str) -> Vec<VersionEntry> {
+    fn parse_entries(versions_text: &str) -> Vec<VersionEntry> {
         let mut previous_key = String::new();
         let parse_entry = |entry_text: &str| {
             let (is_marker, legal_hold) = (entry_text.ends_with('-'), entry_text.ends_with('!'));
-            let (key, time) = entry_text.trim_end_matches(['-', '!']).split_at(1);
-            let modified_ms = time.parse().expect("a timestamp");
+            let (key, time_text) = entry_text.trim_end_matches(['-', '!']).split_at(1);
+            let modified_ms = time_text.parse().expect("a timestamp");
             VersionEntry {
                 is_latest: std::mem::replace(&mut previous_key, key.to_owned()) != key,
                 key: key.to_owned(),
@@ -130,71 +130,72 @@ mod tests {
                 },
             }
         };
-        text.split_whitespace().map(parse_entry).collect()
+        versions_text.split_whitespace().map(parse_entry).collect()
     }
 
-    fn find_expired(rule: &Rule, now_ms: u64, text: &str) -> String {
-        let rules = Lifecycle {
+    fn find_expired(rule: &Rule, now_ms: u64, versions_text: &str) -> String {
+        let lifecycle = LifecycleConfig {
             rules: vec![rule.clone()],
             transition_minimum: None,
         };
         let mut scan = ExpiryScan::default();
-        let entries = parse_entries(text).into_iter();
-        let mut results: Vec<_> = entries
-            .flat_map(|entry| scan.process_entry(entry, &rules, (now_ms, DAY_LENGTH)))
+        let entries = parse_entries(versions_text).into_iter();
+        let mut expired_entries: Vec<_> = entries
+            .flat_map(|entry| scan.process_entry(entry, &lifecycle, (now_ms, DAY_LENGTH)))
             .collect();
-        results.push(scan.finish());
+        expired_entries.push(scan.finish());
         let format_label = |(kind, entry): (&str, VersionEntry)| {
             format!("{kind}:{}{}", entry.key, entry.modified_ms)
         };
-        let labels = results
-            .into_iter()
-            .flatten()
-            .map(|expired_entry| match expired_entry {
-                ExpiredEntry::Object(entry) => format_label(("object", entry)),
-                ExpiredEntry::Version(entry) => format_label(("version", entry)),
-                ExpiredEntry::LoneDeleteMarker(entry) => format_label(("marker", entry)),
-            });
+        let labels =
+            expired_entries
+                .into_iter()
+                .flatten()
+                .map(|expired_entry| match expired_entry {
+                    ExpiredEntry::Object(entry) => format_label(("object", entry)),
+                    ExpiredEntry::Version(entry) => format_label(("version", entry)),
+                    ExpiredEntry::LoneDeleteMarker(entry) => format_label(("marker", entry)),
+                });
         labels.collect::<Vec<_>>().join(" ")
     }
 
     #[test]
     fn expired_versions_are_found_in_one_pass() {
-        let rule = |expiration, noncurrent| Rule {
+        let make_rule = |expiration, noncurrent| Rule {
             is_enabled: true,
             expiration,
             noncurrent,
             ..Rule::default()
         };
-        let current_age_rule = rule(
+        let current_age_rule = make_rule(
             Some(Expiration {
                 days: Some(1),
                 ..Expiration::default()
             }),
             None,
         );
-        let marker_rule = rule(
+        let marker_rule = make_rule(
             Some(Expiration {
                 marker: Some(true),
                 ..Expiration::default()
             }),
             None,
         );
-        let noncurrent_age_rule = rule(
+        let noncurrent_age_rule = make_rule(
             None,
             Some(NoncurrentExpiration {
                 days: 1,
                 newer: None,
             }),
         );
-        let keep_one_rule = rule(
+        let keep_one_rule = make_rule(
             None,
             Some(NoncurrentExpiration {
                 days: 1,
                 newer: Some(1),
             }),
         );
-        for (rule, now_ms, text, expected_labels) in [
+        for (make_rule, now_ms, versions_text, expected_labels) in [
             (&current_age_rule, 20, "a1 b5 c15", "object:a1 object:b5"),
             (&current_age_rule, 19, "a1 b5 c15", ""),
             (&current_age_rule, 30, "a20 a5 b5", "object:a20 object:b5"),
@@ -218,9 +219,9 @@ mod tests {
             (&keep_one_rule, 30, "a15 a5 a1 b9 b8", "version:a1"),
         ] {
             assert_eq!(
-                find_expired(rule, now_ms, text),
+                find_expired(make_rule, now_ms, versions_text),
                 expected_labels,
-                "{text} at {now_ms}"
+                "{versions_text} at {now_ms}"
             );
         }
     }

@@ -13,10 +13,10 @@ use std::sync::Arc;
 use tenfour_metadata_client::api::cluster::{BucketChange, BucketSettings};
 pub use tenfour_metadata_client::api::index::replication::DOCUMENT_NAME;
 use tenfour_metadata_client::api::index::replication::{
-    ExistingVersionScan, Filter, ReplicationStatus,
+    ExistingVersionScan, ReplicationStatus, RuleFilter,
 };
 use tenfour_metadata_client::api::{Bucket, IndexCommand, Precondition};
-use tenfour_types::level::REMOTES_LEVEL;
+use tenfour_types::level::REMOTE_STORES_LEVEL;
 use tenfour_types::{Attributes, Level, Versioning};
 
 /// IAM action that allows replicating to a bucket on a remote, using the remote's configured
@@ -25,19 +25,19 @@ pub const USE_REMOTE_ACTION: &str = "tenfour:UseRemote";
 
 /// The destination of replication: a bucket on a remote.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Destination {
+pub struct ReplicationDestination {
     pub remote: String,
     pub bucket: String,
 }
 
-impl Destination {
+impl ReplicationDestination {
     /// Returns the resource ARN against which [`USE_REMOTE_ACTION`] is authorized.
     pub fn arn(&self) -> String {
         format!("arn:aws:tenfour:::remote/{self}")
     }
 }
 
-impl std::fmt::Display for Destination {
+impl std::fmt::Display for ReplicationDestination {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(out, "{}/{}", self.remote, self.bucket)
     }
@@ -47,8 +47,12 @@ impl std::fmt::Display for Destination {
 #[async_trait::async_trait]
 pub trait DestinationCheck: Send + Sync {
     /// Fails unless `destination` exists, has versioning enabled, and can receive replicas of
-    /// `source`.
-    async fn check(&self, source: &Bucket, destination: &Destination) -> Result<(), Rejection>;
+    /// `source_bucket`.
+    async fn check(
+        &self,
+        source_bucket: &Bucket,
+        destination: &ReplicationDestination,
+    ) -> Result<(), Rejection>;
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -56,7 +60,7 @@ pub struct Rule {
     /// A disabled rule queues no new versions. Versions that are already queued are still
     /// replicated.
     pub is_disabled: bool,
-    pub filter: Filter,
+    pub filter: RuleFilter,
     /// The storage class of replicas; `None` keeps each version's own storage class.
     pub storage_class: Option<String>,
     /// The KMS key with which the destination encrypts replicas of SSE-KMS versions. `None` selects
@@ -70,7 +74,7 @@ pub struct ReplicationConfig {
     /// Flattened, because the code that finds the buckets that use a remote expects `remote` at the
     /// top level of the JSON.
     #[serde(flatten)]
-    pub destination: Destination,
+    pub destination: ReplicationDestination,
     /// Highest priority first.
     pub rules: Vec<Rule>,
     /// The document that GetBucketReplication returns.
@@ -83,21 +87,21 @@ pub struct ReplicationConfig {
 }
 
 impl ReplicationConfig {
-    /// Creates a configuration that replaces `previous`. Existing versions are scanned again only
+    /// Creates a configuration that replaces `previous_config`. Existing versions are scanned again only
     /// if the filters or the destination have changed.
     pub fn new(
-        destination: Destination,
+        destination: ReplicationDestination,
         rules: Vec<Rule>,
         xml: String,
-        previous: Option<&Self>,
+        previous_config: Option<&Self>,
     ) -> Self {
-        let has_same_selection = |previous: &&Self| {
-            let previous_filters = enabled_rules(&previous.rules).map(|rule| &rule.filter);
-            previous.destination == destination
+        let has_same_selection = |previous_config: &&Self| {
+            let previous_filters = enabled_rules(&previous_config.rules).map(|rule| &rule.filter);
+            previous_config.destination == destination
                 && previous_filters.eq(enabled_rules(&rules).map(|rule| &rule.filter))
         };
-        let (scan_id, is_resync) = match previous.filter(has_same_selection) {
-            Some(previous) => (previous.scan_id, previous.is_resync),
+        let (scan_id, is_resync) = match previous_config.filter(has_same_selection) {
+            Some(previous_config) => (previous_config.scan_id, previous_config.is_resync),
             None => (new_scan_id(), false),
         };
         Self {
@@ -110,11 +114,11 @@ impl ReplicationConfig {
     }
 
     /// Returns a bucket's configuration, which is parsed once and cached in `settings`.
-    pub fn for_bucket(settings: &BucketSettings) -> Option<Arc<Self>> {
+    pub fn from_settings(settings: &BucketSettings) -> Option<Arc<Self>> {
         let text = settings.documents.get(DOCUMENT_NAME)?;
         // Parsing cannot fail, because only `to_bucket_change` writes this document.
         let parse = || serde_json::from_str::<Self>(text).unwrap_or_default();
-        Some(settings.memo.get_or_init(parse))
+        Some(settings.parsed_cache.get_or_init(parse))
     }
 
     pub fn to_bucket_change(&self) -> BucketChange {
@@ -138,8 +142,8 @@ impl ReplicationConfig {
         self.scan_id
     }
 
-    pub fn scan(&self) -> ExistingVersionScan {
-        let to_filter = |rule: &Rule| Filter {
+    pub fn existing_version_scan(&self) -> ExistingVersionScan {
+        let to_filter = |rule: &Rule| RuleFilter {
             includes_existing: rule.filter.includes_existing || self.is_resync,
             ..rule.filter.clone()
         };
@@ -156,7 +160,7 @@ impl ReplicationConfig {
     pub fn rule_for(&self, key: &str, attributes: &Attributes) -> Option<&Rule> {
         enabled_rules(&self.rules)
             .find(|rule| rule.filter.matches(key, attributes))
-            .filter(|rule| rule.filter.includes(attributes))
+            .filter(|rule| rule.filter.includes_version_kind(attributes))
     }
 
     /// Whether `key` starts with the prefix of any rule, including disabled rules.
@@ -190,7 +194,7 @@ pub fn apply_replication_rules(
 ) -> IndexCommand {
     // Do not skip buckets whose versioning is suspended. Concurrent updates can leave such a bucket
     // with a replication configuration.
-    if settings.versioning == Versioning::Off || feature_level < REMOTES_LEVEL {
+    if settings.versioning == Versioning::Off || feature_level < REMOTE_STORES_LEVEL {
         return command;
     }
     let (key, new_version, manifest) = match &mut command {
@@ -209,9 +213,9 @@ pub fn apply_replication_rules(
         IndexCommand::DeleteVersion {
             key,
             version: None,
-            marker_params: marker,
+            marker_params,
             ..
-        } => (key, marker, None),
+        } => (key, marker_params, None),
         // Queue a version imported from another store as if a client had written it. Do not queue a
         // replica; it can be recognized by its replication status.
         IndexCommand::InsertCopiedVersion {
@@ -221,7 +225,7 @@ pub fn apply_replication_rules(
             ..
         } => {
             if ReplicationStatus::from_headers(&manifest.headers).is_none()
-                && let Some(config) = ReplicationConfig::for_bucket(settings)
+                && let Some(config) = ReplicationConfig::from_settings(settings)
                 && config.rule_for(key.as_str(), attributes).is_some()
             {
                 ReplicationStatus::Pending.write_to(&mut manifest.headers);
@@ -234,8 +238,8 @@ pub fn apply_replication_rules(
     // current. Use the time as `order`, because the Raft log indexes of two clusters cannot be
     // compared. With log indexes, an old version that is replicated after a failover could hide a
     // newer write.
-    new_version.attributes.id.order = now_ms();
-    let Some(config) = ReplicationConfig::for_bucket(settings) else {
+    new_version.attributes.id.sequence = now_ms();
+    let Some(config) = ReplicationConfig::from_settings(settings) else {
         return command;
     };
     new_version.attributes.is_marker = manifest.is_none();
@@ -264,7 +268,7 @@ pub fn apply_replication_rules(
                 bucket,
                 key,
                 conditions,
-                marker,
+                marker_params: marker,
                 deleted_ms,
             }
         }
@@ -278,11 +282,11 @@ mod tests {
     use tenfour_metadata_client::api::index::{DeleteConditions, NewVersion};
     use tenfour_types::{BucketId, CommandId, LeaseId, ObjectKey};
 
-    fn rule(prefix: &str, includes_markers: bool) -> Rule {
-        let filter = Filter {
+    fn make_rule(prefix: &str, includes_markers: bool) -> Rule {
+        let filter = RuleFilter {
             prefix: prefix.to_owned(),
             includes_markers,
-            ..Filter::default()
+            ..RuleFilter::default()
         };
         Rule {
             filter,
@@ -290,18 +294,26 @@ mod tests {
         }
     }
 
-    fn config(rules: Vec<Rule>, previous: Option<&ReplicationConfig>) -> ReplicationConfig {
-        ReplicationConfig::new(Destination::default(), rules, String::new(), previous)
+    fn make_config(rules: Vec<Rule>, previous: Option<&ReplicationConfig>) -> ReplicationConfig {
+        ReplicationConfig::new(
+            ReplicationDestination::default(),
+            rules,
+            String::new(),
+            previous,
+        )
     }
 
     #[test]
-    fn marker_is_queued_if_the_first_matching_rule_includes_it() {
-        let config = config(vec![rule("a/keep/", false), rule("a/", true)], None);
-        let document = serde_json::to_string(&config).unwrap();
+    fn delete_marker_is_queued_if_first_matching_rule_includes_it() {
+        let config = make_config(
+            vec![make_rule("a/keep/", false), make_rule("a/", true)],
+            None,
+        );
+        let config_json = serde_json::to_string(&config).unwrap();
         let is_queued_with = |versioning, key: &str, precondition| {
             let settings = BucketSettings {
                 versioning,
-                documents: [(DOCUMENT_NAME.to_owned(), document.clone())].into(),
+                documents: [(DOCUMENT_NAME.to_owned(), config_json.clone())].into(),
                 ..BucketSettings::default()
             };
             let command = IndexCommand::DeleteVersion {
@@ -340,22 +352,26 @@ mod tests {
     fn disabled_rule_selects_nothing_but_still_covers_its_keys() {
         let disabled_rule = Rule {
             is_disabled: true,
-            ..rule("a/", true)
+            ..make_rule("a/", true)
         };
-        let config = config(vec![disabled_rule], None);
+        let config = make_config(vec![disabled_rule], None);
         assert_eq!(config.rule_for("a/1", &Attributes::default()), None);
-        assert!(config.scan().filters.is_empty() && !config.has_enabled_rule());
+        assert!(config.existing_version_scan().filters.is_empty() && !config.has_enabled_rule());
         assert!(config.key_matches_any_prefix("a/1") && !config.key_matches_any_prefix("b/1"));
     }
 
     #[test]
     fn only_changed_filters_or_a_resync_start_a_new_scan() {
-        let first = config(vec![rule("a/", true)], None);
-        let config_with_prefix = |prefix| config(vec![rule(prefix, true)], Some(&first));
-        assert_eq!(config_with_prefix("a/").scan_id(), first.scan_id());
-        assert_ne!(config_with_prefix("b/").scan_id(), first.scan_id());
-        let resync = first.with_resync().scan();
-        assert_ne!(resync.id, first.scan_id());
-        assert!(resync.filters[0].includes_existing && !first.scan().filters[0].includes_existing);
+        let first_config = make_config(vec![make_rule("a/", true)], None);
+        let config_with_prefix =
+            |prefix| make_config(vec![make_rule(prefix, true)], Some(&first_config));
+        assert_eq!(config_with_prefix("a/").scan_id(), first_config.scan_id());
+        assert_ne!(config_with_prefix("b/").scan_id(), first_config.scan_id());
+        let resync_scan = first_config.with_resync().existing_version_scan();
+        assert_ne!(resync_scan.id, first_config.scan_id());
+        assert!(
+            resync_scan.filters[0].includes_existing
+                && !first_config.existing_version_scan().filters[0].includes_existing
+        );
     }
 }

@@ -14,14 +14,14 @@ use crate::transfer::{Authorize as _, AuthorizedBucket};
 use crate::{Backend, OpError};
 use tenfour_metadata_client::api::index::replication::ReplicationStatus;
 use tenfour_metadata_client::api::{Bucket, Config, IndexCommand};
-use tenfour_types::level::REMOTES_LEVEL;
+use tenfour_types::level::REMOTE_STORES_LEVEL;
 use tenfour_types::{Attributes, Headers, Manifest, ObjectKey, VersionRef, Versioning};
 
 /// Carries the version id in the format of a version listing's pagination marker. Unlike the plain
 /// id, that format includes the sort position of a null or imported version.
 const VERSION_HEADER: &str = "x-amz-tenfour-replica-version";
 /// `Last-Modified`, in milliseconds since the Unix epoch.
-const MODIFIED_HEADER: &str = "x-amz-tenfour-replica-modified";
+const MODIFIED_MS_HEADER: &str = "x-amz-tenfour-replica-modified";
 const ETAG_HEADER: &str = "x-amz-tenfour-replica-etag";
 /// Response header of GetBucketVersioning that holds the [`bucket_fingerprint`]. Its presence tells
 /// the source cluster that the bucket accepts replicas, and preserves their version id,
@@ -48,7 +48,7 @@ pub fn bucket_fingerprint(bucket: &Bucket) -> String {
 pub fn request_headers(identity: &VersionIdentity) -> Vec<(&'static str, String)> {
     let mut headers = vec![
         (VERSION_HEADER, identity.id.to_listing_marker()),
-        (MODIFIED_HEADER, identity.modified_ms.to_string()),
+        (MODIFIED_MS_HEADER, identity.modified_ms.to_string()),
     ];
     headers.extend(identity.etag.map(|etag| (ETAG_HEADER, etag.to_string())));
     headers
@@ -61,31 +61,31 @@ pub struct ReplicaIdentity(VersionIdentity);
 impl ReplicaIdentity {
     /// Parses the replication headers. Returns `None` if the request has none of them.
     pub fn parse(get_header: impl Fn(&str) -> Option<String>) -> Result<Option<Self>, Rejection> {
-        let [version, modified, etag] =
-            [VERSION_HEADER, MODIFIED_HEADER, ETAG_HEADER].map(get_header);
-        if version.is_none() && modified.is_none() && etag.is_none() {
+        let [version_id_text, modified_ms_text, etag_text] =
+            [VERSION_HEADER, MODIFIED_MS_HEADER, ETAG_HEADER].map(get_header);
+        if version_id_text.is_none() && modified_ms_text.is_none() && etag_text.is_none() {
             return Ok(None);
         }
         let invalid_header_error = |name: &str| {
             let message = format!("The replication request's {name} header is missing or invalid.");
             Rejection::new("InvalidArgument", message)
         };
-        let id = match version.and_then(|text| text.parse().ok()) {
+        let id = match version_id_text.and_then(|text| text.parse().ok()) {
             // Bound the id's `order` (its sort key), because later writes of the key must be able
             // to use higher values.
-            Some(VersionRef::Id(id)) if id.foreign.is_some() || id.order <= TIME_MS_MAX => id,
+            Some(VersionRef::Id(id)) if id.foreign_id.is_some() || id.sequence <= TIME_MS_MAX => id,
             _ => return Err(invalid_header_error(VERSION_HEADER)),
         };
-        let modified_ms = modified
+        let modified_ms = modified_ms_text
             .and_then(|text| text.parse::<u64>().ok())
             .filter(|modified_ms| *modified_ms <= TIME_MS_MAX)
-            .ok_or_else(|| invalid_header_error(MODIFIED_HEADER))?;
-        let etag =
-            etag.map(|text| parse_etag(&text).ok_or_else(|| invalid_header_error(ETAG_HEADER)));
+            .ok_or_else(|| invalid_header_error(MODIFIED_MS_HEADER))?;
+        let etag_text = etag_text
+            .map(|text| parse_etag(&text).ok_or_else(|| invalid_header_error(ETAG_HEADER)));
         Ok(Some(Self(VersionIdentity {
             id,
             modified_ms,
-            etag: etag.transpose()?,
+            etag: etag_text.transpose()?,
             ..VersionIdentity::default()
         })))
     }
@@ -114,11 +114,11 @@ impl ReplicaIdentity {
     /// Fails unless the request's bucket can receive replicas.
     pub async fn check_bucket_accepts_replicas(
         backend: &dyn Backend,
-        access: &AccessRequest,
+        access_request: &AccessRequest,
     ) -> Result<(), Rejection> {
-        let check = |config: &Config| -> Result<(), Rejection> {
-            let settings = config.bucket_settings(access.check(config)?.id);
-            let message = if backend.feature_level() < REMOTES_LEVEL {
+        let check_with_config = |config: &Config| -> Result<(), Rejection> {
+            let settings = config.bucket_settings(access_request.check(config)?.id);
+            let message = if backend.feature_level() < REMOTE_STORES_LEVEL {
                 "The cluster cannot receive replicas until its upgrade is finished."
             } else if settings.versioning != Versioning::Enabled {
                 "The bucket cannot receive replicas, because its versioning is not enabled."
@@ -130,10 +130,10 @@ impl ReplicaIdentity {
             };
             Err(Rejection::new("InvalidBucketState", message))
         };
-        if check(&backend.config()).is_ok() {
+        if check_with_config(&backend.config()).is_ok() {
             return Ok(());
         }
-        check(&*backend.refresh_config().await?)
+        check_with_config(&*backend.refresh_config().await?)
     }
 
     /// Stores the original's identity and the `REPLICA` status in the headers of a new object or
@@ -147,7 +147,7 @@ impl ReplicaIdentity {
     pub async fn commit_delete_marker(
         &self,
         backend: &dyn Backend,
-        access: &AccessRequest,
+        access_request: &AccessRequest,
         key: &ObjectKey,
     ) -> Result<String, OpError> {
         let build_command = |bucket: &AuthorizedBucket, command_id| {
@@ -165,7 +165,7 @@ impl ReplicaIdentity {
                 },
             }
         };
-        backend.commit(access, key, &build_command).await?;
+        backend.commit(access_request, key, &build_command).await?;
         Ok(self.0.id.to_string())
     }
 }
@@ -185,7 +185,7 @@ mod tests {
 
     #[test]
     fn identity_round_trips_unless_it_is_out_of_range() {
-        let identity = |order, modified_ms| VersionIdentity {
+        let make_identity = |order, modified_ms| VersionIdentity {
             id: VersionId::new(order, 0),
             modified_ms,
             etag: parse_etag(&format!("{}-3", "ab".repeat(16))),
@@ -193,11 +193,11 @@ mod tests {
         };
         assert_eq!(parse(&[]), Ok(None));
         assert_eq!(
-            parse(&request_headers(&identity(7, 5))),
-            Ok(Some(identity(7, 5)))
+            parse(&request_headers(&make_identity(7, 5))),
+            Ok(Some(make_identity(7, 5)))
         );
-        assert!(parse(&request_headers(&identity(7, 5))[1..]).is_err());
-        assert!(parse(&request_headers(&identity(u64::MAX, 5))).is_err());
-        assert!(parse(&request_headers(&identity(7, u64::MAX))).is_err());
+        assert!(parse(&request_headers(&make_identity(7, 5))[1..]).is_err());
+        assert!(parse(&request_headers(&make_identity(u64::MAX, 5))).is_err());
+        assert!(parse(&request_headers(&make_identity(7, u64::MAX))).is_err());
     }
 }

@@ -15,7 +15,7 @@ use std::borrow::Cow;
 use std::sync::Arc;
 use tenfour_access::session::SessionSubject;
 use tenfour_access::{
-    ACCOUNT, ApplicablePolicies, Context, Decision, Identity, PrincipalKind, condition_keys,
+    ACCOUNT_ID, ApplicablePolicies, Context, Decision, Identity, PrincipalKind, condition_keys,
 };
 use tenfour_metadata_client::api::cluster::BucketSettings;
 use tenfour_metadata_client::api::index::EventKind;
@@ -29,7 +29,7 @@ use tenfour_types::{Attributes, BucketName};
 #[derive(Clone)]
 pub struct AccessRequest {
     requester: Requester,
-    bucket: BucketName,
+    bucket_name: BucketName,
     expected_owner: Option<String>,
     event_kind: EventKind,
     details: Arc<AccessDetails>,
@@ -48,9 +48,9 @@ struct AccessDetails {
     extra_condition_keys: Vec<(String, String)>,
     /// Lower-case prefixes of the condition keys that must not be taken from the request's headers.
     ignored_condition_key_prefixes: &'static [&'static str],
-    object: ObjectState,
+    object_state: ObjectState,
     /// Canonical id of the principal that initiated the request's multipart upload.
-    initiator: Option<String>,
+    upload_initiator_id: Option<String>,
     /// Another request that has to be allowed as well.
     prerequisite: Option<AccessRequest>,
     /// The IAM condition keys built by `condition_context`, and the identity for which they were
@@ -70,13 +70,13 @@ enum ObjectState {
 impl AccessRequest {
     pub(super) fn new(
         requester: Requester,
-        bucket: BucketName,
+        bucket_name: BucketName,
         expected_owner: Option<&str>,
     ) -> Self {
         let expected_owner = expected_owner.map(str::to_owned);
         Self {
             requester,
-            bucket,
+            bucket_name,
             expected_owner,
             event_kind: EventKind::Put,
             details: Arc::default(),
@@ -84,7 +84,7 @@ impl AccessRequest {
     }
 
     pub fn bucket(&self) -> &BucketName {
-        &self.bucket
+        &self.bucket_name
     }
 
     pub fn requester(&self) -> &Requester {
@@ -103,7 +103,7 @@ impl AccessRequest {
     pub fn with_separate_audit_entry(&self, version_id: Option<&str>) -> Self {
         let mut request = self.clone();
         if let Some(request_context) = &mut request.requester.request_context {
-            request_context.trail = request_context.trail.branch(version_id);
+            request_context.trail = request_context.trail.add_object_trail(version_id);
         }
         request
     }
@@ -118,7 +118,7 @@ impl AccessRequest {
         let (principal, reason) = match context.first_verdict() {
             Some(verdict) if verdict.resource == self.details.resource => return,
             Some(Verdict {
-                principal,
+                principal_arn: principal,
                 action,
                 resource,
                 decision,
@@ -132,7 +132,7 @@ impl AccessRequest {
             ),
         };
         context.record_verdict(Verdict {
-            principal,
+            principal_arn: principal,
             action: self.details.main_action.to_owned(),
             resource: self.details.resource.clone(),
             decision: Decision {
@@ -234,9 +234,9 @@ impl AccessRequest {
     }
 
     /// Returns a copy with the canonical id of the multipart upload's initiator.
-    pub fn with_initiator(&self, initiator: Option<String>) -> Self {
+    pub fn with_upload_initiator(&self, upload_initiator_id: Option<String>) -> Self {
         self.with_details(AccessDetails {
-            initiator,
+            upload_initiator_id,
             ..self.details.clone_without_cached_context()
         })
     }
@@ -244,7 +244,7 @@ impl AccessRequest {
     /// Attaches the requested object's attributes; `None` means that the object does not exist.
     pub fn with_object_attributes(&self, attributes: Option<Attributes>) -> Self {
         self.with_details(AccessDetails {
-            object: attributes.map_or(ObjectState::Absent, ObjectState::Present),
+            object_state: attributes.map_or(ObjectState::Absent, ObjectState::Present),
             ..self.details.clone_without_cached_context()
         })
     }
@@ -258,7 +258,7 @@ impl AccessRequest {
 
     /// Returns the requested object's attributes, if the object was looked up and exists.
     pub fn object_attributes(&self) -> Option<&Attributes> {
-        match &self.details.object {
+        match &self.details.object_state {
             ObjectState::Present(attributes) => Some(attributes),
             ObjectState::Unknown | ObjectState::Absent => None,
         }
@@ -266,13 +266,13 @@ impl AccessRequest {
 
     /// Returns whether the object was looked up and does not exist.
     pub fn is_object_absent(&self) -> bool {
-        matches!(self.details.object, ObjectState::Absent)
+        matches!(self.details.object_state, ObjectState::Absent)
     }
 
     /// Returns whether the object has changed since it was looked up for this request, given its
     /// current `attributes`. Returns `false` if it was never looked up.
     pub fn is_stale_for(&self, attributes: &Attributes) -> bool {
-        match &self.details.object {
+        match &self.details.object_state {
             ObjectState::Unknown => false,
             ObjectState::Absent => true,
             ObjectState::Present(object_attributes) => object_attributes != attributes,
@@ -281,15 +281,15 @@ impl AccessRequest {
 
     fn resource_arn(&self, key: Option<&str>) -> String {
         match key {
-            Some(key) => ["arn:aws:s3:::", self.bucket.as_str(), "/", key].concat(),
-            None => format!("arn:aws:s3:::{}", self.bucket),
+            Some(key) => ["arn:aws:s3:::", self.bucket_name.as_str(), "/", key].concat(),
+            None => format!("arn:aws:s3:::{}", self.bucket_name),
         }
     }
 
     /// Authorizes the request against the cached configuration, and returns the bucket. On failure,
     /// refreshes the configuration and retries. An anonymous request is not retried here, because
     /// the front end refreshes the configuration for it, at a limited rate.
-    pub async fn resolve_bucket(&self, backend: &dyn Backend) -> Result<Bucket, OpError> {
+    pub async fn authorize_with_refresh(&self, backend: &dyn Backend) -> Result<Bucket, OpError> {
         match self.check(&backend.config()) {
             Err(_) if !self.requester.is_anonymous() => {
                 Ok(self.check(&*backend.refresh_config().await?)?)
@@ -303,14 +303,14 @@ impl AccessRequest {
     pub fn needs_object_lookup(&self, config: &Config) -> bool {
         let settings = config
             .buckets
-            .get(&self.bucket)
+            .get(&self.bucket_name)
             .and_then(|bucket| config.settings.get(&bucket.id));
         self.needs_object_state(config, settings.map(|settings| &**settings))
     }
 
     fn needs_object_state(&self, config: &Config, settings: Option<&BucketSettings>) -> bool {
         let is_object_state_unknown =
-            matches!(self.details.object, ObjectState::Unknown) && self.details.key.is_some();
+            matches!(self.details.object_state, ObjectState::Unknown) && self.details.key.is_some();
         // A PUT never needs the existing object: its tags and ACL apply to the new object.
         is_object_state_unknown
             && !self.details.actions.contains(&PUT_OBJECT)
@@ -320,8 +320,8 @@ impl AccessRequest {
                 .iter()
                 .any(|action| may_depend_on_existing_object(action))
             && (settings
-                .and_then(|settings| ParsedBucketPolicy::for_bucket(&self.bucket, settings))
-                .is_some_and(|policies| policies.uses_object_tags)
+                .and_then(|settings| ParsedBucketPolicy::for_bucket(&self.bucket_name, settings))
+                .is_some_and(|parsed_policy| parsed_policy.uses_object_tags)
                 || settings.is_some_and(stored_acls::are_enabled)
                 || self.requester.session.iter().any(|session| {
                     session
@@ -360,7 +360,7 @@ impl AccessRequest {
         config: &Config,
         attributes: &'a Attributes,
     ) -> Cow<'a, Attributes> {
-        let is_denied = |operation| {
+        let is_operation_denied = |operation| {
             let has_version_id = self.details.main_action == "s3:GetObjectVersion";
             let request = self.with_object_attributes(Some(attributes.clone()));
             !actions::for_operation(operation, has_version_id)
@@ -369,13 +369,15 @@ impl AccessRequest {
                 .all(|action| request.also_allows(config, action))
         };
         let mut visible_attributes = Cow::Borrowed(attributes);
-        if !attributes.tags.is_empty() && is_denied("GetObjectTagging") {
+        if !attributes.tags.is_empty() && is_operation_denied("GetObjectTagging") {
             visible_attributes.to_mut().tags.clear();
         }
-        if attributes.retention.is_some() && is_denied("GetObjectRetention") {
+        if attributes.retention.is_some() && is_operation_denied("GetObjectRetention") {
             visible_attributes.to_mut().retention = None;
         }
-        if (attributes.legal_hold || attributes.hold_was_set) && is_denied("GetObjectLegalHold") {
+        if (attributes.legal_hold || attributes.hold_was_set)
+            && is_operation_denied("GetObjectLegalHold")
+        {
             let visible_attributes = visible_attributes.to_mut();
             (
                 visible_attributes.legal_hold,
@@ -393,11 +395,11 @@ impl AccessRequest {
         let identity = self.requester.identity(config)?;
         let bucket = config
             .buckets
-            .get(&self.bucket)
+            .get(&self.bucket_name)
             .ok_or(AccessError::NoSuchBucket)?;
         // S3 clients send the account id as the expected bucket owner. Clients written for tenfour
         // 0.1 send the owner's access key.
-        let is_expected_owner = |owner: &String| *owner == bucket.owner || owner == ACCOUNT;
+        let is_expected_owner = |owner: &String| *owner == bucket.owner || owner == ACCOUNT_ID;
         if self.expected_owner.as_ref().is_none_or(is_expected_owner) {
             Ok((identity, bucket.clone()))
         } else {
@@ -405,7 +407,12 @@ impl AccessRequest {
         }
     }
 
-    fn decide(&self, config: &Config, identity: &Arc<Identity>, bucket: &Bucket) -> bool {
+    fn evaluate_and_record(
+        &self,
+        config: &Config,
+        identity: &Arc<Identity>,
+        bucket: &Bucket,
+    ) -> bool {
         let is_owner = identity.owner.as_ref() == Some(&bucket.owner);
         let settings = config.settings.get(&bucket.id).map(|settings| &**settings);
         let is_root = identity.principal.kind == PrincipalKind::Root;
@@ -413,18 +420,18 @@ impl AccessRequest {
             is_allowed: false,
             reason: reason.to_owned(),
         };
-        let access_query_for = |action| ActionOnResource {
+        let action_on_resource = |action| ActionOnResource {
             action,
             resource: &self.details.resource,
         };
         if self.details.actions.is_empty() {
             let has_limiting_policies =
-                identity.boundary.is_some() || !identity.session_policies.is_empty();
+                identity.permissions_boundary.is_some() || !identity.session_policies.is_empty();
             let is_allowed = !has_limiting_policies && (is_owner || is_root);
             return is_allowed
                 || self.requester.record_decision(
                     identity,
-                    access_query_for(""),
+                    action_on_resource(""),
                     denial("only the bucket owner and root may perform this operation"),
                 );
         }
@@ -433,42 +440,43 @@ impl AccessRequest {
                 denial("the policies depend on the object's tags, which were not looked up");
             return self
                 .requester
-                .record_decision(identity, access_query_for(""), decision);
+                .record_decision(identity, action_on_resource(""), decision);
         }
-        let policies =
-            settings.and_then(|settings| ParsedBucketPolicy::for_bucket(&self.bucket, settings));
-        if policies
+        let parsed_policy = settings
+            .and_then(|settings| ParsedBucketPolicy::for_bucket(&self.bucket_name, settings));
+        if parsed_policy
             .as_ref()
-            .is_some_and(|policies| policies.policy.is_none() && !is_root)
+            .is_some_and(|parsed_policy| parsed_policy.policy.is_none() && !is_root)
         {
             return self.requester.record_decision(
                 identity,
-                access_query_for(""),
+                action_on_resource(""),
                 denial("the bucket's policy cannot be parsed"),
             );
         }
         self.details.actions.iter().all(|action| {
-            let is_initiator = identity.owner.is_some() && identity.owner == self.details.initiator;
-            let grant = if is_initiator && is_allowed_for_initiator(action) {
+            let is_initiator =
+                identity.owner.is_some() && identity.owner == self.details.upload_initiator_id;
+            let allow_reason = if is_initiator && is_allowed_for_initiator(action) {
                 Some("the initiator of an upload may list its parts and abort it".to_owned())
             } else {
                 settings.and_then(|settings| self.acl_grant(bucket, settings, identity, action))
             };
             let applicable_policies = ApplicablePolicies {
-                resource: policies
+                resource_policy: parsed_policy
                     .as_ref()
-                    .and_then(|policies| policies.policy.as_ref()),
-                restrict_public_buckets: policies
+                    .and_then(|parsed_policy| parsed_policy.policy.as_ref()),
+                restrict_public_buckets: parsed_policy
                     .as_ref()
-                    .is_some_and(|policies| policies.restrict_public_buckets),
+                    .is_some_and(|parsed_policy| parsed_policy.restrict_public_buckets),
                 is_bucket_owner: is_owner,
-                acl_allow_reason: grant.as_deref(),
+                acl_allow_reason: allow_reason.as_deref(),
                 ..identity_policies(identity)
             };
-            self.requester.decide(
+            self.requester.evaluate_and_record(
                 &applicable_policies,
                 identity,
-                access_query_for(action),
+                action_on_resource(action),
                 || self.condition_context(config, identity),
             )
         })
@@ -513,11 +521,11 @@ impl AccessRequest {
         // The operation's condition keys override those from the headers.
         context.retain(|key| !has_any_prefix(key, self.details.ignored_condition_key_prefixes));
         overwrite_condition_keys(&mut context, &self.details.extra_condition_keys);
-        context.retain(|key| condition_keys::applies_to(key, self.details.main_action));
+        context.retain(|key| condition_keys::applies_to_action(key, self.details.main_action));
         for (name, value) in self
             .object_attributes()
             .iter()
-            .flat_map(|object| &object.tags)
+            .flat_map(|attributes| &attributes.tags)
         {
             context.add(&format!("s3:ExistingObjectTag/{name}"), &**value);
         }
@@ -536,8 +544,8 @@ impl AccessDetails {
             resource: self.resource.clone(),
             extra_condition_keys: self.extra_condition_keys.clone(),
             ignored_condition_key_prefixes: self.ignored_condition_key_prefixes,
-            object: self.object.clone(),
-            initiator: self.initiator.clone(),
+            object_state: self.object_state.clone(),
+            upload_initiator_id: self.upload_initiator_id.clone(),
             prerequisite: self.prerequisite.clone(),
             cached_context: Mutex::default(),
         }
@@ -555,13 +563,13 @@ fn identity_policies_use_tags(config: &Config) -> bool {
     struct TagPolicyCount(usize);
     let one_if_uses_tags =
         |text: Option<&String>| usize::from(text.is_some_and(|text| may_use_object_tags(text)));
-    let update_count = |previous: &Arc<TagPolicyCount>, previous_config: &Config| {
-        let changes = previous_config
+    let update_count = |previous_count: &Arc<TagPolicyCount>, previous_config: &Config| {
+        let changed_documents = previous_config
             .identities
             .documents
             .diff(&config.identities.documents);
-        Arc::new(TagPolicyCount(changes.fold(
-            previous.0,
+        Arc::new(TagPolicyCount(changed_documents.fold(
+            previous_count.0,
             |sum, (_, old_document, new_document)| {
                 sum + one_if_uses_tags(new_document) - one_if_uses_tags(old_document)
             },
@@ -574,7 +582,7 @@ impl Authorize for AccessRequest {
     /// Returns the name under which the request waits in the gateway's fair queues. Temporary
     /// credentials count as their user or role, so that opening more sessions does not increase a
     /// user's share.
-    fn account(&self) -> &str {
+    fn fair_queue_name(&self) -> &str {
         match self
             .requester
             .session
@@ -595,7 +603,7 @@ impl Authorize for AccessRequest {
         if let Some(prerequisite) = &self.details.prerequisite {
             prerequisite.check(config)?;
         }
-        if self.decide(config, &identity, &bucket) {
+        if self.evaluate_and_record(config, &identity, &bucket) {
             Ok(bucket)
         } else {
             Err(AccessError::Denied)
@@ -603,7 +611,7 @@ impl Authorize for AccessRequest {
     }
 
     fn bucket_name(&self) -> Option<&BucketName> {
-        Some(&self.bucket)
+        Some(&self.bucket_name)
     }
 
     fn writer(&self, config: &Config) -> Option<String> {
@@ -617,19 +625,19 @@ impl Authorize for AccessRequest {
 
     fn event_origin(&self) -> EventOrigin {
         let request_context = self.requester.request_context.as_ref();
-        let address = request_context.and_then(|request_context| request_context.address);
-        let user = if self.requester.is_anonymous() {
+        let client_ip = request_context.and_then(|request_context| request_context.address);
+        let access_key = if self.requester.is_anonymous() {
             "anonymous"
         } else {
             &self.requester.access_key
         };
         EventOrigin {
-            access_key: user.to_owned(),
-            address: address
-                .map(|address| address.to_canonical().to_string())
+            access_key: access_key.to_owned(),
+            address: client_ip
+                .map(|client_ip| client_ip.to_canonical().to_string())
                 .unwrap_or_default(),
             request_id: request_context
-                .map(|request_context| request_context.id.to_string())
+                .map(|request_context| request_context.request_id.to_string())
                 .unwrap_or_default(),
             event_kind: self.event_kind,
         }
@@ -655,8 +663,8 @@ impl LookupAuthorizer<'_> {
 }
 
 impl Authorize for LookupAuthorizer<'_> {
-    fn account(&self) -> &str {
-        self.0.account()
+    fn fair_queue_name(&self) -> &str {
+        self.0.fair_queue_name()
     }
 
     fn check(&self, config: &Config) -> Result<Bucket, AccessError> {

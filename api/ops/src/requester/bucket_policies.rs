@@ -55,16 +55,21 @@ pub(super) struct ParsedBucketPolicy {
 
 impl ParsedBucketPolicy {
     /// Returns `None` if the bucket has no policy.
-    pub(super) fn for_bucket(bucket: &BucketName, settings: &BucketSettings) -> Option<Arc<Self>> {
+    pub(super) fn for_bucket(
+        bucket_name: &BucketName,
+        settings: &BucketSettings,
+    ) -> Option<Arc<Self>> {
         static PLANTED_BUG_STALE_POLICIES: Mutex<BTreeMap<BucketName, Arc<ParsedBucketPolicy>>> =
             Mutex::new(BTreeMap::new());
         let text = settings.documents.get(POLICY_DOCUMENT)?;
-        let parsed_policy = settings.memo.get_or_init(|| Self::parse(text, settings));
+        let parsed_policy = settings
+            .parsed_cache
+            .get_or_init(|| Self::parse(text, settings));
         if is_planted(Bug::StalePolicy) {
             return Some(
                 PLANTED_BUG_STALE_POLICIES
                     .lock()
-                    .entry(bucket.clone())
+                    .entry(bucket_name.clone())
                     .or_insert(parsed_policy)
                     .clone(),
             );
@@ -89,8 +94,11 @@ impl ParsedBucketPolicy {
 
 /// Returns whether a policy may have conditions on an object's existing tags. Also true if the text
 /// has Unicode escapes, which could hide the condition key's name.
-pub(super) fn may_use_object_tags(text: &str) -> bool {
-    text.contains("\\u") || text.to_ascii_lowercase().contains("s3:existingobjecttag")
+pub(super) fn may_use_object_tags(policy_text: &str) -> bool {
+    policy_text.contains("\\u")
+        || policy_text
+            .to_ascii_lowercase()
+            .contains("s3:existingobjecttag")
 }
 
 #[cfg(test)]
@@ -99,7 +107,7 @@ mod tests {
 
     #[test]
     fn public_access_is_blocked_until_block_is_removed() {
-        let parse = |text: Option<&str>| {
+        let block_from_document = |text: Option<&str>| {
             let documents = text
                 .map(|text| (PUBLIC_ACCESS_DOCUMENT.to_owned(), text.to_owned()))
                 .into_iter()
@@ -115,18 +123,18 @@ mod tests {
             block_public_policy: true,
             restrict_public_buckets: true,
         };
-        assert_eq!(parse(None), all_blocked);
+        assert_eq!(block_from_document(None), all_blocked);
         let none_blocked = PublicAccessBlock {
             block_public_acls: false,
             ignore_public_acls: false,
             block_public_policy: false,
             restrict_public_buckets: false,
         };
-        assert_eq!(parse(Some("")), none_blocked);
+        assert_eq!(block_from_document(Some("")), none_blocked);
         let text =
             "<BlockPublicAcls>false</BlockPublicAcls><BlockPublicPolicy>true</BlockPublicPolicy>";
         assert_eq!(
-            parse(Some(text)),
+            block_from_document(Some(text)),
             PublicAccessBlock {
                 block_public_policy: true,
                 ..none_blocked

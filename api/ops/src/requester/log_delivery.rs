@@ -6,7 +6,7 @@ use crate::actions::PUT_OBJECT;
 use crate::condition_keys;
 use crate::stored_acls;
 use tenfour_access::acl::AclResource;
-use tenfour_access::{ACCOUNT, Principal, Request, matching_statements};
+use tenfour_access::{ACCOUNT_ID, Principal, Request, matching_statements};
 use tenfour_metadata_client::api::{Bucket, Config};
 use tenfour_types::{BucketName, ObjectKey};
 
@@ -35,13 +35,13 @@ impl LogDeliveryDecision {
         let parsed_policy = ParsedBucketPolicy::for_bucket(&target_bucket.name, &settings);
         if parsed_policy
             .as_ref()
-            .is_some_and(|policies| policies.policy.is_none())
+            .is_some_and(|parsed_policy| parsed_policy.policy.is_none())
         {
             return Self::Denied;
         }
         let mut context = base_context();
         context.add("aws:SourceArn", format!("arn:aws:s3:::{source_bucket}"));
-        context.add("aws:SourceAccount", ACCOUNT);
+        context.add("aws:SourceAccount", ACCOUNT_ID);
         context.add("aws:SecureTransport", "true");
         context.add("s3:x-amz-acl", "bucket-owner-full-control");
         for (name, value) in condition_keys::from_operation("PutObject") {
@@ -58,7 +58,7 @@ impl LogDeliveryDecision {
         let statements = matching_statements(
             parsed_policy
                 .as_ref()
-                .and_then(|policies| policies.policy.as_ref()),
+                .and_then(|parsed_policy| parsed_policy.policy.as_ref()),
             &request,
         );
         let acl_grant = stored_acls::bucket_acl(target_bucket, &settings).allow_reason(

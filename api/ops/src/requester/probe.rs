@@ -62,7 +62,7 @@ pub struct Probe<'a> {
     identity: Arc<Identity>,
     /// The resource prefixes that the requester's identity and session policies name, without
     /// `ARN_PREFIX`.
-    identity_policy_resources: Vec<String>,
+    identity_resource_prefixes: Vec<String>,
 }
 
 impl<'a> Probe<'a> {
@@ -82,20 +82,20 @@ impl<'a> Probe<'a> {
                 .unaudited()
                 .with_condition_keys(to_owned_pairs(&condition_keys)),
             identity,
-            identity_policy_resources: Vec::new(),
+            identity_resource_prefixes: Vec::new(),
         };
         let policies = probe
             .identity
-            .policies
+            .identity_policies
             .iter()
             .chain(&probe.identity.session_policies);
-        probe.identity_policy_resources = policies
-            .flat_map(|policy| probe.policy_resources(policy))
+        probe.identity_resource_prefixes = policies
+            .flat_map(|policy| probe.resource_prefixes_in(policy))
             .collect();
         probe
     }
 
-    fn policy_resources(&self, policy: &NamedPolicy) -> Vec<String> {
+    fn resource_prefixes_in(&self, policy: &NamedPolicy) -> Vec<String> {
         let request = Request {
             principal: &self.identity.principal,
             action: "",
@@ -104,8 +104,9 @@ impl<'a> Probe<'a> {
                 .requester
                 .condition_context(self.config, &self.identity),
         };
-        let arns = policy.policy.resource_prefixes(&request);
-        arns.iter()
+        let arn_prefixes = policy.policy.resource_prefixes(&request);
+        arn_prefixes
+            .iter()
             .filter_map(|arn| Some(arn.strip_prefix(ARN_PREFIX)?.to_owned()))
             .collect()
     }
@@ -114,17 +115,23 @@ impl<'a> Probe<'a> {
     /// on at least one bucket. Bucket policies and ACLs are not considered.
     pub fn actions_allowed_somewhere(&self) -> Vec<&'static str> {
         let is_allowed = |action: &str, is_object_action: bool| {
-            let resource_patterns = self
-                .identity_policy_resources
-                .iter()
-                .flat_map(|name| [name.clone(), format!("{name}*"), format!("{name}*/*")]);
+            let resource_patterns =
+                self.identity_resource_prefixes
+                    .iter()
+                    .flat_map(|resource_prefix| {
+                        [
+                            resource_prefix.clone(),
+                            format!("{resource_prefix}*"),
+                            format!("{resource_prefix}*/*"),
+                        ]
+                    });
             let resources = resource_patterns.chain(["*", "*/*"].map(str::to_owned));
             resources
-                .filter(|name| name.contains('/') == is_object_action)
-                .any(|name| {
+                .filter(|resource| resource.contains('/') == is_object_action)
+                .any(|resource| {
                     let requester = self.requester.unaudited();
                     requester
-                        .authorize(self.config, action, &format!("{ARN_PREFIX}{name}"))
+                        .authorize(self.config, action, &format!("{ARN_PREFIX}{resource}"))
                         .is_ok()
                 })
         };
@@ -144,11 +151,11 @@ impl<'a> Probe<'a> {
     ) -> Vec<&'static str> {
         let actions = BUCKET_ACTIONS.into_iter().chain(OBJECT_ACTIONS);
         actions
-            .filter(|action| self.allows(bucket, action, prefix, key))
+            .filter(|action| self.is_action_allowed(bucket, action, prefix, key))
             .collect()
     }
 
-    fn allows(
+    fn is_action_allowed(
         &self,
         bucket: &Bucket,
         action: &'static str,
@@ -177,39 +184,39 @@ impl<'a> Probe<'a> {
     }
 
     fn browsing_permissions(&self, bucket: &Bucket, prefix: &str) -> [bool; 3] {
-        BROWSING_ACTIONS.map(|action| self.allows(bucket, action, prefix, None))
+        BROWSING_ACTIONS.map(|action| self.is_action_allowed(bucket, action, prefix, None))
     }
 
-    /// Returns the outermost prefixes below `parent` on which the requester has a list, read or
-    /// write permission that it lacks on `parent`. A user's home directory is an example.
-    pub fn granted_prefixes(&self, bucket: &Bucket, parent: &str) -> Vec<String> {
+    /// Returns the outermost prefixes below `parent_prefix` on which the requester has a list, read or
+    /// write permission that it lacks on `parent_prefix`. A user's home directory is an example.
+    pub fn granted_prefixes(&self, bucket: &Bucket, parent_prefix: &str) -> Vec<String> {
         let settings = self.config.settings.get(&bucket.id);
-        let policies =
+        let parsed_policy =
             settings.and_then(|settings| ParsedBucketPolicy::for_bucket(&bucket.name, settings));
-        let bucket_policy = policies
+        let bucket_policy = parsed_policy
             .as_ref()
-            .and_then(|policies| policies.policy.as_ref());
-        let bucket_resources = bucket_policy
-            .map(|policy| self.policy_resources(policy))
+            .and_then(|parsed_policy| parsed_policy.policy.as_ref());
+        let bucket_policy_prefixes = bucket_policy
+            .map(|policy| self.resource_prefixes_in(policy))
             .unwrap_or_default();
-        let candidates: BTreeSet<&str> = (self
-            .identity_policy_resources
+        let candidate_prefixes: BTreeSet<&str> = (self
+            .identity_resource_prefixes
             .iter()
-            .chain(&bucket_resources))
+            .chain(&bucket_policy_prefixes))
         .filter_map(|resource| {
             let key = resource
                 .strip_prefix(bucket.name.as_str())?
                 .strip_prefix('/')?;
             key.get(..=key.rfind('/')?)
         })
-        .filter(|prefix| prefix.len() > parent.len() && prefix.starts_with(parent))
+        .filter(|prefix| prefix.len() > parent_prefix.len() && prefix.starts_with(parent_prefix))
         .collect();
-        let mut prefixes: Vec<String> = Vec::new();
-        if candidates.is_empty() {
-            return prefixes;
+        let mut granted_prefixes: Vec<String> = Vec::new();
+        if candidate_prefixes.is_empty() {
+            return granted_prefixes;
         }
-        let parent_permissions = self.browsing_permissions(bucket, parent);
-        for prefix in candidates.into_iter().take(PREFIXES_MAX) {
+        let parent_permissions = self.browsing_permissions(bucket, parent_prefix);
+        for prefix in candidate_prefixes.into_iter().take(PREFIXES_MAX) {
             // Do not reveal a prefix that gives this requester no extra permission: the bucket
             // policy may name it in a statement about another user.
             let adds_permission = || {
@@ -220,15 +227,15 @@ impl<'a> Probe<'a> {
                 permissions
                     .any(|(is_allowed, is_allowed_in_parent)| is_allowed && !is_allowed_in_parent)
             };
-            if !prefixes
+            if !granted_prefixes
                 .last()
                 .is_some_and(|outer_prefix| prefix.starts_with(outer_prefix))
                 && adds_permission()
             {
-                prefixes.push(prefix.to_owned());
+                granted_prefixes.push(prefix.to_owned());
             }
         }
-        prefixes
+        granted_prefixes
     }
 
     /// Whether the requester may list, read or write anywhere in the bucket. Access that anonymous
@@ -240,18 +247,18 @@ impl<'a> Probe<'a> {
                 probe.granted_prefixes(bucket, ""),
             )
         };
-        let own_access = permissions_and_prefixes(self);
-        if !own_access.0.contains(&true) && own_access.1.is_empty() {
+        let requester_access = permissions_and_prefixes(self);
+        if !requester_access.0.contains(&true) && requester_access.1.is_empty() {
             return false;
         }
         let anonymous_requester =
             Requester::anonymous().with_request_context(self.requester.request_context());
         self.may_list_without_bucket_grants(bucket)
-            || own_access
+            || requester_access
                 != permissions_and_prefixes(&Self::new(
                     self.config,
                     &anonymous_requester,
-                    super::ANONYMOUS.clone(),
+                    super::ANONYMOUS_IDENTITY.clone(),
                 ))
     }
 
@@ -261,7 +268,7 @@ impl<'a> Probe<'a> {
             is_bucket_owner: self.identity.owner.as_ref() == Some(&bucket.owner),
             ..identity_policies(&self.identity)
         };
-        let query = ActionOnResource {
+        let action_on_resource = ActionOnResource {
             action: LIST_BUCKET,
             resource: &format!("{ARN_PREFIX}{}", bucket.name),
         };
@@ -271,9 +278,12 @@ impl<'a> Probe<'a> {
                     .condition_context(self.config, &self.identity),
             )
         };
-        self.requester
-            .unaudited()
-            .decide(&policies, &self.identity, query, build_context)
+        self.requester.unaudited().evaluate_and_record(
+            &policies,
+            &self.identity,
+            action_on_resource,
+            build_context,
+        )
     }
 }
 

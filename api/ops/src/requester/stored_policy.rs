@@ -22,7 +22,7 @@ pub struct StoredPolicy<'a> {
     pub text: &'a str,
     /// Empty if the policy was stored below `PRINCIPAL_IDS_LEVEL`. Its principals are then matched
     /// by ARN.
-    pub ids: PrincipalIds,
+    pub principal_ids: PrincipalIds,
 }
 
 impl<'a> StoredPolicy<'a> {
@@ -31,24 +31,28 @@ impl<'a> StoredPolicy<'a> {
         let document = settings.documents.get(POLICY_DOCUMENT)?;
         let text_and_ids = document
             .split_once('\0')
-            .and_then(|(text, ids)| Some((text, serde_json::from_str(ids).ok()?)));
+            .and_then(|(text, ids_json)| Some((text, serde_json::from_str(ids_json).ok()?)));
         // If the JSON after the NUL is invalid, treat the whole document as the policy text. The
         // policy then fails to parse, which denies access.
-        let (text, ids) = text_and_ids.unwrap_or((document.as_str(), PrincipalIds::new()));
-        Some(Self { text, ids })
+        let (text, principal_ids) =
+            text_and_ids.unwrap_or((document.as_str(), PrincipalIds::new()));
+        Some(Self {
+            text,
+            principal_ids,
+        })
     }
 
     /// Returns the document to store at `feature_level`.
     pub fn to_document(&self, feature_level: Level) -> String {
-        if self.ids.is_empty() || feature_level < PRINCIPAL_IDS_LEVEL {
+        if self.principal_ids.is_empty() || feature_level < PRINCIPAL_IDS_LEVEL {
             return self.text.to_owned();
         }
-        format!("{}\0{}", self.text, serde_json::json!(self.ids))
+        format!("{}\0{}", self.text, serde_json::json!(self.principal_ids))
     }
 
     /// Parses the policy, without the validation that new policies get. Another release, with
     /// different validation rules, may have stored this policy.
     pub fn parse(&self) -> Result<Policy, PolicyError> {
-        Ok(Policy::parse_resource(self.text)?.with_principal_ids(&self.ids))
+        Ok(Policy::parse_resource(self.text)?.with_principal_ids(&self.principal_ids))
     }
 }

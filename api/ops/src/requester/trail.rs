@@ -8,7 +8,7 @@ use tenfour_access::Decision;
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Verdict {
     /// The requester's ARN.
-    pub principal: String,
+    pub principal_arn: String,
     /// The action, such as `s3:GetObject`.
     pub action: String,
     /// The resource ARN, such as `arn:aws:s3:::bucket/key`.
@@ -29,7 +29,7 @@ pub struct Entry {
     /// delete.
     pub error: Option<String>,
     /// The arguments of an admin command, without secrets.
-    pub arguments: Option<String>,
+    pub admin_arguments: Option<String>,
 }
 
 /// The authorization decisions for a request's main resource and for any other objects that the
@@ -43,14 +43,14 @@ struct TrailState {
     verdicts: Vec<Verdict>,
     version_id: Option<String>,
     error_code: Option<String>,
-    arguments: Option<String>,
+    admin_arguments: Option<String>,
     other_object_trails: Vec<Arc<AuditTrail>>,
 }
 
 impl AuditTrail {
     /// Records a decision. Replaces any earlier decision for the same action and resource, since
     /// that one was made with an older configuration.
-    pub fn record(&self, verdict: Verdict) {
+    pub fn record_verdict(&self, verdict: Verdict) {
         let verdicts = &mut self.0.lock().verdicts;
         // Drop verdicts with an empty action. Such a verdict is a denial from an earlier attempt to
         // authorize this request, which failed before it evaluated any action.
@@ -65,7 +65,7 @@ impl AuditTrail {
         }
     }
 
-    /// Whether this decision is already recorded, so that `record` would change nothing.
+    /// Whether this decision is already recorded, so that `record_verdict` would change nothing.
     pub(super) fn contains(&self, action: &str, resource: &str, decision: &Decision) -> bool {
         let verdicts = &self.0.lock().verdicts;
         verdicts
@@ -80,14 +80,14 @@ impl AuditTrail {
 
     /// Starts a separate trail for another object that the request accesses: the source of a copy,
     /// or one key of a multi-object delete.
-    pub(super) fn branch(&self, version_id: Option<&str>) -> Arc<Self> {
+    pub(super) fn add_object_trail(&self, version_id: Option<&str>) -> Arc<Self> {
         let state = TrailState {
             version_id: version_id.map(str::to_owned),
             ..TrailState::default()
         };
-        let branch = Arc::new(Self(Mutex::new(state)));
-        self.0.lock().other_object_trails.push(branch.clone());
-        branch
+        let object_trail = Arc::new(Self(Mutex::new(state)));
+        self.0.lock().other_object_trails.push(object_trail.clone());
+        object_trail
     }
 
     /// Records that the operation on this object failed with an S3 error code.
@@ -96,24 +96,24 @@ impl AuditTrail {
     }
 
     /// Records the arguments of an admin command. They must not include secrets.
-    pub fn record_arguments(&self, arguments: String) {
-        self.0.lock().arguments = Some(arguments);
+    pub fn record_admin_arguments(&self, admin_arguments: String) {
+        self.0.lock().admin_arguments = Some(admin_arguments);
     }
 
     /// Returns the first of [`AuditTrail::entries`].
-    pub fn first(&self) -> Option<Entry> {
+    pub fn first_entry(&self) -> Option<Entry> {
         let state = self.0.lock();
-        state.entry().or_else(|| {
+        state.to_entry().or_else(|| {
             state
                 .other_object_trails
                 .iter()
-                .find_map(|branch| branch.first())
+                .find_map(|object_trail| object_trail.first_entry())
         })
     }
 
-    /// Like [`AuditTrail::first`], but returns only the verdict, and moves it out of the trail to
+    /// Like [`AuditTrail::first_entry`], but returns only the verdict, and moves it out of the trail to
     /// avoid a clone. The trail is incomplete afterwards.
-    pub fn take_verdict(&self) -> Option<Verdict> {
+    pub fn take_first_verdict(&self) -> Option<Verdict> {
         let mut state = self.0.lock();
         match state.reported_verdict_position() {
             Some(position) => Some(state.verdicts.remove(position)),
@@ -121,7 +121,7 @@ impl AuditTrail {
                 state
                     .other_object_trails
                     .iter()
-                    .find_map(|branch| branch.first())?
+                    .find_map(|object_trail| object_trail.first_entry())?
                     .verdict,
             ),
         }
@@ -131,13 +131,13 @@ impl AuditTrail {
     pub fn entries(&self) -> Vec<Entry> {
         let state = self.0.lock();
         state
-            .entry()
+            .to_entry()
             .into_iter()
             .chain(
                 state
                     .other_object_trails
                     .iter()
-                    .filter_map(|branch| branch.first()),
+                    .filter_map(|object_trail| object_trail.first_entry()),
             )
             .collect()
     }
@@ -151,13 +151,13 @@ impl TrailState {
         (!self.verdicts.is_empty()).then_some(denial_position.unwrap_or(0))
     }
 
-    fn entry(&self) -> Option<Entry> {
+    fn to_entry(&self) -> Option<Entry> {
         let verdict = self.verdicts[self.reported_verdict_position()?].clone();
         Some(Entry {
             verdict,
             version_id: self.version_id.clone(),
             error: self.error_code.clone(),
-            arguments: self.arguments.clone(),
+            admin_arguments: self.admin_arguments.clone(),
         })
     }
 }

@@ -60,7 +60,7 @@ impl std::fmt::Debug for Tracer {
 
 struct TracerState {
     config: TracingConfig,
-    queue: Mutex<Vec<Value>>,
+    queued_spans: Mutex<Vec<Value>>,
     batch_ready: Notify,
     exported_spans: AtomicU64,
     dropped_spans: AtomicU64,
@@ -79,15 +79,15 @@ impl Tracer {
             .map_err(|_| TracingError::InvalidEndpoint(config.endpoint.clone()))?;
         let shared = Arc::new(TracerState {
             config,
-            queue: Mutex::default(),
+            queued_spans: Mutex::default(),
             batch_ready: Notify::new(),
             exported_spans: AtomicU64::new(0),
             dropped_spans: AtomicU64::new(0),
         });
-        let weak_shared = Arc::downgrade(&shared);
+        let weak_state = Arc::downgrade(&shared);
         tokio::spawn(async move {
             let mut last_warning_at = None;
-            while let Some(state) = weak_shared.upgrade() {
+            while let Some(state) = weak_state.upgrade() {
                 let _ = timeout(EXPORT_INTERVAL, state.batch_ready.notified()).await;
                 state.export_queued(&collector, &mut last_warning_at).await;
             }
@@ -100,42 +100,42 @@ impl Tracer {
         &self,
         get_parent: impl FnOnce() -> Option<TraceParent>,
     ) -> Option<Arc<Trace>> {
-        let shared = self.0.as_ref()?;
+        let state = self.0.as_ref()?;
         let parent = get_parent();
         let is_traced = match parent {
             Some(parent) => parent.is_sampled,
-            None => rand::random::<f64>() < shared.config.sample_rate,
+            None => rand::random::<f64>() < state.config.sample_rate,
         };
         is_traced.then(|| Trace::new(parent))
     }
 
     /// Queues the spans of a finished request.
     pub fn finish_trace(&self, trace: &Trace, request: &FinishedRequest) {
-        let Some(shared) = &self.0 else { return };
+        let Some(state) = &self.0 else { return };
         let spans = encode_spans(trace, request);
-        let mut queue = shared.queue.lock();
-        if queue.len() + spans.len() > QUEUED_SPANS_MAX {
-            shared
+        let mut queued_spans = state.queued_spans.lock();
+        if queued_spans.len() + spans.len() > QUEUED_SPANS_MAX {
+            state
                 .dropped_spans
                 .fetch_add(spans.len() as u64, Ordering::Relaxed);
             return;
         }
-        queue.extend(spans);
-        if queue.len() >= BATCH_SPANS_MAX {
-            shared.batch_ready.notify_one();
+        queued_spans.extend(spans);
+        if queued_spans.len() >= BATCH_SPANS_MAX {
+            state.batch_ready.notify_one();
         }
     }
 
     /// Returns the counts of exported and dropped spans, by counter name.
     pub fn metrics(&self) -> Vec<(String, u64)> {
-        let counters = |shared: &Arc<TracerState>| {
+        let read_counters = |state: &Arc<TracerState>| {
             [
-                ("trace_spans", &shared.exported_spans),
-                ("trace_spans_dropped", &shared.dropped_spans),
+                ("trace_spans", &state.exported_spans),
+                ("trace_spans_dropped", &state.dropped_spans),
             ]
             .map(|(name, count)| (name.to_owned(), count.load(Ordering::Relaxed)))
         };
-        self.0.iter().flat_map(counters).collect()
+        self.0.iter().flat_map(read_counters).collect()
     }
 }
 
@@ -143,9 +143,9 @@ impl TracerState {
     async fn export_queued(&self, collector: &Webhook, last_warning_at: &mut Option<Instant>) {
         loop {
             let batch: Vec<Value> = {
-                let mut queue = self.queue.lock();
-                let count = queue.len().min(BATCH_SPANS_MAX);
-                queue.drain(..count).collect()
+                let mut queued_spans = self.queued_spans.lock();
+                let batch_len = queued_spans.len().min(BATCH_SPANS_MAX);
+                queued_spans.drain(..batch_len).collect()
             };
             if batch.is_empty() {
                 return;
@@ -180,7 +180,7 @@ impl TracerState {
 mod tests {
     use super::*;
 
-    fn config(endpoint: &str, sample_rate: f64) -> TracingConfig {
+    fn make_config(endpoint: &str, sample_rate: f64) -> TracingConfig {
         TracingConfig {
             endpoint: endpoint.into(),
             sample_rate,
@@ -197,7 +197,7 @@ mod tests {
                 is_sampled,
             })
         };
-        let never_sampling_tracer = Tracer::open(config("http://127.0.0.1:1", 0.0)).unwrap();
+        let never_sampling_tracer = Tracer::open(make_config("http://127.0.0.1:1", 0.0)).unwrap();
         assert!(
             never_sampling_tracer.start_trace(|| None).is_none()
                 && never_sampling_tracer
@@ -210,7 +210,7 @@ mod tests {
                 .map(|trace| trace.id),
             Some(1)
         );
-        let always_sampling_tracer = Tracer::open(config("http://127.0.0.1:1/", 1.0)).unwrap();
+        let always_sampling_tracer = Tracer::open(make_config("http://127.0.0.1:1/", 1.0)).unwrap();
         assert!(
             always_sampling_tracer.start_trace(|| None).is_some()
                 && always_sampling_tracer
@@ -227,35 +227,38 @@ mod tests {
         // This collector closes each connection without a response.
         tokio::spawn(async move { while listener.accept().await.is_ok() {} });
         let collector = Webhook::new(&url, None).unwrap();
-        let shared = TracerState {
-            config: config(&url, 1.0),
-            queue: Mutex::default(),
+        let state = TracerState {
+            config: make_config(&url, 1.0),
+            queued_spans: Mutex::default(),
             batch_ready: Notify::new(),
             exported_spans: AtomicU64::new(0),
             dropped_spans: AtomicU64::new(5),
         };
         let (mut last_warning_at, mut warning_times) = (None, Vec::new());
         for _ in 0..2 {
-            shared.queue.lock().push(Value::Null);
-            shared.export_queued(&collector, &mut last_warning_at).await;
+            state.queued_spans.lock().push(Value::Null);
+            state.export_queued(&collector, &mut last_warning_at).await;
             warning_times.push(last_warning_at.unwrap());
         }
         assert_eq!(warning_times[0], warning_times[1]);
-        assert_eq!(shared.dropped_spans.load(Ordering::Relaxed), 7);
+        assert_eq!(state.dropped_spans.load(Ordering::Relaxed), 7);
     }
 
     #[tokio::test]
     async fn invalid_config_error_names_the_option() {
-        for (config, option) in [
-            (config("127.0.0.1:4318", 0.1), "tracing.endpoint"),
-            (config("http://127.0.0.1:1", 1.5), "tracing.sample"),
-            (config("http://127.0.0.1:1", f64::NAN), "tracing.sample"),
+        for (config, option_name) in [
+            (make_config("127.0.0.1:4318", 0.1), "tracing.endpoint"),
+            (make_config("http://127.0.0.1:1", 1.5), "tracing.sample"),
+            (
+                make_config("http://127.0.0.1:1", f64::NAN),
+                "tracing.sample",
+            ),
         ] {
             assert!(
                 Tracer::open(config)
                     .unwrap_err()
                     .to_string()
-                    .starts_with(&format!("invalid {option} = "))
+                    .starts_with(&format!("invalid {option_name} = "))
             );
         }
     }

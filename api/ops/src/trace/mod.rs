@@ -23,7 +23,7 @@ use tenfour_types::{DiskId, NodeId, ShardIndex};
 /// instead.
 pub const HEDGED_MESSAGE: &str = "slow response: hedged with other disks";
 /// Maximum number of child spans per trace. Requests for large objects can reach it.
-const SPANS_MAX: usize = 1000;
+const CHILD_SPANS_MAX: usize = 1000;
 
 tokio::task_local! {
     static CURRENT: Arc<Trace>;
@@ -78,10 +78,10 @@ impl Trace {
         })
     }
 
-    fn record(&self, child: ChildSpan) {
-        let mut children = self.child_spans.lock();
-        if children.len() < SPANS_MAX {
-            children.push(child);
+    fn add_child_span(&self, span: ChildSpan) {
+        let mut child_spans = self.child_spans.lock();
+        if child_spans.len() < CHILD_SPANS_MAX {
+            child_spans.push(span);
         }
     }
 }
@@ -99,22 +99,22 @@ pub fn sync_scope<T>(trace: Option<&Arc<Trace>>, work: impl FnOnce() -> T) -> T 
     }
 }
 
-/// Awaits `work` with `trace` as the current trace.
-pub async fn scope<F: Future>(trace: Option<Arc<Trace>>, work: F) -> F::Output {
+/// Awaits `future` with `trace` as the current trace.
+pub async fn scope<F: Future>(trace: Option<Arc<Trace>>, future: F) -> F::Output {
     match trace {
-        Some(trace) => CURRENT.scope(trace, work).await,
-        None => work.await,
+        Some(trace) => CURRENT.scope(trace, future).await,
+        None => future.await,
     }
 }
 
-/// Awaits `work` and records a span for it. A cancelled future leaves no span.
-pub async fn with_span<F: Future>(name: &'static str, work: F) -> F::Output {
+/// Awaits `future` and records a span for it. A cancelled future leaves no span.
+pub async fn with_span<F: Future>(name: &'static str, future: F) -> F::Output {
     let Some(trace) = current() else {
-        return work.await;
+        return future.await;
     };
     let started_at = Instant::now();
-    let output = work.await;
-    trace.record(ChildSpan {
+    let output = future.await;
+    trace.add_child_span(ChildSpan {
         name,
         started_at,
         duration: started_at.elapsed(),
@@ -132,7 +132,7 @@ pub fn record_shard_span(
 ) {
     let _ = CURRENT.try_with(|trace| {
         let (shard, error) = describe_shard();
-        trace.record(ChildSpan {
+        trace.add_child_span(ChildSpan {
             name,
             started_at,
             duration: started_at.elapsed(),
@@ -173,11 +173,17 @@ mod tests {
         };
         scope(Some(trace.clone()), work).await;
         sync_scope(Some(&trace), || assert!(current().is_some()));
-        let children = trace.child_spans.lock();
+        let child_spans = trace.child_spans.lock();
         assert_eq!(
-            children.iter().map(|child| child.name).collect::<Vec<_>>(),
+            child_spans
+                .iter()
+                .map(|child| child.name)
+                .collect::<Vec<_>>(),
             ["first", "second"]
         );
-        assert_eq!(children[1].shard.map(|shard| shard.disk), Some(DiskId(70)));
+        assert_eq!(
+            child_spans[1].shard.map(|shard| shard.disk),
+            Some(DiskId(70))
+        );
     }
 }

@@ -42,7 +42,7 @@ pub(super) fn encode_spans(trace: &Trace, finished_request: &FinishedRequest) ->
     let trace_id = format!("{:032x}", trace.id);
     let encode_span = |(span_id, parent_span_id): (u64, Option<u64>),
                        name: &str,
-                       kind: u8,
+                       span_kind: u8,
                        start_offset: Duration,
                        duration: Duration| {
         let start_nanos = u128::from(trace.start_unix_nanos) + start_offset.as_nanos();
@@ -51,7 +51,7 @@ pub(super) fn encode_spans(trace: &Trace, finished_request: &FinishedRequest) ->
             "spanId": format!("{span_id:016x}"),
             "parentSpanId": parent_span_id.map_or_else(String::new, |parent| format!("{parent:016x}")),
             "name": name,
-            "kind": kind,
+            "kind": span_kind,
             "startTimeUnixNano": start_nanos.to_string(),
             "endTimeUnixNano": (start_nanos + duration.as_nanos()).to_string(),
         })
@@ -85,7 +85,7 @@ pub(super) fn encode_spans(trace: &Trace, finished_request: &FinishedRequest) ->
         root_span["status"] = json!({"code": STATUS_CODE_ERROR, "message": reason});
     }
     let children = trace.child_spans.lock();
-    let child_spans = children.iter().map(|child_span| {
+    let encoded_child_spans = children.iter().map(|child_span| {
         let ChildSpan {
             name,
             started_at,
@@ -93,17 +93,17 @@ pub(super) fn encode_spans(trace: &Trace, finished_request: &FinishedRequest) ->
             shard,
             error,
         } = child_span;
-        let kind = if shard.is_some() {
+        let span_kind = if shard.is_some() {
             SPAN_KIND_CLIENT
         } else {
             SPAN_KIND_INTERNAL
         };
-        let offset = started_at.saturating_duration_since(trace.started_at);
+        let start_offset = started_at.saturating_duration_since(trace.started_at);
         let mut child_json = encode_span(
             (rand::random(), Some(trace.root_span_id)),
             name,
-            kind,
-            offset,
+            span_kind,
+            start_offset,
             *duration,
         );
         if let Some(shard) = shard {
@@ -121,19 +121,21 @@ pub(super) fn encode_spans(trace: &Trace, finished_request: &FinishedRequest) ->
         }
         child_json
     });
-    std::iter::once(root_span).chain(child_spans).collect()
+    std::iter::once(root_span)
+        .chain(encoded_child_spans)
+        .collect()
 }
 
 /// Builds the body of an export request.
 pub(super) fn encode_export_request(gateway_name: &str, spans: &[Value]) -> Vec<u8> {
-    let resource = [
+    let resource_attributes = [
         string_attribute("service.name", "tenfour-gateway"),
         string_attribute("service.instance.id", gateway_name),
     ];
-    let scope = json!({"name": "tenfour", "version": env!("CARGO_PKG_VERSION")});
+    let instrumentation_scope = json!({"name": "tenfour", "version": env!("CARGO_PKG_VERSION")});
     let message = json!({"resourceSpans": [{
-        "resource": {"attributes": resource},
-        "scopeSpans": [{"scope": scope, "spans": spans}],
+        "resource": {"attributes": resource_attributes},
+        "scopeSpans": [{"scope": instrumentation_scope, "spans": spans}],
     }]});
     message.to_string().into_bytes()
 }
@@ -157,7 +159,7 @@ mod tests {
             disk: DiskId(70),
             index: ShardIndex::all().last().unwrap(),
         };
-        trace.record(ChildSpan {
+        trace.add_child_span(ChildSpan {
             name: "store shard",
             started_at: Instant::now(),
             duration: Duration::from_millis(200),

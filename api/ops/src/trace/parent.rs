@@ -17,9 +17,9 @@ pub struct TraceParent {
 impl TraceParent {
     /// Parses `VERSION-TRACE-SPAN-FLAGS` in lower-case hexadecimal. Later versions of the header
     /// format may append further fields.
-    pub fn parse(text: &[u8]) -> Option<Self> {
-        let text = str::from_utf8(text).ok()?;
-        let mut parts = text.split('-');
+    pub fn parse(header_value: &[u8]) -> Option<Self> {
+        let header_value = str::from_utf8(header_value).ok()?;
+        let mut parts = header_value.split('-');
         let mut next_hex_field = |digit_count: usize| {
             let part = parts.next().filter(|part| part.len() == digit_count)?;
             let is_lowercase_hex_digit =

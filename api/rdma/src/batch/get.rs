@@ -7,8 +7,8 @@ use crate::digest::Digester;
 use crate::encryption::with_customer_key_conditions;
 use crate::follow_up::FollowUp;
 use crate::objects::{
-    access_request_for_operation, build_read_request, object_info, object_key,
-    part_count_if_part_requested,
+    access_request_for_operation, build_read_request, object_key, part_count_if_part_requested,
+    to_object_info,
 };
 use crate::writer::ClientMemoryWriter;
 use tenfour_ops::batch::{self, BatchRead, OpenResult};
@@ -29,49 +29,53 @@ static ZEROS: [u8; 64 << 10] = [0; _];
 impl SessionContext {
     pub(crate) async fn get_many(
         &self,
-        access: &AccessRequest,
+        access_request: &AccessRequest,
         version_selector: VersionSelector<'_>,
         item_count: u32,
         destination: Option<Remote>,
-        state: &mut RequestState,
+        batch_state: &mut RequestState,
     ) -> Result<Response, Rejection> {
         let _permit = self.admit_batch(version_selector, item_count)?;
         let extract_items = |follow_up| match follow_up {
             FollowUp::ReadItems(items) => Some(items),
             _ => None,
         };
-        let items = self.receive_items(state, item_count, extract_items).await?;
-        let (mut item_state, reads) = self.prepare_reads(access, state, &items)?;
+        let items = self
+            .receive_items(batch_state, item_count, extract_items)
+            .await?;
+        let (mut item_state, reads) = self.prepare_reads(access_request, batch_state, &items)?;
         let backend = &*self.server.backend;
-        let mut objects = batch::open_many(backend, &reads, state.customer_key.as_ref()).await;
+        let mut open_results =
+            batch::open_many(backend, &reads, batch_state.customer_key.as_ref()).await;
         let capacity_bytes = destination.map_or(0, |destination| u64::from(destination.bytes));
-        let sizes_of_rejected_objects = reject_overflowing_objects(&mut objects, capacity_bytes);
+        let rejected_object_sizes = reject_overflowing_objects(&mut open_results, capacity_bytes);
 
-        let (mut objects, mut position, mut offset) = (objects.into_iter(), 0, 0);
-        while position < reads.len() {
-            let window = batch::next_window(backend, &mut objects).await;
+        let (mut open_results, mut item_index, mut destination_offset) =
+            (open_results.into_iter(), 0, 0);
+        while item_index < reads.len() {
+            let window = batch::prefetch_next_window(backend, &mut open_results).await;
             let window_bytes: u64 = window.iter().flatten().map(range_bytes).sum();
             // The objects fit in the destination, whose length is a `u32`.
-            let window_destination =
-                destination.and_then(|remote| remote.subrange(offset as u32, window_bytes as u32));
+            let window_destination = destination
+                .and_then(|remote| remote.subrange(destination_offset as u32, window_bytes as u32));
             let mut writer =
                 ClientMemoryWriter::new(self, window_destination, window_bytes, Digester::Crc64(0));
             let mut results = Vec::with_capacity(window.len());
-            for object in window {
-                let read = reads[position].as_ref();
+            for open_result in window {
+                let read = reads[item_index].as_ref();
                 let requester = read.ok().map(|read| read.access_request.requester());
-                let context = requester.and_then(Requester::request_context);
+                let request_context = requester.and_then(Requester::request_context);
                 item_state.switch_to_item(
-                    position,
-                    truncate_oversized_key(&items[position].key),
-                    context,
+                    item_index,
+                    truncate_oversized_key(&items[item_index].key),
+                    request_context,
                 );
-                let (offset_or_size, result) = match (object, read) {
-                    (Ok(object), Ok(read)) => {
-                        let object_offset = offset;
-                        offset += range_bytes(&object);
-                        state.transports = object.transports;
-                        let result = self.write_object(&mut writer, read, object).await;
+                let (offset_or_size, result) = match (open_result, read) {
+                    (Ok(open_result), Ok(read)) => {
+                        let object_offset = destination_offset;
+                        destination_offset += range_bytes(&open_result);
+                        batch_state.transports = open_result.transports;
+                        let result = self.write_object(&mut writer, read, open_result).await;
                         // The client may already have received some of the object's data, so audit
                         // the read before failing the batch.
                         let result = result.inspect_err(|error| {
@@ -79,7 +83,7 @@ impl SessionContext {
                         })?;
                         (object_offset, result)
                     }
-                    (Err(error), _) => (sizes_of_rejected_objects[position], Err(error)),
+                    (Err(error), _) => (rejected_object_sizes[item_index], Err(error)),
                     (_, Err(error)) => (0, Err(error.clone())),
                 };
                 self.finish_item(&item_state, &result);
@@ -87,10 +91,10 @@ impl SessionContext {
                     offset_or_size,
                     result: result.map_err(Refusal::from),
                 });
-                position += 1;
+                item_index += 1;
             }
             writer.flush().await?;
-            self.send_results(state.id, results).await?;
+            self.send_results(batch_state.id, results).await?;
         }
         Ok(Response::BatchDone)
     }
@@ -103,7 +107,7 @@ impl SessionContext {
         batch_state: &RequestState,
         items: &[ReadItem],
     ) -> Result<(RequestState, Vec<Result<BatchRead, Rejection>>), Rejection> {
-        let request = Request {
+        let template_request = Request {
             bucket: batch_access.bucket().to_string(),
             key: String::new(),
             expected_owner: None,
@@ -112,7 +116,8 @@ impl SessionContext {
                 destination: None,
             },
         };
-        let (item_state, access) = self.start_item((batch_access, batch_state), 0, &request);
+        let (item_state, access) =
+            self.start_item((batch_access, batch_state), 0, &template_request);
         let (version, headers) = (VersionSelector::None, Headers::default());
         let access = access_request_for_operation(&access?, "GetObject", None, version, &headers);
         let access = with_customer_key_conditions(access, batch_state.customer_key.as_ref());
@@ -162,7 +167,7 @@ impl SessionContext {
         let metadata = ObjectMetadata::from_open_object(object)
             .filter_for_requester(&read.access_request, &self.server.backend.config());
         Ok(Ok(Response::Read {
-            object: object_info(
+            object: to_object_info(
                 &metadata,
                 part_count_if_part_requested(read.range, part_count),
             ),
@@ -178,18 +183,18 @@ fn range_bytes(object: &OpenObject) -> u64 {
 
 /// Replaces each object that does not fit in the remaining `free_bytes` with an error. Returns the
 /// size of each such object, and 0 for the others.
-fn reject_overflowing_objects(objects: &mut [OpenResult], mut free_bytes: u64) -> Vec<u64> {
+fn reject_overflowing_objects(open_results: &mut [OpenResult], mut free_bytes: u64) -> Vec<u64> {
     let reject_if_too_large = |result: &mut OpenResult| {
-        let bytes = result.as_ref().map_or(0, range_bytes);
-        if bytes <= free_bytes {
-            free_bytes -= bytes;
+        let object_bytes = result.as_ref().map_or(0, range_bytes);
+        if object_bytes <= free_bytes {
+            free_bytes -= object_bytes;
             return 0;
         }
         *result = Err(Rejection::new(
             BUFFER_TOO_SMALL,
-            buffer_too_small_message(bytes),
+            buffer_too_small_message(object_bytes),
         ));
-        bytes
+        object_bytes
     };
-    objects.iter_mut().map(reject_if_too_large).collect()
+    open_results.iter_mut().map(reject_if_too_large).collect()
 }

@@ -31,10 +31,11 @@ impl SessionContext {
     fn admit_batch(
         &self,
         version_selector: VersionSelector<'_>,
-        count: u32,
+        item_count: u32,
     ) -> Result<SemaphorePermit<'_>, Rejection> {
-        if count as usize > BATCH_ITEMS_MAX {
-            let message = format!("A batch is limited to {BATCH_ITEMS_MAX} items, not {count}.");
+        if item_count as usize > BATCH_ITEMS_MAX {
+            let message =
+                format!("A batch is limited to {BATCH_ITEMS_MAX} items, not {item_count}.");
             return Err(Rejection::new("InvalidArgument", message));
         }
         if version_selector != VersionSelector::None {
@@ -43,24 +44,24 @@ impl SessionContext {
         }
         let permits = &self.user_connection.request_permits;
         permits
-            .try_acquire_many(count / ITEMS_PER_PERMIT)
+            .try_acquire_many(item_count / ITEMS_PER_PERMIT)
             .map_err(|_| slow_down())
     }
 
     async fn receive_items<T>(
         &self,
         state: &mut RequestState,
-        count: u32,
+        item_count: u32,
         extract_items: fn(FollowUp) -> Option<Vec<T>>,
     ) -> Result<Vec<T>, Rejection> {
         // All messages with items share one deadline, so that a client cannot keep a batch open by
         // sending its items slowly.
         let (mut items, deadline) = (Vec::new(), self.client_deadline());
-        while items.len() < count as usize {
+        while items.len() < item_count as usize {
             let follow_up = next_follow_up(state, deadline).await?;
             items.extend(extract_items(follow_up).ok_or(SourceError::Truncated)?);
         }
-        if items.len() > count as usize {
+        if items.len() > item_count as usize {
             let message = "The batch has more items than its request declared.";
             return Err(Rejection::new("InvalidArgument", message));
         }
@@ -71,27 +72,34 @@ impl SessionContext {
         Instant::now() + self.server.idle_timeout.scaled()
     }
 
-    /// Starts the audit record and metrics of the item at `position` in the batch. `request` is the
+    /// Starts the audit record and metrics of the item at `item_index` in the batch. `request` is the
     /// item expressed as a standalone request. Returns the item's state, and either its access
     /// request or its rejection.
     fn start_item(
         &self,
         (batch_access, batch_state): (&AccessRequest, &RequestState),
-        position: usize,
+        item_index: usize,
         request: &Request,
     ) -> (RequestState, Result<AccessRequest, Rejection>) {
-        let mut state = RequestState::new(batch_state.id, None);
-        state.started_at = batch_state.started_at;
-        let result = self.start_request(&mut state, request);
-        state.audit.entry_index = position;
-        let request_context = state.audit.request_context.as_ref();
+        let mut item_state = RequestState::new(batch_state.id, None);
+        item_state.started_at = batch_state.started_at;
+        let result = self.start_request(&mut item_state, request);
+        item_state.audit.item_index = item_index;
+        let request_context = item_state.audit.request_context.as_ref();
         let access = result.map(|()| batch_access.clone().with_request_context(request_context));
-        (state, access)
+        (item_state, access)
     }
 
-    async fn send_results(&self, id: u32, results: Vec<ItemResult>) -> Result<(), Rejection> {
+    async fn send_results(
+        &self,
+        request_id: u32,
+        results: Vec<ItemResult>,
+    ) -> Result<(), Rejection> {
         for results in split_into_messages(results) {
-            let message = ToClient::ItemResults { id, results };
+            let message = ToClient::ItemResults {
+                id: request_id,
+                results,
+            };
             let send_result = self.sender.send(&message).await;
             send_result.map_err(connection_lost_error)?;
         }

@@ -17,39 +17,50 @@ use tenfour_types::native::{Operation, Range, Read, Refusal, Request, Response, 
 impl SessionContext {
     pub(crate) async fn open_many(
         &self,
-        access: &AccessRequest,
-        count: u32,
-        state: &mut RequestState,
+        access_request: &AccessRequest,
+        item_count: u32,
+        batch_state: &mut RequestState,
     ) -> Result<Response, Rejection> {
-        let _permit = self.admit_batch(VersionSelector::None, count)?;
+        let _permit = self.admit_batch(VersionSelector::None, item_count)?;
         let extract_items = |follow_up| match follow_up {
             FollowUp::ReadItems(items) => Some(items),
             _ => None,
         };
-        let items = self.receive_items(state, count, extract_items).await?;
+        let items = self
+            .receive_items(batch_state, item_count, extract_items)
+            .await?;
         if items.iter().any(|item| item.range != Range::All) {
             let message = "A handle covers a whole object, so it is opened without a range.";
             return Err(Rejection::new("InvalidArgument", message));
         }
         let (mut item_states, mut reads) = (Vec::new(), Vec::new());
-        for (position, item) in items.into_iter().enumerate() {
-            let (item_state, read) = self.prepare_open((access, state), position, item);
+        for (item_index, item) in items.into_iter().enumerate() {
+            let (item_state, read) =
+                self.prepare_open((access_request, batch_state), item_index, item);
             item_states.push(item_state);
             reads.push(read);
         }
         let backend = &*self.server.backend;
-        let objects = batch::open_many(backend, &reads, state.customer_key.as_ref()).await;
+        let open_results =
+            batch::open_many(backend, &reads, batch_state.customer_key.as_ref()).await;
         let mut results = Vec::with_capacity(reads.len());
-        for ((object, read), item_state) in objects.into_iter().zip(reads).zip(item_states) {
-            let result = object.and_then(|object| {
+        for ((open_result, read), item_state) in
+            open_results.into_iter().zip(reads).zip(item_states)
+        {
+            let result = open_result.and_then(|open_result| {
                 // The object has not been imported from the other store yet. It must be copied
                 // before a handle can be opened, which could delay the batch for minutes. On
                 // `SlowDown`, the client retries the item as a separate request.
-                if object.is_from_import_source() {
+                if open_result.is_from_import_source() {
                     return Err(slow_down());
                 }
                 let read = read?;
-                self.add_handle(&read.access_request, read.key, object, state.started_at)
+                self.add_handle(
+                    &read.access_request,
+                    read.key,
+                    open_result,
+                    batch_state.started_at,
+                )
             });
             self.finish_item(&item_state, &result);
             results.push(ItemResult {
@@ -57,14 +68,14 @@ impl SessionContext {
                 result: result.map_err(Refusal::from),
             });
         }
-        self.send_results(state.id, results).await?;
+        self.send_results(batch_state.id, results).await?;
         Ok(Response::BatchDone)
     }
 
     fn prepare_open(
         &self,
         (batch_access, batch_state): (&AccessRequest, &RequestState),
-        position: usize,
+        item_index: usize,
         item: ReadItem,
     ) -> (RequestState, Result<BatchRead, Rejection>) {
         let request = Request {
@@ -73,7 +84,8 @@ impl SessionContext {
             expected_owner: None,
             operation: Operation::Head(Read::default()),
         };
-        let (state, access) = self.start_item((batch_access, batch_state), position, &request);
+        let (item_state, access) =
+            self.start_item((batch_access, batch_state), item_index, &request);
         let read = access.and_then(|access| {
             let (key, version, headers) = (&request.key, VersionSelector::None, Headers::default());
             let access =
@@ -87,6 +99,6 @@ impl SessionContext {
                 range: ReadRange::All,
             })
         });
-        (state, read)
+        (item_state, read)
     }
 }

@@ -22,17 +22,19 @@ use tenfour_types::native::{
 impl SessionContext {
     pub(crate) async fn put_many(
         &self,
-        access: &AccessRequest,
+        access_request: &AccessRequest,
         version_selector: VersionSelector<'_>,
-        count: u32,
-        state: &mut RequestState,
+        item_count: u32,
+        batch_state: &mut RequestState,
     ) -> Result<Response, Rejection> {
-        let _permit = self.admit_batch(version_selector, count)?;
+        let _permit = self.admit_batch(version_selector, item_count)?;
         let extract_items = |follow_up| match follow_up {
             FollowUp::WriteItems(items) => Some(items),
             _ => None,
         };
-        let items = self.receive_items(state, count, extract_items).await?;
+        let items = self
+            .receive_items(batch_state, item_count, extract_items)
+            .await?;
         let sizes = items.iter().map(|item| item.content.size);
         let total_bytes = sizes.fold(0, u64::saturating_add);
         if total_bytes > PUT_MANY_BYTES_MAX as u64
@@ -46,15 +48,17 @@ impl SessionContext {
             );
             return Err(Rejection::new("InvalidArgument", message));
         }
-        let (bodies, _memory_permit) = self.receive_bodies(total_bytes as usize, state).await?;
+        let (bodies, _memory_permit) = self
+            .receive_bodies(total_bytes as usize, batch_state)
+            .await?;
 
         let (mut put_futures, mut offset) = (Vec::new(), 0);
-        for (position, item) in items.into_iter().enumerate() {
+        for (item_index, item) in items.into_iter().enumerate() {
             let end = offset + item.content.size as usize;
             let body = bodies.slice(offset..end);
             put_futures.push(Box::pin(self.put_item(
-                (access, state),
-                position,
+                (access_request, batch_state),
+                item_index,
                 item,
                 body,
             )));
@@ -63,14 +67,14 @@ impl SessionContext {
         let mut results = Vec::with_capacity(put_futures.len());
         for (item_state, result) in join_all(put_futures).await {
             if result.is_ok() {
-                state.transports = item_state.transports;
+                batch_state.transports = item_state.transports;
             }
             results.push(ItemResult {
                 offset_or_size: 0,
                 result: result.map_err(Refusal::from),
             });
         }
-        let send_result = self.send_results(state.id, results).await;
+        let send_result = self.send_results(batch_state.id, results).await;
         send_result.map_err(|error| error.with_retry(Retry::OutcomeUnknown))?;
         Ok(Response::BatchDone)
     }
@@ -82,8 +86,8 @@ impl SessionContext {
         total_bytes: usize,
         state: &mut RequestState,
     ) -> Result<(Frozen, MemoryPermit), Rejection> {
-        let lease = self.allocator.lease(total_bytes.max(1)).await;
-        let (mut buffer, permit) = lease.map_err(|_| slow_down())?;
+        let allocation = self.allocator.lease(total_bytes.max(1)).await;
+        let (mut buffer, permit) = allocation.map_err(|_| slow_down())?;
         // Zero the buffer. Otherwise a client could skip the RDMA WRITE, and learn the buffer's
         // previous contents by guessing their digest.
         buffer.fill(0);
@@ -95,7 +99,7 @@ impl SessionContext {
         let grant = grant.map_err(|_| slow_down())?;
         let message = ToClient::WriteHere {
             id: state.id,
-            chunk: 0,
+            chunk_number: 0,
             remote: grant.remote(),
         };
         let send_result = self.sender.send(&message).await;
@@ -109,7 +113,7 @@ impl SessionContext {
     async fn put_item(
         &self,
         (batch_access, batch_state): (&AccessRequest, &RequestState),
-        position: usize,
+        item_index: usize,
         item: WriteItem,
         body: Option<Frozen>,
     ) -> (RequestState, Result<Response, Rejection>) {
@@ -123,18 +127,25 @@ impl SessionContext {
                 content: item.content.clone(),
             },
         };
-        let (mut state, access) = self.start_item((batch_access, batch_state), position, &request);
-        (state.item_body, state.customer_key) = (body, batch_state.customer_key.clone());
+        let (mut item_state, access) =
+            self.start_item((batch_access, batch_state), item_index, &request);
+        (item_state.item_body, item_state.customer_key) = (body, batch_state.customer_key.clone());
         let result = match access {
             Ok(access) => {
                 let key_and_version = (request.key.as_str(), VersionSelector::None);
                 let options = (item.headers, item.precondition);
-                self.put(&access, key_and_version, options, item.content, &mut state)
-                    .await
+                self.put(
+                    &access,
+                    key_and_version,
+                    options,
+                    item.content,
+                    &mut item_state,
+                )
+                .await
             }
             Err(error) => Err(error),
         };
-        self.finish_item(&state, &result);
-        (state, result)
+        self.finish_item(&item_state, &result);
+        (item_state, result)
     }
 }

@@ -20,9 +20,9 @@ type PortAddress = (Option<[u8; 16]>, u16);
 pub(super) struct PortWindows(Mutex<HashMap<PortAddress, Weak<Semaphore>>>);
 
 impl PortWindows {
-    pub(super) fn get(&self, memory: &DcMemory, window_bytes: u32) -> Arc<Semaphore> {
+    pub(super) fn get(&self, dc_memory: &DcMemory, window_bytes: u32) -> Arc<Semaphore> {
         let mut windows = self.0.lock();
-        let port = (memory.gid, memory.lid);
+        let port = (dc_memory.gid, dc_memory.lid);
         windows
             .get(&port)
             .and_then(Weak::upgrade)
@@ -35,7 +35,7 @@ impl PortWindows {
     }
 }
 
-/// Asks the storage nodes to write a body to `memory`, which must be large enough. The gateway
+/// Asks the storage nodes to write a body to `dc_memory`, which must be large enough. The gateway
 /// itself writes each range that no node delivered, by calling `write_range` with the range's data
 /// stream, offset and length.
 ///
@@ -43,32 +43,34 @@ impl PortWindows {
 /// rest of the body. Otherwise every further stripe would have to wait for its nodes to time out.
 pub(super) async fn read_to_dc_target<F>(
     body: &mut dyn BodyStream,
-    memory: DcMemory,
-    window: &Semaphore,
+    dc_memory: DcMemory,
+    window_permits: &Semaphore,
     write_range: impl Fn(Box<dyn BodyStream>, u64, u64) -> F,
 ) -> Result<(), DeliverError>
 where
     F: Future<Output = Result<(), DeliverError>>,
 {
-    let (write_range, have_nodes_failed) = (&write_range, &AtomicBool::new(false));
-    let transfer = |stripe: Box<dyn DirectStripe>| async move {
-        let uses_nodes = !have_nodes_failed.load(Ordering::Relaxed);
+    let (write_range, are_nodes_unreachable) = (&write_range, &AtomicBool::new(false));
+    let transfer_stripe = |stripe: Box<dyn DirectStripe>| async move {
+        let uses_nodes = !are_nodes_unreachable.load(Ordering::Relaxed);
         let to_destination = |chunk: &Chunk| {
-            let address = memory.address.checked_add(chunk.offset)?;
-            (uses_nodes && chunk.node.is_some())
-                .then_some(Destination::DcTarget(DcMemory { address, ..memory }))
+            let address = dc_memory.address.checked_add(chunk.offset)?;
+            (uses_nodes && chunk.node.is_some()).then_some(Destination::DcTarget(DcMemory {
+                address,
+                ..dc_memory
+            }))
         };
         let destinations: Vec<_> = stripe.chunks().iter().map(to_destination).collect();
         let digests = stripe.deliver(&destinations, DigestKind::Crc64).await;
         if destinations.iter().any(Option::is_some) && digests.iter().all(Option::is_none) {
-            have_nodes_failed.store(true, Ordering::Relaxed);
+            are_nodes_unreachable.store(true, Ordering::Relaxed);
         }
         for undelivered_indexes in undelivered_chunk_ranges(&digests) {
             let range = byte_range(&stripe.chunks()[undelivered_indexes]);
-            let (offset, bytes) = (range.start, range.end - range.start);
-            write_range(stripe.read(range), offset, bytes).await?;
+            let (offset, range_len) = (range.start, range.end - range.start);
+            write_range(stripe.read(range), offset, range_len).await?;
         }
         Ok::<(), DeliverError>(())
     };
-    for_each_stripe(body, window, transfer).await
+    for_each_stripe(body, window_permits, transfer_stripe).await
 }

@@ -9,7 +9,7 @@ use super::super::memory::MemoryPermit;
 use super::TransferError;
 use super::sessions::ConnectionGuard;
 use std::collections::VecDeque;
-use tenfour_ops::checksum::{Hashers, name};
+use tenfour_ops::checksum::{MultiChecksumHasher, name};
 use tenfour_ops::rejection::Rejection;
 use tenfour_ops::transfer::{BodySummary, ComputedDigests, Source, SourceError, WriteError};
 use tenfour_ops::transient::{TransientChecksum, TransientVerifier};
@@ -32,14 +32,14 @@ pub struct ExpectedChecksums {
 
 /// The body of an HTTP request whose RDMA token header describes where the data is. The data
 /// arrives over RDMA.
-pub struct TokenBodySource {
+pub struct RdmaBodySource {
     size: u64,
     bytes_read: u64,
     transfer: Transfer,
     expected: ExpectedChecksums,
-    hashers: Option<Hashers>,
+    hashers: Option<MultiChecksumHasher>,
     transient_verifier: Option<TransientVerifier>,
-    failure: Option<TransferError>,
+    transfer_error: Option<TransferError>,
 }
 
 enum Transfer {
@@ -50,7 +50,7 @@ enum Transfer {
 /// Reads a client's memory with a bounded number of concurrent READs.
 pub(super) struct PullTransfer {
     connection: ConnectionGuard,
-    remote: RemoteAddress,
+    client_buffer: RemoteAddress,
     unrequested_bytes: u64,
     requested_bytes: u64,
     pending_reads: VecDeque<(ForeignCompletion<Buffer>, usize, MemoryPermit)>,
@@ -58,10 +58,14 @@ pub(super) struct PullTransfer {
 }
 
 impl PullTransfer {
-    pub(super) fn new(connection: ConnectionGuard, remote: RemoteAddress, body_len: u64) -> Self {
+    pub(super) fn new(
+        connection: ConnectionGuard,
+        client_buffer: RemoteAddress,
+        body_len: u64,
+    ) -> Self {
         Self {
             connection,
-            remote,
+            client_buffer,
             unrequested_bytes: body_len,
             requested_bytes: 0,
             pending_reads: VecDeque::new(),
@@ -86,8 +90,8 @@ impl PullTransfer {
                     })?
                 }
             };
-            let source = self.remote.offset_by(self.requested_bytes);
-            let source = source.ok_or_else(|| {
+            let source_address = self.client_buffer.offset_by(self.requested_bytes);
+            let source_address = source_address.ok_or_else(|| {
                 TransferError::Failed(
                     "the client's buffer extends past the end of its address space".to_owned(),
                 )
@@ -95,7 +99,7 @@ impl PullTransfer {
             let post_result = self
                 .connection
                 .queue_pair()
-                .post_read(buffer, chunk_len, source)
+                .post_read(buffer, chunk_len, source_address)
                 .await;
             let pending_read =
                 post_result.map_err(|error| TransferError::Failed(error.to_string()))?;
@@ -126,7 +130,7 @@ impl PullTransfer {
     }
 }
 
-impl TokenBodySource {
+impl RdmaBodySource {
     pub(super) fn from_pull(pull: PullTransfer, size: u64, expected: ExpectedChecksums) -> Self {
         Self::new(Transfer::Pull(pull), size, expected)
     }
@@ -151,15 +155,15 @@ impl TokenBodySource {
     }
 
     fn new(transfer: Transfer, size: u64, expected: ExpectedChecksums) -> Self {
-        let mut kinds = expected.stored_kinds.clone();
-        kinds.extend(
+        let mut checksum_kinds = expected.stored_kinds.clone();
+        checksum_kinds.extend(
             expected
                 .checksum
                 .as_ref()
                 .map(|declared_checksum| declared_checksum.kind),
         );
-        kinds.sort_unstable();
-        kinds.dedup();
+        checksum_kinds.sort_unstable();
+        checksum_kinds.dedup();
         let transient_verifier = expected
             .transient_checksum
             .clone()
@@ -169,16 +173,16 @@ impl TokenBodySource {
             bytes_read: 0,
             transfer,
             expected,
-            hashers: Some(Hashers::new(kinds)),
+            hashers: Some(MultiChecksumHasher::new(checksum_kinds)),
             transient_verifier,
-            failure: None,
+            transfer_error: None,
         }
     }
 
     /// Waits for the outstanding READs of a failed PUT. Call this before sending the error, because
     /// the client then revokes access to its memory. A READ that arrives after that would break the
     /// connection, and fail all its other transfers.
-    pub async fn drain(&mut self) {
+    pub async fn drain_transfers(&mut self) {
         let Transfer::Pull(pull) = &mut self.transfer else {
             return;
         };
@@ -189,16 +193,16 @@ impl TokenBodySource {
 
     /// Converts the error of a failed PUT to a rejection. If a failed RDMA transfer caused that
     /// error, reports the transfer's error instead.
-    pub fn to_rejection(&mut self, error: WriteError) -> Rejection {
-        match self.failure.take() {
-            Some(failure) => failure.into(),
+    pub fn take_rejection(&mut self, error: WriteError) -> Rejection {
+        match self.transfer_error.take() {
+            Some(transfer_error) => transfer_error.into(),
             None => error.into(),
         }
     }
 }
 
 #[async_trait::async_trait]
-impl Source for TokenBodySource {
+impl Source for RdmaBodySource {
     fn size(&self) -> u64 {
         self.size
     }
@@ -213,8 +217,8 @@ impl Source for TokenBodySource {
                 if pull.current_chunk.is_none() {
                     match pull.next_received_chunk().await {
                         Ok(chunk) => pull.current_chunk = chunk,
-                        Err(failure) => {
-                            self.failure = Some(failure);
+                        Err(transfer_error) => {
+                            self.transfer_error = Some(transfer_error);
                             return Err(SourceError::Truncated);
                         }
                     }
@@ -242,7 +246,9 @@ impl Source for TokenBodySource {
     }
 
     fn wants_crc64(&self) -> bool {
-        self.hashers.as_ref().is_some_and(Hashers::needs_crc64)
+        self.hashers
+            .as_ref()
+            .is_some_and(MultiChecksumHasher::needs_crc64)
     }
 
     async fn finish(&mut self, digests: ComputedDigests) -> Result<BodySummary, SourceError> {

@@ -4,16 +4,16 @@ use tenfour_rdma::RemoteAddress;
 use tenfour_types::rdma_token::{DcDescriptor, RcToken, SessionId};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct TokenMemory {
+pub struct DescriptorMemory {
     /// Length in bytes; for a PUT, the size of the body.
     pub bytes: u64,
     pub(super) remote: RemoteAddress,
-    pub(super) route: Route,
+    pub(super) route: MemoryRoute,
 }
 
 /// How the gateway reaches the client's memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Route {
+pub(super) enum MemoryRoute {
     /// Over an established connection.
     Connection(SessionId),
     /// Through a dynamically connected (DC) target, without a connection.
@@ -24,7 +24,7 @@ pub(super) enum Route {
     },
 }
 
-impl From<RcToken> for TokenMemory {
+impl From<RcToken> for DescriptorMemory {
     fn from(token: RcToken) -> Self {
         let RcToken {
             session,
@@ -35,15 +35,15 @@ impl From<RcToken> for TokenMemory {
         Self {
             bytes,
             remote: RemoteAddress { address, key },
-            route: Route::Connection(session),
+            route: MemoryRoute::Connection(session),
         }
     }
 }
 
-impl TokenMemory {
+impl DescriptorMemory {
     /// Returns whether the memory is reached over an established connection.
     pub fn is_connected(&self) -> bool {
-        matches!(self.route, Route::Connection(_))
+        matches!(self.route, MemoryRoute::Connection(_))
     }
 
     /// Converts a descriptor from NVIDIA's cuObject client. Returns `None` if it describes no valid
@@ -53,14 +53,14 @@ impl TokenMemory {
         let DcDescriptor {
             key,
             lid,
-            target: number,
+            dc_target_number: number,
             gid,
             ..
         } = *descriptor;
         Some(Self {
             bytes,
             remote: RemoteAddress { address, key },
-            route: Route::DcTarget { number, gid, lid },
+            route: MemoryRoute::DcTarget { number, gid, lid },
         })
     }
 }

@@ -30,8 +30,8 @@ mod outgoing;
 mod sessions;
 mod transfers;
 
-pub use incoming::{ExpectedChecksums, TokenBodySource};
-pub use memory::TokenMemory;
+pub use incoming::{ExpectedChecksums, RdmaBodySource};
+pub use memory::DescriptorMemory;
 pub use negotiated::NegotiatedTransfer;
 pub use outgoing::DeliverError;
 
@@ -39,9 +39,9 @@ use crate::memory::{ClientAllocator, user_share_units};
 use crate::users::{ConnectedUsers, UserConnection};
 use direct::{PortWindows, read_to_dc_target};
 use incoming::PullTransfer;
-use memory::Route;
+use memory::MemoryRoute;
 use parking_lot::Mutex;
-use sessions::{Connection, ConnectionGuard, TokenSessions};
+use sessions::{Connection, ConnectionGuard, RdmaSessions};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -190,7 +190,7 @@ impl From<ForeignError> for TransferError {
 pub struct TokenService {
     config: TokenConfig,
     device_state: tokio::sync::Mutex<DeviceState>,
-    sessions: Arc<TokenSessions>,
+    sessions: Arc<RdmaSessions>,
     /// The device's memory pool. Set once the device has been opened.
     pool: Mutex<Option<Pool>>,
     port_windows: PortWindows,
@@ -212,7 +212,7 @@ struct OpenDevice {
 impl TokenService {
     /// Creates the service without opening the device.
     pub fn new(config: TokenConfig) -> Self {
-        let sessions = TokenSessions::new(config.max_sessions, config.idle_timeout.scaled());
+        let sessions = RdmaSessions::new(config.max_sessions, config.idle_timeout.scaled());
         Self {
             config,
             device_state: tokio::sync::Mutex::new(DeviceState::Closed),
@@ -279,14 +279,14 @@ impl TokenService {
             }
             DeviceState::Failed(..) | DeviceState::Closed => {}
         }
-        let config = ForeignConfig {
+        let domain_config = ForeignConfig {
             name: "tokens".to_owned(),
             pool_bytes: self.config.memory_bytes,
             address: self.config.address,
             tunables: self.config.tunables.clone(),
         };
         // Registering memory is slow, so keep it off the async runtime.
-        let open_task = tokio::task::spawn_blocking(|| ForeignDomain::open(config));
+        let open_task = tokio::task::spawn_blocking(|| ForeignDomain::open(domain_config));
         let open_result = open_task.await.map_err(|error| error.to_string());
         match open_result.and_then(|open_result| open_result.map_err(|error| error.to_string())) {
             Ok(domain) => {
@@ -320,7 +320,7 @@ impl TokenService {
         request: &Connect,
     ) -> Result<ConnectResponse, TransferError> {
         let open_device = self.get_or_open_device().await?;
-        let (user_connection, permit) = (
+        let (user_connection, session_permit) = (
             open_device.register_connection(owner)?,
             self.sessions.acquire_permit()?,
         );
@@ -336,17 +336,17 @@ impl TokenService {
             .await?;
         let (local_address, allocator) = (
             queue_pair.local_address(),
-            open_device.allocator(&user_connection),
+            open_device.new_allocator(&user_connection),
         );
-        let session = self.sessions.add_connection(Connection::new(
+        let session_id = self.sessions.add_connection(Connection::new(
             owner,
             queue_pair,
             allocator,
             user_connection,
-            permit,
+            session_permit,
         ));
         Ok(ConnectResponse {
-            session,
+            session: session_id,
             queue_pair: queue_pair_token(&local_address),
             psn: Psn::new(local_address.psn),
         })
@@ -360,13 +360,13 @@ impl TokenService {
     async fn get_or_open_connection(
         &self,
         owner: &str,
-        memory: &TokenMemory,
+        memory: &DescriptorMemory,
     ) -> Result<ConnectionGuard, TransferError> {
         let (dc_target_number, gid, lid) = match memory.route {
-            Route::Connection(session) => {
+            MemoryRoute::Connection(session_id) => {
                 return self
                     .sessions
-                    .borrow_connection(owner, session)
+                    .borrow_connection(owner, session_id)
                     .ok_or_else(|| match self.unavailable_reason() {
                         Some(reason) => TransferError::NotSupported(reason),
                         None => TransferError::Invalid(
@@ -376,24 +376,24 @@ impl TokenService {
                         ),
                     });
             }
-            Route::DcTarget { number, gid, lid } => (number, gid, lid),
+            MemoryRoute::DcTarget { number, gid, lid } => (number, gid, lid),
         };
         if owner.is_empty() {
             let message = "RDMA transfers require a signed request: send the body over HTTP.";
             return Err(TransferError::NotSupported(message.to_owned()));
         }
         let open_device = self.get_or_open_device().await?;
-        let (user_connection, permit) = (
+        let (user_connection, session_permit) = (
             open_device.register_connection(owner)?,
             self.sessions.acquire_permit()?,
         );
-        let target = DynamicTarget {
+        let dc_target = DynamicTarget {
             number: dc_target_number,
             key: self.config.dc_key,
             gid,
             lid,
         };
-        let queue_pair = open_device.domain.connect_dc_target(&target).await.map_err(|error| match error {
+        let queue_pair = open_device.domain.connect_dc_target(&dc_target).await.map_err(|error| match error {
             // The client may be on a network that this device cannot reach.
             ForeignError::NotSupported(_) | ForeignError::Peer(_) => TransferError::NotSupported(format!(
                 "This gateway's RDMA device cannot reach the dynamically connected (DC) target in \
@@ -402,13 +402,13 @@ impl TokenService {
             )),
             other => other.into(),
         })?;
-        let allocator = open_device.allocator(&user_connection);
+        let allocator = open_device.new_allocator(&user_connection);
         Ok(ConnectionGuard::single_use(Connection::new(
             owner,
             queue_pair,
             allocator,
             user_connection,
-            permit,
+            session_permit,
         )))
     }
 
@@ -417,15 +417,15 @@ impl TokenService {
     pub async fn open_body_from_client_memory(
         &self,
         owner: &str,
-        memory: &TokenMemory,
+        memory: &DescriptorMemory,
         expected_checksums: ExpectedChecksums,
-    ) -> Result<TokenBodySource, TransferError> {
+    ) -> Result<RdmaBodySource, TransferError> {
         let pull = PullTransfer::new(
             self.get_or_open_connection(owner, memory).await?,
             memory.remote,
             memory.bytes,
         );
-        Ok(TokenBodySource::from_pull(
+        Ok(RdmaBodySource::from_pull(
             pull,
             memory.bytes,
             expected_checksums,
@@ -441,7 +441,7 @@ impl TokenService {
     pub async fn write_to_client(
         &self,
         owner: &str,
-        memory: &TokenMemory,
+        memory: &DescriptorMemory,
         body: &mut dyn BodyStream,
         body_len: u64,
         window_bytes: u32,
@@ -455,7 +455,7 @@ impl TokenService {
             );
             return Err(TransferError::Invalid(message).into());
         }
-        if let Route::DcTarget { number, gid, lid } = memory.route
+        if let MemoryRoute::DcTarget { number, gid, lid } = memory.route
             && memory.remote.offset_by(body_len).is_some()
             && body.start_direct(ClientRoute::DcTarget).await
         {
@@ -468,20 +468,26 @@ impl TokenService {
                 remote_key: memory.remote.key,
             };
             let (queue_pair, allocator) = (connection.queue_pair(), connection.allocator());
-            let write_range = |mut data: Box<dyn BodyStream>, offset, bytes| async move {
+            let write_range = |mut range_stream: Box<dyn BodyStream>, offset, range_len| async move {
                 let destination = memory.remote.offset_by(offset).unwrap_or(memory.remote);
                 let queue_pair_and_destination = (queue_pair, destination);
                 outgoing::write_to_client(
-                    &mut *data,
-                    bytes,
+                    &mut *range_stream,
+                    range_len,
                     queue_pair_and_destination,
                     allocator,
                     None,
                 )
                 .await
             };
-            let window = self.port_windows.get(&dc_memory, window_bytes);
-            return Box::pin(read_to_dc_target(body, dc_memory, &window, write_range)).await;
+            let window_permits = self.port_windows.get(&dc_memory, window_bytes);
+            return Box::pin(read_to_dc_target(
+                body,
+                dc_memory,
+                &window_permits,
+                write_range,
+            ))
+            .await;
         }
         outgoing::write_to_client(
             body,
@@ -503,7 +509,7 @@ impl OpenDevice {
             ))
     }
 
-    fn allocator(&self, user_connection: &UserConnection) -> ClientAllocator {
+    fn new_allocator(&self, user_connection: &UserConnection) -> ClientAllocator {
         ClientAllocator::new(
             self.domain.pool().clone(),
             Some(user_connection.memory_permits.clone()),

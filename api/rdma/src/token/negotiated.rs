@@ -16,7 +16,7 @@ pub(super) struct PendingTransfer {
 
 /// The resources of a negotiated transfer.
 pub struct NegotiatedTransfer {
-    pub(super) params: PrepareRequest,
+    pub(super) prepare_request: PrepareRequest,
     /// The buffer that receives a PUT's data. The client can write to it through `queue_pair`. This
     /// field must be declared before `queue_pair`, so that it is dropped first.
     pub(super) staging_buffer: Option<(ExposedMemory<Buffer>, MemoryPermit)>,
@@ -30,8 +30,8 @@ pub struct NegotiatedTransfer {
 /// Counts a transfer against the per-user and gateway-wide limits on sessions (connections and
 /// prepared transfers), until dropped.
 pub(super) struct SessionPermits {
-    pub(super) _user_connection: UserConnection,
-    pub(super) _permit: OwnedSemaphorePermit,
+    pub(super) _per_user_permit: UserConnection,
+    pub(super) _gateway_permit: OwnedSemaphorePermit,
 }
 
 impl PendingTransfer {
@@ -39,7 +39,7 @@ impl PendingTransfer {
         &self.owner
     }
 
-    pub(super) fn is_expired(&self, now: Instant) -> bool {
+    pub(super) fn is_expired_or_broken(&self, now: Instant) -> bool {
         now >= self.expires_at || self.transfer.queue_pair.is_broken()
     }
 }

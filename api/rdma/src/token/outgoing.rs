@@ -50,13 +50,13 @@ pub(super) async fn write_to_client(
         queue_pair,
         destination,
         allocator,
-        total_bytes: body_len,
+        body_len,
         copied_bytes: 0,
         current_chunk: None,
         pending_writes: VecDeque::new(),
         immediate_data,
     };
-    let write_result = writer.write(body).await;
+    let write_result = writer.write_body(body).await;
     if write_result.is_err() {
         while !matches!(writer.wait_for_oldest_write().await, Ok(false)) {}
     }
@@ -67,16 +67,16 @@ struct TokenMemoryWriter<'a> {
     queue_pair: &'a ForeignPair,
     destination: RemoteAddress,
     allocator: &'a ClientAllocator,
-    total_bytes: u64,
+    body_len: u64,
     /// Bytes copied so far, including those in the current chunk.
     copied_bytes: u64,
-    current_chunk: Option<Chunk>,
+    current_chunk: Option<OutgoingChunk>,
     /// Posted WRITEs, oldest first.
     pending_writes: VecDeque<(ForeignCompletion<()>, MemoryPermit)>,
     immediate_data: Option<u32>,
 }
 
-struct Chunk {
+struct OutgoingChunk {
     buffer: Buffer,
     permit: MemoryPermit,
     filled_bytes: usize,
@@ -84,11 +84,11 @@ struct Chunk {
 }
 
 impl TokenMemoryWriter<'_> {
-    async fn write(&mut self, body: &mut dyn BodyStream) -> Result<(), DeliverError> {
+    async fn write_body(&mut self, body: &mut dyn BodyStream) -> Result<(), DeliverError> {
         while let Some(data) = body.next().await {
             self.push(&data?).await?;
         }
-        if self.copied_bytes != self.total_bytes {
+        if self.copied_bytes != self.body_len {
             let message = "the object has fewer bytes than expected".to_owned();
             return Err(ReadError::Unavailable(message).into());
         }
@@ -100,7 +100,7 @@ impl TokenMemoryWriter<'_> {
         while !data.is_empty() {
             let mut chunk = match self.current_chunk.take() {
                 Some(chunk) => chunk,
-                None if self.copied_bytes == self.total_bytes => {
+                None if self.copied_bytes == self.body_len => {
                     let message = "the object has more bytes than expected".to_owned();
                     return Err(ReadError::Unavailable(message).into());
                 }
@@ -120,7 +120,7 @@ impl TokenMemoryWriter<'_> {
             if chunk.filled_bytes < chunk.buffer.len() {
                 self.current_chunk = Some(chunk);
             } else {
-                self.post(chunk).await?;
+                self.post_chunk(chunk).await?;
             }
         }
         Ok(())
@@ -129,20 +129,20 @@ impl TokenMemoryWriter<'_> {
     /// Leases a buffer for the next chunk. If no buffer is free, waits for this transfer's own
     /// WRITEs to complete. Waits for other requests to free memory only when this transfer has no
     /// WRITE in flight.
-    async fn allocate_chunk(&mut self) -> Result<Chunk, TransferError> {
-        let chunk_len = usize::try_from(self.total_bytes - self.copied_bytes)
+    async fn allocate_chunk(&mut self) -> Result<OutgoingChunk, TransferError> {
+        let chunk_len = usize::try_from(self.body_len - self.copied_bytes)
             .unwrap_or(usize::MAX)
             .min(CHUNK_BYTES);
-        let offset = self.copied_bytes;
+        let destination_offset = self.copied_bytes;
         loop {
             if self.pending_writes.len() < GRANTED_CHUNKS_MAX
                 && let Some((buffer, permit)) = self.allocator.try_lease(chunk_len)
             {
-                return Ok(Chunk {
+                return Ok(OutgoingChunk {
                     buffer,
                     permit,
                     filled_bytes: 0,
-                    destination_offset: offset,
+                    destination_offset,
                 });
             }
             if !self.wait_for_oldest_write().await? {
@@ -150,24 +150,24 @@ impl TokenMemoryWriter<'_> {
                 let (buffer, permit) = lease_result.map_err(|_| {
                     TransferError::ResourcesExhausted("no registered memory is available")
                 })?;
-                return Ok(Chunk {
+                return Ok(OutgoingChunk {
                     buffer,
                     permit,
                     filled_bytes: 0,
-                    destination_offset: offset,
+                    destination_offset,
                 });
             }
         }
     }
 
-    async fn post(&mut self, chunk: Chunk) -> Result<(), TransferError> {
+    async fn post_chunk(&mut self, chunk: OutgoingChunk) -> Result<(), TransferError> {
         let destination = self
             .destination
             .offset_by(chunk.destination_offset)
             .ok_or_else(|| transfer_failed_error(OperationError::LocalProtection))?;
         let immediate_data = self
             .immediate_data
-            .filter(|_| self.copied_bytes == self.total_bytes);
+            .filter(|_| self.copied_bytes == self.body_len);
         let completion = self
             .queue_pair
             .post_write(chunk.buffer.freeze(), destination, immediate_data)

@@ -20,9 +20,9 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 const SWEEP_INTERVAL: Duration = Duration::from_millis(500);
 
 /// All sessions of a gateway.
-pub(super) struct TokenSessions {
+pub(super) struct RdmaSessions {
     table: Mutex<SessionTable>,
-    permits: Arc<Semaphore>,
+    session_permits: Arc<Semaphore>,
     idle_timeout: Duration,
     weak_self: Weak<Self>,
 }
@@ -31,7 +31,7 @@ pub(super) struct TokenSessions {
 struct SessionTable {
     connections: HashMap<SessionId, Arc<Connection>>,
     transfers: HashMap<SessionId, PendingTransfer>,
-    has_sweeper: bool,
+    is_sweeper_running: bool,
 }
 
 /// A local queue pair connected to a client's queue pair.
@@ -40,14 +40,14 @@ pub(super) struct Connection {
     /// Declared before the permits, so that the queue pair is dropped before they are released.
     queue_pair: ForeignPair,
     allocator: ClientAllocator,
-    usage: Mutex<ConnectionActivity>,
-    _user_connection: UserConnection,
-    _permit: OwnedSemaphorePermit,
+    activity: Mutex<ConnectionActivity>,
+    _per_user_permit: UserConnection,
+    _gateway_permit: OwnedSemaphorePermit,
 }
 
 struct ConnectionActivity {
-    active_requests: usize,
-    last_used: Instant,
+    active_request_count: usize,
+    last_used_at: Instant,
 }
 
 impl Connection {
@@ -55,20 +55,20 @@ impl Connection {
         owner: &str,
         queue_pair: ForeignPair,
         allocator: ClientAllocator,
-        user_connection: UserConnection,
-        permit: OwnedSemaphorePermit,
+        per_user_permit: UserConnection,
+        gateway_permit: OwnedSemaphorePermit,
     ) -> Self {
-        let usage = Mutex::new(ConnectionActivity {
-            active_requests: 0,
-            last_used: Instant::now(),
+        let activity = Mutex::new(ConnectionActivity {
+            active_request_count: 0,
+            last_used_at: Instant::now(),
         });
         Self {
             owner: owner.to_owned(),
             queue_pair,
             allocator,
-            usage,
-            _user_connection: user_connection,
-            _permit: permit,
+            activity,
+            _per_user_permit: per_user_permit,
+            _gateway_permit: gateway_permit,
         }
     }
 }
@@ -77,13 +77,13 @@ impl Connection {
 pub(super) struct ConnectionGuard {
     connection: Arc<Connection>,
     /// The connection's id and the table that holds it. `None` for a single-use connection.
-    registration: Option<(SessionId, Weak<TokenSessions>)>,
+    registration: Option<(SessionId, Weak<RdmaSessions>)>,
 }
 
 impl ConnectionGuard {
     /// Wraps a connection that is closed when the request ends.
     pub(super) fn single_use(connection: Connection) -> Self {
-        connection.usage.lock().active_requests += 1;
+        connection.activity.lock().active_request_count += 1;
         Self {
             connection: Arc::new(connection),
             registration: None,
@@ -102,9 +102,9 @@ impl ConnectionGuard {
 impl Drop for ConnectionGuard {
     fn drop(&mut self) {
         {
-            let mut usage = self.connection.usage.lock();
-            usage.active_requests -= 1;
-            usage.last_used = Instant::now();
+            let mut activity = self.connection.activity.lock();
+            activity.active_request_count -= 1;
+            activity.last_used_at = Instant::now();
         }
         if self.connection.queue_pair.is_broken()
             && let Some((id, sessions)) = &self.registration
@@ -116,12 +116,12 @@ impl Drop for ConnectionGuard {
     }
 }
 
-impl TokenSessions {
+impl RdmaSessions {
     pub(super) fn new(max_sessions: usize, idle_timeout: Duration) -> Arc<Self> {
-        let permits = Arc::new(Semaphore::new(max_sessions));
+        let session_permits = Arc::new(Semaphore::new(max_sessions));
         Arc::new_cyclic(|weak_self| Self {
             table: Mutex::default(),
-            permits,
+            session_permits,
             idle_timeout,
             weak_self: weak_self.clone(),
         })
@@ -129,7 +129,7 @@ impl TokenSessions {
 
     /// Reserves capacity for one session.
     pub(super) fn acquire_permit(&self) -> Result<OwnedSemaphorePermit, TransferError> {
-        let permit = self.permits.clone().try_acquire_owned();
+        let permit = self.session_permits.clone().try_acquire_owned();
         permit.map_err(|_| {
             TransferError::ResourcesExhausted(
                 "the gateway has too many RDMA connections and prepared transfers",
@@ -166,7 +166,7 @@ impl TokenSessions {
             .get(&id)
             .filter(|connection| connection.owner == owner)?
             .clone();
-        connection.usage.lock().active_requests += 1;
+        connection.activity.lock().active_request_count += 1;
         Some(ConnectionGuard {
             connection,
             registration: Some((id, self.weak_self.clone())),
@@ -207,7 +207,7 @@ impl TokenSessions {
     }
 
     fn ensure_sweeper(&self, table: &mut SessionTable) {
-        if !std::mem::replace(&mut table.has_sweeper, true) {
+        if !std::mem::replace(&mut table.is_sweeper_running, true) {
             tokio::spawn(run_sweeper(self.weak_self.clone()));
         }
     }
@@ -219,18 +219,18 @@ impl TokenSessions {
         let has_sessions = {
             let mut table = self.table.lock();
             expired_connections.extend(table.connections.extract_if(|_, connection| {
-                let usage = connection.usage.lock();
-                usage.active_requests == 0
+                let activity = connection.activity.lock();
+                activity.active_request_count == 0
                     && (connection.queue_pair.is_broken()
-                        || now.duration_since(usage.last_used) >= self.idle_timeout)
+                        || now.duration_since(activity.last_used_at) >= self.idle_timeout)
             }));
             expired_transfers.extend(
                 table
                     .transfers
-                    .extract_if(|_, transfer| transfer.is_expired(now)),
+                    .extract_if(|_, transfer| transfer.is_expired_or_broken(now)),
             );
             let has_sessions = !table.connections.is_empty() || !table.transfers.is_empty();
-            table.has_sweeper = has_sessions;
+            table.is_sweeper_running = has_sessions;
             has_sessions
         };
         let closed_count = expired_connections.len() + expired_transfers.len();
@@ -244,7 +244,7 @@ impl TokenSessions {
     }
 }
 
-async fn run_sweeper(sessions: Weak<TokenSessions>) {
+async fn run_sweeper(sessions: Weak<RdmaSessions>) {
     loop {
         tokio::time::sleep(SWEEP_INTERVAL).await;
         if !sessions.upgrade().is_some_and(|sessions| sessions.sweep()) {

@@ -12,7 +12,7 @@
 //! Invariant: a transfer runs only once, and only for the user who prepared it.
 
 use super::super::memory::user_share_bytes;
-use super::incoming::{ExpectedChecksums, TokenBodySource};
+use super::incoming::{ExpectedChecksums, RdmaBodySource};
 use super::negotiated::{NegotiatedTransfer, PendingTransfer, SessionPermits};
 use super::{DeliverError, TokenService, TransferError, outgoing, peer_address, queue_pair_token};
 use std::time::{Duration, Instant};
@@ -45,7 +45,7 @@ impl TokenService {
             device.register_connection(owner)?,
             self.sessions.acquire_permit()?,
         );
-        let allocator = device.allocator(&user_connection);
+        let allocator = device.new_allocator(&user_connection);
         let remote_access = if prepare_request.op == TransferDirection::Put {
             PeerAccess::WriteOnly
         } else {
@@ -54,7 +54,7 @@ impl TokenService {
         let queue_pair = device
             .domain
             .create_queue_pair(remote_access, Some(&prepare_request.queue_pair.gid))?;
-        let (local_address, mut staging) = (queue_pair.local_address(), None);
+        let (local_address, mut staging_buffer) = (queue_pair.local_address(), None);
         let mut token = queue_pair_token(&local_address);
         if prepare_request.op == TransferDirection::Put {
             let buffer_len = usize::try_from(prepare_request.bytes).unwrap_or(usize::MAX);
@@ -71,18 +71,18 @@ impl TokenService {
                 bytes: prepare_request.bytes,
                 ..token
             };
-            staging = Some((exposed_buffer, permit));
+            staging_buffer = Some((exposed_buffer, permit));
         }
         let negotiated_transfer = NegotiatedTransfer {
-            params: prepare_request,
-            staging_buffer: staging,
+            prepare_request,
+            staging_buffer,
             queue_pair,
             allocator,
             client_buffer: RemoteAddress { address: 0, key: 0 },
             write_timeout: self.config.write_timeout.scaled(),
             permits: SessionPermits {
-                _user_connection: user_connection,
-                _permit: session_permit,
+                _per_user_permit: user_connection,
+                _gateway_permit: session_permit,
             },
         };
         let expires_at = Instant::now() + self.config.ready_timeout.scaled();
@@ -110,19 +110,19 @@ impl TokenService {
             .take_transfer(owner, ready_request.session)
             .ok_or(TransferError::NoSuchTransfer)?;
         let mut negotiated_transfer = pending_transfer.transfer;
-        if negotiated_transfer.params.cookie != ready_request.cookie {
+        if negotiated_transfer.prepare_request.cookie != ready_request.cookie {
             return Err(TransferError::WrongCookie);
         }
-        let params = &negotiated_transfer.params;
+        let prepare_request = &negotiated_transfer.prepare_request;
         let queue_pair_number = ready_request
             .queue_pair_number
-            .unwrap_or(params.queue_pair.number);
+            .unwrap_or(prepare_request.queue_pair.number);
         negotiated_transfer
             .queue_pair
             .connect(peer_address(
-                &params.queue_pair,
+                &prepare_request.queue_pair,
                 queue_pair_number,
-                params.psn,
+                prepare_request.psn,
             )?)
             .await?;
         negotiated_transfer.client_buffer = RemoteAddress {
@@ -133,32 +133,34 @@ impl TokenService {
     }
 
     /// Cancels a transfer, if it exists and belongs to this user.
-    pub fn cancel(&self, owner: &str, session_id: SessionId) {
+    pub fn cancel_transfer(&self, owner: &str, session_id: SessionId) {
         drop(self.sessions.take_transfer(owner, session_id));
     }
 }
 
 impl NegotiatedTransfer {
-    pub fn params(&self) -> &PrepareRequest {
-        &self.params
+    pub fn prepare_request(&self) -> &PrepareRequest {
+        &self.prepare_request
     }
 
     /// Waits for the client's WRITE, then revokes the client's access to the buffer, so that the
     /// data can no longer change.
-    pub async fn receive(
+    pub async fn receive_body(
         &mut self,
         expected_checksums: ExpectedChecksums,
-    ) -> Result<TokenBodySource, TransferError> {
+    ) -> Result<RdmaBodySource, TransferError> {
         let arrival_result = timeout(self.write_timeout, self.queue_pair.next_arrival()).await;
         let arrival_result = arrival_result.map_err(|_| {
             TransferError::Failed("timed out waiting for the client's RDMA WRITE".to_owned())
         })?;
         let arrival = arrival_result.map_err(transfer_failed_error)?;
-        if arrival.value != self.params.cookie || u64::from(arrival.bytes) != self.params.bytes {
+        if arrival.value != self.prepare_request.cookie
+            || u64::from(arrival.bytes) != self.prepare_request.bytes
+        {
             let message = format!(
                 "the client's RDMA WRITE had {} bytes and immediate data {:08x}; expected {} \
                  bytes, with the transfer's cookie as immediate data",
-                arrival.bytes, arrival.value, self.params.bytes
+                arrival.bytes, arrival.value, self.prepare_request.bytes
             );
             return Err(TransferError::Failed(message));
         }
@@ -172,10 +174,10 @@ impl NegotiatedTransfer {
                 "the RDMA device failed to deregister the transfer's buffer".to_owned(),
             )
         })?;
-        Ok(TokenBodySource::from_staging_buffer(
+        Ok(RdmaBodySource::from_staging_buffer(
             buffer,
             permit,
-            self.params.bytes,
+            self.prepare_request.bytes,
             expected_checksums,
         ))
     }
@@ -187,7 +189,7 @@ impl NegotiatedTransfer {
         body: &mut dyn BodyStream,
         body_len: u64,
     ) -> Result<(), DeliverError> {
-        let cookie = Some(self.params.cookie);
+        let cookie = Some(self.prepare_request.cookie);
         outgoing::write_to_client(
             body,
             body_len,

@@ -20,7 +20,7 @@ use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tenfour_erasure::Md5;
-use tenfour_ops::checksum::{Hasher, name};
+use tenfour_ops::checksum::{ChecksumHasher, name};
 use tenfour_ops::pace::SlowClientGuard;
 use tenfour_ops::rejection::{Rejection, slow_down};
 use tenfour_ops::transfer::SourceError;
@@ -66,7 +66,7 @@ impl BodyState {
         self.error.get()
     }
 
-    async fn reserve(&self, budget: &MemoryBudget, bytes: u64) -> Result<(), BodyError> {
+    async fn reserve_memory(&self, budget: &MemoryBudget, bytes: u64) -> Result<(), BodyError> {
         let memory_permit = budget.acquire(bytes).await.ok_or(BodyError::NoMemory)?;
         let _ = self.memory_permit.set(memory_permit);
         Ok(())
@@ -92,7 +92,7 @@ pub fn is_aws_chunked(headers: &HeaderMap) -> bool {
 /// Wraps a body for `s3s`. The body is received in full when first polled. If `is_aws_chunked` is
 /// set, digests are not verified here, because they cover the data without its `aws-chunked`
 /// framing.
-pub fn verified_body<B>(
+pub fn buffer_and_verify_body<B>(
     body: B,
     limits: BodyLimits,
     expected_digests: ExpectedDigests,
@@ -105,7 +105,7 @@ where
     let state = Arc::<BodyState>::default();
     let shared_state = state.clone();
     let receive_future = async move {
-        let receive_result = receive(body, &limits, &shared_state, &progress).await;
+        let receive_result = receive_whole_body(body, &limits, &shared_state, &progress).await;
         let verify_result = receive_result.and_then(|bytes| {
             if !is_aws_chunked {
                 verify_digests(&bytes, &expected_digests, &[])?;
@@ -123,7 +123,7 @@ where
     )
 }
 
-async fn receive<B>(
+async fn receive_whole_body<B>(
     mut body: B,
     limits: &BodyLimits,
     state: &BodyState,
@@ -140,7 +140,7 @@ where
     let deadline = Instant::now() + BODY_TIMEOUT.scaled();
     let mut slow_client_guard = SlowClientGuard::default();
     let mut xml_tag_count = 0;
-    let mut bytes = Vec::new();
+    let mut body_bytes = Vec::new();
     loop {
         let next_frame = std::future::poll_fn(|context| Pin::new(&mut body).poll_frame(context));
         let frame = timeout_at(
@@ -160,7 +160,7 @@ where
             continue;
         };
         slow_client_guard.record_received(data.len());
-        if (bytes.len() + data.len()) as u64 > limits.max_bytes {
+        if (body_bytes.len() + data.len()) as u64 > limits.max_bytes {
             return Err(SourceError::Malformed("the request body is too long".into()).into());
         }
         xml_tag_count += data.iter().filter(|&&byte| byte == b'<').count();
@@ -170,22 +170,24 @@ where
             )
             .into());
         }
-        if state.memory_permit.get().is_none() && bytes.len() + data.len() > UNBUDGETED_BYTES {
-            state.reserve(&limits.budget, max_body_len).await?;
+        if state.memory_permit.get().is_none() && body_bytes.len() + data.len() > UNBUDGETED_BYTES {
+            state.reserve_memory(&limits.budget, max_body_len).await?;
             slow_client_guard = slow_client_guard.with_shortage(limits.budget.shortage().clone());
-            bytes.reserve_exact(
+            body_bytes.reserve_exact(
                 usize::try_from(max_body_len)
                     .unwrap_or(0)
-                    .saturating_sub(bytes.len()),
+                    .saturating_sub(body_bytes.len()),
             );
         }
-        bytes.extend_from_slice(&data);
+        body_bytes.extend_from_slice(&data);
     }
     if state.memory_permit.get().is_none() {
-        state.reserve(&limits.budget, bytes.len() as u64).await?;
+        state
+            .reserve_memory(&limits.budget, body_bytes.len() as u64)
+            .await?;
     }
     progress.mark_drained();
-    Ok(bytes.into())
+    Ok(body_bytes.into())
 }
 
 /// Verifies a decoded body against the digests in its headers and trailers.
@@ -201,16 +203,16 @@ pub fn verify_digests(
             return Err(SourceError::Md5Mismatch);
         }
     }
-    let trailing_checksum = expected_digests
+    let trailer_checksum = expected_digests
         .trailer_checksum_kind
         .map(|kind| parse_trailer_checksum(kind, trailers))
         .transpose()?;
     if let Some(declared_checksum) = expected_digests
         .checksum
         .as_ref()
-        .or(trailing_checksum.as_ref())
+        .or(trailer_checksum.as_ref())
     {
-        let mut hasher = Hasher::new(declared_checksum.kind);
+        let mut hasher = ChecksumHasher::new(declared_checksum.kind);
         hasher.update(bytes);
         if hasher.finish() != *declared_checksum {
             return Err(SourceError::ChecksumMismatch(name(declared_checksum.kind)));
@@ -246,7 +248,7 @@ mod tests {
             max_xml_tags: 0,
             budget: MemoryBudget::new(1 << 20),
         };
-        let (body, state) = verified_body(
+        let (body, state) = buffer_and_verify_body(
             full_body,
             limits,
             ExpectedDigests::from_headers(&header_map).unwrap(),
@@ -268,7 +270,7 @@ mod tests {
                 max_xml_tags: 0,
                 budget: budget.clone(),
             };
-            verified_body(
+            buffer_and_verify_body(
                 full_body,
                 limits,
                 ExpectedDigests::default(),
@@ -276,12 +278,12 @@ mod tests {
                 BodyProgress::default(),
             )
         };
-        let (body, state) = open_body();
-        let (other_body, other_state) = open_body();
-        body.collect().await.unwrap();
-        other_body.collect().await.unwrap();
+        let (first_body, first_state) = open_body();
+        let (second_body, second_state) = open_body();
+        first_body.collect().await.unwrap();
+        second_body.collect().await.unwrap();
         assert_eq!(budget.free_bytes(), 0);
-        drop((state, other_state));
+        drop((first_state, second_state));
         assert_eq!(budget.free_bytes(), 2 << 10);
     }
 
@@ -295,7 +297,7 @@ mod tests {
             budget: budget.clone(),
         };
         let open_body = |body| {
-            verified_body(
+            buffer_and_verify_body(
                 body,
                 limits.clone(),
                 ExpectedDigests::default(),
@@ -336,7 +338,7 @@ mod tests {
             max_xml_tags: 0,
             budget: MemoryBudget::new(1 << 20),
         };
-        let (mut body, _state) = verified_body(
+        let (mut body, _state) = buffer_and_verify_body(
             stream_body,
             limits,
             ExpectedDigests::default(),

@@ -18,7 +18,7 @@ pub struct WrongSignature;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SeedSignature {
     /// `date/region/service/aws4_request`.
-    pub scope: String,
+    pub credential_scope: String,
     /// The verified signature of the request's headers.
     pub signature: String,
 }
@@ -26,45 +26,50 @@ pub struct SeedSignature {
 /// Verifies chunk signatures, each of which covers the previous one: `AWS4-HMAC-SHA256-PAYLOAD` in
 /// <https://docs.aws.amazon.com/AmazonS3/latest/API/sigv4-streaming.html>.
 pub struct ChunkVerifier {
-    key: SigningKey,
+    signing_key: SigningKey,
     amz_date: String,
-    scope: String,
+    credential_scope: String,
     previous_signature: String,
     claimed_signature: String,
-    chunk_sha256: Context,
+    chunk_hasher: Context,
 }
 
 impl ChunkVerifier {
-    /// `scope` is `date/region/service/aws4_request`; `seed_signature` is the verified signature of
+    /// `credential_scope` is `date/region/service/aws4_request`; `seed_signature` is the verified signature of
     /// the request's headers.
-    pub fn new(secret_key: &str, amz_date: &str, scope: &str, seed_signature: &str) -> Self {
+    pub fn new(
+        secret_key: &str,
+        amz_date: &str,
+        credential_scope: &str,
+        seed_signature: &str,
+    ) -> Self {
         Self {
-            key: SigningKey::for_scope(secret_key, scope),
+            signing_key: SigningKey::derive_for_scope(secret_key, credential_scope),
             amz_date: amz_date.to_owned(),
-            scope: scope.to_owned(),
+            credential_scope: credential_scope.to_owned(),
             previous_signature: seed_signature.to_owned(),
             claimed_signature: String::new(),
-            chunk_sha256: Context::new(&SHA256),
+            chunk_hasher: Context::new(&SHA256),
         }
     }
 
-    /// Starts a chunk. `signature` is the one from the chunk's header; `end_chunk` verifies it.
-    pub fn start_chunk(&mut self, signature: &str) {
-        signature.clone_into(&mut self.claimed_signature);
+    /// Starts a chunk. `claimed_signature` is the one from the chunk's header; `end_chunk` verifies it.
+    pub fn start_chunk(&mut self, claimed_signature: &str) {
+        claimed_signature.clone_into(&mut self.claimed_signature);
     }
 
     /// Hashes more of the chunk's data.
     pub fn update(&mut self, bytes: &[u8]) {
-        self.chunk_sha256.update(bytes);
+        self.chunk_hasher.update(bytes);
     }
 
     /// Ends the chunk, and verifies its signature.
     pub fn end_chunk(&mut self) -> Result<(), WrongSignature> {
         let chunk_sha256 =
-            std::mem::replace(&mut self.chunk_sha256, Context::new(&SHA256)).finish();
+            std::mem::replace(&mut self.chunk_hasher, Context::new(&SHA256)).finish();
         let string_to_sign = chunk_string_to_sign(
             &self.amz_date,
-            &self.scope,
+            &self.credential_scope,
             &self.previous_signature,
             chunk_sha256.as_ref(),
         );
@@ -76,27 +81,31 @@ impl ChunkVerifier {
     pub fn verify_trailers(
         &self,
         trailers: &[(String, String)],
-        signature: &str,
+        claimed_signature: &str,
     ) -> Result<(), WrongSignature> {
         let string_to_sign = trailer_string_to_sign(
             &self.amz_date,
-            &self.scope,
+            &self.credential_scope,
             &self.previous_signature,
             trailers,
         );
-        self.verify(&string_to_sign, signature).map(drop)
+        self.verify(&string_to_sign, claimed_signature).map(drop)
     }
 
     #[cfg(test)]
     pub fn key(&self) -> &SigningKey {
-        &self.key
+        &self.signing_key
     }
 
-    fn verify(&self, string_to_sign: &str, signature: &str) -> Result<String, WrongSignature> {
-        let signature_bytes = hex::decode(signature).map_err(|_| WrongSignature)?;
-        self.key
+    fn verify(
+        &self,
+        string_to_sign: &str,
+        claimed_signature: &str,
+    ) -> Result<String, WrongSignature> {
+        let signature_bytes = hex::decode(claimed_signature).map_err(|_| WrongSignature)?;
+        self.signing_key
             .verify(string_to_sign.as_bytes(), &signature_bytes)
-            .then(|| signature.to_owned())
+            .then(|| claimed_signature.to_owned())
             .ok_or(WrongSignature)
     }
 }

@@ -114,11 +114,11 @@ impl AwsChunkedDecoder {
                         self.state = State::ChunkHeader(Vec::new());
                     }
                 }
-                State::Trailers(bytes) => {
-                    if bytes.len() + frame.len() > TRAILER_BYTES_MAX {
+                State::Trailers(trailer_bytes) => {
+                    if trailer_bytes.len() + frame.len() > TRAILER_BYTES_MAX {
                         return Err(FramingError::Malformed("the trailers are too long"));
                     }
-                    bytes.extend_from_slice(frame);
+                    trailer_bytes.extend_from_slice(frame);
                     frame.clear();
                     return Ok(DecodeStep::NeedInput);
                 }
@@ -128,15 +128,15 @@ impl AwsChunkedDecoder {
     }
 
     /// Accounts for data that the caller took from a frame after [`DecodeStep::Data`]. Verifies the
-    /// chunk's signature if `bytes` completes the chunk.
-    pub fn consume(&mut self, bytes: &[u8]) -> Result<(), FramingError> {
+    /// chunk's signature if `data` completes the chunk.
+    pub fn consume(&mut self, data: &[u8]) -> Result<(), FramingError> {
         let State::Data(remaining_bytes) = &mut self.state else {
             return Err(FramingError::Malformed("data was received outside a chunk"));
         };
         if let Some(verifier) = &mut self.verifier {
-            verifier.update(bytes);
+            verifier.update(data);
         }
-        *remaining_bytes = remaining_bytes.saturating_sub(bytes.len() as u64);
+        *remaining_bytes = remaining_bytes.saturating_sub(data.len() as u64);
         if *remaining_bytes == 0 {
             self.end_chunk()?;
             self.state = State::DataCrlf(2);
@@ -147,7 +147,7 @@ impl AwsChunkedDecoder {
     /// Signals the end of input, and verifies the trailers.
     pub fn finish(&mut self) -> Result<(), FramingError> {
         match std::mem::replace(&mut self.state, State::End) {
-            State::Trailers(bytes) => self.parse_and_verify_trailers(&bytes),
+            State::Trailers(trailer_bytes) => self.parse_and_verify_trailers(&trailer_bytes),
             State::End => Ok(()),
             _ => Err(FramingError::Truncated),
         }
@@ -158,9 +158,9 @@ impl AwsChunkedDecoder {
         &self.trailers
     }
 
-    fn start_chunk(&mut self, line: &[u8]) -> Result<(), FramingError> {
+    fn start_chunk(&mut self, header_line: &[u8]) -> Result<(), FramingError> {
         let size_error = FramingError::Malformed("a chunk's size is not hexadecimal");
-        let text = std::str::from_utf8(line).map_err(|_| size_error.clone())?;
+        let text = std::str::from_utf8(header_line).map_err(|_| size_error.clone())?;
         let (size_text, extension) = text
             .split_once(';')
             .map_or((text, None), |(size, rest)| (size, Some(rest)));
@@ -193,10 +193,10 @@ impl AwsChunkedDecoder {
         Ok(())
     }
 
-    fn parse_and_verify_trailers(&mut self, bytes: &[u8]) -> Result<(), FramingError> {
-        let text = std::str::from_utf8(bytes)
+    fn parse_and_verify_trailers(&mut self, trailer_bytes: &[u8]) -> Result<(), FramingError> {
+        let text = std::str::from_utf8(trailer_bytes)
             .map_err(|_| FramingError::Malformed("the trailers are not UTF-8"))?;
-        let mut signature = None;
+        let mut trailer_signature = None;
         for line in text
             .split('\n')
             .map(str::trim)
@@ -207,15 +207,15 @@ impl AwsChunkedDecoder {
                 .ok_or(FramingError::Malformed("a trailer has no colon"))?;
             let (name, value) = (name.trim().to_ascii_lowercase(), value.trim().to_owned());
             if name == "x-amz-trailer-signature" {
-                signature = Some(value);
+                trailer_signature = Some(value);
             } else {
                 self.trailers.push((name, value));
             }
         }
         self.trailers.sort();
-        match (&self.verifier, signature) {
-            (Some(verifier), Some(signature)) => {
-                Ok(verifier.verify_trailers(&self.trailers, &signature)?)
+        match (&self.verifier, trailer_signature) {
+            (Some(verifier), Some(trailer_signature)) => {
+                Ok(verifier.verify_trailers(&self.trailers, &trailer_signature)?)
             }
             (Some(_), None) if self.expects_trailers => Err(FramingError::WrongSignature),
             (Some(_), None) if !self.trailers.is_empty() => Err(FramingError::WrongSignature),
@@ -383,13 +383,13 @@ mod tests {
                 "AWS4-HMAC-SHA256-TRAILER\n{date}\n{scope}\n{last_signature}\n{}",
                 sha256_hex(b"x-amz-checksum-crc32:NSRBwg==\n")
             ));
-            let value = if should_tamper {
+            let crc32_base64 = if should_tamper {
                 "AAAAAA=="
             } else {
                 "NSRBwg=="
             };
             format!(
-                "3;chunk-signature={first_signature}\r\nabc\r\n0;chunk-signature={last_signature}\r\nx-amz-checksum-crc32:{value}\r\nx-amz-trailer-signature:{trailer_signature}\r\n\r\n"
+                "3;chunk-signature={first_signature}\r\nabc\r\n0;chunk-signature={last_signature}\r\nx-amz-checksum-crc32:{crc32_base64}\r\nx-amz-trailer-signature:{trailer_signature}\r\n\r\n"
             )
         };
         let new_decoder =

@@ -10,7 +10,7 @@ use hyper::header::HeaderValue;
 use s3s::S3ErrorCode;
 use tenfour_ops::checksum::{self, header, name};
 use tenfour_ops::transfer::SourceError;
-use tenfour_ops::transient::{TransientChecksum, TransientKind};
+use tenfour_ops::transient::{TransientChecksum, TransientChecksumKind};
 use tenfour_types::{Checksum, ChecksumKind};
 
 /// Prefix of checksum headers.
@@ -37,14 +37,14 @@ pub struct ExpectedDigests {
 /// A checksum algorithm. Its checksums are either stored with objects, or transient (verified but
 /// not stored).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Algorithm {
+enum ChecksumAlgorithm {
     Stored(ChecksumKind),
-    Transient(TransientKind),
+    Transient(TransientChecksumKind),
 }
 
-impl Algorithm {
+impl ChecksumAlgorithm {
     fn parse(name: &str) -> Option<Self> {
-        let parse_transient = || TransientKind::parse(name).map(Self::Transient);
+        let parse_transient = || TransientChecksumKind::parse(name).map(Self::Transient);
         checksum::parse_kind(name)
             .map(Self::Stored)
             .or_else(parse_transient)
@@ -72,17 +72,19 @@ impl ExpectedDigests {
             sdk_algorithm,
             header_checksum
                 .as_ref()
-                .map(|(kind, _)| *kind)
+                .map(|(algorithm, _)| *algorithm)
                 .or(trailer_algorithm),
         ) {
-            (Some(sdk_algorithm), Some(kind)) if sdk_algorithm != kind => {
-                return Err(invalid_request(
+            (Some(sdk_algorithm), Some(supplied_algorithm))
+                if sdk_algorithm != supplied_algorithm =>
+            {
+                return Err(invalid_request_error(
                     "Value for x-amz-sdk-checksum-algorithm header does not match the algorithm \
                      of the checksum provided.",
                 ));
             }
-            (Some(Algorithm::Transient(_)), None) => {
-                return Err(invalid_request(
+            (Some(ChecksumAlgorithm::Transient(_)), None) => {
+                return Err(invalid_request_error(
                     "x-amz-sdk-checksum-algorithm specified, but no corresponding \
                      x-amz-checksum-* or x-amz-trailer headers were found.",
                 ));
@@ -94,14 +96,14 @@ impl ExpectedDigests {
             ..Self::default()
         };
         match header_checksum {
-            Some((Algorithm::Stored(kind), value)) => {
+            Some((ChecksumAlgorithm::Stored(kind), value)) => {
                 expected_digests.checksum = Some(Checksum {
                     kind,
                     value,
                     parts: None,
                 });
             }
-            Some((Algorithm::Transient(kind), value)) => {
+            Some((ChecksumAlgorithm::Transient(kind), value)) => {
                 expected_digests.transient_checksum = Some(TransientChecksum {
                     kind,
                     value: Some(value),
@@ -110,13 +112,15 @@ impl ExpectedDigests {
             None => {}
         }
         match trailer_algorithm {
-            Some(Algorithm::Stored(kind)) => expected_digests.trailer_checksum_kind = Some(kind),
-            Some(Algorithm::Transient(kind)) => {
+            Some(ChecksumAlgorithm::Stored(kind)) => {
+                expected_digests.trailer_checksum_kind = Some(kind);
+            }
+            Some(ChecksumAlgorithm::Transient(kind)) => {
                 expected_digests.transient_checksum = Some(TransientChecksum { kind, value: None });
             }
             None => {}
         }
-        if let Some(Algorithm::Stored(kind)) = sdk_algorithm {
+        if let Some(ChecksumAlgorithm::Stored(kind)) = sdk_algorithm {
             expected_digests.sdk_algorithm = Some(kind);
         }
         Ok(expected_digests)
@@ -164,7 +168,7 @@ impl ExpectedDigests {
 /// verified only while the client sends the data.
 pub fn reject_transient_checksums(headers: &HeaderMap) -> Result<(), Rejection> {
     match checksum_headers(headers).find(|(name, _)| checksum::parse_kind(name).is_none()) {
-        Some((name, _)) => Err(invalid_request(format!(
+        Some((name, _)) => Err(invalid_request_error(format!(
             "{CHECKSUM_HEADER_PREFIX}{name} cannot be verified for this request. Use an algorithm that is stored \
              with objects: CRC32, CRC32C, CRC64NVME, SHA1 or SHA256."
         ))),
@@ -173,12 +177,12 @@ pub fn reject_transient_checksums(headers: &HeaderMap) -> Result<(), Rejection> 
 }
 
 fn multiple_checksums_error() -> Rejection {
-    invalid_request(
+    invalid_request_error(
         "Expecting a single x-amz-checksum- header. Multiple checksum Types are not allowed.",
     )
 }
 
-fn invalid_request(message: impl Into<std::borrow::Cow<'static, str>>) -> Rejection {
+fn invalid_request_error(message: impl Into<std::borrow::Cow<'static, str>>) -> Rejection {
     errors::rejection(S3ErrorCode::InvalidRequest, message)
 }
 
@@ -208,7 +212,9 @@ pub(crate) fn checksum_headers(headers: &HeaderMap) -> impl Iterator<Item = (&st
         .filter(|(suffix, value)| !NON_CHECKSUM_SUFFIXES.contains(suffix) && !value.is_empty())
 }
 
-fn parse_checksum_header(headers: &HeaderMap) -> Result<Option<(Algorithm, Vec<u8>)>, Rejection> {
+fn parse_checksum_header(
+    headers: &HeaderMap,
+) -> Result<Option<(ChecksumAlgorithm, Vec<u8>)>, Rejection> {
     let mut checksum_values = checksum_headers(headers);
     let Some((name, value)) = checksum_values.next() else {
         return Ok(None);
@@ -216,25 +222,25 @@ fn parse_checksum_header(headers: &HeaderMap) -> Result<Option<(Algorithm, Vec<u
     if checksum_values.next().is_some() {
         return Err(multiple_checksums_error());
     }
-    let algorithm = Algorithm::parse(name).ok_or_else(|| {
-        invalid_request(format!(
+    let algorithm = ChecksumAlgorithm::parse(name).ok_or_else(|| {
+        invalid_request_error(format!(
             "The checksum algorithm of the header {CHECKSUM_HEADER_PREFIX}{name} is not supported. Use another \
              algorithm."
         ))
     })?;
-    let value = decode_digest(value.as_bytes(), algorithm.digest_len());
-    let value = value.ok_or_else(|| {
+    let digest = decode_digest(value.as_bytes(), algorithm.digest_len());
+    let digest = digest.ok_or_else(|| {
         errors::rejection(
             S3ErrorCode::BadDigest,
             format!("Value for {CHECKSUM_HEADER_PREFIX}{name} header is invalid."),
         )
     })?;
-    Ok(Some((algorithm, value)))
+    Ok(Some((algorithm, digest)))
 }
 
-fn decode_digest(text: &[u8], expected_len: usize) -> Option<Vec<u8>> {
+fn decode_digest(base64_text: &[u8], expected_len: usize) -> Option<Vec<u8>> {
     STANDARD
-        .decode(text)
+        .decode(base64_text)
         .ok()
         .filter(|value| value.len() == expected_len)
 }
@@ -255,7 +261,7 @@ pub fn to_header_value(checksum: &Checksum) -> String {
         .map_or(value.clone(), |part_count| format!("{value}-{part_count}"))
 }
 
-fn parse_trailer_header(headers: &HeaderMap) -> Result<Option<Algorithm>, Rejection> {
+fn parse_trailer_header(headers: &HeaderMap) -> Result<Option<ChecksumAlgorithm>, Rejection> {
     let Some(value) = headers
         .get("x-amz-trailer")
         .filter(|value| !value.is_empty())
@@ -269,25 +275,25 @@ fn parse_trailer_header(headers: &HeaderMap) -> Result<Option<Algorithm>, Reject
         .to_ascii_lowercase();
     match text
         .strip_prefix(CHECKSUM_HEADER_PREFIX)
-        .and_then(Algorithm::parse)
+        .and_then(ChecksumAlgorithm::parse)
     {
         Some(algorithm) => Ok(Some(algorithm)),
-        None => Err(invalid_request(
+        None => Err(invalid_request_error(
             "The value specified in the x-amz-trailer header is not supported",
         )),
     }
 }
 
-fn parse_sdk_algorithm(headers: &HeaderMap) -> Result<Option<Algorithm>, Rejection> {
+fn parse_sdk_algorithm(headers: &HeaderMap) -> Result<Option<ChecksumAlgorithm>, Rejection> {
     let Some(value) = headers
         .get("x-amz-sdk-checksum-algorithm")
         .filter(|value| !value.is_empty())
     else {
         return Ok(None);
     };
-    match Algorithm::parse(value.to_str().unwrap_or_default()) {
+    match ChecksumAlgorithm::parse(value.to_str().unwrap_or_default()) {
         Some(algorithm) => Ok(Some(algorithm)),
-        None => Err(invalid_request(
+        None => Err(invalid_request_error(
             "Value for x-amz-sdk-checksum-algorithm header is invalid.",
         )),
     }
@@ -308,7 +314,7 @@ pub fn parse_trailer_checksum(
 
 /// Parses the trailer of a checksum that is not stored with objects.
 pub fn parse_transient_trailer_checksum(
-    kind: TransientKind,
+    kind: TransientChecksumKind,
     trailers: &[(String, String)],
 ) -> Result<Vec<u8>, SourceError> {
     parse_trailer_value(
@@ -422,17 +428,17 @@ mod tests {
     }
     #[test]
     fn transient_checksum_headers_are_parsed_or_rejected() {
-        let sha512 = STANDARD.encode([7; 64]);
+        let sha512_base64 = STANDARD.encode([7; 64]);
         for headers in [
-            vec![("x-amz-checksum-sha512", sha512.as_str())],
+            vec![("x-amz-checksum-sha512", sha512_base64.as_str())],
             vec![
-                ("x-amz-checksum-sha512", &sha512),
+                ("x-amz-checksum-sha512", &sha512_base64),
                 ("x-amz-sdk-checksum-algorithm", "SHA512"),
             ],
         ] {
             let expected = parse_headers(&headers).unwrap();
             let checksum = TransientChecksum {
-                kind: TransientKind::Sha512,
+                kind: TransientChecksumKind::Sha512,
                 value: Some(vec![7; 64]),
             };
             assert_eq!(
@@ -446,7 +452,7 @@ mod tests {
         assert_eq!(
             digests_with_trailer.transient_checksum,
             Some(TransientChecksum {
-                kind: TransientKind::Xxhash128,
+                kind: TransientChecksumKind::Xxhash128,
                 value: None
             })
         );
@@ -457,11 +463,11 @@ mod tests {
         for invalid_headers in [
             vec![("x-amz-checksum-blake3", "AAAA")],
             vec![
-                ("x-amz-checksum-sha512", &sha512),
+                ("x-amz-checksum-sha512", &sha512_base64),
                 ("x-amz-checksum-crc32", "AAAAAA=="),
             ],
             vec![
-                ("x-amz-checksum-sha512", &sha512),
+                ("x-amz-checksum-sha512", &sha512_base64),
                 ("x-amz-sdk-checksum-algorithm", "MD5"),
             ],
             vec![("x-amz-sdk-checksum-algorithm", "XXHASH3")],

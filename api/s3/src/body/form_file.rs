@@ -18,7 +18,7 @@ pub struct FormFileScanner {
     /// The last bytes received. They are not returned yet, because they may be the start of the
     /// delimiter.
     withheld_bytes: Vec<u8>,
-    emitted_bytes: u64,
+    emitted_len: u64,
     has_found_end: bool,
 }
 
@@ -28,7 +28,7 @@ impl FormFileScanner {
         Self {
             delimiter: [b"\r\n", boundary].concat(),
             withheld_bytes: Vec::new(),
-            emitted_bytes: 0,
+            emitted_len: 0,
             has_found_end: false,
         }
     }
@@ -60,21 +60,21 @@ impl FormFileScanner {
                 );
             }
         }
-        self.emitted_bytes += bytes.len() as u64;
+        self.emitted_len += bytes.len() as u64;
         bytes.into()
     }
 
     /// Returns the file size, once the end of the file has been found.
     pub fn size(&self) -> Option<u64> {
-        self.has_found_end.then_some(self.emitted_bytes)
+        self.has_found_end.then_some(self.emitted_len)
     }
 
-    /// Returns an upper bound on the file size, given that `unread_bytes` bytes of the body have
+    /// Returns an upper bound on the file size, given that `unread_len` bytes of the body have
     /// not arrived yet.
-    pub fn max_size(&self, unread_bytes: u64) -> u64 {
-        let received_bytes = self.emitted_bytes + self.withheld_bytes.len() as u64;
+    pub fn max_file_size(&self, unread_len: u64) -> u64 {
+        let received_len = self.emitted_len + self.withheld_bytes.len() as u64;
         self.size().unwrap_or(
-            (received_bytes + unread_bytes)
+            (received_len + unread_len)
                 .saturating_sub((self.delimiter.len() + DELIMITER_SUFFIX_BYTES) as u64),
         )
     }
@@ -93,11 +93,11 @@ mod tests {
             "\r\nContent-Disposition: form-data; name=submit\r\n\r\nOK\r\n--x--\r\n",
         ] {
             let body = [&file[..], b"\r\n--x", tail.as_bytes()].concat();
-            for chunk_bytes in 1..=body.len() {
+            for frame_len in 1..=body.len() {
                 let (mut scanner, mut output) = (FormFileScanner::new(b"--x"), Vec::new());
-                assert!(scanner.max_size(body.len() as u64) >= file.len() as u64);
-                for chunk in body.chunks(chunk_bytes) {
-                    output.extend(scanner.push(chunk));
+                assert!(scanner.max_file_size(body.len() as u64) >= file.len() as u64);
+                for frame in body.chunks(frame_len) {
+                    output.extend(scanner.push(frame));
                     assert_eq!(scanner.size().is_some(), output.len() == file.len());
                 }
                 assert_eq!(output, file);

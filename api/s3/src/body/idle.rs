@@ -16,7 +16,7 @@ pub type IdleKey = (Instant, u64);
 #[derive(Default)]
 pub struct IdleConnections {
     next_sequence: u64,
-    connections: BTreeMap<IdleKey, Arc<Notify>>,
+    eviction_signals: BTreeMap<IdleKey, Arc<Notify>>,
 }
 
 impl IdleConnections {
@@ -24,32 +24,32 @@ impl IdleConnections {
     pub fn insert(&mut self, idle_since: Instant, eviction_signal: Arc<Notify>) -> IdleKey {
         self.next_sequence += 1;
         let idle_key = (idle_since, self.next_sequence);
-        self.connections.insert(idle_key, eviction_signal);
+        self.eviction_signals.insert(idle_key, eviction_signal);
         idle_key
     }
 
     /// Removes a connection that is no longer idle.
     pub fn remove(&mut self, key: IdleKey) {
-        self.connections.remove(&key);
+        self.eviction_signals.remove(&key);
     }
 
     /// Removes the connection that has been idle longest, and returns its eviction signal. Returns
     /// `None` if no connection counts as idle yet.
     pub fn pop_longest_idle(&mut self) -> Option<Arc<Notify>> {
-        let longest_idle = self.connections.first_entry()?;
+        let longest_idle = self.eviction_signals.first_entry()?;
         (longest_idle.key().0 <= Instant::now()).then(|| longest_idle.remove())
     }
 
     #[cfg(test)]
     pub fn is_empty(&self) -> bool {
-        self.connections.is_empty()
+        self.eviction_signals.is_empty()
     }
 }
 
 /// Clients that have stalled in the middle of a request body.
 pub struct StalledUploaders {
     grace_period: Duration,
-    connections: Mutex<IdleConnections>,
+    idle_connections: Mutex<IdleConnections>,
 }
 
 impl StalledUploaders {
@@ -57,7 +57,7 @@ impl StalledUploaders {
     pub fn new(grace_period: Duration) -> Self {
         Self {
             grace_period,
-            connections: Mutex::default(),
+            idle_connections: Mutex::default(),
         }
     }
 
@@ -67,27 +67,33 @@ impl StalledUploaders {
         sleep(self.grace_period).await;
         let eviction_signal = Arc::<Notify>::default();
         let key = self
-            .connections
+            .idle_connections
             .lock()
             .insert(Instant::now(), eviction_signal.clone());
-        let _guard = IdleGuard { senders: self, key };
+        let _guard = IdleGuard {
+            stalled_uploaders: self,
+            key,
+        };
         eviction_signal.notified().await;
     }
 
     /// Removes the client that has been stalled longest, and returns its eviction signal.
     pub fn pop_longest_idle(&self) -> Option<Arc<Notify>> {
-        self.connections.lock().pop_longest_idle()
+        self.idle_connections.lock().pop_longest_idle()
     }
 }
 
 /// Removes a client from `StalledUploaders` when dropped.
 struct IdleGuard<'a> {
-    senders: &'a StalledUploaders,
+    stalled_uploaders: &'a StalledUploaders,
     key: IdleKey,
 }
 
 impl Drop for IdleGuard<'_> {
     fn drop(&mut self) {
-        self.senders.connections.lock().remove(self.key);
+        self.stalled_uploaders
+            .idle_connections
+            .lock()
+            .remove(self.key);
     }
 }

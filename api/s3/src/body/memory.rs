@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 use std::time::Duration;
-use tenfour_ops::pace::Shortage;
+use tenfour_ops::pace::ShortageSignal;
 use tenfour_types::Scaled;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
@@ -20,7 +20,7 @@ const SHORTAGE_THRESHOLD: Duration = Duration::from_millis(500);
 pub struct MemoryBudget {
     semaphore: Arc<Semaphore>,
     acquire_timeout: Duration,
-    shortage: Shortage,
+    shortage: ShortageSignal,
 }
 
 impl MemoryBudget {
@@ -30,7 +30,7 @@ impl MemoryBudget {
                 usize::try_from(bytes / BYTES_PER_PERMIT).unwrap_or(0),
             )),
             acquire_timeout: ACQUIRE_TIMEOUT.scaled(),
-            shortage: Shortage::default(),
+            shortage: ShortageSignal::default(),
         }
     }
 
@@ -44,7 +44,7 @@ impl MemoryBudget {
 
     /// Returns the shortage signal, which is set while any request has been waiting for memory for
     /// longer than `SHORTAGE_THRESHOLD`.
-    pub fn shortage(&self) -> &Shortage {
+    pub fn shortage(&self) -> &ShortageSignal {
         &self.shortage
     }
 

@@ -17,7 +17,7 @@ use hyper::body::{Body, Incoming};
 use std::ops::RangeInclusive;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
-use tenfour_ops::checksum::{Hashers, name};
+use tenfour_ops::checksum::{MultiChecksumHasher, name};
 use tenfour_ops::pace::SlowClientGuard;
 use tenfour_ops::transfer::{BodySummary, ComputedDigests, Source, SourceError};
 use tenfour_ops::transient::TransientVerifier;
@@ -50,9 +50,9 @@ pub enum Framing {
 #[derive(Clone)]
 pub struct RawBody {
     body: Arc<Mutex<Option<Incoming>>>,
-    payload: PayloadInfo,
+    payload_info: PayloadInfo,
     /// The signature of the request's headers, which starts the chain of chunk signatures.
-    seed: Option<SeedSignature>,
+    seed_signature: Option<SeedSignature>,
     progress: BodyProgress,
 }
 
@@ -60,14 +60,14 @@ impl RawBody {
     /// Wraps the body of a request that passed validation.
     pub fn new(
         body: Incoming,
-        payload: PayloadInfo,
+        payload_info: PayloadInfo,
         seed_signature: Option<SeedSignature>,
         progress: BodyProgress,
     ) -> Self {
         Self {
             body: Arc::new(Mutex::new(Some(body))),
-            payload,
-            seed: seed_signature,
+            payload_info,
+            seed_signature,
             progress,
         }
     }
@@ -77,13 +77,13 @@ impl RawBody {
         self.body.lock().ok()?.take()
     }
 
-    pub fn payload(&self) -> &PayloadInfo {
-        &self.payload
+    pub fn payload_info(&self) -> &PayloadInfo {
+        &self.payload_info
     }
 
     /// Whether chunks carry signatures.
     pub fn has_signed_chunks(&self) -> bool {
-        matches!(self.payload.framing, Framing::SignedChunks { .. })
+        matches!(self.payload_info.framing, Framing::SignedChunks { .. })
     }
 
     /// Opens the body as a [`Source`]. `stored_kinds` are the checksum algorithms to compute and
@@ -96,17 +96,21 @@ impl RawBody {
         amz_date: &str,
         stored_kinds: &[ChecksumKind],
     ) -> Option<BodySource<Incoming>> {
-        let decoder = match &self.payload.framing {
+        let decoder = match &self.payload_info.framing {
             Framing::Plain => None,
             Framing::UnsignedChunks => Some(AwsChunkedDecoder::new(None, false)),
             Framing::SignedChunks { has_trailers } => {
-                let seed = self.seed.as_ref()?;
-                let verifier =
-                    ChunkVerifier::new(secret_key, amz_date, &seed.scope, &seed.signature);
+                let seed = self.seed_signature.as_ref()?;
+                let verifier = ChunkVerifier::new(
+                    secret_key,
+                    amz_date,
+                    &seed.credential_scope,
+                    &seed.signature,
+                );
                 Some(AwsChunkedDecoder::new(Some(verifier), *has_trailers))
             }
         };
-        let (size, sha256) = (self.payload.size, self.payload.sha256);
+        let (size, sha256) = (self.payload_info.size, self.payload_info.sha256);
         let mut source = BodySource::new(
             self.take()?,
             size,
@@ -147,11 +151,11 @@ impl BodySource<Incoming> {
             body,
             progress,
         } = file;
-        let size = scanner
-            .max_size(body.size_hint().lower())
+        let max_size = scanner
+            .max_file_size(body.size_hint().lower())
             .min(*size_range.end());
         let is_eof = body.is_end_stream();
-        let source = Self::new(body, size, None, None, expected_digests, stored_kinds);
+        let source = Self::new(body, max_size, None, None, expected_digests, stored_kinds);
         Self {
             unread_frame_data: initial_data,
             scanner: Some(scanner),
@@ -177,7 +181,7 @@ pub struct BodySource<B> {
     progress: BodyProgress,
     slow_client_guard: SlowClientGuard,
     expected_digests: ExpectedDigests,
-    hashers: Option<Hashers>,
+    hashers: Option<MultiChecksumHasher>,
     transient_verifier: Option<TransientVerifier>,
     sha256_hasher_and_expected: Option<(DigestContext, [u8; 32])>,
 }
@@ -209,13 +213,13 @@ where
             min_form_file_size: 0,
             is_eof: false,
             progress: BodyProgress::default(),
-            slow_client_guard: SlowClientGuard::for_object(),
+            slow_client_guard: SlowClientGuard::for_object_data(),
             transient_verifier: expected_digests
                 .transient_checksum
                 .clone()
                 .map(TransientVerifier::new),
             expected_digests,
-            hashers: Some(Hashers::new(checksum_kinds)),
+            hashers: Some(MultiChecksumHasher::new(checksum_kinds)),
             sha256_hasher_and_expected: sha256
                 .map(|expected_sha256| (DigestContext::new(&SHA256), expected_sha256)),
         }
@@ -239,11 +243,11 @@ where
             if available_bytes > 0 || self.is_eof {
                 return Ok(available_bytes);
             }
-            self.next_frame().await?;
+            self.receive_next_frame().await?;
         }
     }
 
-    async fn next_frame(&mut self) -> Result<(), SourceError> {
+    async fn receive_next_frame(&mut self) -> Result<(), SourceError> {
         let body = &mut self.body;
         let frame_future = std::future::poll_fn(|context| Pin::new(&mut *body).poll_frame(context));
         let frame = self
@@ -283,8 +287,8 @@ where
         if self.expected_digests.md5.is_some() && self.expected_digests.md5 != digests.md5 {
             return Err(SourceError::Md5Mismatch);
         }
-        if let Some((sha256, expected_sha256)) = self.sha256_hasher_and_expected.take()
-            && sha256.finish().as_ref() != expected_sha256
+        if let Some((sha256_hasher, expected_sha256)) = self.sha256_hasher_and_expected.take()
+            && sha256_hasher.finish().as_ref() != expected_sha256
         {
             return Err(SourceError::SignatureMismatch);
         }
@@ -364,11 +368,11 @@ where
         if available_bytes as u64 > remaining_bytes {
             return Err(SourceError::TooLong);
         }
-        let chunk = self
+        let data = self
             .unread_frame_data
             .split_to(available_bytes.min(buffer.len()));
-        let (output, _) = buffer.split_at_mut(chunk.len());
-        output.copy_from_slice(&chunk);
+        let (output, _) = buffer.split_at_mut(data.len());
+        output.copy_from_slice(&data);
         if let Some(decoder) = &mut self.decoder {
             decoder.consume(output).map_err(framing_to_source_error)?;
         }
@@ -378,8 +382,8 @@ where
         if let Some(verifier) = &mut self.transient_verifier {
             verifier.update(output);
         }
-        if let Some((sha256, _)) = &mut self.sha256_hasher_and_expected {
-            sha256.update(&*output);
+        if let Some((sha256_hasher, _)) = &mut self.sha256_hasher_and_expected {
+            sha256_hasher.update(&*output);
         }
         self.bytes_read += output.len() as u64;
         Ok(output.len())
@@ -390,7 +394,9 @@ where
     }
 
     fn wants_crc64(&self) -> bool {
-        self.hashers.as_ref().is_some_and(Hashers::needs_crc64)
+        self.hashers
+            .as_ref()
+            .is_some_and(MultiChecksumHasher::needs_crc64)
     }
 
     async fn finish(&mut self, digests: ComputedDigests) -> Result<BodySummary, SourceError> {
@@ -423,7 +429,7 @@ mod tests {
     use hyper::body::Frame;
     use std::time::Duration;
     use tenfour_ops::checksum::header;
-    use tenfour_ops::transient::TransientKind;
+    use tenfour_ops::transient::TransientChecksumKind;
     use tenfour_types::ETag;
     use tokio::time::timeout;
 
@@ -439,7 +445,7 @@ mod tests {
     ) -> StreamBody<futures::stream::Iter<std::vec::IntoIter<FrameResult>>> {
         let frames = frame_texts
             .iter()
-            .map(|part| Ok(Frame::data(Bytes::copy_from_slice(part.as_bytes()))))
+            .map(|text| Ok(Frame::data(Bytes::copy_from_slice(text.as_bytes()))))
             .collect::<Vec<_>>();
         StreamBody::new(futures::stream::iter(frames))
     }
@@ -475,9 +481,11 @@ mod tests {
 
     #[tokio::test]
     async fn unframed_body_is_read_and_hashed() {
-        let md5 = STANDARD.encode(hex::decode("5eb63bbbe01eeed093cb22bb8f5acdc3").unwrap());
-        let digests =
-            expected_digests(&[("content-md5", &md5), ("x-amz-checksum-crc32", "DUoRhQ==")]);
+        let md5_base64 = STANDARD.encode(hex::decode("5eb63bbbe01eeed093cb22bb8f5acdc3").unwrap());
+        let digests = expected_digests(&[
+            ("content-md5", &md5_base64),
+            ("x-amz-checksum-crc32", "DUoRhQ=="),
+        ]);
         let source = BodySource::new(
             body_from_frames(&["hello", " wor", "ld"]),
             11,
@@ -522,14 +530,14 @@ mod tests {
                 .unwrap_err(),
             SourceError::SignatureMismatch
         );
-        let md5 = STANDARD.encode([0; 16]);
+        let md5_base64 = STANDARD.encode([0; 16]);
         assert_eq!(
-            read_body(&["hello"], 5, None, &[("content-md5", &md5)])
+            read_body(&["hello"], 5, None, &[("content-md5", &md5_base64)])
                 .await
                 .unwrap_err(),
             SourceError::Md5Mismatch
         );
-        for (kind, digest_len) in [
+        for (algorithm_name, digest_len) in [
             ("crc32", 4),
             ("crc32c", 4),
             ("crc64nvme", 8),
@@ -537,18 +545,18 @@ mod tests {
             ("sha256", 32),
         ] {
             let value = STANDARD.encode(vec![0; digest_len]);
-            let name = header(tenfour_ops::checksum::parse_kind(kind).unwrap());
+            let header_name = header(tenfour_ops::checksum::parse_kind(algorithm_name).unwrap());
             assert_eq!(
-                read_body(&["hello"], 5, None, &[(name, &value)])
+                read_body(&["hello"], 5, None, &[(header_name, &value)])
                     .await
                     .unwrap_err(),
-                SourceError::ChecksumMismatch(kind)
+                SourceError::ChecksumMismatch(algorithm_name)
             );
         }
-        for kind in TransientKind::ALL {
-            let header: &'static str = format!("x-amz-checksum-{}", kind.name()).leak();
+        for kind in TransientChecksumKind::ALL {
+            let header_name: &'static str = format!("x-amz-checksum-{}", kind.name()).leak();
             let value = STANDARD.encode(vec![0; kind.digest_len()]);
-            let result = read_body(&["hello"], 5, None, &[(header, &value)]).await;
+            let result = read_body(&["hello"], 5, None, &[(header_name, &value)]).await;
             assert_eq!(
                 result.unwrap_err(),
                 SourceError::ChecksumMismatch(kind.name())
@@ -664,7 +672,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn idle_sender_is_evicted_for_waiting_client() {
+    async fn stalled_uploader_is_evicted_for_waiting_client() {
         let limiter = ConnectionLimiter::without_grace(1);
         let permit = limiter.acquire().await;
         let stalled_body = StreamBody::new(futures::stream::pending::<FrameResult>());
@@ -677,13 +685,13 @@ mod tests {
             &[],
         );
         source.slow_client_guard = SlowClientGuard::new(Duration::from_secs(3600), Duration::ZERO);
-        source.progress = permit.body_progress();
-        let drain_future = async {
+        source.progress = permit.new_body_progress();
+        let upload_future = async {
             let result = read_all_and_finish(source).await;
             drop(permit);
             result
         };
-        let joined_future = futures::future::join(drain_future, limiter.acquire());
+        let joined_future = futures::future::join(upload_future, limiter.acquire());
         let (result, _permit) = timeout(Duration::from_secs(60), joined_future)
             .await
             .expect("the stalled uploader was not evicted");

@@ -14,10 +14,10 @@ pub struct BodyProgress {
 }
 
 impl BodyProgress {
-    /// Creates a tracker whose client can be evicted through `idle_senders` when it stalls.
-    pub fn new(idle_senders: Arc<StalledUploaders>) -> Self {
+    /// Creates a tracker whose client can be evicted through `stalled_uploaders` when it stalls.
+    pub fn new(stalled_uploaders: Arc<StalledUploaders>) -> Self {
         Self {
-            idle_senders: Some(idle_senders),
+            idle_senders: Some(stalled_uploaders),
             ..Self::default()
         }
     }
@@ -34,13 +34,13 @@ impl BodyProgress {
 
     /// Awaits `future`, or returns `None` if the client is evicted for being idle.
     pub async fn unless_evicted<T>(&self, future: impl Future<Output = T>) -> Option<T> {
-        let Some(idle_senders) = &self.idle_senders else {
+        let Some(stalled_uploaders) = &self.idle_senders else {
             return Some(future.await);
         };
         tokio::select! {
             biased;
             output = future => Some(output),
-            () = idle_senders.wait_for_eviction() => None,
+            () = stalled_uploaders.wait_for_eviction() => None,
         }
     }
 }

@@ -41,7 +41,7 @@ const PREFLIGHT_HEADERS_MAX: usize = 100;
 const RULES_MAX_AGE: Duration = Duration::from_secs(1);
 
 /// Applies buckets' CORS rules.
-pub struct Cors {
+pub struct CorsHandler {
     backend: Arc<dyn Backend>,
     config_refresher: ConfigRefresher,
     last_refresh_at: Mutex<Option<Instant>>,
@@ -55,15 +55,15 @@ pub struct CorsRequest {
     method: Method,
 }
 
-impl Cors {
+impl CorsHandler {
     /// `virtual_host_domain` is the base domain of virtual-hosted buckets.
-    pub fn new(backend: Arc<dyn Backend>, domain: Option<&String>) -> Self {
+    pub fn new(backend: Arc<dyn Backend>, virtual_host_domain: Option<&String>) -> Self {
         let config_refresher = ConfigRefresher::new(backend.clone());
         Self {
             backend,
             config_refresher,
             last_refresh_at: Mutex::default(),
-            virtual_host_domain: domain.cloned(),
+            virtual_host_domain: virtual_host_domain.cloned(),
         }
     }
 
@@ -83,9 +83,9 @@ impl Cors {
             );
             return Err(bad_request_error(message));
         }
-        let (method, header_names) = (
+        let (method, requested_header_names) = (
             method.unwrap_or_default(),
-            requested_headers(&parts.headers)?,
+            parse_requested_header_names(&parts.headers)?,
         );
         let bucket_and_path = host::bucket_and_path(
             &parts.headers,
@@ -97,12 +97,18 @@ impl Cors {
         };
         let build_response = |rules: Option<Arc<CorsRules>>| {
             let rules = rules.ok_or_else(cors_not_enabled_error)?;
-            let rule = rules.find(origin.to_str().unwrap_or_default(), method, &header_names);
+            let matched_rule = rules.find_matching_rule(
+                origin.to_str().unwrap_or_default(),
+                method,
+                &requested_header_names,
+            );
             let mut response = HttpResponse::new(Body::empty());
-            rule.ok_or_else(cors_not_allowed_error)?
+            matched_rule
+                .ok_or_else(cors_not_allowed_error)?
                 .add_headers(response.headers_mut(), origin);
-            if !header_names.is_empty()
-                && let Ok(allowed_headers) = HeaderValue::from_str(&header_names.join(", "))
+            if !requested_header_names.is_empty()
+                && let Ok(allowed_headers) =
+                    HeaderValue::from_str(&requested_header_names.join(", "))
             {
                 response
                     .headers_mut()
@@ -155,20 +161,20 @@ impl Cors {
 
     /// Adds CORS headers to a response, including an error response, if a bucket rule matches the
     /// origin.
-    pub fn add_headers(&self, request: &CorsRequest, headers: &mut HeaderMap) {
+    pub fn add_headers(&self, request: &CorsRequest, response_headers: &mut HeaderMap) {
         let Some(rules) = self.rules_for_bucket(&request.bucket) else {
             return;
         };
-        headers.append(VARY, VARY_VALUE);
+        response_headers.append(VARY, VARY_VALUE);
         let Some(origin) = &request.origin else {
             return;
         };
-        if let Some(rule) = rules.find(
+        if let Some(rule) = rules.find_matching_rule(
             origin.to_str().unwrap_or_default(),
             request.method.as_str(),
             &[],
         ) {
-            rule.add_headers(headers, origin);
+            rule.add_headers(response_headers, origin);
         }
     }
 
@@ -184,7 +190,7 @@ fn header_str<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Option<&'a str> 
 }
 
 /// Returns the header names in `Access-Control-Request-Headers`, in lower case.
-fn requested_headers(headers: &HeaderMap) -> Result<Vec<String>, Rejection> {
+fn parse_requested_header_names(headers: &HeaderMap) -> Result<Vec<String>, Rejection> {
     let mut header_names = Vec::new();
     for value in headers.get_all(ACCESS_CONTROL_REQUEST_HEADERS) {
         let text = value.to_str().map_err(|_| {
@@ -235,7 +241,7 @@ mod tests {
                 ACCESS_CONTROL_REQUEST_HEADERS,
                 vec!["X-A"; count].join(",").parse().unwrap(),
             );
-            requested_headers(&headers)
+            parse_requested_header_names(&headers)
         };
         assert_eq!(
             parse_headers(PREFLIGHT_HEADERS_MAX).unwrap(),

@@ -17,18 +17,18 @@ use tenfour_metadata_client::api::cluster::BucketSettings;
 pub const CORS_DOCUMENT: &str = "cors";
 
 const RULES_MAX: usize = 100;
-const ID_CHARS_MAX: usize = 255;
+const RULE_ID_CHARS_MAX: usize = 255;
 const WILDCARD: &str = "*";
 
 /// The rules of a bucket.
 #[derive(Debug, Default)]
-pub struct CorsRules(Vec<Rule>);
+pub struct CorsRules(Vec<ParsedRule>);
 
 #[derive(Debug)]
-struct Rule {
+struct ParsedRule {
     config: CORSRule,
     /// Patterns of the allowed request headers, in lower case.
-    allowed_headers: Vec<String>,
+    allowed_header_patterns: Vec<String>,
     /// Response headers for requests that match this rule.
     response_headers: Vec<(HeaderName, HeaderValue)>,
 }
@@ -36,7 +36,7 @@ struct Rule {
 /// A rule that allows a request.
 #[derive(Clone, Copy, Debug)]
 pub struct RuleMatch<'a> {
-    rule: &'a Rule,
+    rule: &'a ParsedRule,
     is_wildcard_origin: bool,
 }
 
@@ -44,7 +44,7 @@ impl CorsRules {
     /// Returns a bucket's rules, if it has any.
     pub fn for_bucket(settings: &BucketSettings) -> Option<Arc<Self>> {
         let text = settings.documents.get(CORS_DOCUMENT)?;
-        Some(settings.memo.get_or_init(|| Self::parse(text)))
+        Some(settings.parsed_cache.get_or_init(|| Self::parse(text)))
     }
 
     /// Parses a stored CORS document. An unparsable document yields no rules, and so allows
@@ -52,11 +52,11 @@ impl CorsRules {
     fn parse(text: &str) -> Self {
         let config = CORSConfiguration::deserialize(&mut Deserializer::new(text.as_bytes()));
         let rules = config.map(|config| config.cors_rules).unwrap_or_default();
-        Self(rules.into_iter().map(Rule::new).collect())
+        Self(rules.into_iter().map(ParsedRule::new).collect())
     }
 
     /// Returns the first rule that allows this origin, method and headers.
-    pub fn find(
+    pub fn find_matching_rule(
         &self,
         origin: &str,
         method: &str,
@@ -72,7 +72,7 @@ impl CorsRules {
                 .iter()
                 .find(|pattern| wildcard_matches(pattern, origin))?;
             let is_header_allowed = |name: &String| {
-                rule.allowed_headers
+                rule.allowed_header_patterns
                     .iter()
                     .any(|pattern| wildcard_matches(pattern, name))
             };
@@ -88,7 +88,7 @@ impl CorsRules {
     }
 }
 
-impl Rule {
+impl ParsedRule {
     fn new(config: CORSRule) -> Self {
         let exposed_headers = config
             .expose_headers
@@ -112,12 +112,12 @@ impl Rule {
             .into_iter()
             .filter_map(|(name, value)| Some((name, value?.parse().ok()?)));
         let allowed_headers = config.allowed_headers.iter().flatten();
-        let allowed_headers = allowed_headers
+        let allowed_header_patterns = allowed_headers
             .map(|pattern| pattern.to_ascii_lowercase())
             .collect();
         Self {
             response_headers: response_headers.collect(),
-            allowed_headers,
+            allowed_header_patterns,
             config,
         }
     }
@@ -180,9 +180,10 @@ pub fn validate_cors_config(config: &CORSConfiguration) -> Result<(), Rejection>
         if rule
             .id
             .as_ref()
-            .is_some_and(|id| id.chars().count() > ID_CHARS_MAX)
+            .is_some_and(|id| id.chars().count() > RULE_ID_CHARS_MAX)
         {
-            let message = format!("ID length should not exceed allowed limit of {ID_CHARS_MAX}");
+            let message =
+                format!("ID length should not exceed allowed limit of {RULE_ID_CHARS_MAX}");
             return Err(errors::rejection(S3ErrorCode::InvalidArgument, message));
         }
         if let Some(method) = rule
@@ -194,10 +195,10 @@ pub fn validate_cors_config(config: &CORSConfiguration) -> Result<(), Rejection>
                 "Found unsupported HTTP method in CORS config. Unsupported method is {method}"
             ));
         }
-        let headers = rule.allowed_headers.as_deref().unwrap_or_default();
+        let allowed_headers = rule.allowed_headers.as_deref().unwrap_or_default();
         for (element_name, patterns) in [
             ("AllowedOrigin", &rule.allowed_origins[..]),
-            ("AllowedHeader", headers),
+            ("AllowedHeader", allowed_headers),
         ] {
             if let Some(pattern) = patterns
                 .iter()
@@ -236,7 +237,7 @@ mod tests {
         texts.iter().map(|text| (*text).to_owned()).collect()
     }
 
-    fn rule(origins: &[&str], methods: &[&str], headers: &[&str]) -> CORSRule {
+    fn cors_rule(origins: &[&str], methods: &[&str], headers: &[&str]) -> CORSRule {
         CORSRule {
             allowed_origins: to_strings(origins),
             allowed_methods: to_strings(methods),
@@ -247,24 +248,24 @@ mod tests {
         }
     }
 
-    fn rules(config: Vec<CORSRule>) -> CorsRules {
-        CorsRules(config.into_iter().map(Rule::new).collect())
+    fn parsed_rules(rule_configs: Vec<CORSRule>) -> CorsRules {
+        CorsRules(rule_configs.into_iter().map(ParsedRule::new).collect())
     }
 
     #[test]
     fn first_fully_matching_rule_applies() {
-        let rules = rules(vec![
-            rule(
+        let rules = parsed_rules(vec![
+            cors_rule(
                 &["https://*.example.com"],
                 &["GET", "PUT"],
                 &["x-amz-*", "Content-Type"],
             ),
-            rule(&["*"], &["GET"], &[]),
+            cors_rule(&["*"], &["GET"], &[]),
         ]);
         let response_headers = |origin: &str, method, requested_headers: &[&str]| {
             let mut headers = HeaderMap::new();
             rules
-                .find(origin, method, &to_strings(requested_headers))?
+                .find_matching_rule(origin, method, &to_strings(requested_headers))?
                 .add_headers(&mut headers, &origin.parse().unwrap());
             Some(headers)
         };
@@ -322,7 +323,7 @@ mod tests {
         };
         assert_eq!(
             validation_error(vec![
-                rule(
+                cors_rule(
                     &["*"],
                     &["GET", "HEAD", "PUT", "POST", "DELETE"],
                     &["*"]
@@ -331,33 +332,37 @@ mod tests {
             ]),
             None
         );
-        for (config, code, expected_message) in [
+        for (config, expected_code, expected_message) in [
             (vec![], "MalformedXML", "well-formed"),
-            (vec![rule(&["*"], &[], &[])], "MalformedXML", "well-formed"),
             (
-                vec![rule(&["*"], &["GET"], &[]); 101],
+                vec![cors_rule(&["*"], &[], &[])],
+                "MalformedXML",
+                "well-formed",
+            ),
+            (
+                vec![cors_rule(&["*"], &["GET"], &[]); 101],
                 "InvalidRequest",
                 "100 rules",
             ),
             (
-                vec![rule(&["*"], &["PATCH"], &[])],
+                vec![cors_rule(&["*"], &["PATCH"], &[])],
                 "InvalidRequest",
                 "Unsupported method is PATCH",
             ),
             (
-                vec![rule(&["http://*.*"], &["GET"], &[])],
+                vec![cors_rule(&["http://*.*"], &["GET"], &[])],
                 "InvalidRequest",
                 "AllowedOrigin \"http://*.*\" can not",
             ),
             (
-                vec![rule(&["*"], &["GET"], &["x-*-*"])],
+                vec![cors_rule(&["*"], &["GET"], &["x-*-*"])],
                 "InvalidRequest",
                 "AllowedHeader \"x-*-*\" can not",
             ),
             (
                 vec![CORSRule {
                     expose_headers: Some(to_strings(&["*"])),
-                    ..rule(&["*"], &["GET"], &[])
+                    ..cors_rule(&["*"], &["GET"], &[])
                 }],
                 "InvalidRequest",
                 "ExposeHeader",
@@ -365,7 +370,7 @@ mod tests {
             (
                 vec![CORSRule {
                     id: Some("x".repeat(256)),
-                    ..rule(&["*"], &["GET"], &[])
+                    ..cors_rule(&["*"], &["GET"], &[])
                 }],
                 "InvalidArgument",
                 "255",
@@ -373,7 +378,7 @@ mod tests {
         ] {
             let (actual_code, message) = validation_error(config).unwrap();
             assert!(
-                actual_code == code && message.contains(expected_message),
+                actual_code == expected_code && message.contains(expected_message),
                 "{actual_code}: {message}"
             );
         }

@@ -2,7 +2,7 @@
 
 pub mod conditions;
 
-use super::headers::{joined_values, reject_unsupported};
+use super::headers::{joined_header_values, reject_unsupported};
 use super::subresource::reject_unknown_subresource;
 use super::{host, normalize};
 use crate::errors::{self, to_s3_error};
@@ -28,7 +28,7 @@ pub struct AccessCheck {
 
 /// A request's operation, and the object and version that it addresses.
 struct RequestedOperation<'a> {
-    operation: &'a str,
+    operation_name: &'a str,
     key: Option<ObjectKey>,
     version: Option<VersionRef>,
 }
@@ -47,19 +47,22 @@ impl AccessCheck {
     async fn authorize_with_refresh(
         &self,
         access_request: AccessRequest,
-        requested: &RequestedOperation<'_>,
+        requested_operation: &RequestedOperation<'_>,
     ) -> Result<AccessRequest, OpError> {
         if !access_request.requester().is_anonymous() {
-            return self.authorize(access_request, requested).await;
+            return self.authorize(access_request, requested_operation).await;
         }
-        match self.authorize(access_request.clone(), requested).await {
+        match self
+            .authorize(access_request.clone(), requested_operation)
+            .await
+        {
             Ok(access_request) => Ok(access_request),
             // For a signed request, `authorize` itself refreshes the configuration after a denial.
             // Anonymous clients can cause any number of denials, so refresh for them here, through
             // the rate-limited refresher.
             Err(_) => {
                 self.config_refresher.refresh().await?;
-                self.authorize(access_request, requested).await
+                self.authorize(access_request, requested_operation).await
             }
         }
     }
@@ -67,19 +70,19 @@ impl AccessCheck {
     async fn authorize(
         &self,
         access_request: AccessRequest,
-        requested: &RequestedOperation<'_>,
+        requested_operation: &RequestedOperation<'_>,
     ) -> Result<AccessRequest, OpError> {
         LookupAuthorizer(&access_request)
             .resolve_bucket(&*self.backend)
             .await?;
-        if actions::is_authorized_after_body(requested.operation) {
+        if actions::is_authorized_after_body(requested_operation.operation_name) {
             return Ok(access_request);
         }
         reading::authorize_before_body(
             &*self.backend,
             access_request,
-            requested.key.as_ref(),
-            requested.version,
+            requested_operation.key.as_ref(),
+            requested_operation.version,
         )
         .await
     }
@@ -89,26 +92,26 @@ impl AccessCheck {
 impl S3Access for AccessCheck {
     async fn check(&self, context: &mut S3AccessContext<'_>) -> S3Result<()> {
         let requester = resolve_requester(context);
-        self.key_usage.record(&requester, "s3");
+        self.key_usage.record_use(&requester, "s3");
         // Authorize with all the headers that the client sent. The request that the S3 library
         // (s3s) sees was normalized, and lacks some headers that are still stored with the object.
         let original_headers = normalize::cloned_canonical_headers(context.extensions_mut());
-        let operation = context.s3_op().name();
+        let operation_name = context.s3_op().name();
         reject_unsupported(context.headers()).map_err(to_s3_error)?;
-        host::reject_misparsed_list_objects(operation, context.headers(), context.uri())
+        host::reject_misparsed_list_objects(operation_name, context.headers(), context.uri())
             .map_err(to_s3_error)?;
-        reject_unknown_subresource(operation, context.uri().query()).map_err(to_s3_error)?;
+        reject_unknown_subresource(operation_name, context.uri().query()).map_err(to_s3_error)?;
         let Some(bucket) = context.s3_path().get_bucket_name() else {
             return Ok(());
         };
-        if operation == "CreateBucket" {
+        if operation_name == "CreateBucket" {
             return Ok(());
         }
         let bucket = parse_bucket_name(bucket).map_err(to_s3_error)?;
         let headers = original_headers
             .as_ref()
             .unwrap_or_else(|| context.headers());
-        let get_header = |name: &str| joined_values(headers, name);
+        let get_header = |name: &str| joined_header_values(headers, name);
         let access_request =
             requester.access_request(bucket, get_header("x-amz-expected-bucket-owner").as_deref());
         let query = Query::parse(context.uri().query());
@@ -120,28 +123,28 @@ impl S3Access for AccessCheck {
         };
         let version_id = get_parameter("versionId");
         let key = context.s3_path().get_object_key();
-        let access_request = match actions::for_operation(operation, version_id.is_some()) {
+        let access_request = match actions::for_operation(operation_name, version_id.is_some()) {
             Some(actions) if *actions == [actions::PUT_OBJECT] => {
                 let access_request = access_request.for_actions(
                     &[actions, &actions::for_put_headers(get_header)].concat(),
                     key,
                 );
-                access_request.with_condition_keys(condition_keys::from_operation(operation))
+                access_request.with_condition_keys(condition_keys::from_operation(operation_name))
             }
             Some(actions) => access_request.for_actions(actions, key),
             None => access_request,
         };
         let access_request = match (key, get_parameter("uploadId")) {
-            (Some(key), Some(upload_id)) if actions::acts_on_existing_upload(operation) => {
+            (Some(key), Some(upload_id)) if actions::acts_on_existing_upload(operation_name) => {
                 upload::with_upload_context(&*self.backend, access_request, key, &upload_id).await
             }
             _ => access_request,
         };
-        let replica_headers = ReplicaIdentity::parse(get_header).map_err(to_s3_error)?;
-        let access_request = match replica_headers {
+        let replica_identity = ReplicaIdentity::parse(get_header).map_err(to_s3_error)?;
+        let access_request = match replica_identity {
             None => access_request,
             Some(_) => access_request.with_required_action(
-                ReplicaIdentity::required_action(operation, version_id.is_some(), |name| {
+                ReplicaIdentity::required_action(operation_name, version_id.is_some(), |name| {
                     get_header(name).is_some()
                 })
                 .map_err(to_s3_error)?,
@@ -153,7 +156,7 @@ impl S3Access for AccessCheck {
             .authorize_with_refresh(
                 access_request,
                 &RequestedOperation {
-                    operation,
+                    operation_name,
                     key,
                     version,
                 },
@@ -161,8 +164,8 @@ impl S3Access for AccessCheck {
             .await
             .map_err(to_s3_error)?;
         context.extensions_mut().insert(access_request);
-        if let Some(replica_headers) = replica_headers {
-            context.extensions_mut().insert(replica_headers);
+        if let Some(replica_identity) = replica_identity {
+            context.extensions_mut().insert(replica_identity);
         }
         Ok(())
     }

@@ -51,8 +51,8 @@ fn lookup_secret_key(config: &Config, access_key: &str) -> Option<SecretKey> {
 #[async_trait::async_trait]
 impl S3Auth for SecretKeyProvider {
     async fn get_secret_key(&self, access_key: &str) -> S3Result<SecretKey> {
-        if let Some(secret) = lookup_secret_key(&self.backend.config(), access_key) {
-            return Ok(secret);
+        if let Some(secret_key) = lookup_secret_key(&self.backend.config(), access_key) {
+            return Ok(secret_key);
         }
         let config = self.config_refresher.refresh().await.map_err(to_s3_error)?;
         lookup_secret_key(&config, access_key).ok_or_else(|| {

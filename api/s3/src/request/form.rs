@@ -70,7 +70,7 @@ pub async fn receive_fields(
     progress: &BodyProgress,
     peer: &UnauthenticatedPeer,
 ) -> Result<FormUpload, Rejection> {
-    let (mut bytes, mut slow_client_guard) = (Vec::new(), SlowClientGuard::for_object());
+    let (mut bytes, mut slow_client_guard) = (Vec::new(), SlowClientGuard::for_object_data());
     for read_limit in [READ_AHEAD_BYTES, FIELDS_BYTES_MAX] {
         while bytes.len() < read_limit && !body.is_end_stream() {
             let frame = slow_client_guard
@@ -145,16 +145,16 @@ impl<'a> ParsedForm<'a> {
         if boundary.len() > BOUNDARY_BYTES_MAX || !boundary.starts_with(b"--") {
             return None;
         }
-        let separator = [b"\r\n", boundary, b"\r\n"].concat();
+        let part_separator = [b"\r\n", boundary, b"\r\n"].concat();
         let mut fields = FormFields::new();
         for _ in 0..=FIELDS_MAX {
             let (headers, content) = split_once(rest, b"\r\n\r\n")?;
-            let mut headers = std::str::from_utf8(headers)
+            let mut header_fields = std::str::from_utf8(headers)
                 .ok()?
                 .lines()
                 .filter_map(|line| line.split_once(':'));
             let (_, disposition) =
-                headers.find(|(name, _)| name.eq_ignore_ascii_case("content-disposition"))?;
+                header_fields.find(|(name, _)| name.eq_ignore_ascii_case("content-disposition"))?;
             let parameters = DispositionParameters::parse(disposition)?;
             let name = parameters.get("name")?.to_ascii_lowercase();
             if name == "file" {
@@ -165,7 +165,7 @@ impl<'a> ParsedForm<'a> {
                     file: content,
                 });
             }
-            let (value, remainder) = split_once(content, &separator)?;
+            let (value, remainder) = split_once(content, &part_separator)?;
             fields.insert(name, std::str::from_utf8(value).ok()?.to_owned());
             rest = remainder;
         }
@@ -262,17 +262,17 @@ fn parse_quoted(text: &str) -> Option<(String, &str)> {
 mod tests {
     use super::*;
 
-    const FORM: &str = "--x\r\nContent-Disposition: form-data; name=\"key\"\r\nContent-Length: \
+    const SAMPLE_FORM: &str = "--x\r\nContent-Disposition: form-data; name=\"key\"\r\nContent-Length: \
          13\r\n\r\na/${filename}\r\n--x\r\ncontent-disposition: form-data; \
          name=\"empty\"\r\n\r\n\r\n--x\r\nContent-Disposition: form-data; \
          name=x-amz-meta-name\r\n\r\n${filename}\r\n--x\r\nContent-Disposition: form-data; \
          name=\"file\"; filename=\"C:\\b\\c d.png\"\r\nContent-Type: image/png\r\nContent-Length: \
          4\r\n\r\n\r\n--\r\n--x--\r\n";
 
-    /// Parses `FORM` with the file's `Content-Disposition` parameters replaced by
+    /// Parses `SAMPLE_FORM` with the file's `Content-Disposition` parameters replaced by
     /// `file_disposition`, and returns the `key` field.
     fn parsed_key(file_disposition: &str) -> Option<String> {
-        let form = FORM.replace(
+        let form = SAMPLE_FORM.replace(
             "name=\"file\"; filename=\"C:\\b\\c d.png\"",
             file_disposition,
         );
@@ -317,19 +317,20 @@ mod tests {
     #[test]
     fn malformed_and_oversized_forms_are_rejected() {
         assert_eq!(
-            ParsedForm::parse(FORM.as_bytes()).unwrap().file,
+            ParsedForm::parse(SAMPLE_FORM.as_bytes()).unwrap().file,
             b"\r\n--\r\n--x--\r\n"
         );
-        for prefix_len in 0..FORM.find("name=\"file\"").unwrap() {
+        for prefix_len in 0..SAMPLE_FORM.find("name=\"file\"").unwrap() {
             assert_eq!(
-                ParsedForm::parse(&FORM.as_bytes()[..prefix_len]),
+                ParsedForm::parse(&SAMPLE_FORM.as_bytes()[..prefix_len]),
                 None,
                 "{prefix_len}"
             );
         }
-        let form_with_long_boundary = FORM.replace("--x", &"-".repeat(BOUNDARY_BYTES_MAX + 1));
+        let form_with_long_boundary =
+            SAMPLE_FORM.replace("--x", &"-".repeat(BOUNDARY_BYTES_MAX + 1));
         assert_eq!(ParsedForm::parse(form_with_long_boundary.as_bytes()), None);
-        let form_with_long_key = FORM
+        let form_with_long_key = SAMPLE_FORM
             .replace("c d.png", &"n".repeat(1000))
             .replace("a/", &FILE_NAME_PLACEHOLDER.repeat(1000));
         assert_eq!(ParsedForm::parse(form_with_long_key.as_bytes()), None);

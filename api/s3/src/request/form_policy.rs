@@ -22,7 +22,7 @@ const EXEMPT_FIELDS: [&str; 5] = [
 ];
 const EXEMPT_PREFIXES: [&str; 2] = ["x-ignore-", "x-amz-server-side-encryption"];
 
-enum Condition {
+enum PolicyCondition {
     Field {
         name: String,
         value: String,
@@ -33,7 +33,7 @@ enum Condition {
 
 /// Checks the fields of a form that is posted to `bucket` against the form's policy, if there is
 /// one. Returns the allowed range of file sizes in bytes.
-pub fn enforce(fields: &FormFields, bucket: &str) -> Result<RangeInclusive<u64>, Rejection> {
+pub fn enforce_policy(fields: &FormFields, bucket: &str) -> Result<RangeInclusive<u64>, Rejection> {
     let (mut min_bytes, mut max_bytes) = (0, PUT_BYTES_MAX);
     let Some(policy) = fields.get("policy") else {
         return Ok(min_bytes..=max_bytes);
@@ -45,10 +45,10 @@ pub fn enforce(fields: &FormFields, bucket: &str) -> Result<RangeInclusive<u64>,
     let mut fields_with_condition = Vec::new();
     for condition in &conditions {
         match condition {
-            Condition::ContentLengthRange(range_min, range_max) => {
+            PolicyCondition::ContentLengthRange(range_min, range_max) => {
                 (min_bytes, max_bytes) = (min_bytes.max(*range_min), max_bytes.min(*range_max));
             }
-            Condition::Field {
+            PolicyCondition::Field {
                 name,
                 value,
                 is_prefix,
@@ -64,13 +64,13 @@ pub fn enforce(fields: &FormFields, bucket: &str) -> Result<RangeInclusive<u64>,
                     actual_value == value
                 };
                 if !is_satisfied {
-                    let condition = [
+                    let failed_condition = [
                         if *is_prefix { "starts-with" } else { "eq" },
                         &format!("${name}"),
                         value,
                     ];
                     return Err(access_denied_error(&format!(
-                        "Policy Condition failed: {condition:?}"
+                        "Policy Condition failed: {failed_condition:?}"
                     )));
                 }
                 fields_with_condition.push(name);
@@ -92,7 +92,7 @@ pub fn enforce(fields: &FormFields, bucket: &str) -> Result<RangeInclusive<u64>,
     }
 }
 
-fn parse_policy(encoded_policy: &str) -> Result<(OffsetDateTime, Vec<Condition>), Rejection> {
+fn parse_policy(encoded_policy: &str) -> Result<(OffsetDateTime, Vec<PolicyCondition>), Rejection> {
     let encoded_policy: String = encoded_policy.split_ascii_whitespace().collect();
     let json = STANDARD
         .decode(encoded_policy)
@@ -105,8 +105,8 @@ fn parse_policy(encoded_policy: &str) -> Result<(OffsetDateTime, Vec<Condition>)
         .and_then(dates::parse_iso);
     let expiration = expiration
         .ok_or_else(|| invalid_policy_error("'expiration' must be a date in ISO 8601 format."))?;
-    let conditions = policy.get("conditions").and_then(Value::as_array);
-    let conditions = conditions
+    let condition_values = policy.get("conditions").and_then(Value::as_array);
+    let condition_values = condition_values
         .ok_or_else(|| invalid_policy_error("'conditions' must be a list."))?
         .iter();
     let parse_entry = |condition_json| {
@@ -115,7 +115,9 @@ fn parse_policy(encoded_policy: &str) -> Result<(OffsetDateTime, Vec<Condition>)
     };
     Ok((
         expiration,
-        conditions.map(parse_entry).collect::<Result<_, _>>()?,
+        condition_values
+            .map(parse_entry)
+            .collect::<Result<_, _>>()?,
     ))
 }
 
@@ -142,10 +144,10 @@ fn to_strict_json(json: &[u8]) -> Vec<u8> {
     strict_json
 }
 
-fn parse_condition(condition_json: &Value) -> Option<Condition> {
+fn parse_condition(condition_json: &Value) -> Option<PolicyCondition> {
     let field_condition = |name: &str, value, is_prefix| {
         let name = name.strip_prefix('$').unwrap_or(name).to_ascii_lowercase();
-        Some(Condition::Field {
+        Some(PolicyCondition::Field {
             name,
             value: scalar_to_string(value)?,
             is_prefix,
@@ -161,7 +163,7 @@ fn parse_condition(condition_json: &Value) -> Option<Condition> {
     match operator.as_str()?.to_ascii_lowercase().as_str() {
         "eq" => field_condition(first_operand.as_str()?, second_operand, false),
         "starts-with" => field_condition(first_operand.as_str()?, second_operand, true),
-        "content-length-range" => Some(Condition::ContentLengthRange(
+        "content-length-range" => Some(PolicyCondition::ContentLengthRange(
             parse_size(first_operand)?,
             parse_size(second_operand)?,
         )),

@@ -20,20 +20,22 @@ const FORM_AGE_MAX: Duration = Duration::days(7);
 
 /// Verifies a form's signature in constant time, and returns the signer. Returns the anonymous
 /// requester for an unsigned form.
-pub async fn verify(
+pub async fn authenticate_form(
     fields: &FormFields,
     secret_provider: &impl S3Auth,
     rules: &RequestRules,
 ) -> Result<Requester, Rejection> {
-    let has_any_field = |names: &[&str]| names.iter().any(|name| fields.contains_key(*name));
-    let is_v4 = has_any_field(&["x-amz-signature", "x-amz-credential"]);
-    let (access_key, secret_key, is_valid) = if is_v4 {
+    let has_any_field =
+        |field_names: &[&str]| field_names.iter().any(|name| fields.contains_key(*name));
+    let is_sigv4 = has_any_field(&["x-amz-signature", "x-amz-credential"]);
+    let (access_key, secret_key, is_signature_valid) = if is_sigv4 {
         let signature =
             hex::decode(required_field(fields, "x-amz-signature")?.trim()).unwrap_or_default();
         let policy = required_field(fields, "policy")?;
-        let (access_key, scope) = parse_credential(fields, rules)?;
+        let (access_key, credential_scope) = parse_credential(fields, rules)?;
         let secret_key = fetch_secret_key(secret_provider, access_key).await?;
-        let signing_key = SigningKey::for_scope(secret_key.expose(), &scope.join("/"));
+        let signing_key =
+            SigningKey::derive_for_scope(secret_key.expose(), &credential_scope.join("/"));
         let is_valid = signing_key.verify(policy.as_bytes(), &signature);
         (access_key, secret_key, is_valid)
     } else if has_any_field(&["signature", "awsaccesskeyid"]) {
@@ -59,7 +61,7 @@ pub async fn verify(
     } else {
         return Ok(Requester::anonymous());
     };
-    if !is_valid {
+    if !is_signature_valid {
         let message = "The signature does not match the policy of this form. Check your secret key and \
              signing method.";
         return Err(errors::rejection(
@@ -68,7 +70,7 @@ pub async fn verify(
         ));
     }
     let condition_keys =
-        form_signature_conditions(!is_v4, fields.get("x-amz-date").map(String::as_str));
+        form_signature_conditions(!is_sigv4, fields.get("x-amz-date").map(String::as_str));
     Ok(Requester::new(access_key, secret_key.expose()).with_condition_keys(condition_keys))
 }
 
@@ -118,8 +120,8 @@ fn parse_credential<'a>(
         return Err(invalid_argument_error(message)
             .with_header(errors::BUCKET_REGION_HEADER, &rules.region));
     }
-    let date = dates::parse(required_field(fields, "x-amz-date")?);
-    let date = date.ok_or_else(|| {
+    let signed_at = dates::parse(required_field(fields, "x-amz-date")?);
+    let signed_at = signed_at.ok_or_else(|| {
         invalid_argument_error(
             "The x-amz-date field must be formatted as YYYYMMDDTHHMMSSZ.".to_owned(),
         )
@@ -127,11 +129,11 @@ fn parse_credential<'a>(
     // The signing key is derived from the date in the credential (`credential_day`), so that date
     // must be recent too.
     let signing_key_date = dates::parse(&format!("{credential_day}T120000Z"));
-    let is_recent = |date: OffsetDateTime, slack| {
-        (OffsetDateTime::now_utc() - date).abs() <= FORM_AGE_MAX + slack
+    let is_recent = |signed_at: OffsetDateTime, slack| {
+        (OffsetDateTime::now_utc() - signed_at).abs() <= FORM_AGE_MAX + slack
     };
-    if !is_recent(date, Duration::ZERO)
-        || !signing_key_date.is_some_and(|date| is_recent(date, Duration::DAY))
+    if !is_recent(signed_at, Duration::ZERO)
+        || !signing_key_date.is_some_and(|signed_at| is_recent(signed_at, Duration::DAY))
     {
         let message =
             "The form's signature date differs from the server's time by more than seven days.";

@@ -16,7 +16,7 @@ use super::auth::conditions::HttpConditionSource;
 use super::form::FIELDS_BYTES_MAX;
 use super::host::addresses_object;
 use super::normalize::document::XML_BYTES_MAX;
-use super::signature::{RequestRules, SignatureKind, signature_kind};
+use super::signature::{RequestRules, SignatureKind, classify_and_check_signature};
 use super::{hoisted, host, normalize, unsupported};
 use crate::body::payload::{Framing, PayloadInfo};
 use crate::errors::{self, Rejection};
@@ -26,7 +26,7 @@ use hyper::{HeaderMap, Method, header};
 use s3s::S3ErrorCode;
 use tenfour_ops::requester::RequestContext;
 use tenfour_types::limits::PUT_BYTES_MAX;
-use tenfour_types::rdma_token::headers::CONTROL_PREFIXES;
+use tenfour_types::rdma_token::headers::CONTROL_PATH_PREFIXES;
 
 /// Maximum number of XML start and end tags in a body. This bounds memory, since s3s allocates a
 /// few hundred bytes even for an empty element. The longest valid CompleteMultipartUpload body has
@@ -54,7 +54,7 @@ const SINGLE_VALUE_HEADERS: [&str; 16] = [
     "x-rdma-info",
 ];
 /// Subresources whose PUT has an XML body or no body, never object data.
-const NON_PAYLOAD_SUBRESOURCES: [&str; 10] = [
+const NON_OBJECT_DATA_SUBRESOURCES: [&str; 10] = [
     "acl",
     "tagging",
     "retention",
@@ -78,7 +78,10 @@ pub struct AdmittedRequest {
 
 /// Validates a request. Also copies into `parts.headers` any headers that the client sent as query
 /// parameters.
-pub fn admit(parts: &mut Parts, rules: &RequestRules) -> Result<AdmittedRequest, Rejection> {
+pub fn admit_request(
+    parts: &mut Parts,
+    rules: &RequestRules,
+) -> Result<AdmittedRequest, Rejection> {
     let query = Query::parse(parts.uri.query()).ok_or_else(|| {
         errors::rejection(
             S3ErrorCode::InvalidURI,
@@ -87,7 +90,7 @@ pub fn admit(parts: &mut Parts, rules: &RequestRules) -> Result<AdmittedRequest,
     })?;
     reject_duplicate_headers(&parts.headers)?;
     reject_s3_control(parts)?;
-    let signature = signature_kind(parts, &query, rules)?;
+    let signature = classify_and_check_signature(parts, &query, rules)?;
     hoisted::merge_query_headers(&mut parts.headers, &parts.method, &query, &signature)?;
     unsupported::check_preconditions(&parts.method, &parts.headers)?;
     if let Some(request_context) = parts.extensions.get::<RequestContext>() {
@@ -102,11 +105,11 @@ pub fn admit(parts: &mut Parts, rules: &RequestRules) -> Result<AdmittedRequest,
             effective_parts,
             &signature,
             request_context.is_tls,
-            is_rdma_control(parts, rules),
+            is_rdma_control_request(parts, rules),
         ));
     }
     let body_len = content_length(&parts.headers)?;
-    let has_object_data = is_object_payload(parts, &query, rules);
+    let has_object_data = carries_object_data(parts, &query, rules);
     let is_anonymous = signature == SignatureKind::Anonymous;
     // Anonymous requests get AccessDenied even for an invalid bucket name.
     if is_anonymous
@@ -133,7 +136,7 @@ pub fn admit(parts: &mut Parts, rules: &RequestRules) -> Result<AdmittedRequest,
             }),
         };
     }
-    let payload = parse_payload(&parts.headers, &signature, body_len)?;
+    let payload = parse_payload_info(&parts.headers, &signature, body_len)?;
     if payload.size > PUT_BYTES_MAX {
         return Err(too_large_error(PUT_BYTES_MAX));
     }
@@ -206,11 +209,11 @@ fn reject_duplicate_headers(headers: &HeaderMap) -> Result<(), Rejection> {
 }
 
 /// Whether the request's body is the data of an object or a part.
-fn is_object_payload(parts: &Parts, query: &Query, rules: &RequestRules) -> bool {
+fn carries_object_data(parts: &Parts, query: &Query, rules: &RequestRules) -> bool {
     parts.method == Method::PUT
         && !parts.headers.contains_key("x-amz-copy-source")
-        && !query.has_any(&NON_PAYLOAD_SUBRESOURCES)
-        && !is_rdma_control(parts, rules)
+        && !query.has_any(&NON_OBJECT_DATA_SUBRESOURCES)
+        && !is_rdma_control_request(parts, rules)
         && addresses_object(parts, rules)
 }
 
@@ -227,8 +230,8 @@ pub fn check_bucket_name(parts: &Parts, rules: &RequestRules) -> Result<(), Reje
 
 /// Whether the request sets up or controls an RDMA connection or transfer, rather than addressing a
 /// bucket.
-pub fn is_rdma_control(parts: &Parts, rules: &RequestRules) -> bool {
-    CONTROL_PREFIXES
+pub fn is_rdma_control_request(parts: &Parts, rules: &RequestRules) -> bool {
+    CONTROL_PATH_PREFIXES
         .iter()
         .any(|prefix| parts.uri.path().starts_with(prefix))
         && !host::is_virtual_hosted(&parts.headers, rules)
@@ -255,20 +258,20 @@ fn parse_numeric_header(headers: &HeaderMap, name: &str) -> Result<Option<u64>, 
     }
 }
 
-fn parse_payload(
+fn parse_payload_info(
     headers: &HeaderMap,
     signature: &SignatureKind,
     body_len: Option<u64>,
 ) -> Result<PayloadInfo, Rejection> {
-    let (framing, sha256) = parse_framing(headers)?;
-    let allows_chunks = match signature {
+    let (framing, sha256) = parse_framing_and_sha256(headers)?;
+    let allows_chunked_encoding = match signature {
         SignatureKind::HeaderV4(_) => true,
         // Unsigned chunks would let a client bypass the payload signature. An anonymous request has
         // no signature to bypass, so it may use them.
         SignatureKind::Anonymous => framing == Framing::UnsignedChunks,
         _ => false,
     };
-    if framing != Framing::Plain && !allows_chunks {
+    if framing != Framing::Plain && !allows_chunked_encoding {
         let message = "Chunked payloads must be authenticated by the Authorization header.";
         return Err(errors::rejection(S3ErrorCode::InvalidRequest, message));
     }
@@ -283,7 +286,7 @@ fn parse_payload(
     })
 }
 
-fn parse_framing(headers: &HeaderMap) -> Result<(Framing, Option<[u8; 32]>), Rejection> {
+fn parse_framing_and_sha256(headers: &HeaderMap) -> Result<(Framing, Option<[u8; 32]>), Rejection> {
     let Some(value) = headers.get("x-amz-content-sha256") else {
         return Ok((Framing::Plain, None));
     };
@@ -320,7 +323,7 @@ fn parse_framing(headers: &HeaderMap) -> Result<(Framing, Option<[u8; 32]>), Rej
 mod tests {
     use super::super::signature::SigV2;
     use super::super::test_requests::{
-        parts, rejection_code, request_rules, v4_authorization_header,
+        admission_error_code, parts, request_rules, v4_authorization_header,
     };
     use super::*;
 
@@ -334,7 +337,7 @@ mod tests {
                 .into_iter()
                 .chain(headers.iter().copied())
                 .collect();
-            admit(
+            admit_request(
                 &mut parts("PUT", "/b/k", &all_headers),
                 &request_rules(SigV2::Off),
             )
@@ -391,15 +394,18 @@ mod tests {
                 ("content-length", "4194305"),
             ],
         );
-        assert_eq!(rejection_code(&post_request, SigV2::Off), "EntityTooLarge");
+        assert_eq!(
+            admission_error_code(&post_request, SigV2::Off),
+            "EntityTooLarge"
+        );
         let form_headers = [("content-type", "multipart/form-data; boundary=x")];
         assert_eq!(
-            rejection_code(&parts("POST", "/b", &form_headers), SigV2::Off),
+            admission_error_code(&parts("POST", "/b", &form_headers), SigV2::Off),
             "MissingContentLength"
         );
         let form_headers = [form_headers[0], ("content-length", "6000000000")];
         assert_eq!(
-            rejection_code(&parts("POST", "/b", &form_headers), SigV2::Off),
+            admission_error_code(&parts("POST", "/b", &form_headers), SigV2::Off),
             "EntityTooLarge"
         );
     }
@@ -407,7 +413,7 @@ mod tests {
     #[test]
     fn anonymous_requests_are_limited_to_object_operations() {
         let is_admitted = |method: &str, uri: &str, headers: &[(&str, &str)]| {
-            admit(&mut parts(method, uri, headers), &request_rules(SigV2::Off)).is_ok()
+            admit_request(&mut parts(method, uri, headers), &request_rules(SigV2::Off)).is_ok()
         };
         assert!(
             is_admitted("GET", "/bucket?list-type=2", &[])
@@ -441,7 +447,7 @@ mod tests {
             ("DELETE", "/bucket/k"),
         ] {
             assert_eq!(
-                rejection_code(&parts(method, uri, &[("content-length", "5")]), SigV2::Off),
+                admission_error_code(&parts(method, uri, &[("content-length", "5")]), SigV2::Off),
                 "AccessDenied",
                 "{method} {uri}"
             );
@@ -459,7 +465,7 @@ mod tests {
             .into_iter()
             .chain(headers.iter().copied())
             .collect();
-            admit(
+            admit_request(
                 &mut parts(method, uri, &all_headers),
                 &request_rules(SigV2::Off),
             )

@@ -26,7 +26,7 @@ pub fn stored_headers(headers: &HeaderMap) -> Result<Headers, Rejection> {
 
 /// Returns a header's values, joined as they would be stored, for use in authorization. Invalid
 /// UTF-8 is converted lossily, so that the header still counts as present.
-pub fn joined_values(headers: &HeaderMap, name: &str) -> Option<String> {
+pub fn joined_header_values(headers: &HeaderMap, name: &str) -> Option<String> {
     let mut values = headers
         .get_all(name)
         .iter()
@@ -44,7 +44,7 @@ pub fn joined_values(headers: &HeaderMap, name: &str) -> Option<String> {
 /// Returns the value to store for a header: its values joined by commas. Returns `None` if the
 /// joined value is empty, except for user metadata, which may be empty.
 fn stored_value(headers: &HeaderMap, name: &HeaderName) -> Result<Option<String>, Rejection> {
-    let mut joined_values = String::new();
+    let mut joined_value = String::new();
     for value in headers.get_all(name) {
         let text = std::str::from_utf8(value.as_bytes()).map_err(|_| {
             errors::rejection(
@@ -52,22 +52,22 @@ fn stored_value(headers: &HeaderMap, name: &HeaderName) -> Result<Option<String>
                 format!("The header {name} is not UTF-8."),
             )
         })?;
-        if !joined_values.is_empty() {
-            joined_values.push(',');
+        if !joined_value.is_empty() {
+            joined_value.push(',');
         }
         let is_user_metadata = name.as_str().starts_with(USER_METADATA_PREFIX);
-        joined_values.push_str(&if is_user_metadata {
+        joined_value.push_str(&if is_user_metadata {
             encoded_words::decode(text)
         } else {
             text.into()
         });
     }
     if name.as_str() == "content-encoding" {
-        joined_values = without_aws_chunked(&joined_values);
+        joined_value = without_aws_chunked(&joined_value);
     }
     Ok(
-        (!joined_values.is_empty() || name.as_str().starts_with(USER_METADATA_PREFIX))
-            .then_some(joined_values),
+        (!joined_value.is_empty() || name.as_str().starts_with(USER_METADATA_PREFIX))
+            .then_some(joined_value),
     )
 }
 
@@ -87,14 +87,14 @@ pub fn requested_acl(headers: &HeaderMap) -> Result<RequestedAcl, Rejection> {
     let acl_headers = headers
         .iter()
         .filter(|(name, _)| is_acl_header(name.as_str()));
-    let mut pairs = Vec::new();
+    let mut acl_header_pairs = Vec::new();
     for (name, value) in acl_headers {
-        pairs.push((
+        acl_header_pairs.push((
             name.as_str(),
             std::str::from_utf8(value.as_bytes()).map_err(|_| AclError::InvalidHeader)?,
         ));
     }
-    Ok(RequestedAcl::from_headers(pairs.into_iter())?)
+    Ok(RequestedAcl::from_headers(acl_header_pairs.into_iter())?)
 }
 
 #[cfg(test)]
@@ -161,11 +161,11 @@ mod tests {
     }
 
     #[test]
-    fn expected_owner_is_read_from_query() {
+    fn expected_owner_is_read_from_lowercase_query() {
         let owners_from_query = |query: &str| {
             let mut headers = HeaderMap::new();
             merge_amz_parameters(&mut headers, &Query::parse(Some(query)).unwrap()).unwrap();
-            let header_value = |name: &str| joined_values(&headers, name);
+            let header_value = |name: &str| joined_header_values(&headers, name);
             [
                 "x-amz-expected-bucket-owner",
                 "x-amz-source-expected-bucket-owner",
@@ -199,7 +199,7 @@ mod tests {
             "cache-control",
         ] {
             assert_eq!(
-                joined_values(&headers, name).as_deref(),
+                joined_header_values(&headers, name).as_deref(),
                 object_headers.get(name),
                 "{name}"
             );
@@ -207,8 +207,8 @@ mod tests {
         let mut headers = HeaderMap::new();
         headers.insert("x-amz-tagging", HeaderValue::from_bytes(b"a=\xff").unwrap());
         assert!(
-            joined_values(&headers, "x-amz-tagging").is_some()
-                && joined_values(&headers, "x-amz-acl").is_none()
+            joined_header_values(&headers, "x-amz-tagging").is_some()
+                && joined_header_values(&headers, "x-amz-acl").is_none()
         );
     }
 

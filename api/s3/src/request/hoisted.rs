@@ -4,7 +4,7 @@
 //! These parameters are copied into the headers before anything else reads the request. SigV4 signs
 //! them as part of the query; SigV2 signs them as headers.
 
-use super::headers::joined_values;
+use super::headers::joined_header_values;
 use super::signature::SignatureKind;
 use crate::errors::{self, Rejection};
 use crate::query::Query;
@@ -61,7 +61,7 @@ pub fn merge_amz_parameters(headers: &mut HeaderMap, query: &Query) -> Result<()
     for (name, value) in query.pairs().filter(|(name, value)| {
         is_hoisted_amz_header(name) && !is_ignorable_empty_parameter(name, value)
     }) {
-        match joined_values(headers, name).filter(|header_value| !header_value.is_empty()) {
+        match joined_header_values(headers, name).filter(|header_value| !header_value.is_empty()) {
             None => insert_header(headers, name, value)?,
             Some(header_value) if header_value.trim() == value.trim() => {}
             Some(_) => {
@@ -102,15 +102,15 @@ fn is_ignorable_empty_parameter(name: &str, value: &str) -> bool {
     value.is_empty() && !super::normalize::is_significant_when_empty(&name.to_ascii_lowercase())
 }
 
-/// Copies the parameters whose lower-case name matches `predicate`, unless the request already has
+/// Copies the parameters whose lower-case name matches `should_copy`, unless the request already has
 /// that header.
 fn copy_missing_headers(
     headers: &mut HeaderMap,
     query: &Query,
-    predicate: fn(&str) -> bool,
+    should_copy: fn(&str) -> bool,
 ) -> Result<(), Rejection> {
     for (name, value) in query.pairs() {
-        if predicate(&name.to_ascii_lowercase()) && !headers.contains_key(name) {
+        if should_copy(&name.to_ascii_lowercase()) && !headers.contains_key(name) {
             insert_header(headers, name, value)?;
         }
     }

@@ -142,11 +142,11 @@ fn may_have_bucket_prefix(host: &str) -> bool {
 /// bucket. A sync client would mistake the ListBuckets response for an empty bucket, and delete its
 /// own copies of the objects.
 pub fn reject_misparsed_list_objects(
-    operation: &str,
+    operation_name: &str,
     headers: &HeaderMap,
     uri: &Uri,
 ) -> Result<(), Rejection> {
-    if operation != "ListBuckets"
+    if operation_name != "ListBuckets"
         || !may_have_bucket_prefix(host_header(headers))
         || !Query::parse(uri.query()).is_some_and(|query| query.has_any(&LIST_OBJECTS_PARAMETERS))
     {
@@ -199,7 +199,7 @@ struct BucketPrefixedHost {
 impl BucketPrefixedHost {
     /// Finds an existing bucket whose name prefixes `host`, if the host is outside the domain.
     /// Bucket names may contain dots.
-    fn find(host: &str, domain: Option<&str>, config: &Config) -> Option<Self> {
+    fn find_existing_bucket(host: &str, domain: Option<&str>, config: &Config) -> Option<Self> {
         if domain.is_some_and(|domain| is_within_domain(domain, host)) {
             return None;
         }
@@ -215,7 +215,7 @@ impl BucketPrefixedHost {
     }
 
     /// Builds the error for a misaddressed request to `host`.
-    fn to_error(&self, host: &str) -> Rejection {
+    fn to_misaddressed_error(&self, host: &str) -> Rejection {
         let Self {
             bucket,
             parent_domain,
@@ -236,7 +236,7 @@ impl BucketPrefixedHost {
 /// The signature is verified first, so that a bad signature gets the usual error. For that check
 /// the bucket is taken from the host, as the client intended.
 pub struct MisaddressedRequestHandler {
-    bucket_resolver: MisaddressedHostResolver,
+    host_resolver: MisaddressedHostResolver,
     config_refresher: ConfigRefresher,
     /// A separate s3s service that verifies a misaddressed request's signature and then rejects the
     /// request.
@@ -251,14 +251,14 @@ impl MisaddressedRequestHandler {
         mut builder: S3ServiceBuilder,
     ) -> Self {
         let config_refresher = ConfigRefresher::new(backend.clone());
-        let bucket_resolver = MisaddressedHostResolver {
+        let host_resolver = MisaddressedHostResolver {
             backend,
             domain: domain.cloned(),
         };
-        builder.set_host(bucket_resolver.clone());
-        builder.set_route(bucket_resolver.clone());
+        builder.set_host(host_resolver.clone());
+        builder.set_route(host_resolver.clone());
         Self {
-            bucket_resolver,
+            host_resolver,
             config_refresher,
             rejecting_service: builder.build(),
         }
@@ -274,7 +274,7 @@ impl MisaddressedRequestHandler {
     ) -> Result<Option<RequestRules>, Rejection> {
         let host = host_header(&parts.headers);
         let is_in_domain = self
-            .bucket_resolver
+            .host_resolver
             .domain
             .as_deref()
             .is_some_and(|domain| is_within_domain(domain, host));
@@ -284,17 +284,16 @@ impl MisaddressedRequestHandler {
         // The cached bucket list may be stale, so refresh it in two cases. First, before rejecting
         // a request: the bucket in the host may have been deleted. Second, if the request would
         // list, create or delete buckets when parsed as path-style: the host may name a new bucket.
-        if self.bucket_resolver.resolve(host).is_none() && !lists_creates_or_deletes_buckets(parts)
-        {
+        if self.host_resolver.resolve(host).is_none() && !lists_creates_or_deletes_buckets(parts) {
             return Ok(None);
         }
         self.config_refresher.refresh().await?;
-        let host_bucket = self
-            .bucket_resolver
+        let prefixed_host = self
+            .host_resolver
             .resolve(host)
             .filter(|host_bucket| !is_delete_bucket(parts, &host_bucket.bucket));
-        Ok(host_bucket.map(|host_bucket| RequestRules {
-            domain: Some(host_bucket.parent_domain),
+        Ok(prefixed_host.map(|prefixed_host| RequestRules {
+            domain: Some(prefixed_host.parent_domain),
             ..rules.clone()
         }))
     }
@@ -325,7 +324,11 @@ struct MisaddressedHostResolver {
 
 impl MisaddressedHostResolver {
     fn resolve(&self, host: &str) -> Option<BucketPrefixedHost> {
-        BucketPrefixedHost::find(host, self.domain.as_deref(), &self.backend.config())
+        BucketPrefixedHost::find_existing_bucket(
+            host,
+            self.domain.as_deref(),
+            &self.backend.config(),
+        )
     }
 }
 
@@ -334,7 +337,7 @@ impl S3Host for MisaddressedHostResolver {
     fn parse_host_header<'a>(&'a self, host: &'a str) -> S3Result<VirtualHost<'a>> {
         let virtual_host = VirtualHost::new(host);
         Ok(match self.resolve(host) {
-            Some(host_bucket) => virtual_host.with_bucket(host_bucket.bucket.to_string()),
+            Some(prefixed_host) => virtual_host.with_bucket(prefixed_host.bucket.to_string()),
             None => virtual_host,
         })
     }
@@ -375,8 +378,8 @@ impl S3Route for MisaddressedHostResolver {
         };
         Err(to_s3_error(
             self.resolve(host)
-                .map_or_else(no_such_bucket_error, |host_bucket| {
-                    host_bucket.to_error(host_name(host).unwrap_or(host))
+                .map_or_else(no_such_bucket_error, |prefixed_host| {
+                    prefixed_host.to_misaddressed_error(host_name(host).unwrap_or(host))
                 }),
         ))
     }
@@ -391,9 +394,9 @@ mod tests {
     #[test]
     fn only_subdomains_name_a_bucket() {
         for domain in ["s3.example:9000", "S3.Example", "s3.example."] {
-            let resolver = VirtualHostDomain(domain.into());
+            let virtual_host_domain = VirtualHostDomain(domain.into());
             let bucket_for_host = |host: &str| {
-                resolver
+                virtual_host_domain
                     .parse_host_header(host)
                     .unwrap()
                     .bucket()
@@ -442,8 +445,12 @@ mod tests {
             config.buckets.insert(bucket_name, bucket);
         }
         let find = |host, domain| {
-            BucketPrefixedHost::find(host, domain, &config)
-                .map(|host_bucket| (host_bucket.bucket.to_string(), host_bucket.parent_domain))
+            BucketPrefixedHost::find_existing_bucket(host, domain, &config).map(|prefixed_host| {
+                (
+                    prefixed_host.bucket.to_string(),
+                    prefixed_host.parent_domain,
+                )
+            })
         };
         let expected_match = || Some(("photos".to_owned(), "store.lan".to_owned()));
         for host in [
@@ -466,8 +473,8 @@ mod tests {
         }
         config.buckets.remove(&BucketName::new("photos").unwrap());
         let find = |host| {
-            BucketPrefixedHost::find(host, None, &config)
-                .map(|host_bucket| host_bucket.bucket.to_string())
+            BucketPrefixedHost::find_existing_bucket(host, None, &config)
+                .map(|prefixed_host| prefixed_host.bucket.to_string())
         };
         assert_eq!(
             find("photos.2026.store.lan").as_deref(),

@@ -33,17 +33,17 @@ pub fn attach_session(parts: &mut Parts, backend: &dyn Backend) -> Result<(), Re
         .map(|value| value.to_str().unwrap_or_default().to_owned());
     // A SigV2 presigned URL carries the token as a query parameter, but signs it as a header. The
     // S3 library (s3s) looks for it among the headers, so it is copied there below.
-    let v2_token = query.get(TOKEN_HEADER.as_str()).map(str::to_owned);
+    let sigv2_query_token = query.get(TOKEN_HEADER.as_str()).map(str::to_owned);
     let candidate_tokens = [
         header_token,
         query.get(TOKEN_V4_PARAMETER).map(str::to_owned),
-        v2_token.clone(),
+        sigv2_query_token.clone(),
     ];
-    let mut tokens = candidate_tokens
+    let mut nonempty_tokens = candidate_tokens
         .into_iter()
         .flatten()
         .filter(|token| !token.is_empty());
-    let token = tokens.next();
+    let token = nonempty_tokens.next();
     let access_key = claimed_access_key(parts, &query);
     let Some(token) = token else {
         return match access_key {
@@ -57,11 +57,11 @@ pub fn attach_session(parts: &mut Parts, backend: &dyn Backend) -> Result<(), Re
             _ => Ok(()),
         };
     };
-    if tokens.any(|other_token| other_token != token) {
+    if nonempty_tokens.any(|other_token| other_token != token) {
         return Err(token_rejection(TokenError::Invalid));
     }
     let session = verify_token(&token, &access_key.unwrap_or_default(), backend)?;
-    if let Some(token) = v2_token.and_then(|token| HeaderValue::from_str(&token).ok()) {
+    if let Some(token) = sigv2_query_token.and_then(|token| HeaderValue::from_str(&token).ok()) {
         parts.headers.insert(TOKEN_HEADER, token);
     }
     parts.extensions.insert(session);

@@ -84,7 +84,7 @@ pub enum SignatureKind {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AuthorizationV4 {
     /// `date/region/service/aws4_request`.
-    pub scope: String,
+    pub credential_scope: String,
     /// Header names, in lower case.
     pub signed_headers: Vec<String>,
     /// The signature, in hex.
@@ -106,16 +106,17 @@ pub fn claimed_access_key(parts: &Parts, query: &Query) -> Option<String> {
         .headers
         .get(header::AUTHORIZATION)
         .and_then(|value| value.to_str().ok());
-    let v4_access_key = |credential: &str| Some(split_credential(credential)?.0.to_owned());
+    let access_key_from_credential =
+        |credential: &str| Some(split_credential(credential)?.0.to_owned());
     match authorization {
         Some(text) => match text.strip_prefix("AWS ") {
             Some(v2_credentials) => v2_credentials
                 .rsplit_once(':')
                 .map(|(access_key, _)| access_key.to_owned()),
-            None => v4_access_key(credential_field(text)?),
+            None => access_key_from_credential(credential_field(text)?),
         },
         None => match query.get("X-Amz-Credential") {
-            Some(credential) => v4_access_key(credential),
+            Some(credential) => access_key_from_credential(credential),
             None => query.get("AWSAccessKeyId").map(str::to_owned),
         },
     }
@@ -123,7 +124,7 @@ pub fn claimed_access_key(parts: &Parts, query: &Query) -> Option<String> {
 
 /// Determines how the request is signed, and checks that the signature covers every header that
 /// affects the request.
-pub fn signature_kind(
+pub fn classify_and_check_signature(
     parts: &Parts,
     query: &Query,
     rules: &RequestRules,
@@ -176,8 +177,8 @@ pub fn signature_kind(
                 )
             })?;
             let error_code = S3ErrorCode::AuthorizationHeaderMalformed;
-            check_scope(
-                &authorization_v4.scope,
+            check_credential_scope(
+                &authorization_v4.credential_scope,
                 rules,
                 is_region_discovery(parts, query),
                 error_code,
@@ -273,7 +274,7 @@ fn check_presigned_v4(
             "Error parsing the X-Amz-Credential parameter.",
         ));
     };
-    check_scope(
+    check_credential_scope(
         scope,
         rules,
         is_region_discovery(parts, query),
@@ -336,14 +337,13 @@ pub fn copy_date_header(headers: &mut HeaderMap, signature: &SignatureKind) {
         .get(header::DATE)
         .and_then(|value| dates::parse(value.to_str().ok()?));
     // A date at the end of the supported range may overflow when converted to UTC.
-    let timestamp = date.and_then(|date| {
+    let amz_date = date.and_then(|date| {
         date.checked_to_offset(UtcOffset::UTC)?
             .format(BASIC_DATE_FORMAT)
             .ok()
     });
-    if let Some(timestamp) = timestamp.and_then(|timestamp| HeaderValue::from_str(&timestamp).ok())
-    {
-        headers.insert(AMZ_DATE_HEADER, timestamp);
+    if let Some(amz_date) = amz_date.and_then(|amz_date| HeaderValue::from_str(&amz_date).ok()) {
+        headers.insert(AMZ_DATE_HEADER, amz_date);
     }
 }
 
@@ -370,18 +370,18 @@ pub fn normalize_authorization(headers: &mut HeaderMap) {
     }
 }
 
-fn check_scope(
+fn check_credential_scope(
     scope: &str,
     rules: &RequestRules,
     is_region_discovery: bool,
-    code: S3ErrorCode,
+    error_code: S3ErrorCode,
     signature_location: &str,
 ) -> Result<(), Rejection> {
     if scope.split('/').nth(2) != Some("s3") {
         let message = format!(
             "The authorization {signature_location} is malformed; the service must be 's3'."
         );
-        return Err(errors::rejection(code, message));
+        return Err(errors::rejection(error_code, message));
     }
     match scope.split('/').nth(1) {
         Some(region)
@@ -396,7 +396,7 @@ fn check_scope(
                  expecting '{}'",
                 rules.region
             );
-            Err(errors::rejection(code, message)
+            Err(errors::rejection(error_code, message)
                 .with_header(errors::BUCKET_REGION_HEADER, &rules.region))
         }
     }
@@ -432,8 +432,8 @@ fn check_required_headers_signed(
 }
 
 /// Returns a field of a SigV4 `Authorization` header.
-fn authorization_field<'a>(authorization: &'a str, name: &str) -> Option<&'a str> {
-    let fields = authorization.strip_prefix("AWS4-HMAC-SHA256")?;
+fn authorization_field<'a>(authorization_header: &'a str, name: &str) -> Option<&'a str> {
+    let fields = authorization_header.strip_prefix("AWS4-HMAC-SHA256")?;
     let field = fields
         .split([',', ' ', '\t'])
         .find_map(|field| field.strip_prefix(name));
@@ -442,15 +442,15 @@ fn authorization_field<'a>(authorization: &'a str, name: &str) -> Option<&'a str
         .filter(|value| !value.is_empty())
 }
 
-fn credential_field(authorization: &str) -> Option<&str> {
-    authorization_field(authorization, "Credential")
+fn credential_field(authorization_header: &str) -> Option<&str> {
+    authorization_field(authorization_header, "Credential")
 }
 
-fn parse_authorization(text: &str) -> Option<AuthorizationV4> {
-    let field = |name: &str| authorization_field(text, name);
-    let (_, scope) = split_credential(credential_field(text)?)?;
+fn parse_authorization(authorization_header: &str) -> Option<AuthorizationV4> {
+    let field = |name: &str| authorization_field(authorization_header, name);
+    let (_, scope) = split_credential(credential_field(authorization_header)?)?;
     Some(AuthorizationV4 {
-        scope: scope.to_owned(),
+        credential_scope: scope.to_owned(),
         signed_headers: field("SignedHeaders")?
             .split(';')
             .map(str::to_ascii_lowercase)
@@ -486,9 +486,9 @@ fn is_form(parts: &Parts, query: &Query) -> Result<bool, Rejection> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::guard::admit;
+    use super::super::guard::admit_request;
     use super::super::test_requests::{
-        parts, rejection_code, request_rules, v4_authorization_header,
+        admission_error_code, parts, request_rules, v4_authorization_header,
     };
     use super::*;
 
@@ -505,7 +505,7 @@ mod tests {
             ("content-length", "0"),
         ];
         assert!(
-            admit(
+            admit_request(
                 &mut parts("PUT", "/b/k", &base_headers),
                 &request_rules(SigV2::Presigned)
             )
@@ -518,27 +518,27 @@ mod tests {
                 .chain([(extra_header, "v")])
                 .collect();
             assert_eq!(
-                rejection_code(&parts("PUT", "/b/k", &headers), SigV2::Presigned),
+                admission_error_code(&parts("PUT", "/b/k", &headers), SigV2::Presigned),
                 "AccessDenied",
                 "{extra_header}"
             );
             let uri = "/b/k?X-Amz-Algorithm=AWS4-HMAC-SHA256&X-Amz-Credential=AK%2F20261123%2Fus-east-1%2Fs3%2Faws4_request&X-Amz-SignedHeaders=host&X-Amz-Signature=ab";
             assert!(
-                admit(
+                admit_request(
                     &mut parts("PUT", uri, &[("content-length", "1")]),
                     &request_rules(SigV2::Off)
                 )
                 .is_ok()
             );
             assert_eq!(
-                rejection_code(
+                admission_error_code(
                     &parts("PUT", uri, &[("content-length", "1"), (extra_header, "v")]),
                     SigV2::Presigned
                 ),
                 "AccessDenied"
             );
             assert!(
-                admit(
+                admit_request(
                     &mut parts(
                         "PUT",
                         &uri.replace("=host", &format!("=host%3B{extra_header}")),
@@ -555,7 +555,7 @@ mod tests {
     fn host_must_be_signed_and_region_must_match() {
         let authorization_header = v4_authorization_header("x-amz-date");
         assert_eq!(
-            rejection_code(
+            admission_error_code(
                 &parts(
                     "GET",
                     "/b",
@@ -570,7 +570,7 @@ mod tests {
         );
         let wrong_region_authorization =
             v4_authorization_header("host").replace("us-east-1", "eu-west-1");
-        let error = admit(
+        let error = admit_request(
             &mut parts(
                 "GET",
                 "/b",
@@ -587,7 +587,7 @@ mod tests {
     fn multiple_signatures_are_rejected() {
         let v4_authorization = v4_authorization_header("host");
         assert_eq!(
-            rejection_code(
+            admission_error_code(
                 &parts(
                     "GET",
                     "/b?Signature=x&AWSAccessKeyId=y",
@@ -598,7 +598,7 @@ mod tests {
             "InvalidArgument"
         );
         assert_eq!(
-            rejection_code(
+            admission_error_code(
                 &parts(
                     "GET",
                     "/b",
@@ -612,14 +612,14 @@ mod tests {
             "InvalidRequest"
         );
         assert_eq!(
-            rejection_code(
+            admission_error_code(
                 &parts("GET", "/b", &[("authorization", "Basic abc")]),
                 SigV2::On
             ),
             "AuthorizationHeaderMalformed"
         );
         assert_eq!(
-            rejection_code(
+            admission_error_code(
                 &parts(
                     "GET",
                     "/b",
@@ -638,11 +638,11 @@ mod tests {
     fn sigv2_is_accepted_only_where_enabled() {
         let presigned_request = parts("GET", "/b/k?AWSAccessKeyId=AK&Signature=s&Expires=1", &[]);
         assert_eq!(
-            rejection_code(&presigned_request, SigV2::Off),
+            admission_error_code(&presigned_request, SigV2::Off),
             "InvalidRequest"
         );
         assert_eq!(
-            admit(
+            admit_request(
                 &mut presigned_request.clone(),
                 &request_rules(SigV2::Presigned)
             )
@@ -650,7 +650,7 @@ mod tests {
             .signature,
             SignatureKind::PresignedV2
         );
-        let now = crate::response::headers::http_date(tenfour_ops::now_ms());
+        let current_http_date = crate::response::headers::http_date(tenfour_ops::now_ms());
         let request_with_date = |date: &str| {
             parts(
                 "GET",
@@ -659,30 +659,33 @@ mod tests {
             )
         };
         assert_eq!(
-            rejection_code(&request_with_date(&now), SigV2::Presigned),
+            admission_error_code(&request_with_date(&current_http_date), SigV2::Presigned),
             "InvalidRequest"
         );
         assert_eq!(
-            admit(&mut request_with_date(&now), &request_rules(SigV2::On))
-                .unwrap()
-                .signature,
+            admit_request(
+                &mut request_with_date(&current_http_date),
+                &request_rules(SigV2::On)
+            )
+            .unwrap()
+            .signature,
             SignatureKind::HeaderV2
         );
         assert_eq!(
-            rejection_code(
+            admission_error_code(
                 &request_with_date("Sun, 06 Nov 1994 08:49:37 GMT"),
                 SigV2::On
             ),
             "RequestTimeTooSkewed"
         );
         assert_eq!(
-            rejection_code(&request_with_date("yesterday"), SigV2::On),
+            admission_error_code(&request_with_date("yesterday"), SigV2::On),
             "AccessDenied"
         );
         let duplicate_parameter_uri =
             "/b/k?AWSAccessKeyId=AK&Signature=s&Expires=1&uploadId=a&uploadId=b";
         assert_eq!(
-            rejection_code(&parts("GET", duplicate_parameter_uri, &[]), SigV2::On),
+            admission_error_code(&parts("GET", duplicate_parameter_uri, &[]), SigV2::On),
             "InvalidArgument"
         );
     }
@@ -709,7 +712,7 @@ mod tests {
                 .chain(headers.iter().copied())
                 .collect();
             let mut parts = parts("GET", "/b/k", &all_headers);
-            let signature = signature_kind(
+            let signature = classify_and_check_signature(
                 &parts,
                 &Query::parse(None).unwrap(),
                 &request_rules(SigV2::Off),
@@ -749,7 +752,7 @@ mod tests {
                 .collect();
             parts("POST", uri, &headers)
         };
-        let form_admission = admit(
+        let form_admission = admit_request(
             &mut post_request("Multipart/Form-Data; boundary=x", "/b", &[]),
             &request_rules(SigV2::On),
         );
@@ -759,7 +762,7 @@ mod tests {
             "multipart/form-data+xml",
             "multipart/mixed",
         ] {
-            let code = rejection_code(
+            let code = admission_error_code(
                 &post_request(content_type, "/b", &[("authorization", &v4_authorization)]),
                 SigV2::On,
             );
@@ -767,7 +770,7 @@ mod tests {
         }
         // In CreateMultipartUpload, `Content-Type` describes the future object.
         let admit_create_upload = |content_type: &str| {
-            admit(
+            admit_request(
                 &mut post_request(
                     content_type,
                     "/b/k?uploads",
@@ -795,7 +798,7 @@ mod tests {
             &[("authorization", &v4_authorization)],
         );
         assert_eq!(
-            rejection_code(&signed_request, SigV2::On),
+            admission_error_code(&signed_request, SigV2::On),
             "InvalidArgument"
         );
         let mut non_ascii_request = signed_request;
@@ -805,7 +808,7 @@ mod tests {
             header::HeaderValue::from_bytes(content_type).unwrap(),
         );
         assert_eq!(
-            rejection_code(&non_ascii_request, SigV2::On),
+            admission_error_code(&non_ascii_request, SigV2::On),
             "InvalidArgument"
         );
         let presigned_request = post_request(
@@ -814,7 +817,7 @@ mod tests {
             &[],
         );
         assert_eq!(
-            rejection_code(&presigned_request, SigV2::On),
+            admission_error_code(&presigned_request, SigV2::On),
             "InvalidArgument"
         );
     }
@@ -824,7 +827,7 @@ mod tests {
         let sts_authorization = v4_authorization_header("host").replace("/s3/", "/sts/");
         let sts_request = parts("GET", "/b", &[("authorization", &sts_authorization)]);
         assert_eq!(
-            rejection_code(&sts_request, SigV2::On),
+            admission_error_code(&sts_request, SigV2::On),
             "AuthorizationHeaderMalformed"
         );
     }

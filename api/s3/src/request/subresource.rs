@@ -59,15 +59,15 @@ const SUBRESOURCES: [&str; 42] = [
 const DANGEROUS_PARAMETERS: [&str; 4] = ["tag", "tags", "append", "symlink"];
 
 /// Rejects a request whose query names a subresource, or seems to misspell one, if s3s routed it to
-/// a plain object or bucket operation. `operation` is the name of the operation that s3s chose.
+/// a plain object or bucket operation. `operation_name` is the name of the operation that s3s chose.
 pub fn reject_unknown_subresource(
-    operation: &str,
+    operation_name: &str,
     query: Option<&str>,
 ) -> Result<(), errors::Rejection> {
     // Parameters that restrict a write to one part, upload or version. If one of them were
     // misspelled and ignored, the write would affect the whole object. `None` means that the
     // operation is a read.
-    let narrowing_parameters: Option<&[&str]> = match operation {
+    let narrowing_parameters: Option<&[&str]> = match operation_name {
         "GetObject" | "HeadObject" | "ListObjects" | "ListParts" => None,
         "PutObject" | "CopyObject" => Some(&["partNumber", "uploadId"]),
         "DeleteObject" | "CreateBucket" | "DeleteBucket" => {
@@ -80,15 +80,15 @@ pub fn reject_unknown_subresource(
         // For reads, reject only subresource names without a value. A misrouted read is harmless,
         // and applications add parameters such as `session=17` to URLs.
         None => value.is_empty() && SUBRESOURCES.contains(name),
-        Some(_) if *name == "versionId" && operation == "DeleteObject" => false,
+        Some(_) if *name == "versionId" && operation_name == "DeleteObject" => false,
         Some(narrowing_parameters) => {
             let resembles_subresource =
-                |known_name: &&str| resembles(name, known_name, value.is_empty());
+                |known_name: &&str| names_resemble(name, known_name, value.is_empty());
             SUBRESOURCES.iter().any(resembles_subresource)
                 || value.is_empty() && DANGEROUS_PARAMETERS.contains(name)
                 || narrowing_parameters
                     .iter()
-                    .any(|known_name| resembles(name, known_name, true))
+                    .any(|known_name| names_resemble(name, known_name, true))
         }
     };
     let query = Query::parse(query);
@@ -113,7 +113,7 @@ fn is_rdma_parameter(name: &str) -> bool {
 
 /// Whether two names match, ignoring case and punctuation. With `allow_typos`, the names may
 /// differ by one edit, or by two if `known_name` has at least seven characters.
-fn resembles(name: &str, known_name: &str, allow_typos: bool) -> bool {
+fn names_resemble(name: &str, known_name: &str, allow_typos: bool) -> bool {
     if name.len().abs_diff(known_name.len()) > 4 {
         return false;
     }

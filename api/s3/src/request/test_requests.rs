@@ -1,6 +1,6 @@
 //! Hand-built requests for the tests of request validation.
 
-use super::guard::admit;
+use super::guard::admit_request;
 use super::signature::{RequestRules, SigV2};
 use hyper::Request;
 use hyper::http::request::Parts;
@@ -27,8 +27,8 @@ pub(super) fn v4_authorization_header(signed_headers: &str) -> String {
     )
 }
 
-pub(super) fn rejection_code(parts: &Parts, sigv2: SigV2) -> String {
-    admit(&mut parts.clone(), &request_rules(sigv2))
+pub(super) fn admission_error_code(parts: &Parts, sigv2: SigV2) -> String {
+    admit_request(&mut parts.clone(), &request_rules(sigv2))
         .unwrap_err()
         .code()
         .to_owned()

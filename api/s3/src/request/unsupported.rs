@@ -72,20 +72,20 @@ const PROTECTION_HEADER_PREFIXES: [(&str, &[&str]); 3] = [
     ),
 ];
 
-/// Checks a name and value against `table`. Returns `None` if the table does not list `name`.
+/// Checks a name and value against `features`. Returns `None` if the table does not list `name`.
 fn check_feature(
-    table: &[UnsupportedFeature],
+    features: &[UnsupportedFeature],
     name: &str,
     value: &[u8],
 ) -> Option<Result<(), Rejection>> {
-    let (_, noop_value, feature) = table
+    let (_, off_value, description) = features
         .iter()
         .find(|(feature_name, ..)| *feature_name == name)?;
-    let is_noop = noop_value.is_some_and(|noop_value| noop_value.as_bytes() == value);
-    Some(if is_noop {
+    let is_turned_off = off_value.is_some_and(|off_value| off_value.as_bytes() == value);
+    Some(if is_turned_off {
         Ok(())
     } else {
-        Err(not_implemented(feature))
+        Err(not_implemented(description))
     })
 }
 

@@ -38,7 +38,10 @@ where
     let body_stream = stream::unfold(Some(copy_future), |copy_future| async move {
         let mut copy_future = copy_future?;
         Some(match timeout(KEEPALIVE_INTERVAL, &mut copy_future).await {
-            Ok(reply) => (reply.map(|reply| late_response_body(&reply)), None),
+            Ok(copy_result) => (
+                copy_result.map(|copy_result| late_response_body(&copy_result)),
+                None,
+            ),
             Err(_) => (Ok(Bytes::from_static(b" ")), Some(copy_future)),
         })
     });
@@ -99,7 +102,7 @@ mod tests {
         }
     }
 
-    async fn run_copy(max_wait: Duration, outcome: S3Result<()>) -> (u16, String) {
+    async fn run_copy(max_wait: Duration, copy_result: S3Result<()>) -> (u16, String) {
         let (sender, receiver) = oneshot::channel();
         let service = S3ServiceBuilder::new(SlowCopyMock(Mutex::new(receiver))).build();
         let request = Request::put("/bucket/key").header("x-amz-copy-source", "/bucket/other");
@@ -117,10 +120,10 @@ mod tests {
                     .expect("the body should continue until the copy is done");
                 received_body.extend(frame.unwrap().into_data().unwrap());
             }
-            sender.send(outcome).unwrap();
+            sender.send(copy_result).unwrap();
             early_response
         } else {
-            sender.send(outcome).unwrap();
+            sender.send(copy_result).unwrap();
             response_future.await.unwrap()
         };
         let status = response.status().as_u16();
@@ -131,18 +134,19 @@ mod tests {
     #[tokio::test]
     async fn long_copy_responds_before_completion() {
         let no_such_key_error = || Err(to_s3_error(OpError::NoSuchKey));
-        let assert_copy_response = async |max_wait, outcome, status, expected: &str| {
-            let copy_future = timeout(Duration::from_secs(60), run_copy(max_wait, outcome));
-            let (actual_status, text) = copy_future
-                .await
-                .expect("keep-alive bytes should arrive before the copy is done");
-            assert_eq!(actual_status, status, "{text}");
-            assert!(
-                text.starts_with("<?xml ") && text.contains(expected),
-                "{text}"
-            );
-            assert_eq!(text.matches("<?xml").count(), 1, "{text}");
-        };
+        let assert_copy_response =
+            async |max_wait, copy_result, expected_status, expected_text: &str| {
+                let copy_future = timeout(Duration::from_secs(60), run_copy(max_wait, copy_result));
+                let (actual_status, text) = copy_future
+                    .await
+                    .expect("keep-alive bytes should arrive before the copy is done");
+                assert_eq!(actual_status, expected_status, "{text}");
+                assert!(
+                    text.starts_with("<?xml ") && text.contains(expected_text),
+                    "{text}"
+                );
+                assert_eq!(text.matches("<?xml").count(), 1, "{text}");
+            };
         tokio::join!(
             assert_copy_response(Duration::ZERO, Ok(()), 200, "<CopyObjectResult"),
             assert_copy_response(

@@ -1,6 +1,6 @@
 //! Adds the fields of Amazon S3's error responses that the S3 library (s3s) leaves out.
 
-use super::xml::if_valid_in_xml;
+use super::xml::echo_if_valid_xml;
 use crate::errors::BUCKET_REGION_HEADER;
 use crate::query::{Query, percent_decode};
 use crate::request::host;
@@ -27,24 +27,24 @@ const DEFAULT_MESSAGES: [(&str, &str); 2] = [
 
 /// The request details that an error response echoes.
 pub struct RequestErrorContext<'a> {
-    id: &'a str,
+    request_id: &'a str,
     uri: Uri,
     host: Option<HeaderValue>,
-    domain: Option<&'a str>,
-    is_copy: bool,
+    virtual_host_domain: Option<&'a str>,
+    has_copy_source: bool,
 }
 
 impl<'a> RequestErrorContext<'a> {
     /// Captures the request without parsing it, since most requests succeed and never need these
     /// details.
-    pub fn new(parts: &Parts, request_id: &'a str, domain: Option<&'a str>) -> Self {
+    pub fn new(parts: &Parts, request_id: &'a str, virtual_host_domain: Option<&'a str>) -> Self {
         let (uri, host) = (parts.uri.clone(), parts.headers.get(HOST).cloned());
         Self {
-            id: request_id,
+            request_id,
             uri,
             host,
-            domain,
-            is_copy: parts.headers.contains_key("x-amz-copy-source"),
+            virtual_host_domain,
+            has_copy_source: parts.headers.contains_key("x-amz-copy-source"),
         }
     }
 
@@ -53,8 +53,8 @@ impl<'a> RequestErrorContext<'a> {
         // For a copy request, a NoSuch* error may refer to the source object, whereas the path
         // names the destination. Omit the bucket and key from such an error.
         let may_concern_copy_source =
-            self.is_copy && matches!(code, "NoSuchBucket" | "NoSuchKey" | "NoSuchVersion");
-        let (bucket, key) = host::bucket_and_path(&headers, &self.uri, self.domain)
+            self.has_copy_source && matches!(code, "NoSuchBucket" | "NoSuchKey" | "NoSuchVersion");
+        let (bucket, key) = host::bucket_and_path(&headers, &self.uri, self.virtual_host_domain)
             .filter(|_| !may_concern_copy_source)
             .unzip();
         let query = Query::parse(self.uri.query()).unwrap_or_default();
@@ -68,8 +68,8 @@ impl<'a> RequestErrorContext<'a> {
             ("VersionId", query.get("versionId").map(str::to_owned)),
             ("UploadId", query.get("uploadId").map(str::to_owned)),
             ("Resource", Some(self.uri.path().to_owned())),
-            ("RequestId", Some(self.id.to_owned())),
-            ("HostId", Some(self.id.to_owned())),
+            ("RequestId", Some(self.request_id.to_owned())),
+            ("HostId", Some(self.request_id.to_owned())),
         ]
     }
 }
@@ -90,7 +90,7 @@ pub fn add_error_details(response: &mut HttpResponse, request: &RequestErrorCont
         .split_once("<Code>")
         .and_then(|(_, rest)| rest.split_once('<'))
         .map_or("", |(code, _)| code);
-    let header = |name: &str| {
+    let response_header = |name: &str| {
         response
             .headers()
             .get(name)
@@ -105,10 +105,10 @@ pub fn add_error_details(response: &mut HttpResponse, request: &RequestErrorCont
     // range request. That request fails for an empty object, and the client then takes the size
     // from the error.
     let object_size =
-        header(CONTENT_RANGE.as_str()).and_then(|range| range.strip_prefix("bytes */"));
+        response_header(CONTENT_RANGE.as_str()).and_then(|range| range.strip_prefix("bytes */"));
     let extra_fields = [
         ("Message", default_message.map(|(_, text)| *text)),
-        ("Region", header(BUCKET_REGION_HEADER)),
+        ("Region", response_header(BUCKET_REGION_HEADER)),
         ("ActualObjectSize", object_size),
     ];
     let extra_fields = extra_fields
@@ -116,7 +116,7 @@ pub fn add_error_details(response: &mut HttpResponse, request: &RequestErrorCont
         .map(|(name, value)| (name, value.map(str::to_owned)));
     let mut xml = body_without_end_tag.to_owned();
     for (name, value) in extra_fields.chain(request.error_fields(code)) {
-        if let Some(value) = value.as_deref().and_then(if_valid_in_xml) {
+        if let Some(value) = value.as_deref().and_then(echo_if_valid_xml) {
             xml.push_str(&format!("<{name}>{}</{name}>", minimal_escape(value)));
         }
     }

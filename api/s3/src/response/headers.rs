@@ -10,7 +10,7 @@ pub use tenfour_ops::dates::{datetime_from_ms, http_date};
 use tenfour_ops::encoded_words;
 use tenfour_ops::encryption::response_headers;
 use tenfour_ops::headers::USER_METADATA_PREFIX;
-use tenfour_ops::transport::Transports;
+use tenfour_ops::transport::TransportSet;
 use tenfour_types::{Attributes, Manifest, VersionId};
 
 /// Content type of an object that was stored without one.
@@ -24,7 +24,7 @@ pub const TRANSPORT_HEADER: HeaderName = HeaderName::from_static("x-tenfour-tran
 
 /// Returns the transport header for an HTTP request. The map is empty if no shards were
 /// transferred.
-pub fn transport_headers(transports: Transports) -> HeaderMap {
+pub fn transport_headers(transports: TransportSet) -> HeaderMap {
     let mut headers = HeaderMap::new();
     if let Some(value) = transport_value(transports) {
         headers.insert(TRANSPORT_HEADER, value);
@@ -36,7 +36,7 @@ pub fn transport_headers(transports: Transports) -> HeaderMap {
 /// `http+verbs; fabric=shm`. `client_protocol` is the part before the semicolon.
 pub fn transport_value_for_protocol(
     client_protocol: &'static str,
-    transports: Transports,
+    transports: TransportSet,
 ) -> HeaderValue {
     let text = (!transports.is_empty()).then(|| format!("{client_protocol}; fabric={transports}"));
     let value = text.and_then(|text| HeaderValue::from_str(&text).ok());
@@ -44,7 +44,7 @@ pub fn transport_value_for_protocol(
 }
 
 /// Returns the value of [`TRANSPORT_HEADER`], or `None` if no shards were transferred.
-pub fn transport_value(transports: Transports) -> Option<HeaderValue> {
+pub fn transport_value(transports: TransportSet) -> Option<HeaderValue> {
     let text = (!transports.is_empty()).then(|| format!("http; fabric={transports}"))?;
     HeaderValue::from_str(&text).ok()
 }
@@ -67,7 +67,7 @@ pub struct ObjectHeaderInputs<'a> {
     /// Whether the client requested checksums.
     pub include_checksums: bool,
     /// Header overrides from the `response-…` query parameters.
-    pub overrides: &'a [(&'static str, String)],
+    pub header_overrides: &'a [(&'static str, String)],
     /// The client's SSE-C key.
     pub customer_key: Option<&'a CustomerKey>,
 }
@@ -76,7 +76,7 @@ impl ObjectHeaderInputs<'_> {
     pub fn headers(&self) -> HeaderMap {
         let manifest = self.manifest;
         let is_overridden = |name: &str| {
-            self.overrides
+            self.header_overrides
                 .iter()
                 .any(|(override_name, _)| *override_name == name)
         };
@@ -119,7 +119,7 @@ impl ObjectHeaderInputs<'_> {
                 },
             );
         }
-        for (name, value) in self.overrides {
+        for (name, value) in self.header_overrides {
             set_header(name, value);
         }
         let (start, end) = self.range.unwrap_or((0, manifest.size));
@@ -197,17 +197,17 @@ mod tests {
             ..Attributes::default()
         };
         let (attributes, version_id) = (&attributes, Some(VersionId::new(1, 2)));
-        let base_response = ObjectHeaderInputs {
+        let base_inputs = ObjectHeaderInputs {
             manifest: &manifest,
             attributes,
             version_id,
             part_count: None,
             range: None,
             include_checksums: true,
-            overrides: &[],
+            header_overrides: &[],
             customer_key: None,
         };
-        let headers = base_response.headers();
+        let headers = base_inputs.headers();
         assert_eq!(headers["last-modified"], "Sun, 06 Nov 1994 08:49:37 GMT");
         assert_eq!(headers["content-type"], "binary/octet-stream");
         assert_eq!(headers["x-amz-checksum-crc32"], "AAAAAA==");
@@ -224,12 +224,12 @@ mod tests {
             ),
             (&"1".parse().unwrap(), &"ON".parse().unwrap())
         );
-        let ranged_response = ObjectHeaderInputs {
+        let ranged_inputs = ObjectHeaderInputs {
             range: Some((2, 5)),
-            overrides: &[("cache-control", "a".into())],
-            ..base_response
+            header_overrides: &[("cache-control", "a".into())],
+            ..base_inputs
         };
-        let ranged_headers = ranged_response.headers();
+        let ranged_headers = ranged_inputs.headers();
         assert_eq!(ranged_headers["content-range"], "bytes 2-4/10");
         assert_eq!(ranged_headers["content-length"], "3");
         assert!(!ranged_headers.contains_key("x-amz-checksum-crc32"));

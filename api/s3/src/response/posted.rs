@@ -34,7 +34,7 @@ impl PostedObject {
         {
             return None;
         }
-        let (url, fragment) = url.split_at(url.find('#').unwrap_or(url.len()));
+        let (url_without_fragment, fragment) = url.split_at(url.find('#').unwrap_or(url.len()));
         let query_pairs = [
             ("bucket", &self.bucket),
             ("key", &self.key),
@@ -43,8 +43,15 @@ impl PostedObject {
         let query = form_urlencoded::Serializer::new(String::new())
             .extend_pairs(query_pairs)
             .finish();
-        let separator = if url.contains('?') { '&' } else { '?' };
-        HeaderValue::from_bytes(format!("{url}{separator}{query}{fragment}").as_bytes()).ok()
+        let separator = if url_without_fragment.contains('?') {
+            '&'
+        } else {
+            '?'
+        };
+        HeaderValue::from_bytes(
+            format!("{url_without_fragment}{separator}{query}{fragment}").as_bytes(),
+        )
+        .ok()
     }
 }
 
@@ -58,28 +65,28 @@ pub fn apply_success_action(response: &mut HttpResponse) {
         bucket,
         key,
         etag,
-        status,
+        status: success_action_status,
         ..
     } = &posted_object;
-    let location = &format!("{}/{}", url.trim_end_matches('/'), percent_encode(key));
-    let redirect = posted_object.redirect_location();
-    *response.status_mut() = match status.as_deref().map(str::trim) {
-        _ if redirect.is_some() => StatusCode::SEE_OTHER,
+    let object_url = &format!("{}/{}", url.trim_end_matches('/'), percent_encode(key));
+    let redirect_location = posted_object.redirect_location();
+    *response.status_mut() = match success_action_status.as_deref().map(str::trim) {
+        _ if redirect_location.is_some() => StatusCode::SEE_OTHER,
         Some("200") => StatusCode::OK,
         Some("201") => StatusCode::CREATED,
         _ => StatusCode::NO_CONTENT,
     };
     let headers = response.headers_mut();
     headers.extend(
-        redirect
-            .or_else(|| HeaderValue::from_str(location).ok())
+        redirect_location
+            .or_else(|| HeaderValue::from_str(object_url).ok())
             .map(|value| (LOCATION, value)),
     );
     headers.extend(HeaderValue::from_str(etag).ok().map(|value| (ETAG, value)));
     let mut xml = XML_DECLARATION.to_vec();
     if response.status() == StatusCode::CREATED
         && (PostResponse {
-            location,
+            location: object_url,
             bucket,
             key,
             etag,

@@ -29,7 +29,7 @@ fn needs_character_reference(character: char) -> bool {
 
 /// Returns `name` for echoing in a response, or `None` if it has a character that XML 1.0 excludes.
 /// Such a character would make strict parsers reject the whole response.
-pub fn if_valid_in_xml(name: &str) -> Option<String> {
+pub fn echo_if_valid_xml(name: &str) -> Option<String> {
     name.chars().all(is_xml_char).then(|| name.to_owned())
 }
 
@@ -137,37 +137,39 @@ fn interleave_versions(xml: Bytes, is_marker_by_entry: &[bool]) -> Bytes {
     let Ok(text) = std::str::from_utf8(&xml) else {
         return xml;
     };
-    let (versions, markers) = (
+    let (version_ranges, delete_marker_ranges) = (
         element_ranges(text, "Version"),
         element_ranges(text, "DeleteMarker"),
     );
-    let mut element_spans: Vec<Range<usize>> = [versions.clone(), markers.clone()].concat();
-    element_spans.sort_unstable_by_key(|span| span.start);
-    let Some(first_offset) = element_spans.first().map(|span| span.start) else {
+    let mut all_ranges: Vec<Range<usize>> =
+        [version_ranges.clone(), delete_marker_ranges.clone()].concat();
+    all_ranges.sort_unstable_by_key(|range| range.start);
+    let Some(first_offset) = all_ranges.first().map(|range| range.start) else {
         return xml;
     };
-    let (mut versions, mut markers) = (versions.into_iter(), markers.into_iter());
+    let (mut version_ranges, mut delete_marker_ranges) =
+        (version_ranges.into_iter(), delete_marker_ranges.into_iter());
     let mut output = String::with_capacity(text.len());
     output.push_str(text.get(..first_offset).unwrap_or_default());
-    for is_marker in is_marker_by_entry {
-        let next_span = if *is_marker {
-            markers.next()
+    for is_delete_marker in is_marker_by_entry {
+        let next_range = if *is_delete_marker {
+            delete_marker_ranges.next()
         } else {
-            versions.next()
+            version_ranges.next()
         };
         output.push_str(
-            next_span
-                .and_then(|span| text.get(span))
+            next_range
+                .and_then(|range| text.get(range))
                 .unwrap_or_default(),
         );
     }
     // Append the text that was between and after the version and marker elements.
-    let mut cursor = first_offset;
-    for span in element_spans {
-        output.push_str(text.get(cursor..span.start).unwrap_or_default());
-        cursor = span.end;
+    let mut copy_from_offset = first_offset;
+    for range in all_ranges {
+        output.push_str(text.get(copy_from_offset..range.start).unwrap_or_default());
+        copy_from_offset = range.end;
     }
-    output.push_str(text.get(cursor..).unwrap_or_default());
+    output.push_str(text.get(copy_from_offset..).unwrap_or_default());
     output.into()
 }
 
@@ -260,10 +262,10 @@ mod tests {
     #[test]
     fn name_is_echoed_only_if_valid_xml() {
         for name in ["a b", "a\rb\n", "ä😀"] {
-            assert_eq!(if_valid_in_xml(name).as_deref(), Some(name));
+            assert_eq!(echo_if_valid_xml(name).as_deref(), Some(name));
         }
         for name in ["a\u{1}", "\0", "\u{fffe}", "\u{ffff}b"] {
-            assert_eq!(if_valid_in_xml(name), None, "{name:?}");
+            assert_eq!(echo_if_valid_xml(name), None, "{name:?}");
         }
     }
 

@@ -29,7 +29,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tenfour_api_rdma::token::TokenService;
 use tenfour_ops::Backend;
-use tenfour_ops::pace::Shortage;
+use tenfour_ops::pace::ShortageSignal;
 use tenfour_types::Scaled;
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
@@ -56,14 +56,14 @@ const REPEAT_SHORTAGE_THRESHOLD: Duration = Duration::from_millis(200);
 pub struct Server {
     socket: ListenSocket,
     handler: Arc<Handler>,
-    connection_shortage: Shortage,
+    connection_shortage: ShortageSignal,
     config: HttpConfig,
 }
 
 /// A set of connections that are stopped together. The server has one for connections accepted
 /// before shutdown, and one for those accepted during shutdown.
 struct ConnectionSet {
-    connections: JoinSet<()>,
+    tasks: JoinSet<()>,
     /// Whether a connection may serve more than one request.
     keep_alive: bool,
     stop_sender: watch::Sender<bool>,
@@ -72,7 +72,7 @@ struct ConnectionSet {
 impl ConnectionSet {
     fn new(keep_alive: bool) -> Self {
         Self {
-            connections: JoinSet::new(),
+            tasks: JoinSet::new(),
             keep_alive,
             stop_sender: watch::Sender::new(false),
         }
@@ -81,7 +81,7 @@ impl ConnectionSet {
     /// Closes idle connections, and waits for requests in progress to finish.
     async fn drain(&mut self) {
         self.stop_sender.send_replace(true);
-        while self.connections.join_next().await.is_some() {}
+        while self.tasks.join_next().await.is_some() {}
     }
 }
 
@@ -106,7 +106,7 @@ impl Server {
         Ok(Self {
             socket,
             handler,
-            connection_shortage: Shortage::default(),
+            connection_shortage: ShortageSignal::default(),
             config,
         })
     }
@@ -119,7 +119,7 @@ impl Server {
 
     /// Returns the shortage signal, which is active while a new connection has waited too long at
     /// the connection limit.
-    pub fn shortage(&self) -> Shortage {
+    pub fn connection_shortage(&self) -> ShortageSignal {
         self.connection_shortage.clone()
     }
 
@@ -127,47 +127,47 @@ impl Server {
         self.socket.local_addr()
     }
 
-    /// Serves until `shutdown` resolves, and then lets requests in progress finish. The listener
+    /// Serves until `shutdown_signal` resolves, and then lets requests in progress finish. The listener
     /// stays open for most of the shutdown timeout. A connection accepted during that time may send
     /// one request.
     pub fn run(
         self,
-        shutdown: impl Future<Output = ()> + Send + 'static,
+        shutdown_signal: impl Future<Output = ()> + Send + 'static,
     ) -> BoxFuture<'static, ()> {
-        self.run_boxed(Box::pin(shutdown))
+        self.run_boxed(Box::pin(shutdown_signal))
     }
 
     /// This function is not generic, so that the server's code is compiled once in this crate
     /// instead of in each caller.
     #[inline(never)]
-    fn run_boxed(self, shutdown: BoxFuture<'static, ()>) -> BoxFuture<'static, ()> {
-        Box::pin(self.run_until(shutdown))
+    fn run_boxed(self, shutdown_signal: BoxFuture<'static, ()>) -> BoxFuture<'static, ()> {
+        Box::pin(self.run_until(shutdown_signal))
     }
 
-    async fn run_until(self, shutdown: BoxFuture<'static, ()>) {
+    async fn run_until(self, shutdown_signal: BoxFuture<'static, ()>) {
         let (server_stopped_tx, server_stopped_rx) = oneshot::channel::<()>();
         let handler = self.handler.clone();
         let log_delivery = handler.deliver_bucket_logs(self.config.bucket_log_interval, async {
             drop(server_stopped_rx.await);
         });
-        tokio::join!(log_delivery, self.serve(shutdown, server_stopped_tx));
+        tokio::join!(log_delivery, self.serve(shutdown_signal, server_stopped_tx));
     }
 
     async fn serve(
         self,
-        shutdown: impl Future<Output = ()> + Send,
+        shutdown_signal: impl Future<Output = ()> + Send,
         _server_stopped_tx: oneshot::Sender<()>,
     ) {
         let limiter = ConnectionLimiter::new(self.config.max_connections);
         let (mut regular_connections, mut late_connections) =
             (ConnectionSet::new(true), ConnectionSet::new(false));
-        self.accept(&limiter, &mut regular_connections, shutdown)
+        self.accept_until(&limiter, &mut regular_connections, shutdown_signal)
             .await;
         let shutdown_timeout = self.config.shutdown_timeout.scaled();
         let deadline = Instant::now() + shutdown_timeout;
         let drain_regular =
             timeout_at(deadline - shutdown_timeout / 4, regular_connections.drain());
-        self.accept(&limiter, &mut late_connections, async {
+        self.accept_until(&limiter, &mut late_connections, async {
             drop(drain_regular.await);
         })
         .await;
@@ -180,7 +180,7 @@ impl Server {
     }
 
     /// Accepts and serves connections until `stop_signal` resolves.
-    async fn accept(
+    async fn accept_until(
         &self,
         limiter: &Arc<ConnectionLimiter>,
         connection_set: &mut ConnectionSet,
@@ -202,7 +202,7 @@ impl Server {
         });
         loop {
             let accept_future = async {
-                let (stream, peer) = listener.accept().await?;
+                let (stream, peer_address) = listener.accept().await?;
                 let _ = stream.set_nodelay(true);
                 let started_at = Instant::now();
                 let permit = shortage
@@ -215,7 +215,7 @@ impl Server {
                     SHORTAGE_THRESHOLD
                 }
                 .scaled();
-                Ok::<_, io::Error>((stream, peer, permit))
+                Ok::<_, io::Error>((stream, peer_address, permit))
             };
             tokio::select! {
                 () = &mut stop_signal => return,
@@ -224,13 +224,13 @@ impl Server {
                     Ok((stream, peer, permit)) => {
                         let (tls, shortage, keep_alive) = (tls.clone(), shortage.clone(), connection_set.keep_alive);
                         let (handler, mut stop_receiver) = (handler.clone(), connection_set.stop_sender.subscribe());
-                        connection_set.connections.spawn(async move {
+                        connection_set.tasks.spawn(async move {
                             let handshake = tokio::select! {
                                 // Prefer serving a request that has already arrived over stopping.
                                 biased;
                                 handshake = handshake_if_tls(stream, tls) => handshake,
                                 _ = stop_receiver.wait_for(|&stop| stop) => return,
-                                () = permit.evicted() => return,
+                                () = permit.wait_for_eviction() => return,
                             };
                             match handshake {
                                 Ok(stream) => {
@@ -248,7 +248,7 @@ impl Server {
                     }
                 },
             }
-            while connection_set.connections.try_join_next().is_some() {}
+            while connection_set.tasks.try_join_next().is_some() {}
         }
     }
 }
@@ -263,17 +263,17 @@ async fn run_connection(
 ) {
     let (service_permit, service_peer) = (permit.clone(), peer.clone());
     let peer_address = peer.address;
-    let header_case_map = header_case::header_case_extensions().await;
+    let response_extensions = header_case::header_case_extensions().await;
     let service = service_fn(move |request: Request<Incoming>| {
         let (handler, progress, active_request) = (
             handler.clone(),
-            service_permit.body_progress(),
+            service_permit.new_body_progress(),
             service_permit.start_request(),
         );
         let peer = service_peer.clone();
         Box::pin(async move {
             let (mut response, tracker) = handler.handle(request, &peer, progress).await?;
-            *response.extensions_mut() = header_case_map.clone();
+            *response.extensions_mut() = response_extensions.clone();
             Ok::<_, HttpError>(response.map(|body| active_request.wrap_body(body, tracker)))
         })
     });
@@ -289,7 +289,7 @@ async fn run_connection(
         biased;
         result = poll_fn(|context| connection.poll_without_shutdown(context)) => Some(result),
         _ = stop_receiver.wait_for(|&stop| stop) => None,
-        () = permit.evicted() => None,
+        () = permit.wait_for_eviction() => None,
     };
     let was_interrupted = result.is_none();
     let result = match result {
@@ -304,7 +304,7 @@ async fn run_connection(
     if !was_interrupted {
         tokio::select! {
             () = &mut linger_future => return,
-            () = permit.evicted() => {}
+            () = permit.wait_for_eviction() => {}
         }
     }
     // Release the permit before the rest of the linger period, so that a waiting connection is not
@@ -346,21 +346,21 @@ mod tests {
             .unwrap();
         let socket = Socket::new(
             Stream::Left(listener.accept().await.unwrap().0),
-            Shortage::default(),
+            ShortageSignal::default(),
         );
         let limiter = ConnectionLimiter::new(1);
         let permit = limiter.acquire().await;
         let active_request = Cell::new(Some(permit.start_request()));
         let service = service_fn(|_: Request<Incoming>| {
             let body = s3s::Body::from(Bytes::from(vec![7; BODY_BYTES]));
-            let response = active_request.take().unwrap().wrap_body(body, None);
-            std::future::ready(Ok::<_, HttpError>(Response::new(response)))
+            let response_body = active_request.take().unwrap().wrap_body(body, None);
+            std::future::ready(Ok::<_, HttpError>(Response::new(response_body)))
         });
         let mut connection = http1::Builder::new().serve_connection(TokioIo::new(socket), service);
         client.write_all(b"GET / HTTP/1.0\r\n\r\n").await.unwrap();
         tokio::select! {
             result = &mut connection => panic!("{result:?}"),
-            () = permit.evicted() => {}
+            () = permit.wait_for_eviction() => {}
             _ = limiter.acquire() => panic!("acquired a second permit despite a limit of one"),
         }
         let reader = tokio::spawn(async move {

@@ -23,7 +23,7 @@ const EVICTION_INTERVAL: Duration = Duration::from_millis(100);
 const FIRST_REQUEST_GRACE_PERIOD: Duration = Duration::from_secs(1);
 /// A client may stall mid-request for this long without being evicted, to allow for packet loss and
 /// retransmission.
-const STALLED_SENDER_GRACE_PERIOD: Duration = Duration::from_secs(5);
+const STALLED_UPLOADER_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 /// Limits a server's concurrent connections.
 pub struct ConnectionLimiter {
@@ -62,7 +62,9 @@ impl ConnectionLimiter {
         Arc::new(Self {
             semaphore,
             idle_connections: Mutex::default(),
-            stalled_senders: Arc::new(StalledUploaders::new(STALLED_SENDER_GRACE_PERIOD.scaled())),
+            stalled_senders: Arc::new(StalledUploaders::new(
+                STALLED_UPLOADER_GRACE_PERIOD.scaled(),
+            )),
             first_request_grace: FIRST_REQUEST_GRACE_PERIOD.scaled(),
         })
     }
@@ -111,12 +113,12 @@ impl ConnectionLimiter {
 
 impl ConnectionPermit {
     /// Resolves when this connection should close to free its permit.
-    pub async fn evicted(&self) {
+    pub async fn wait_for_eviction(&self) {
         self.eviction_signal.notified().await;
     }
 
     /// Creates a progress tracker for a request body on this connection.
-    pub fn body_progress(&self) -> BodyProgress {
+    pub fn new_body_progress(&self) -> BodyProgress {
         BodyProgress::new(self.limiter.stalled_senders.clone())
     }
 
@@ -201,7 +203,7 @@ mod tests {
     use std::pin::pin;
 
     async fn is_evicted(permit: &ConnectionPermit) -> bool {
-        poll!(pin!(permit.evicted())).is_ready()
+        poll!(pin!(permit.wait_for_eviction())).is_ready()
     }
 
     fn limiter_with_grace(

@@ -13,7 +13,7 @@ use crate::body::expected::ExpectedDigests;
 use crate::body::memory::MemoryBudget;
 use crate::body::payload::RawBody;
 use crate::body::progress::BodyProgress;
-use crate::cors::Cors;
+use crate::cors::CorsHandler;
 use crate::errors::{self, Rejection, to_s3_error};
 use crate::request::credentials::SecretKeyProvider;
 use crate::request::guard::{self, AdmittedRequest, XML_TAGS_MAX};
@@ -77,18 +77,18 @@ pub struct Handler {
     /// Serves `POST ?bundle`, which reads many objects in one request.
     bundle_service: S3Service,
     /// Verifies a request's signature without running the operation.
-    verify_service: S3Service,
+    signature_check_service: S3Service,
     /// Rejects virtual-hosted-style requests to hosts outside the configured domain.
     misaddressed_handler: MisaddressedRequestHandler,
     secret_key_provider: SecretKeyProvider,
     non_s3_routes: Box<dyn ApiRoutes>,
-    cors: Cors,
+    cors: CorsHandler,
     /// Set if this handler serves the console's listener.
     console: Option<Box<dyn ConsoleRoutes>>,
     logs: RequestLogs,
     telemetry: Telemetry,
     rdma_token_service: Arc<TokenService>,
-    proxies: TrustedProxies,
+    trusted_proxies: TrustedProxies,
     rules: RequestRules,
     anonymous_body_budget: MemoryBudget,
     unauthenticated_form_clients: Arc<UnauthenticatedPeers>,
@@ -113,8 +113,8 @@ impl Handler {
                 .map(host::validate_domain)
                 .transpose()?,
         };
-        let token_service = Arc::new(TokenService::new(config.rdma_tokens.clone()));
-        let operations = Operations::new(backend.clone(), &rules, token_service.clone());
+        let rdma_token_service = Arc::new(TokenService::new(config.rdma_tokens.clone()));
+        let operations = Operations::new(backend.clone(), &rules, rdma_token_service.clone());
         let domain = rules.domain.as_ref();
         let key_usage = KeyUsageRecorder::new(backend.clone(), &config.region);
         let inner_service = service_builder(&key_usage, &operations, &limits, domain).build();
@@ -125,7 +125,7 @@ impl Handler {
         control_builder.set_validation(AnyBucketName);
         control_builder.set_route(RdmaControlRoute::new(
             backend.clone(),
-            token_service.clone(),
+            rdma_token_service.clone(),
         ));
         let mut bundle_builder = service_builder(&key_usage, &operations, &limits, domain);
         let request_counters = config.request_counters.clone();
@@ -134,19 +134,19 @@ impl Handler {
             key_usage.clone(),
             request_counters,
         ));
-        let mut verify_builder = service_builder(&key_usage, &operations, &limits, domain);
-        verify_builder.set_route(VerifyOnlyRoute);
-        let mut builder = service_builder(&key_usage, &operations, &limits, domain);
-        builder.set_route(NormalizingRoute(inner_service));
+        let mut signature_check_builder = service_builder(&key_usage, &operations, &limits, domain);
+        signature_check_builder.set_route(VerifyOnlyRoute);
+        let mut s3_builder = service_builder(&key_usage, &operations, &limits, domain);
+        s3_builder.set_route(NormalizingRoute(inner_service));
         Ok(Self {
-            s3_service: builder.build(),
+            s3_service: s3_builder.build(),
             rdma_control_service: control_builder.build(),
             bundle_service: bundle_builder.build(),
-            verify_service: verify_builder.build(),
+            signature_check_service: signature_check_builder.build(),
             misaddressed_handler,
             secret_key_provider: SecretKeyProvider::new(backend.clone()),
             non_s3_routes: routes.api_routes(key_usage, config),
-            cors: Cors::new(backend.clone(), rules.domain.as_ref()),
+            cors: CorsHandler::new(backend.clone(), rules.domain.as_ref()),
             console: routes.console_routes(config),
             logs: RequestLogs {
                 audit: config.audit.clone(),
@@ -156,8 +156,8 @@ impl Handler {
                 request_counters: config.request_counters.clone(),
                 tracer: config.tracer.clone(),
             },
-            rdma_token_service: token_service,
-            proxies: config.proxies.clone(),
+            rdma_token_service,
+            trusted_proxies: config.trusted_proxies.clone(),
             rules,
             anonymous_body_budget: MemoryBudget::new(ANONYMOUS_BODY_BUDGET_BYTES),
             unauthenticated_form_clients: UnauthenticatedPeers::new(
@@ -174,29 +174,30 @@ impl Handler {
         &self.rdma_token_service
     }
 
-    /// Writes buffered access logs to their target buckets every `interval` until `shutdown`
+    /// Writes buffered access logs to their target buckets every `interval` until `shutdown_signal`
     /// resolves, and then flushes the remaining entries.
     pub async fn deliver_bucket_logs(
         &self,
         interval: Duration,
-        shutdown: impl Future<Output = ()>,
+        shutdown_signal: impl Future<Output = ()>,
     ) {
-        let (backend, logs, region) = (&*self.backend, &self.logs.bucket_logs, &self.rules.region);
+        let (backend, bucket_logs, region) =
+            (&*self.backend, &self.logs.bucket_logs, &self.rules.region);
         let stop_signal = Notify::new();
         let mut log_delivery = pin!(run_delivery_loop(
             backend,
-            logs,
+            bucket_logs,
             region,
             interval,
             &stop_signal
         ));
         tokio::select! {
             () = &mut log_delivery => return,
-            () = shutdown => stop_signal.notify_one(),
+            () = shutdown_signal => stop_signal.notify_one(),
         }
         // The loop finishes any delivery in progress, and then flushes the remaining entries.
         let flush_result = timeout(FINAL_LOG_FLUSH_TIMEOUT.scaled(), log_delivery).await;
-        if flush_result.is_err() || !logs.is_empty() {
+        if flush_result.is_err() || !bucket_logs.is_empty() {
             warn!(
                 "failed to store all bucket access logs at shutdown; the most recent requests are missing \
                  from the logs"
@@ -213,8 +214,10 @@ impl Handler {
     ) -> Result<(HttpResponse, Option<RequestTracker>), HttpError> {
         if is_health_check(&request, &self.rules) {
             let readiness = match request.uri().path() {
-                READY_PATH if !self.logs.audit.accepts_requests() => Err(NotReady::AuditLog),
-                READY_PATH => self.backend.readiness().await,
+                READY_PATH if !self.logs.audit.accepts_requests() => {
+                    Err(NotReady::AuditLogUnavailable)
+                }
+                READY_PATH => self.backend.check_ready().await,
                 _ => Ok(()),
             };
             let response = match readiness {
@@ -226,14 +229,18 @@ impl Handler {
         let started_at = Instant::now();
         let request_id = self.next_request_id();
         let (mut parts, body) = request.into_parts();
-        let client =
-            self.proxies
-                .resolve_client(peer.address.ip(), peer.tls.is_some(), &parts.headers);
+        let client = self.trusted_proxies.resolve_client(
+            peer.address.ip(),
+            peer.tls_version_and_cipher.is_some(),
+            &parts.headers,
+        );
         let request_context =
             RequestContext::new(client.address, &request_id).with_tls(client.is_tls);
         let request_context = request_context.with_endpoint(
             &self.rules.region,
-            peer.tls.as_ref().map(|(version, _)| *version),
+            peer.tls_version_and_cipher
+                .as_ref()
+                .map(|(version, _)| *version),
         );
         let config_and_domain = (&*self.backend.config(), self.rules.domain.as_deref());
         if let Some(console) = &self.console
@@ -246,14 +253,14 @@ impl Handler {
                 .start_record(&parts, &request_context, peer, &progress, config_and_domain);
         let mut tracker = self.telemetry.start_tracking(
             &parts,
-            &request_context.id,
+            &request_context.request_id,
             log_record,
             (&self.rules, config_and_domain.0),
             started_at,
         );
         parts.extensions.insert(request_context);
         let method = parts.method.clone();
-        let request_summary =
+        let error_context =
             RequestErrorContext::new(&parts, &request_id, self.rules.domain.as_deref());
         let is_bucket_read = matches!(method, Method::GET | Method::HEAD)
             && !host::addresses_object(&parts, &self.rules)
@@ -291,7 +298,7 @@ impl Handler {
                 .headers_mut()
                 .insert(CONNECTION, HeaderValue::from_static("close"));
         }
-        response::postprocess(&mut response, &request_summary);
+        response::postprocess(&mut response, &error_context);
         let status = response.status().as_u16();
         if response.status() == StatusCode::INTERNAL_SERVER_ERROR {
             let body = response.body().bytes().unwrap_or_default();
@@ -364,7 +371,7 @@ impl Handler {
                 .await
                 .or_else(rejection_response);
         }
-        match self.admit(&mut parts).await {
+        match self.admit_and_select_service(&mut parts).await {
             Ok((admitted_request, service)) => {
                 self.forward_to_s3s(parts, body, admitted_request, service, progress)
                     .await
@@ -374,7 +381,10 @@ impl Handler {
     }
 
     /// Validates a request, and selects the s3s service that handles it.
-    async fn admit(&self, parts: &mut Parts) -> Result<(AdmittedRequest, &S3Service), Rejection> {
+    async fn admit_and_select_service(
+        &self,
+        parts: &mut Parts,
+    ) -> Result<(AdmittedRequest, &S3Service), Rejection> {
         // A host name on the console's listener never names a bucket, so skip the check for
         // misaddressed virtual-hosted requests there.
         let misaddressed_rules = match self.console {
@@ -387,9 +397,9 @@ impl Handler {
         };
         let rules = misaddressed_rules.as_ref().unwrap_or(&self.rules);
         session::attach_session(parts, &*self.backend)?;
-        let admitted_request = guard::admit(parts, rules)?;
-        let is_rdma_control = guard::is_rdma_control(parts, rules);
-        if !is_rdma_control {
+        let admitted_request = guard::admit_request(parts, rules)?;
+        let is_rdma_control_request = guard::is_rdma_control_request(parts, rules);
+        if !is_rdma_control_request {
             guard::check_bucket_name(parts, rules)?;
         }
         signature::copy_date_header(&mut parts.headers, &admitted_request.signature);
@@ -402,7 +412,7 @@ impl Handler {
         }
         let service = match admitted_request.signature {
             _ if misaddressed_rules.is_some() => &self.misaddressed_handler.rejecting_service,
-            _ if is_rdma_control => &self.rdma_control_service,
+            _ if is_rdma_control_request => &self.rdma_control_service,
             _ if bundle::is_bundle_request(parts, rules) => &self.bundle_service,
             _ => &self.s3_service,
         };
@@ -424,7 +434,7 @@ impl Handler {
         let mut parts_with_slash = parts.clone();
         parts_with_slash.uri = uri.clone();
         let result = self
-            .verify_service
+            .signature_check_service
             .call(Request::from_parts(parts_with_slash, Body::empty()))
             .await;
         if result.is_ok_and(|response| response.status().is_success()) {
@@ -441,13 +451,17 @@ impl Handler {
         progress: &BodyProgress,
     ) -> Result<Request<Body>, Rejection> {
         let unauthenticated_peer = self.unauthenticated_form_clients.admit();
-        let upload = unauthenticated_peer
+        let form_upload = unauthenticated_peer
             .unless_evicted(form::receive_fields(body, progress, &unauthenticated_peer))
             .await
             .ok_or_else(slow_down)??;
-        let requester =
-            form_signature::verify(&upload.fields, &self.secret_key_provider, &self.rules).await?;
-        if let Some(token) = upload
+        let requester = form_signature::authenticate_form(
+            &form_upload.fields,
+            &self.secret_key_provider,
+            &self.rules,
+        )
+        .await?;
+        if let Some(token) = form_upload
             .fields
             .get("x-amz-security-token")
             .filter(|token| !token.is_empty())
@@ -459,7 +473,7 @@ impl Handler {
             )?);
         }
         parts.extensions.insert(requester);
-        Ok(form::placeholder_request(parts, upload))
+        Ok(form::placeholder_request(parts, form_upload))
     }
 
     async fn forward_to_s3s(
@@ -483,8 +497,13 @@ impl Handler {
         if let Some(payload) = payload {
             let seed_signature = match signature {
                 SignatureKind::HeaderV4(AuthorizationV4 {
-                    scope, signature, ..
-                }) => Some(SeedSignature { scope, signature }),
+                    credential_scope: scope,
+                    signature,
+                    ..
+                }) => Some(SeedSignature {
+                    credential_scope: scope,
+                    signature,
+                }),
                 _ => None,
             };
             parts.extensions.insert(RawBody::new(
@@ -507,7 +526,7 @@ impl Handler {
             max_xml_tags: XML_TAGS_MAX,
             budget: budget.clone(),
         };
-        let (body, body_state) = match verified_body(&parts, body, limits, progress) {
+        let (body, body_state) = match wrap_body_with_checks(&parts, body, limits, progress) {
             Ok(body_and_state) => body_and_state,
             Err(rejection) => return rejection_response(rejection),
         };
@@ -550,7 +569,7 @@ fn is_health_check(request: &Request<Incoming>, rules: &RequestRules) -> bool {
 }
 
 /// Wraps the body so that s3s reads it subject to the size limits and digest checks.
-fn verified_body(
+fn wrap_body_with_checks(
     parts: &Parts,
     body: Incoming,
     limits: BodyLimits,
@@ -561,7 +580,7 @@ fn verified_body(
     }
     let expected_digests =
         ExpectedDigests::from_document_headers(&parts.headers, parts.uri.query())?;
-    let (body, body_state) = buffered::verified_body(
+    let (body, body_state) = buffered::buffer_and_verify_body(
         body,
         limits,
         expected_digests,

@@ -54,19 +54,19 @@ pub async fn header_case_extensions() -> &'static Extensions {
 }
 
 async fn build_header_case_map() -> Extensions {
-    let headers: String = CAPITALIZED_HEADERS
+    let header_lines: String = CAPITALIZED_HEADERS
         .iter()
         .map(|name| format!("{name}: 0\r\n"))
         .collect();
-    let request =
-        format!("POST / HTTP/1.1\r\n{headers}Transfer-Encoding: chunked\r\n\r\n0\r\n\r\n");
-    let (mut client, server) = tokio::io::duplex(2 * request.len());
+    let request_text =
+        format!("POST / HTTP/1.1\r\n{header_lines}Transfer-Encoding: chunked\r\n\r\n0\r\n\r\n");
+    let (mut client, server) = tokio::io::duplex(2 * request_text.len());
     let parsed_extensions = OnceLock::new();
-    let service = service_fn(|request: Request<Incoming>| {
-        let _ = parsed_extensions.set(request.into_parts().0.extensions);
+    let service = service_fn(|request_text: Request<Incoming>| {
+        let _ = parsed_extensions.set(request_text.into_parts().0.extensions);
         std::future::ready(Ok::<_, Infallible>(Response::new(String::new())))
     });
-    if client.write_all(request.as_bytes()).await.is_ok() {
+    if client.write_all(request_text.as_bytes()).await.is_ok() {
         let mut builder = http1::Builder::new();
         builder
             .preserve_header_case(true)

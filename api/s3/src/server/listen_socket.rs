@@ -26,7 +26,7 @@ use tokio::time::{sleep, timeout};
 
 /// Maximum lifetime of a connection accepted before the gateway is ready. Such a connection serves
 /// one request.
-const NOT_READY_TIMEOUT: Duration = Duration::from_secs(10);
+const NOT_READY_CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of concurrent connections before the gateway is ready. Further connections wait.
 const NOT_READY_CONNECTIONS_MAX: usize = 64;
 /// Delay after a failed accept, for example because of too many open files.
@@ -112,7 +112,7 @@ impl ListenSocket {
                 continue;
             };
             tasks.spawn(timeout(
-                NOT_READY_TIMEOUT.scaled(),
+                NOT_READY_CONNECTION_TIMEOUT.scaled(),
                 respond_not_ready(stream, self.tls.clone(), reason),
             ));
         }

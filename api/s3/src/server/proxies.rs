@@ -58,18 +58,18 @@ impl TrustedProxies {
             .any(|network| network.contains(address))
     }
 
-    /// Determines the original client of a request received from `peer_ip`. `is_tls` describes the
+    /// Determines the original client of a request received from `peer_ip`. `is_peer_tls` describes the
     /// connection from that peer.
     pub(super) fn resolve_client(
         &self,
         peer_ip: IpAddr,
-        is_tls: bool,
+        is_peer_tls: bool,
         headers: &HeaderMap,
     ) -> Client {
         if !self.is_trusted(peer_ip) {
             return Client {
                 address: Some(peer_ip),
-                is_tls,
+                is_tls: is_peer_tls,
             };
         }
         let used_plain_http = header_values_reversed(headers, FORWARDED_PROTO_HEADER)
@@ -85,7 +85,7 @@ impl TrustedProxies {
         }
         Client {
             address,
-            is_tls: (is_tls || self.terminates_tls) && !used_plain_http,
+            is_tls: (is_peer_tls || self.terminates_tls) && !used_plain_http,
         }
     }
 }
@@ -103,10 +103,10 @@ fn header_values_reversed<'a>(headers: &'a HeaderMap, name: &str) -> impl Iterat
 
 /// Parses an IP address, ignoring the port that some proxies append.
 fn parse_address(text: &str) -> Option<IpAddr> {
-    let bare_address = text
+    let unbracketed_address = text
         .strip_prefix('[')
         .and_then(|text| text.strip_suffix(']'));
-    let address = bare_address.unwrap_or(text).parse().ok();
+    let address = unbracketed_address.unwrap_or(text).parse().ok();
     address.or_else(|| text.parse().ok().map(|address: SocketAddr| address.ip()))
 }
 

@@ -16,55 +16,55 @@ use std::net::SocketAddr;
 use std::time::Instant;
 use tenfour_metadata_client::api::Config;
 use tenfour_ops::audit::buckets::{self, AccessLogBuffer, BucketLogWriter};
-use tenfour_ops::audit::{AuditLog, Record};
+use tenfour_ops::audit::{AuditLog, AuditRecord};
 use tenfour_ops::now_ms;
 use tenfour_ops::requester::RequestContext;
 use tokio_rustls::rustls::ServerConnection;
 
 /// Replaces secrets in logged URLs.
-const REDACTED: &str = "HIDDEN";
+const REDACTION_PLACEHOLDER: &str = "HIDDEN";
 
 /// The remote end of a connection.
 #[derive(Clone, Debug)]
 pub struct Peer {
     pub address: SocketAddr,
     /// TLS version and cipher suite, if the connection uses TLS.
-    pub tls: Option<(&'static str, String)>,
+    pub tls_version_and_cipher: Option<(&'static str, String)>,
 }
 
 impl Peer {
-    pub fn new(address: SocketAddr, tls: Option<&ServerConnection>) -> Self {
-        let version_and_cipher = |tls: &ServerConnection| {
-            let version = match tls.protocol_version()?.as_str()? {
+    pub fn new(address: SocketAddr, tls_session: Option<&ServerConnection>) -> Self {
+        let version_and_cipher = |tls_session: &ServerConnection| {
+            let version = match tls_session.protocol_version()?.as_str()? {
                 "TLSv1_2" => "TLSv1.2",
                 "TLSv1_3" => "TLSv1.3",
                 other => other,
             };
             Some((
                 version,
-                openssl_cipher_name(tls.negotiated_cipher_suite()?.suite().as_str()?),
+                openssl_cipher_name(tls_session.negotiated_cipher_suite()?.suite().as_str()?),
             ))
         };
         Self {
             address,
-            tls: tls.and_then(version_and_cipher),
+            tls_version_and_cipher: tls_session.and_then(version_and_cipher),
         }
     }
 }
 
 /// Converts a cipher suite name to the OpenSSL form used in Amazon's logs.
-fn openssl_cipher_name(suite: &str) -> String {
-    if let Some(rest) = suite.strip_prefix("TLS13_") {
+fn openssl_cipher_name(suite_name: &str) -> String {
+    if let Some(rest) = suite_name.strip_prefix("TLS13_") {
         return format!("TLS_{rest}");
     }
-    let suite = suite
+    let suite_name = suite_name
         .trim_start_matches("TLS_")
         .replace("_WITH_", "-")
         .replace("AES_", "AES")
         .replace('_', "-");
-    suite
+    suite_name
         .strip_suffix("POLY1305-SHA256")
-        .map_or_else(|| suite.clone(), |rest| format!("{rest}POLY1305"))
+        .map_or_else(|| suite_name.clone(), |rest| format!("{rest}POLY1305"))
 }
 
 /// The destinations of request logs.
@@ -77,12 +77,12 @@ pub struct RequestLogs {
 }
 
 /// The log record of a request in progress. Written when dropped.
-pub struct RequestRecord {
+pub struct RequestLogRecord {
     audit: AuditLog,
     bucket_log: Option<BucketLogWriter>,
     start_time_ms: u64,
     started_at: Instant,
-    context: RequestContext,
+    request_context: RequestContext,
     tls_version_and_cipher: Option<(&'static str, String)>,
     body_progress: BodyProgress,
     request: LoggedRequest,
@@ -110,7 +110,7 @@ struct LoggedResponse {
     /// Whether the audit log was unavailable when the request arrived.
     is_audit_log_unavailable: bool,
     s3_error_code: Option<String>,
-    logged_access_key: Option<String>,
+    loggable_access_key: Option<String>,
     transport: Option<HeaderValue>,
     version_id: Option<HeaderValue>,
     object_size: Option<u64>,
@@ -134,15 +134,15 @@ impl RequestLogs {
         peer: &Peer,
         progress: &BodyProgress,
         (config, domain): (&Config, Option<&str>),
-    ) -> Option<Box<RequestRecord>> {
+    ) -> Option<Box<RequestLogRecord>> {
         let bucket_and_path = || host::bucket_and_path(&parts.headers, &parts.uri, domain);
         let bucket_and_key = if config.settings.is_empty() {
             None
         } else {
             bucket_and_path()
         };
-        let bucket_log =
-            bucket_and_key.and_then(|(bucket, _)| self.bucket_logs.for_bucket(&bucket, config));
+        let bucket_log = bucket_and_key
+            .and_then(|(bucket, _)| self.bucket_logs.writer_for_bucket(&bucket, config));
         if bucket_log.is_none() && !self.audit.is_enabled() {
             return None;
         }
@@ -163,13 +163,13 @@ impl RequestLogs {
             referer: headers.get(REFERER).cloned(),
             user_agent: headers.get(USER_AGENT).cloned(),
         };
-        Some(Box::new(RequestRecord {
+        Some(Box::new(RequestLogRecord {
             audit: self.audit.clone(),
             bucket_log,
             start_time_ms: now_ms(),
             started_at: Instant::now(),
-            context: request_context.clone(),
-            tls_version_and_cipher: peer.tls.clone(),
+            request_context: request_context.clone(),
+            tls_version_and_cipher: peer.tls_version_and_cipher.clone(),
             body_progress: progress.clone(),
             request,
             response: None,
@@ -178,7 +178,7 @@ impl RequestLogs {
     }
 }
 
-impl RequestRecord {
+impl RequestLogRecord {
     /// Records the response's status and headers.
     pub fn record_response(
         &mut self,
@@ -189,11 +189,11 @@ impl RequestRecord {
         let headers = response.headers();
         let status = response.status();
         let is_error = status.is_client_error() || status.is_server_error();
-        let range = headers
+        let content_range = headers
             .get(CONTENT_RANGE)
             .and_then(|range| range.to_str().ok());
         let size_from_content_range =
-            range.and_then(|range| range.rsplit('/').next()?.parse().ok());
+            content_range.and_then(|content_range| content_range.rsplit('/').next()?.parse().ok());
         let is_put_request = self.request.method == Method::PUT;
         let content_size = if is_put_request {
             self.request.decoded_content_length
@@ -204,10 +204,10 @@ impl RequestRecord {
             status: status.as_u16(),
             is_audit_log_unavailable,
             s3_error_code: is_error.then(|| error_code(response)).flatten(),
-            logged_access_key: self
+            loggable_access_key: self
                 .request
                 .claimed_access_key()
-                .filter(|key| is_safe_to_log(key, config)),
+                .filter(|access_key| is_safe_to_log(access_key, config)),
             transport: headers.get(TRANSPORT_HEADER).cloned(),
             version_id: headers.get("x-amz-version-id").cloned(),
             object_size: size_from_content_range
@@ -233,19 +233,19 @@ impl RequestRecord {
         let transport = transport.split(';').next().unwrap_or_default();
         let version_id = header_text(response.and_then(|response| response.version_id.as_ref()));
         let user_agent = header_text(self.request.user_agent.as_ref());
-        let record = Record {
+        let record = AuditRecord {
             entry_index: 0,
             time_ms: self.start_time_ms,
-            request_id: &self.context.id,
-            client_ip: self.context.address,
+            request_id: &self.request_context.request_id,
+            client_ip: self.request_context.address,
             transport: if transport.is_empty() {
                 "http"
             } else {
                 transport
             },
-            access_key: response.and_then(|response| response.logged_access_key.as_deref()),
+            access_key: response.and_then(|response| response.loggable_access_key.as_deref()),
             verdict: None,
-            arguments: None,
+            admin_arguments: None,
             version_id: version_id.as_deref(),
             method: self.request.method.as_str(),
             path: self.request.uri.path(),
@@ -262,7 +262,7 @@ impl RequestRecord {
                 .is_some_and(|response| response.is_audit_log_unavailable),
         };
         self.audit
-            .write_entries(&record, &self.context.trail().entries());
+            .write_entries(&record, &self.request_context.trail().entries());
     }
 
     fn write_access_log(&self, log: &BucketLogWriter) {
@@ -274,20 +274,22 @@ impl RequestRecord {
             path.split_once('/').map_or("", |(_, key)| key)
         };
         let (method, query) = (request.method.as_str(), request.uri.query());
-        let verdict = self.context.first_verdict();
-        let principal = verdict.as_ref().map(|verdict| verdict.principal.as_str());
+        let verdict = self.request_context.first_verdict();
+        let principal = verdict
+            .as_ref()
+            .map(|verdict| verdict.principal_arn.as_str());
         let (signature_version, authentication_type) = request.signature_version_and_auth_type();
         let object_size = response
             .and_then(|response| response.object_size)
             .filter(|_| !key.is_empty());
         let loggable_access_key =
-            response.and_then(|response| response.logged_access_key.as_deref());
+            response.and_then(|response| response.loggable_access_key.as_deref());
         let url = redact_secrets(&request.uri.to_string(), loggable_access_key);
         log.write(&buckets::AccessLogEntry {
             time_ms: self.start_time_ms,
-            client_ip: self.context.address,
-            requester: principal.or(loggable_access_key),
-            request_id: &self.context.id,
+            client_ip: self.request_context.address,
+            requester_id: principal.or(loggable_access_key),
+            request_id: &self.request_context.request_id,
             operation: &buckets::operation_name(method, !key.is_empty(), query, request.is_copy),
             key: Some(key),
             request_line: (method, &url, &format!("{:?}", request.http_version)),
@@ -308,7 +310,7 @@ impl RequestRecord {
             version_id: header_text(response.and_then(|response| response.version_id.as_ref()))
                 .as_deref(),
             signature_version,
-            cipher: self
+            cipher_suite: self
                 .tls_version_and_cipher
                 .as_ref()
                 .map(|(_, cipher)| cipher.as_str()),
@@ -322,7 +324,7 @@ impl RequestRecord {
     }
 }
 
-impl Drop for RequestRecord {
+impl Drop for RequestLogRecord {
     fn drop(&mut self) {
         if self.audit.is_enabled() {
             self.write_audit_record();
@@ -360,9 +362,10 @@ impl LoggedRequest {
                 Some("AuthHeader"),
             );
         }
-        let mut names = query_pairs(self.uri.query().unwrap_or_default()).map(|(name, _)| name);
+        let mut parameter_names =
+            query_pairs(self.uri.query().unwrap_or_default()).map(|(name, _)| name);
         let signature_parameter =
-            names.find(|name| ["X-Amz-Signature", "Signature"].contains(&name.as_ref()));
+            parameter_names.find(|name| ["X-Amz-Signature", "Signature"].contains(&name.as_ref()));
         signature_parameter.map_or((None, None), |name| {
             (version_name(name == "Signature"), Some("QueryString"))
         })
@@ -438,7 +441,7 @@ fn redact_secrets(url: &str, loggable_access_key: Option<&str>) -> String {
             if value.is_empty() || !is_secret(&name, value) {
                 Cow::Borrowed(pair)
             } else {
-                format!("{name}={REDACTED}").into()
+                format!("{name}={REDACTION_PLACEHOLDER}").into()
             }
         });
     format!("{path}?{}", redacted_pairs.collect::<Vec<_>>().join("&"))
@@ -488,10 +491,10 @@ mod tests {
 
     #[test]
     fn only_known_access_keys_are_logged() {
-        let v4_url = |key: &str| {
-            format!("/b/k?X-Amz-Credential={key}%2F20261122%2Fus-east-1%2Fs3%2Faws4_request")
+        let v4_url = |access_key: &str| {
+            format!("/b/k?X-Amz-Credential={access_key}%2F20261122%2Fus-east-1%2Fs3%2Faws4_request")
         };
-        let v2_url = |key: &str| format!("/b/k?AWSAccessKeyId={key}");
+        let v2_url = |access_key: &str| format!("/b/k?AWSAccessKeyId={access_key}");
         for url in [v4_url("ALICE"), v2_url("ALICE")] {
             assert_eq!(redact_secrets(&url, Some("ALICE")), url);
         }

@@ -8,7 +8,7 @@ use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
-use tenfour_ops::pace::Shortage;
+use tenfour_ops::pace::ShortageSignal;
 use tenfour_types::Scaled;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 use tokio::net::TcpStream;
@@ -28,7 +28,7 @@ const STALL_WINDOW: Duration = Duration::from_secs(20);
 const STALL_RESET_BYTES: usize = 640 << 10;
 /// When no other connection is waiting, a stalled client is disconnected only after writes have
 /// blocked for this long.
-const PAUSE_MAX: Duration = Duration::from_secs(3600);
+const STALL_DURATION_MAX: Duration = Duration::from_secs(3600);
 /// Once a client is stalled, its socket checks this many times per `STALL_WINDOW` whether other
 /// connections are waiting.
 const CHECKS_PER_WINDOW: u32 = 20;
@@ -50,9 +50,9 @@ pub fn tls_session(stream: &Stream) -> Option<&ServerConnection> {
 /// A client connection whose writes time out if the client stalls.
 pub struct Socket {
     stream: Stream,
-    connection_shortage: Shortage,
+    connection_shortage: ShortageSignal,
     stall_window: Duration,
-    pause_max: Duration,
+    max_stall_duration: Duration,
     stall_check_timer: Pin<Box<Sleep>>,
     blocked_since: Option<Instant>,
     blocked_time_in_window: Duration,
@@ -61,12 +61,12 @@ pub struct Socket {
 
 impl Socket {
     /// Wraps `stream`. `shortage` signals that other connections are waiting to be served.
-    pub fn new(stream: Stream, shortage: Shortage) -> Self {
+    pub fn new(stream: Stream, shortage: ShortageSignal) -> Self {
         Self {
             stream,
             connection_shortage: shortage,
             stall_window: STALL_WINDOW.scaled(),
-            pause_max: PAUSE_MAX.scaled(),
+            max_stall_duration: STALL_DURATION_MAX.scaled(),
             stall_check_timer: Box::pin(tokio::time::sleep(Duration::ZERO)),
             blocked_since: None,
             blocked_time_in_window: Duration::ZERO,
@@ -74,11 +74,11 @@ impl Socket {
         }
     }
 
-    fn record_write(&mut self, bytes: usize) {
+    fn record_write(&mut self, written_bytes: usize) {
         if let Some(blocked_since) = self.blocked_since.take() {
             self.blocked_time_in_window += blocked_since.elapsed();
         }
-        self.bytes_written_in_window += bytes;
+        self.bytes_written_in_window += written_bytes;
         if self.bytes_written_in_window >= STALL_RESET_BYTES {
             (self.bytes_written_in_window, self.blocked_time_in_window) = (0, Duration::ZERO);
         }
@@ -90,7 +90,9 @@ impl Socket {
         let blocked_since = *self.blocked_since.get_or_insert(now);
         let total_blocked = self.blocked_time_in_window + now.duration_since(blocked_since);
         let is_stalled = total_blocked >= self.stall_window;
-        if is_stalled && (self.connection_shortage.is_active() || total_blocked >= self.pause_max) {
+        if is_stalled
+            && (self.connection_shortage.is_active() || total_blocked >= self.max_stall_duration)
+        {
             let message = "the client stopped reading the response";
             return Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, message)));
         }
@@ -179,13 +181,13 @@ impl AsyncWrite for Socket {
 /// Shuts down the sending side, and discards input until the client closes the connection or
 /// `LINGER_TIMEOUT` expires.
 pub async fn linger(mut stream: impl AsyncRead + AsyncWrite + Unpin) {
-    let drain = async {
+    let drain_future = async {
         stream.shutdown().await?;
         let mut discard_buffer = [0; 16 << 10];
         while stream.read(&mut discard_buffer).await? > 0 {}
         io::Result::Ok(())
     };
-    let _ = tokio::time::timeout(LINGER_TIMEOUT.scaled(), drain).await;
+    let _ = tokio::time::timeout(LINGER_TIMEOUT.scaled(), drain_future).await;
 }
 
 #[cfg(test)]
@@ -194,7 +196,7 @@ mod tests {
     use tokio::net::TcpListener;
     use tokio::time::timeout;
 
-    async fn socket_pair(shortage: &Shortage) -> (Socket, TcpStream) {
+    async fn socket_pair(shortage: &ShortageSignal) -> (Socket, TcpStream) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let client = TcpStream::connect(listener.local_addr().unwrap())
             .await
@@ -220,9 +222,9 @@ mod tests {
 
     #[tokio::test]
     async fn only_stalled_readers_are_dropped_while_connections_wait() {
-        let shortage = Shortage::default();
+        let shortage = ShortageSignal::default();
         let waiting_connection = shortage.track_wait(Duration::ZERO, std::future::pending::<()>());
-        let scenario = async {
+        let read_then_stall = async {
             while !shortage.is_active() {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
@@ -246,13 +248,13 @@ mod tests {
         };
         tokio::select! {
             () = waiting_connection => {}
-            () = scenario => {}
+            () = read_then_stall => {}
         }
     }
 
     #[tokio::test]
     async fn reader_may_pause_until_another_connection_waits() {
-        let shortage = Shortage::default();
+        let shortage = ShortageSignal::default();
         let (socket, _client) = socket_pair(&shortage).await;
         let mut writer = tokio::spawn(write_until_error(socket));
         assert!(
@@ -268,9 +270,9 @@ mod tests {
 
     #[tokio::test]
     async fn paused_reader_times_out_even_if_no_connection_waits() {
-        let (socket, _client) = socket_pair(&Shortage::default()).await;
+        let (socket, _client) = socket_pair(&ShortageSignal::default()).await;
         let socket = Socket {
-            pause_max: Duration::from_millis(600),
+            max_stall_duration: Duration::from_millis(600),
             ..socket
         };
         assert_eq!(write_until_error(socket).await, io::ErrorKind::TimedOut);
@@ -279,10 +281,10 @@ mod tests {
     #[tokio::test]
     async fn stalled_tls_flush_times_out() {
         let (server, _client) = super::super::tls::tests::connected_pair().await;
-        let socket = Socket::new(Stream::Right(Box::new(server)), Shortage::default());
+        let socket = Socket::new(Stream::Right(Box::new(server)), ShortageSignal::default());
         let mut socket = Socket {
             stall_window: Duration::from_millis(300),
-            pause_max: Duration::from_millis(600),
+            max_stall_duration: Duration::from_millis(600),
             ..socket
         };
         let write_loop = async {

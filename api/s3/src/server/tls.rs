@@ -51,7 +51,7 @@ pub enum TlsError {
     },
     /// The certificate and key do not match, or the key type is unsupported.
     #[error("TLS: the certificate {} cannot be used with the key {}: {source}", files.certificate.display(), files.key.display())]
-    Unusable {
+    UnusableKeyPair {
         files: TlsFiles,
         source: rustls::Error,
     },
@@ -67,7 +67,7 @@ struct PemContents {
 /// A TLS acceptor with a reloadable certificate.
 pub struct ReloadingTlsAcceptor {
     files: TlsFiles,
-    current: ArcSwap<LoadedConfig>,
+    loaded_config: ArcSwap<LoadedConfig>,
 }
 
 /// The configuration for new connections, and the file contents that it was built from.
@@ -82,7 +82,7 @@ impl ReloadingTlsAcceptor {
         let loaded_config = files.read()?.into_config(&files)?;
         Ok(Self {
             files,
-            current: ArcSwap::from_pointee(loaded_config),
+            loaded_config: ArcSwap::from_pointee(loaded_config),
         })
     }
 
@@ -90,7 +90,7 @@ impl ReloadingTlsAcceptor {
     pub async fn watch_files(&self) {
         loop {
             tokio::time::sleep(RELOAD_INTERVAL).await;
-            match self.reload().await {
+            match self.reload_if_changed().await {
                 Ok(true) => info!("reloaded the TLS certificate; new connections use it"),
                 Ok(false) => {}
                 // The error may be temporary: the certificate and key may not match because only
@@ -108,7 +108,7 @@ impl ReloadingTlsAcceptor {
 
     /// Reloads the files, and returns whether they changed. The files are read on a blocking
     /// thread, so that a hung network file system stalls only this task.
-    async fn reload(&self) -> Result<bool, TlsError> {
+    async fn reload_if_changed(&self) -> Result<bool, TlsError> {
         let files = self.files.clone();
         let read_task = tokio::task::spawn_blocking(move || files.read());
         // The blocking task fails only if the runtime is shutting down.
@@ -116,10 +116,11 @@ impl ReloadingTlsAcceptor {
             return Ok(false);
         };
         let pem = pem?;
-        if pem == self.current.load().pem {
+        if pem == self.loaded_config.load().pem {
             return Ok(false);
         }
-        self.current.store(Arc::new(pem.into_config(&self.files)?));
+        self.loaded_config
+            .store(Arc::new(pem.into_config(&self.files)?));
         Ok(true)
     }
 
@@ -130,7 +131,7 @@ impl ReloadingTlsAcceptor {
             if stream.peek(&mut first_byte).await? == 1 && first_byte[0] != HANDSHAKE_RECORD_TYPE {
                 return reject_plain_http(stream).await;
             }
-            TlsAcceptor::from(self.current.load().config.clone())
+            TlsAcceptor::from(self.loaded_config.load().config.clone())
                 .accept(stream)
                 .await
         };
@@ -188,18 +189,22 @@ impl PemContents {
             path: path.to_owned(),
             block_kind,
         };
-        let chain: Vec<_> = CertificateDer::pem_slice_iter(&self.certificate)
+        let certificate_chain: Vec<_> = CertificateDer::pem_slice_iter(&self.certificate)
             .collect::<Result<_, _>>()
             .map_err(|_| missing_block_error(&files.certificate, "certificate"))?;
-        if chain.is_empty() {
+        if certificate_chain.is_empty() {
             return Err(missing_block_error(&files.certificate, "certificate"));
         }
         let key = PrivateKeyDer::from_pem_slice(&self.key)
             .map_err(|_| missing_block_error(&files.key, "private key"))?;
         let mut config = ServerConfig::builder_with_provider(crypto_provider())
             .with_safe_default_protocol_versions()
-            .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, key))
-            .map_err(|source| TlsError::Unusable {
+            .and_then(|builder| {
+                builder
+                    .with_no_client_auth()
+                    .with_single_cert(certificate_chain, key)
+            })
+            .map_err(|source| TlsError::UnusableKeyPair {
                 files: files.clone(),
                 source,
             })?;
@@ -308,14 +313,14 @@ pub mod tests {
         let (files, old_certificate) = write_certificate(dir.path());
         let tls = ReloadingTlsAcceptor::open(files.clone()).unwrap();
         assert!(can_connect(&tls, &old_certificate).await);
-        assert!(!tls.reload().await.unwrap());
+        assert!(!tls.reload_if_changed().await.unwrap());
 
         let old_key_pem = std::fs::read(&files.key).unwrap();
         let (_, new_certificate) = write_certificate(dir.path());
         let new_key_pem = std::fs::read(&files.key).unwrap();
         std::fs::write(&files.key, old_key_pem).unwrap();
         assert!(
-            tls.reload()
+            tls.reload_if_changed()
                 .await
                 .unwrap_err()
                 .to_string()
@@ -326,7 +331,7 @@ pub mod tests {
         );
 
         std::fs::write(&files.key, new_key_pem).unwrap();
-        assert!(tls.reload().await.unwrap());
+        assert!(tls.reload_if_changed().await.unwrap());
         assert!(
             can_connect(&tls, &new_certificate).await && !can_connect(&tls, &old_certificate).await
         );
@@ -356,7 +361,7 @@ pub mod tests {
             assert!(can_connect(&tls, &certificate).await);
             let _ = sender.send(());
         };
-        let (reload_result, ()) = tokio::join!(tls.reload(), client);
+        let (reload_result, ()) = tokio::join!(tls.reload_if_changed(), client);
         assert!(
             reload_result
                 .unwrap_err()

@@ -2,7 +2,7 @@
 //! request metrics. If request logging or tracing is enabled, also writes the log record or the
 //! trace.
 
-use super::request_log::{RequestRecord, error_code};
+use super::request_log::{RequestLogRecord, error_code};
 use crate::body::progress::BodyProgress;
 use crate::request::host;
 use crate::request::signature::RequestRules;
@@ -46,7 +46,7 @@ pub struct RequestTracker {
     content_length: u64,
     response: Option<ResponseSummary>,
     bytes_sent: u64,
-    log_record: Option<Box<RequestRecord>>,
+    log_record: Option<Box<RequestLogRecord>>,
     trace: Option<Arc<Trace>>,
 }
 
@@ -65,20 +65,21 @@ impl Telemetry {
         &self,
         parts: &Parts,
         request_id: &Arc<str>,
-        log_record: Option<Box<RequestRecord>>,
+        log_record: Option<Box<RequestLogRecord>>,
         (rules, config): (&RequestRules, &Config),
         started_at: Instant,
     ) -> RequestTracker {
         let find_bucket_counters = || {
-            let (name, _) =
+            let (bucket_name, _) =
                 host::bucket_and_path(&parts.headers, &parts.uri, rules.domain.as_deref())?;
-            let bucket_exists = |name: &str| {
-                BucketName::new(name).is_ok_and(|name| config.buckets.contains_key(&name))
+            let bucket_exists = |bucket_name: &str| {
+                BucketName::new(bucket_name)
+                    .is_ok_and(|bucket_name| config.buckets.contains_key(&bucket_name))
             };
-            bucket_exists(name.as_str())
+            bucket_exists(bucket_name.as_str())
                 .then(|| {
                     self.request_counters
-                        .bucket_counters(name.as_str(), bucket_exists)
+                        .bucket_counters(bucket_name.as_str(), bucket_exists)
                 })
                 .flatten()
         };
@@ -152,7 +153,7 @@ impl RequestTracker {
     pub fn record_response(
         &mut self,
         response: &HttpResponse,
-        progress: &BodyProgress,
+        request_body_progress: &BodyProgress,
         is_audit_log_unavailable: bool,
         load_config: impl FnOnce() -> Arc<Config>,
     ) {
@@ -169,7 +170,7 @@ impl RequestTracker {
             },
             s3_error_code: is_error.then(|| error_code(response)).flatten(),
             time_to_first_byte: self.started_at.elapsed(),
-            bytes_received: if progress.is_drained() {
+            bytes_received: if request_body_progress.is_drained() {
                 self.content_length
             } else {
                 0

@@ -51,11 +51,11 @@ impl Operations {
             .await
             .map_err(to_s3_error)?;
         check_owner_unchanged(requested_owner_id.as_deref(), &acl).map_err(to_s3_error)?;
-        let change = BucketChange::Document {
+        let settings_change = BucketChange::Document {
             name: ACL_DOCUMENT.to_owned(),
             text: acl.to_text(),
         };
-        buckets::change_settings(&*self.backend, &access, change)
+        buckets::change_settings(&*self.backend, &access, settings_change)
             .await
             .map_err(to_s3_error)?;
         Ok(S3Response::new(PutBucketAclOutput::default()))
@@ -67,13 +67,13 @@ impl Operations {
     ) -> S3Result<S3Response<GetObjectAclOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
         let key = translate::parse_key(&request.input.key).map_err(to_s3_error)?;
-        let version = translate::parse_version_id(request.input.version_id.as_deref())
+        let version_id = translate::parse_version_id(request.input.version_id.as_deref())
             .map_err(to_s3_error)?;
-        let object = open(&*self.backend, &access, &key, version, ReadRange::Head)
+        let object = open(&*self.backend, &access, &key, version_id, ReadRange::Head)
             .await
             .map_err(to_s3_error)?;
         let bucket = access
-            .resolve_bucket(&*self.backend)
+            .authorize_with_refresh(&*self.backend)
             .await
             .map_err(to_s3_error)?;
         let settings = self.backend.config().bucket_settings(bucket.id);
@@ -91,12 +91,12 @@ impl Operations {
     ) -> S3Result<S3Response<PutObjectAclOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
         let key = translate::parse_key(&request.input.key).map_err(to_s3_error)?;
-        let version = translate::parse_version_id(request.input.version_id.as_deref())
+        let version_id = translate::parse_version_id(request.input.version_id.as_deref())
             .map_err(to_s3_error)?;
         let (acl_request, requested_owner_id) =
             parse_acl_and_owner(&request.headers, request.input.access_control_policy)
                 .map_err(to_s3_error)?;
-        let object = open(&*self.backend, &access, &key, version, ReadRange::Head)
+        let object = open(&*self.backend, &access, &key, version_id, ReadRange::Head)
             .await
             .map_err(to_s3_error)?;
         let acl =
@@ -104,8 +104,8 @@ impl Operations {
                 .await
                 .map_err(to_s3_error)?;
         check_owner_unchanged(requested_owner_id.as_deref(), &acl).map_err(to_s3_error)?;
-        let change = AttributeChange::Grants(acl.to_text());
-        amend::change_attributes(&*self.backend, &access, &key, version, change)
+        let attribute_change = AttributeChange::Grants(acl.to_text());
+        amend::change_attributes(&*self.backend, &access, &key, version_id, attribute_change)
             .await
             .map_err(to_s3_error)?;
         Ok(S3Response::new(PutObjectAclOutput::default()))
@@ -127,12 +127,12 @@ impl Operations {
     /// Converts an ACL to the `Owner` and `Grants` elements of a response.
     fn acl_to_dto(&self, acl: &Acl) -> (Owner, Vec<dto::Grant>) {
         let config = self.backend.config();
-        let user_to_dto = |id: &str| {
+        let user_to_dto = |user_id: &str| {
             owner_dto(
-                id,
+                user_id,
                 config
                     .users
-                    .get(id)
+                    .get(user_id)
                     .map_or("", |user| user.display_name.as_str()),
             )
         };
@@ -165,9 +165,9 @@ impl Operations {
 /// returns the body's owner id.
 fn parse_acl_and_owner(
     headers: &HeaderMap,
-    policy_document: Option<AccessControlPolicy>,
+    body_acl: Option<AccessControlPolicy>,
 ) -> Result<(RequestedAcl, Option<String>), Rejection> {
-    match (requested_acl(headers)?, policy_document) {
+    match (requested_acl(headers)?, body_acl) {
         (RequestedAcl::Unspecified, None) => Err(custom_rejection(
             "MissingSecurityHeader",
             400,
@@ -195,15 +195,16 @@ fn parse_acl_and_owner(
 
 fn parse_grant(dto_grant: dto::Grant) -> Result<Grant, AclError> {
     let dto_grantee = dto_grant.grantee.ok_or(AclError::Malformed)?;
-    let identifiers = [
+    let grantee_identifiers = [
         ("id", dto_grantee.id),
         ("uri", dto_grantee.uri),
         ("emailAddress", dto_grantee.email_address),
     ];
-    let mut identifiers = identifiers
+    let mut grantee_identifiers = grantee_identifiers
         .into_iter()
         .filter_map(|(kind, value)| Some((kind, value?)));
-    let (Some((kind, value)), None) = (identifiers.next(), identifiers.next()) else {
+    let (Some((kind, value)), None) = (grantee_identifiers.next(), grantee_identifiers.next())
+    else {
         return Err(AclError::Malformed);
     };
     let permission = dto_grant

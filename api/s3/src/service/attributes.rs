@@ -10,7 +10,7 @@ use s3s::dto::{
 };
 use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
 use tenfour_ops::attributes::STANDARD_STORAGE_CLASS;
-use tenfour_ops::encryption::{ReadScope, unlock};
+use tenfour_ops::encryption::{ReadScope, unlock_for_read};
 use tenfour_ops::reading;
 use tenfour_ops::reading::open;
 use tenfour_ops::requester::AccessRequest;
@@ -39,11 +39,11 @@ impl Operations {
         request: S3Request<GetObjectAttributesInput>,
     ) -> S3Result<S3Response<GetObjectAttributesOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        let requested_names = requested_attributes(&request)?;
+        let requested_names = parse_requested_attributes(&request)?;
         let is_requested = |name: &str| requested_names.contains(&name);
         let input = &request.input;
         let key = translate::parse_key(&input.key).map_err(to_s3_error)?;
-        let version =
+        let requested_version_id =
             translate::parse_version_id(input.version_id.as_deref()).map_err(to_s3_error)?;
         let parts_page_request = PartsPageRequest {
             part_number_marker: input
@@ -53,23 +53,29 @@ impl Operations {
                 .map_err(to_s3_error)?,
         };
         let customer_key = self.customer_key_for_read(&request)?;
-        let mut object = open(&*self.backend, &access, &key, version, ReadRange::Head)
-            .await
-            .map_err(to_s3_error)?;
+        let mut object = open(
+            &*self.backend,
+            &access,
+            &key,
+            requested_version_id,
+            ReadRange::Head,
+        )
+        .await
+        .map_err(to_s3_error)?;
         // The part list includes checksums, so `ObjectParts` also needs `ReadScope::Checksums`.
         let needs_checksums = is_requested(ObjectAttributes::CHECKSUM)
             || is_requested(ObjectAttributes::OBJECT_PARTS);
-        let scope = if needs_checksums {
+        let read_scope = if needs_checksums {
             ReadScope::Checksums
         } else {
             ReadScope::Metadata
         };
-        unlock(
+        unlock_for_read(
             &*self.backend,
             &access,
             &mut object,
             customer_key.as_ref(),
-            scope,
+            read_scope,
         )
         .await
         .map_err(to_s3_error)?;
@@ -82,12 +88,12 @@ impl Operations {
         } = object;
         let object_parts = match part_count.filter(|_| is_requested(ObjectAttributes::OBJECT_PARTS))
         {
-            Some(total_parts) => Some(
+            Some(total_part_count) => Some(
                 self.list_object_parts(
                     &access,
                     &key,
                     (&manifest, attributes.id),
-                    total_parts,
+                    total_part_count,
                     parts_page_request,
                 )
                 .await?,
@@ -122,7 +128,7 @@ impl Operations {
         access_request: &AccessRequest,
         key: &ObjectKey,
         (manifest, version_id): (&Manifest, VersionId),
-        total_parts: u32,
+        total_part_count: u32,
         PartsPageRequest {
             part_number_marker: marker,
             limit,
@@ -156,14 +162,16 @@ impl Operations {
             next_part_number_marker: i32::try_from(last_part_number).ok(),
             part_number_marker: i32::try_from(marker).ok(),
             parts: Some(parts.collect()),
-            total_parts_count: i32::try_from(total_parts).ok(),
+            total_parts_count: i32::try_from(total_part_count).ok(),
         })
     }
 }
 
 /// Parses the requested attribute names from the raw header. The s3s crate (the S3 protocol layer)
 /// also parses them, but mistakes a comma-separated list for one name.
-fn requested_attributes(request: &S3Request<GetObjectAttributesInput>) -> S3Result<Vec<&str>> {
+fn parse_requested_attributes(
+    request: &S3Request<GetObjectAttributesInput>,
+) -> S3Result<Vec<&str>> {
     let header_values = request
         .headers
         .get_all(ATTRIBUTES_HEADER)

@@ -37,8 +37,8 @@ fn initial_settings(request: &S3Request<CreateBucketInput>) -> Result<BucketSett
         settings.versioning = Versioning::Enabled;
         settings.object_lock = Some(ObjectLock::default());
     }
-    if let Some(BucketTags(document)) = request.extensions.get() {
-        let tags = serialize_bucket_tags(parse_requested_tags(document)?)?;
+    if let Some(BucketTags(tagging_xml)) = request.extensions.get() {
+        let tags = serialize_bucket_tags(parse_requested_tags(tagging_xml)?)?;
         settings
             .documents
             .extend(tags.map(|tags| (TAGGING_SETTING.to_owned(), tags)));
@@ -50,8 +50,8 @@ fn bucket_arn_headers(bucket: &str) -> HeaderMap {
     to_header_map(vec![("x-amz-bucket-arn", format!("arn:aws:s3:::{bucket}"))])
 }
 
-fn parse_requested_tags(document: &str) -> Result<Tagging, Rejection> {
-    parse_document(document).map_err(|_| {
+fn parse_requested_tags(tagging_xml: &str) -> Result<Tagging, Rejection> {
+    parse_document(tagging_xml).map_err(|_| {
         let message = "The Tags element of the CreateBucketConfiguration is malformed.";
         errors::rejection(S3ErrorCode::MalformedXML, message)
     })
@@ -63,8 +63,8 @@ fn create_bucket_condition_keys(
     request: &S3Request<CreateBucketInput>,
 ) -> Result<Vec<ConditionKeyValue>, Rejection> {
     let mut keys = match request.extensions.get() {
-        Some(BucketTags(document)) => condition_keys::from_bucket_tags(
-            parse_tags(parse_requested_tags(document)?, BUCKET_TAGS_MAX)?.into_iter(),
+        Some(BucketTags(tagging_xml)) => condition_keys::from_bucket_tags(
+            parse_tags(parse_requested_tags(tagging_xml)?, BUCKET_TAGS_MAX)?.into_iter(),
         ),
         None => Vec::new(),
     };
@@ -91,24 +91,24 @@ impl Operations {
         let input = request.input;
         let prefix = input.prefix.clone().unwrap_or_default();
         let start_after = input.continuation_token.unwrap_or_default();
-        let limit = input
+        let max_buckets = input
             .max_buckets
             .and_then(|limit| usize::try_from(limit).ok())
             .unwrap_or(usize::MAX)
             .max(1);
-        let is_filtered_to_other_region = input
+        let requests_other_region = input
             .bucket_region
             .is_some_and(|region| *region != *self.region);
         let mut page: Vec<_> = all_buckets
             .into_iter()
             .filter(|bucket| {
-                !is_filtered_to_other_region
+                !requests_other_region
                     && bucket.name.as_str().starts_with(&prefix)
                     && bucket.name.as_str() > start_after.as_str()
             })
             .collect();
-        let is_truncated = page.len() > limit;
-        page.truncate(limit);
+        let is_truncated = page.len() > max_buckets;
+        page.truncate(max_buckets);
         let continuation_token = if is_truncated {
             page.last().map(|bucket| bucket.name.to_string())
         } else {
@@ -133,8 +133,8 @@ impl Operations {
     ) -> S3Result<S3Response<CreateBucketOutput>> {
         reject_unsupported(&request.headers).map_err(to_s3_error)?;
         let configuration = request.input.create_bucket_configuration.as_ref();
-        if configuration.is_some_and(|bucket_config| {
-            bucket_config.location.is_some() || bucket_config.bucket.is_some()
+        if configuration.is_some_and(|configuration| {
+            configuration.location.is_some() || configuration.bucket.is_some()
         }) {
             return Err(to_s3_error(errors::not_implemented(
                 "A directory bucket (<Location> or <Bucket>)",
@@ -149,8 +149,12 @@ impl Operations {
             self.check_location_constraint(constraint)?;
         }
         let name = parse_bucket_name(&request.input.bucket).map_err(to_s3_error)?;
-        check_bucket_name_against_host(&name, &request.headers, self.domain.as_deref())
-            .map_err(to_s3_error)?;
+        check_bucket_name_against_host(
+            &name,
+            &request.headers,
+            self.virtual_host_domain.as_deref(),
+        )
+        .map_err(to_s3_error)?;
         let location = Some(format!("/{name}"));
         let mut settings = initial_settings(&request).map_err(to_s3_error)?;
         let is_object_lock_off = settings.object_lock.is_none();
@@ -159,7 +163,7 @@ impl Operations {
         let acl_request = requested_acl(&request.headers).map_err(to_s3_error)?;
         let ownership =
             parse_ownership(header(&request, "x-amz-object-ownership")).map_err(to_s3_error)?;
-        let init_result = acls::init_bucket(
+        let init_result = acls::authorize_and_init_bucket(
             &*self.backend,
             (&bucket_creator, &name),
             ownership,

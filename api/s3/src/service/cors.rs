@@ -19,7 +19,7 @@ impl Operations {
         request: S3Request<GetBucketCorsInput>,
     ) -> S3Result<S3Response<GetBucketCorsOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        let Some(text) = self.get_setting(&access, CORS_DOCUMENT).await? else {
+        let Some(cors_xml) = self.get_setting(&access, CORS_DOCUMENT).await? else {
             let message = "The CORS configuration does not exist";
             return Err(to_s3_error(custom_rejection(
                 "NoSuchCORSConfiguration",
@@ -27,7 +27,7 @@ impl Operations {
                 message,
             )));
         };
-        let CORSConfiguration { cors_rules } = parse_document(&text).map_err(to_s3_error)?;
+        let CORSConfiguration { cors_rules } = parse_document(&cors_xml).map_err(to_s3_error)?;
         Ok(S3Response::new(GetBucketCorsOutput {
             cors_rules: Some(cors_rules),
         }))
@@ -40,8 +40,8 @@ impl Operations {
         let access = access_request(&request, &request.input.bucket)?;
         let configuration = &request.input.cors_configuration;
         cors::validate_cors_config(configuration).map_err(to_s3_error)?;
-        let text = serialize_document(configuration).map_err(to_s3_error)?;
-        if text.len() > CORS_CONFIG_BYTES_MAX {
+        let cors_xml = serialize_document(configuration).map_err(to_s3_error)?;
+        if cors_xml.len() > CORS_CONFIG_BYTES_MAX {
             let message = "The CORS configuration is larger than 64 KiB.";
             return Err(to_s3_error(custom_rejection(
                 "InvalidRequest",
@@ -49,7 +49,7 @@ impl Operations {
                 message,
             )));
         }
-        self.set_setting(&access, CORS_DOCUMENT, text).await?;
+        self.set_setting(&access, CORS_DOCUMENT, cors_xml).await?;
         self.refresh_config().await;
         Ok(S3Response::new(PutBucketCorsOutput::default()))
     }

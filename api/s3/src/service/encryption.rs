@@ -3,7 +3,7 @@
 use super::operations::{Operations, access_request};
 use super::settings::malformed_xml;
 use crate::errors::{self, Rejection, custom_rejection, to_s3_error};
-use crate::request::headers::joined_values;
+use crate::request::headers::joined_header_values;
 use crate::request::normalize::canonical_headers;
 use crate::request::normalize::document::BlockedEncryptionTypes;
 use crate::response::xml::InsertedElement;
@@ -23,8 +23,8 @@ use tenfour_ops::encryption::bucket_default::{
     BLOCKED_ENCRYPTION_TYPES_LEVEL, DOCUMENT_NAME, DefaultEncryptionRule,
 };
 use tenfour_ops::encryption::request_headers::{
-    self, AES256, AWS_KMS, BUCKET_KEY_HEADER, CustomerKeyHeaders, OBJECT_KEY_HEADERS,
-    SSE_METHOD_HEADER,
+    self, ALGORITHM_AES256, ALGORITHM_AWS_KMS, BUCKET_KEY_HEADER, CustomerKeyHeaderNames,
+    OBJECT_KEY_HEADERS, SSE_METHOD_HEADER,
 };
 use tenfour_ops::encryption::response_headers::Header;
 use tenfour_ops::encryption::{fallback_encryption_rule, validate_default_rule};
@@ -52,18 +52,18 @@ impl Operations {
         headers: &HeaderMap,
     ) -> S3Result<Option<EncryptionRequest>> {
         let parse_result = request_headers::parse_for_write(
-            |name| joined_values(headers, name),
+            |name| joined_header_values(headers, name),
             self.may_accept_customer_keys(extensions),
         );
         let mut encryption = parse_result.map_err(to_s3_error)?;
-        if let Some(EncryptionRequest::Kms {
-            is_bucket_key_enabled: bucket_key,
+        if let Some(EncryptionRequest::SseKms {
+            is_bucket_key_enabled: uses_bucket_key,
             ..
         }) = &mut encryption
             && !headers.contains_key(BUCKET_KEY_HEADER)
             && let Some(access_request) = extensions.get::<AccessRequest>()
         {
-            *bucket_key =
+            *uses_bucket_key =
                 DefaultEncryptionRule::for_bucket(&self.backend.config(), access_request.bucket())
                     .is_some_and(|rule| rule.bucket_key);
         }
@@ -74,14 +74,14 @@ impl Operations {
     pub(super) fn customer_key<T>(
         &self,
         request: &S3Request<T>,
-        header_names: CustomerKeyHeaders,
+        header_names: CustomerKeyHeaderNames,
     ) -> S3Result<Option<CustomerKey>> {
         let (headers, accepts_customer_keys) = (
             canonical_headers(request),
             self.may_accept_customer_keys(&request.extensions),
         );
         request_headers::parse_customer_key(
-            |name| joined_values(headers, name),
+            |name| joined_header_values(headers, name),
             header_names,
             accepts_customer_keys,
         )
@@ -123,8 +123,8 @@ impl Operations {
                 message,
             )));
         };
-        let blocked_type = rule.blocks_customer_keys.map(|blocks_sse_c| {
-            if blocks_sse_c {
+        let blocked_type = rule.blocks_customer_keys.map(|blocks_customer_keys| {
+            if blocks_customer_keys {
                 BLOCKED_TYPE_SSE_C
             } else {
                 BLOCKED_TYPE_NONE
@@ -155,15 +155,15 @@ impl Operations {
         let access = access_request(&request, &request.input.bucket)?;
         let mut rule =
             parse_rule(request.input.server_side_encryption_configuration).map_err(to_s3_error)?;
-        let blocks_sse_c = request
+        let blocks_customer_keys = request
             .extensions
             .get()
-            .map(parse_blocks_sse_c)
+            .map(parse_blocks_customer_keys)
             .transpose()
             .map_err(to_s3_error)?;
         if self.backend.feature_level() >= BLOCKED_ENCRYPTION_TYPES_LEVEL {
-            rule.blocks_customer_keys = blocks_sse_c;
-        } else if blocks_sse_c == Some(true) {
+            rule.blocks_customer_keys = blocks_customer_keys;
+        } else if blocks_customer_keys == Some(true) {
             let message = format!(
                 "Blocking SSE-C requires cluster feature level {BLOCKED_ENCRYPTION_TYPES_LEVEL}: finish upgrading the cluster \
                  first."
@@ -176,7 +176,7 @@ impl Operations {
         validate_default_rule(&*self.backend, &rule)
             .await
             .map_err(to_s3_error)?;
-        self.set_setting(&access, DOCUMENT_NAME, rule.to_text())
+        self.set_setting(&access, DOCUMENT_NAME, rule.to_json())
             .await?;
         Ok(S3Response::new(PutBucketEncryptionOutput::default()))
     }
@@ -202,7 +202,7 @@ pub(super) fn to_header_map(pairs: Vec<Header>) -> HeaderMap {
     pairs.into_iter().filter_map(to_typed_header).collect()
 }
 
-fn parse_blocks_sse_c(
+fn parse_blocks_customer_keys(
     BlockedEncryptionTypes(xml): &BlockedEncryptionTypes,
 ) -> Result<bool, Rejection> {
     let elements = xml.trim().split_terminator("</EncryptionType>");
@@ -230,7 +230,11 @@ fn rule_to_dto(
 ) -> ServerSideEncryptionRule {
     let encryption_by_default = ServerSideEncryptionByDefault {
         kms_master_key_id: key_id,
-        sse_algorithm: ServerSideEncryption::from_static(if is_kms { AWS_KMS } else { AES256 }),
+        sse_algorithm: ServerSideEncryption::from_static(if is_kms {
+            ALGORITHM_AWS_KMS
+        } else {
+            ALGORITHM_AES256
+        }),
     };
     ServerSideEncryptionRule {
         apply_server_side_encryption_by_default: Some(encryption_by_default),
@@ -257,18 +261,18 @@ fn parse_rule(
         .kms_master_key_id
         .filter(|id| !id.is_empty());
     match encryption_by_default.sse_algorithm.as_str() {
-        AWS_KMS => Ok(DefaultEncryptionRule {
+        ALGORITHM_AWS_KMS => Ok(DefaultEncryptionRule {
             is_kms: true,
             key_id,
             bucket_key,
             ..DefaultEncryptionRule::default()
         }),
-        AES256 if key_id.is_some() => {
+        ALGORITHM_AES256 if key_id.is_some() => {
             let message = "a KMSMasterKeyID is not applicable if the default sse algorithm is not aws:kms \
                  or aws:kms:dsse";
             Err(errors::rejection(S3ErrorCode::InvalidArgument, message))
         }
-        AES256 => Ok(DefaultEncryptionRule {
+        ALGORITHM_AES256 => Ok(DefaultEncryptionRule {
             bucket_key,
             ..DefaultEncryptionRule::default()
         }),

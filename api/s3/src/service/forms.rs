@@ -11,7 +11,7 @@ use crate::errors::{self, Rejection, to_s3_error};
 use crate::request::form::{self, FormFields, FormUpload, PendingFormUpload};
 use crate::request::form_policy;
 use crate::request::form_signature::required_field;
-use crate::request::headers::{joined_values, reject_unsupported, stored_headers};
+use crate::request::headers::{joined_header_values, reject_unsupported, stored_headers};
 use crate::request::hoisted::parse_header;
 use crate::request::normalize::canonicalize_headers;
 use crate::request::normalize::xml::normalize;
@@ -54,15 +54,15 @@ impl Operations {
                 "The key must not be empty.",
             )));
         }
-        let allowed_sizes = form_policy::enforce(&fields, bucket).map_err(to_s3_error)?;
-        let request_headers = form_headers(&fields).map_err(to_s3_error)?;
+        let allowed_sizes = form_policy::enforce_policy(&fields, bucket).map_err(to_s3_error)?;
+        let request_headers = form_fields_to_headers(&fields).map_err(to_s3_error)?;
         let access = form_access_request(&access_request(&request, bucket)?, key, &request_headers)
             .with_event_kind(EventKind::Post);
         if access.requester().is_anonymous() {
             // Authorize against the cached configuration first, so that denied anonymous uploads
             // put no load on the metadata service.
             access
-                .resolve_bucket(&*self.backend)
+                .authorize_with_refresh(&*self.backend)
                 .await
                 .map_err(to_s3_error)?;
         }
@@ -92,17 +92,17 @@ impl Operations {
         } else {
             &[DEFAULT_CHECKSUM]
         };
-        let mut source = BodySource::from_form(
+        let mut file_source = BodySource::from_form(
             file,
             &allowed_sizes,
             expected_digests,
             default_checksum_kinds,
         );
         let store_result = encryption
-            .store(&*self.backend, &access, destination, &mut source)
+            .store(&*self.backend, &access, destination, &mut file_source)
             .await;
         let stored_object = store_result
-            .map_err(|error| to_s3_error(map_upload_error(error, &source, &allowed_sizes)))?;
+            .map_err(|error| to_s3_error(map_upload_error(error, &file_source, &allowed_sizes)))?;
 
         let mut response_headers = encryption.response_headers();
         response_headers.extend(
@@ -139,11 +139,11 @@ impl Operations {
     }
 }
 
-/// Maps a write error to an S3 error. `source` reports a file larger than `allowed_sizes` as
+/// Maps a write error to an S3 error. `file_source` reports a file larger than `allowed_sizes` as
 /// `SourceError::TooLong`, and a smaller one as `SourceError::Truncated`.
 fn map_upload_error(
     error: WriteError,
-    source: &dyn Source,
+    file_source: &dyn Source,
     allowed_sizes: &RangeInclusive<u64>,
 ) -> Rejection {
     let (min_bytes, max_bytes) = (allowed_sizes.start(), allowed_sizes.end());
@@ -154,7 +154,7 @@ fn map_upload_error(
             );
             errors::rejection(S3ErrorCode::EntityTooLarge, message)
         }
-        WriteError::Source(SourceError::Truncated) if source.size() < *min_bytes => {
+        WriteError::Source(SourceError::Truncated) if file_source.size() < *min_bytes => {
             let message = format!(
                 "Your proposed upload is smaller than the minimum allowed size of {min_bytes} bytes."
             );
@@ -169,19 +169,19 @@ fn map_upload_error(
 fn form_access_request(
     access_request: &AccessRequest,
     key: &str,
-    field_headers: &HeaderMap,
+    request_headers: &HeaderMap,
 ) -> AccessRequest {
-    let field_value = |name: &str| joined_values(field_headers, name);
+    let header_value = |name: &str| joined_header_values(request_headers, name);
     let actions = [
         &[actions::PUT_OBJECT][..],
-        &actions::for_put_headers(field_value),
+        &actions::for_put_headers(header_value),
     ]
     .concat();
     access_request
         .for_actions(&actions, Some(key))
         .with_condition_keys(
             [
-                condition_keys::from_headers(field_value),
+                condition_keys::from_headers(header_value),
                 condition_keys::from_operation("PostObject"),
             ]
             .concat(),
@@ -189,9 +189,9 @@ fn form_access_request(
 }
 
 /// Converts the XML in a form's `tagging` field to the value of an `x-amz-tagging` header.
-fn tagging_header(document: &str) -> Result<String, Rejection> {
-    let xml = normalize(document.as_bytes())?;
-    let tagging = parse_document(std::str::from_utf8(&xml).unwrap_or_default());
+fn tagging_xml_to_header(tagging_xml: &str) -> Result<String, Rejection> {
+    let normalized_xml = normalize(tagging_xml.as_bytes())?;
+    let tagging = parse_document(std::str::from_utf8(&normalized_xml).unwrap_or_default());
     let tagging = tagging.map_err(|_| {
         super::settings::malformed_xml("the form field 'tagging' is not a valid Tagging document")
     })?;
@@ -202,13 +202,13 @@ fn tagging_header(document: &str) -> Result<String, Rejection> {
 }
 
 /// Converts form fields to the headers of the equivalent PUT.
-fn form_headers(fields: &FormFields) -> Result<HeaderMap, Rejection> {
+fn form_fields_to_headers(fields: &FormFields) -> Result<HeaderMap, Rejection> {
     let (mut headers, mut ignored_field_headers) = (HeaderMap::new(), HeaderMap::new());
     for (name, value) in fields {
         let (name, value) = match name.as_str() {
             "acl" | "content-md5" | "tagging" if value.is_empty() => continue,
             "acl" => parse_header(CANNED_ACL_HEADER, value)?,
-            "tagging" => parse_header(attributes::TAGGING_HEADER, &tagging_header(value)?)?,
+            "tagging" => parse_header(attributes::TAGGING_HEADER, &tagging_xml_to_header(value)?)?,
             "x-amz-checksum-algorithm" => parse_header("x-amz-sdk-checksum-algorithm", value)?,
             name if name == "content-md5" || name.starts_with("x-amz-checksum-") => {
                 parse_header(name, value)?

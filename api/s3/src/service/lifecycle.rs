@@ -2,7 +2,7 @@
 
 use super::lifecycle_rules;
 use super::operations::{Operations, access_request};
-use super::rdma_body::{BodyTransport, body_transport};
+use super::rdma_body::{BodyTransport, requested_body_transport};
 use super::translate::timestamp_to_dto;
 use crate::body::payload::RawBody;
 use crate::errors::{self, to_s3_error};
@@ -21,7 +21,7 @@ use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
 use std::sync::Arc;
 use tenfour_metadata_client::api::cluster::BucketChange;
 use tenfour_ops::dates::http_date;
-use tenfour_ops::lifecycle::{DOCUMENT_NAME, Expiry, Lifecycle, LifecycleObject};
+use tenfour_ops::lifecycle::{DOCUMENT_NAME, Expiry, LifecycleConfig, LifecycleObject};
 use tenfour_ops::requester::{AccessRequest, LookupAuthorizer};
 use tenfour_ops::transfer::ReadRange;
 use tenfour_ops::{attributes, buckets};
@@ -49,7 +49,7 @@ impl Operations {
         let lifecycle = settings
             .documents
             .get(DOCUMENT_NAME)
-            .and_then(|text| Lifecycle::from_text(text));
+            .and_then(|text| LifecycleConfig::from_text(text));
         let Some(lifecycle) = lifecycle else {
             let message = "The lifecycle configuration does not exist";
             return Err(to_s3_error(errors::rejection(
@@ -97,7 +97,7 @@ impl Operations {
             )));
         }
         let rules = lifecycle_rules::parse_rules(configuration).map_err(to_s3_error)?;
-        let lifecycle = Lifecycle {
+        let lifecycle = LifecycleConfig {
             rules,
             transition_minimum: Some(transition_minimum_size.clone()),
         };
@@ -123,7 +123,7 @@ impl Operations {
     }
 
     /// Returns the lifecycle rules of the request's bucket, if it has any.
-    fn lifecycle_rules(&self, access_request: &AccessRequest) -> Option<Arc<Lifecycle>> {
+    fn bucket_lifecycle(&self, access_request: &AccessRequest) -> Option<Arc<LifecycleConfig>> {
         let config = self.backend.config();
         if config.settings.is_empty() {
             return None;
@@ -139,17 +139,17 @@ impl Operations {
         &self,
         headers: &mut HeaderMap,
         access_request: &AccessRequest,
-        version: Option<VersionRef>,
+        requested_version: Option<VersionRef>,
         object: &LifecycleObject<'_>,
     ) {
-        let rules = if version.is_none() {
-            self.lifecycle_rules(access_request)
+        let lifecycle = if requested_version.is_none() {
+            self.bucket_lifecycle(access_request)
         } else {
             None
         };
-        let expiry = rules
-            .as_ref()
-            .and_then(|rules| rules.object_expiry(object, self.backend.lifecycle_day()));
+        let expiry = lifecycle.as_ref().and_then(|lifecycle| {
+            lifecycle.current_version_expiry(object, self.backend.lifecycle_day())
+        });
         if let Some(value) = expiry.and_then(expiration_header_value) {
             headers.insert(EXPIRATION_HEADER, value);
         }
@@ -163,21 +163,22 @@ impl Operations {
         request: &S3Request<PutObjectInput>,
         modified_ms: u64,
     ) {
-        if self.lifecycle_rules(access_request).is_none() {
+        if self.bucket_lifecycle(access_request).is_none() {
             return;
         }
         let body_size = request
             .extensions
             .get::<RawBody>()
-            .map_or(0, |raw_body| raw_body.payload().size);
-        let size = match body_transport(&request.headers) {
-            Ok(BodyTransport::Rdma(memory)) if body_size == 0 => memory.bytes,
+            .map_or(0, |raw_body| raw_body.payload_info().size);
+        let object_size = match requested_body_transport(&request.headers) {
+            Ok(BodyTransport::Rdma(client_memory)) if body_size == 0 => client_memory.bytes,
             _ => body_size,
         };
         let attributes = stored_headers(canonical_headers(request))
             .map(|headers| attributes::split_attributes(headers).1)
             .unwrap_or_default();
-        let object = LifecycleObject::new(&request.input.key, size, &attributes, modified_ms);
+        let object =
+            LifecycleObject::new(&request.input.key, object_size, &attributes, modified_ms);
         self.add_expiration_header(headers, access_request, None, &object);
     }
 
@@ -189,7 +190,7 @@ impl Operations {
         key: &ObjectKey,
     ) -> HeaderMap {
         let mut headers = HeaderMap::new();
-        if self.lifecycle_rules(access_request).is_some()
+        if self.bucket_lifecycle(access_request).is_some()
             && let Ok(open_object) = self
                 .backend
                 .get(
@@ -213,14 +214,15 @@ impl Operations {
 
     /// Returns the time at which a lifecycle rule will abort an incomplete upload. Also returns the
     /// rule's id, if the id is a valid header value.
-    pub(super) fn abort_date_and_rule(
+    pub(super) fn upload_abort_schedule(
         &self,
         access_request: &AccessRequest,
         key: &ObjectKey,
         created_ms: u64,
     ) -> Option<(Timestamp, Option<String>)> {
-        let rules = self.lifecycle_rules(access_request)?;
-        let expiry = rules.upload_expiry(key.as_str(), created_ms, self.backend.lifecycle_day())?;
+        let lifecycle = self.bucket_lifecycle(access_request)?;
+        let expiry =
+            lifecycle.upload_expiry(key.as_str(), created_ms, self.backend.lifecycle_day())?;
         let rule_id = HeaderValue::from_bytes(expiry.rule_id.as_bytes())
             .is_ok()
             .then(|| expiry.rule_id.to_owned());

@@ -11,7 +11,7 @@ use s3s::dto::{
 };
 use std::collections::BTreeSet;
 use tenfour_ops::lifecycle::{
-    Expiration, Filter, FilterForm, Lifecycle, NoncurrentExpiration, Rule,
+    Expiration, Filter, FilterForm, LifecycleConfig, NoncurrentExpiration, Rule,
 };
 use tenfour_types::limits::KEY_BYTES_MAX;
 use time::OffsetDateTime;
@@ -21,7 +21,7 @@ const RULES_MAX: usize = 1000;
 /// Maximum length of a rule id, in characters.
 const RULE_ID_CHARS_MAX: usize = 255;
 /// Largest object size that a filter may specify, in bytes.
-const FILTER_SIZE_MAX: u64 = 1_099_511_627_776_000;
+const FILTER_OBJECT_BYTES_MAX: u64 = 1_099_511_627_776_000;
 const DAY_SECONDS: i64 = 86_400;
 
 /// Tests whether a rule has a particular action.
@@ -44,19 +44,21 @@ fn invalid_argument(message: impl Into<std::borrow::Cow<'static, str>>) -> Rejec
 }
 
 /// Validates and converts the rules of a lifecycle configuration.
-pub(super) fn parse_rules(input: BucketLifecycleConfiguration) -> Result<Vec<Rule>, Rejection> {
-    if input.rules.is_empty() || input.rules.len() > RULES_MAX {
+pub(super) fn parse_rules(
+    configuration: BucketLifecycleConfiguration,
+) -> Result<Vec<Rule>, Rejection> {
+    if configuration.rules.is_empty() || configuration.rules.len() > RULES_MAX {
         return Err(malformed_xml(&format!(
             "a configuration must have 1 to {RULES_MAX} rules"
         )));
     }
-    let rules = input
+    let rules = configuration
         .rules
         .into_iter()
         .map(parse_rule)
         .collect::<Result<Vec<_>, _>>()?;
-    let mut ids = BTreeSet::new();
-    if !rules.iter().all(|rule| ids.insert(rule.id.as_str())) {
+    let mut seen_ids = BTreeSet::new();
+    if !rules.iter().all(|rule| seen_ids.insert(rule.id.as_str())) {
         return Err(invalid_argument(
             "Rule ID must be unique. Found same ID for more than one rule",
         ));
@@ -65,8 +67,8 @@ pub(super) fn parse_rules(input: BucketLifecycleConfiguration) -> Result<Vec<Rul
     Ok(rules)
 }
 
-fn parse_rule(input: LifecycleRule) -> Result<Rule, Rejection> {
-    let id = input
+fn parse_rule(rule_dto: LifecycleRule) -> Result<Rule, Rejection> {
+    let id = rule_dto
         .id
         .filter(|id| !id.is_empty())
         .unwrap_or_else(|| format!("{:032x}", rand::random::<u128>()));
@@ -75,7 +77,7 @@ fn parse_rule(input: LifecycleRule) -> Result<Rule, Rejection> {
             "ID length should not exceed allowed limit of {RULE_ID_CHARS_MAX}"
         )));
     }
-    let is_enabled = match input.status.as_str() {
+    let is_enabled = match rule_dto.status.as_str() {
         ExpirationStatus::ENABLED => true,
         ExpirationStatus::DISABLED => false,
         _ => {
@@ -84,13 +86,13 @@ fn parse_rule(input: LifecycleRule) -> Result<Rule, Rejection> {
             ));
         }
     };
-    let filter = match (input.prefix, input.filter) {
+    let filter = match (rule_dto.prefix, rule_dto.filter) {
         (Some(prefix), None) => Filter {
             form: FilterForm::Rule,
             prefix: Some(prefix),
             ..Filter::default()
         },
-        (None, Some(input)) => parse_filter(input)?,
+        (None, Some(rule_dto)) => parse_filter(rule_dto)?,
         _ => {
             return Err(malformed_xml(
                 "a rule must have a Filter (which may be empty) or a top-level Prefix, but not both",
@@ -98,16 +100,16 @@ fn parse_rule(input: LifecycleRule) -> Result<Rule, Rejection> {
         }
     };
     check_filter(&filter)?;
-    let current_transition_classes = input
+    let current_transition_classes = rule_dto
         .transitions
         .into_iter()
         .flatten()
-        .map(|input| input.storage_class);
-    let noncurrent_transition_classes = input
+        .map(|rule_dto| rule_dto.storage_class);
+    let noncurrent_transition_classes = rule_dto
         .noncurrent_version_transitions
         .into_iter()
         .flatten()
-        .map(|input| input.storage_class);
+        .map(|rule_dto| rule_dto.storage_class);
     if let Some(class) = current_transition_classes
         .chain(noncurrent_transition_classes)
         .next()
@@ -124,17 +126,17 @@ fn parse_rule(input: LifecycleRule) -> Result<Rule, Rejection> {
     let rule = Rule {
         id,
         is_enabled,
-        expiration: input
+        expiration: rule_dto
             .expiration
-            .map(|input| parse_expiration(&input, &filter))
+            .map(|rule_dto| parse_expiration(&rule_dto, &filter))
             .transpose()?,
-        noncurrent: input
+        noncurrent: rule_dto
             .noncurrent_version_expiration
-            .map(|input| parse_noncurrent_expiration(&input, &filter))
+            .map(|rule_dto| parse_noncurrent_expiration(&rule_dto, &filter))
             .transpose()?,
-        abort_days: input
+        abort_days: rule_dto
             .abort_incomplete_multipart_upload
-            .map(|input| parse_abort_days(&input, &filter))
+            .map(|rule_dto| parse_abort_days(&rule_dto, &filter))
             .transpose()?,
         filter,
     };
@@ -146,14 +148,14 @@ fn parse_rule(input: LifecycleRule) -> Result<Rule, Rejection> {
     Ok(rule)
 }
 
-fn parse_filter(input: LifecycleRuleFilter) -> Result<Filter, Rejection> {
+fn parse_filter(filter_dto: LifecycleRuleFilter) -> Result<Filter, Rejection> {
     let LifecycleRuleFilter {
         and,
         prefix,
         tag,
         object_size_greater_than,
         object_size_less_than,
-    } = input;
+    } = filter_dto;
     let filter = Filter {
         form: FilterForm::Single,
         prefix,
@@ -163,13 +165,13 @@ fn parse_filter(input: LifecycleRuleFilter) -> Result<Filter, Rejection> {
     };
     match and {
         None if condition_count(&filter) <= 1 => Ok(filter),
-        Some(input) if condition_count(&filter) == 0 => {
+        Some(filter_dto) if condition_count(&filter) == 0 => {
             let LifecycleRuleAndOperator {
                 prefix,
                 tags: tag_list,
                 object_size_greater_than,
                 object_size_less_than,
-            } = input;
+            } = filter_dto;
             let filter = Filter {
                 form: FilterForm::And,
                 prefix,
@@ -209,7 +211,7 @@ fn condition_count(filter: &Filter) -> usize {
         + usize::from(smaller_than.is_some())
 }
 
-fn parse_tags(input: impl IntoIterator<Item = Tag>) -> Result<Vec<(String, String)>, Rejection> {
+fn parse_tags(tags: impl IntoIterator<Item = Tag>) -> Result<Vec<(String, String)>, Rejection> {
     let parse_tag = |tag: Tag| {
         let key = tag
             .key
@@ -217,22 +219,24 @@ fn parse_tags(input: impl IntoIterator<Item = Tag>) -> Result<Vec<(String, Strin
             .ok_or_else(|| malformed_xml("a Tag must have a Key"))?;
         Ok((key, tag.value.unwrap_or_default()))
     };
-    input.into_iter().map(parse_tag).collect()
+    tags.into_iter().map(parse_tag).collect()
 }
 
 fn parse_size_bound(
-    input: Option<i64>,
+    requested_size: Option<i64>,
     field_name: &str,
     min_bytes: u64,
 ) -> Result<Option<u64>, Rejection> {
-    let Some(input) = input else { return Ok(None) };
-    let size = u64::try_from(input)
+    let Some(requested_size) = requested_size else {
+        return Ok(None);
+    };
+    let size = u64::try_from(requested_size)
         .ok()
-        .filter(|size| (min_bytes..=FILTER_SIZE_MAX).contains(size));
+        .filter(|size| (min_bytes..=FILTER_OBJECT_BYTES_MAX).contains(size));
     match size {
         Some(size) => Ok(Some(size)),
         None => Err(invalid_request(format!(
-            "'{field_name}' should be between {min_bytes} and {FILTER_SIZE_MAX}."
+            "'{field_name}' should be between {min_bytes} and {FILTER_OBJECT_BYTES_MAX}."
         ))),
     }
 }
@@ -247,8 +251,8 @@ fn check_filter(filter: &Filter) -> Result<(), Rejection> {
             "The maximum size of a prefix is {KEY_BYTES_MAX}."
         )));
     }
-    let mut tag_keys = BTreeSet::new();
-    if !filter.tags.iter().all(|(key, _)| tag_keys.insert(key)) {
+    let mut seen_tag_keys = BTreeSet::new();
+    if !filter.tags.iter().all(|(key, _)| seen_tag_keys.insert(key)) {
         return Err(invalid_request("Duplicate Tag Keys are not allowed."));
     }
     match (filter.larger_than, filter.smaller_than) {
@@ -263,35 +267,42 @@ fn check_filter(filter: &Filter) -> Result<(), Rejection> {
 
 /// Rejects a filter that tests tags or object size. Call it for actions on delete markers or
 /// incomplete uploads, which have neither.
-fn require_prefix_only(filter: &Filter, action: &str) -> Result<(), Rejection> {
+fn require_prefix_only(filter: &Filter, action_name: &str) -> Result<(), Rejection> {
     if !filter.tags.is_empty() {
         return Err(invalid_request(format!(
-            "{action} cannot be specified with Tags."
+            "{action_name} cannot be specified with Tags."
         )));
     }
     if filter.larger_than.is_some() || filter.smaller_than.is_some() {
         return Err(invalid_request(format!(
-            "{action} cannot be specified with Object Size."
+            "{action_name} cannot be specified with Object Size."
         )));
     }
     Ok(())
 }
 
-fn parse_positive_integer(input: i32, field_name: &str, action: &str) -> Result<u32, Rejection> {
-    let number = u32::try_from(input).ok().filter(|number| *number > 0);
+fn parse_positive_integer(
+    value: i32,
+    field_name: &str,
+    action_name: &str,
+) -> Result<u32, Rejection> {
+    let number = u32::try_from(value).ok().filter(|number| *number > 0);
     number.ok_or_else(|| {
         invalid_argument(format!(
-            "'{field_name}' for {action} action must be a positive integer"
+            "'{field_name}' for {action_name} action must be a positive integer"
         ))
     })
 }
 
-fn parse_expiration(input: &LifecycleExpiration, filter: &Filter) -> Result<Expiration, Rejection> {
+fn parse_expiration(
+    expiration: &LifecycleExpiration,
+    filter: &Filter,
+) -> Result<Expiration, Rejection> {
     let LifecycleExpiration {
         date,
         days,
         expired_object_delete_marker: expire_delete_markers,
-    } = input;
+    } = expiration;
     if usize::from(date.is_some())
         + usize::from(days.is_some())
         + usize::from(expire_delete_markers.is_some())
@@ -316,26 +327,26 @@ fn parse_expiration(input: &LifecycleExpiration, filter: &Filter) -> Result<Expi
 
 fn parse_midnight_ms(date: Timestamp) -> Result<u64, Rejection> {
     let date = OffsetDateTime::from(date);
-    let seconds = date.unix_timestamp();
-    let is_midnight = seconds.rem_euclid(DAY_SECONDS) == 0 && date.nanosecond() == 0;
-    let seconds = u64::try_from(seconds).ok().filter(|_| is_midnight);
-    Ok(seconds.ok_or_else(|| invalid_argument("'Date' must be at midnight GMT"))? * 1000)
+    let unix_seconds = date.unix_timestamp();
+    let is_midnight = unix_seconds.rem_euclid(DAY_SECONDS) == 0 && date.nanosecond() == 0;
+    let unix_seconds = u64::try_from(unix_seconds).ok().filter(|_| is_midnight);
+    Ok(unix_seconds.ok_or_else(|| invalid_argument("'Date' must be at midnight GMT"))? * 1000)
 }
 
 fn parse_noncurrent_expiration(
-    input: &NoncurrentVersionExpiration,
+    expiration: &NoncurrentVersionExpiration,
     filter: &Filter,
 ) -> Result<NoncurrentExpiration, Rejection> {
     const ACTION: &str = "NoncurrentVersionExpiration";
-    let days = input
+    let days = expiration
         .noncurrent_days
         .ok_or_else(|| malformed_xml("NoncurrentVersionExpiration must have NoncurrentDays"))?;
-    if input.newer_noncurrent_versions.is_some() && filter.form == FilterForm::Rule {
+    if expiration.newer_noncurrent_versions.is_some() && filter.form == FilterForm::Rule {
         return Err(invalid_request(
             "NewerNoncurrentVersions element can only be used in Lifecycle V2.",
         ));
     }
-    let retained_version_count = input.newer_noncurrent_versions;
+    let retained_version_count = expiration.newer_noncurrent_versions;
     Ok(NoncurrentExpiration {
         days: parse_positive_integer(days, "NoncurrentDays", ACTION)?,
         newer: retained_version_count
@@ -345,12 +356,12 @@ fn parse_noncurrent_expiration(
 }
 
 fn parse_abort_days(
-    input: &AbortIncompleteMultipartUpload,
+    abort_action: &AbortIncompleteMultipartUpload,
     filter: &Filter,
 ) -> Result<u32, Rejection> {
     const ACTION: &str = "AbortIncompleteMultipartUpload";
     require_prefix_only(filter, ACTION)?;
-    let days = input.days_after_initiation;
+    let days = abort_action.days_after_initiation;
     let days = days.ok_or_else(|| {
         malformed_xml("AbortIncompleteMultipartUpload must have DaysAfterInitiation")
     })?;
@@ -383,7 +394,7 @@ fn check_legacy_rules(rules: &[Rule]) -> Result<(), Rejection> {
             rule.abort_days.is_some()
         }),
     ];
-    for (action, has_action) in actions {
+    for (action_name, has_action) in actions {
         let rules = rules
             .iter()
             .filter(|rule| rule.is_enabled && has_action(rule));
@@ -399,7 +410,7 @@ fn check_legacy_rules(rules: &[Rule]) -> Result<(), Rejection> {
         {
             let message = format!(
                 "Found overlapping prefixes '{shorter}' and '{longer}' for same action type \
-                 '{action}'"
+                 '{action_name}'"
             );
             return Err(invalid_request(message));
         }
@@ -409,7 +420,7 @@ fn check_legacy_rules(rules: &[Rule]) -> Result<(), Rejection> {
 
 /// Converts stored rules back to the S3 API types. Each filter keeps the form in which the client
 /// submitted it.
-pub(super) fn rules_to_dto(lifecycle: &Lifecycle) -> Vec<LifecycleRule> {
+pub(super) fn rules_to_dto(lifecycle: &LifecycleConfig) -> Vec<LifecycleRule> {
     lifecycle.rules.iter().map(rule_to_dto).collect()
 }
 
@@ -499,15 +510,15 @@ mod tests {
     use super::*;
     use s3s::xml::{Deserialize as _, Deserializer, Serialize as _, Serializer};
 
-    fn configuration_from_xml(rules: &str) -> BucketLifecycleConfiguration {
-        let xml = format!("<LifecycleConfiguration>{rules}</LifecycleConfiguration>");
+    fn configuration_from_xml(rules_xml: &str) -> BucketLifecycleConfiguration {
+        let xml = format!("<LifecycleConfiguration>{rules_xml}</LifecycleConfiguration>");
         BucketLifecycleConfiguration::deserialize(&mut Deserializer::new(xml.as_bytes()))
             .expect("the test XML should be a valid configuration")
     }
 
     /// Wraps XML elements in a rule with an id and a status.
-    fn rule_xml(elements: &str) -> String {
-        format!("<Rule><ID>a</ID><Status>Enabled</Status>{elements}</Rule>")
+    fn rule_xml(inner_xml: &str) -> String {
+        format!("<Rule><ID>a</ID><Status>Enabled</Status>{inner_xml}</Rule>")
     }
 
     const EXPIRE_AFTER_ONE_DAY: &str = "<Expiration><Days>1</Days></Expiration>";
@@ -536,10 +547,10 @@ mod tests {
                 "{EMPTY_FILTER}<NoncurrentVersionExpiration><NewerNoncurrentVersions>500</NewerNoncurrentVersions><NoncurrentDays>2</NoncurrentDays></NoncurrentVersionExpiration><AbortIncompleteMultipartUpload><DaysAfterInitiation>7</DaysAfterInitiation></AbortIncompleteMultipartUpload>"
             ),
         ] {
-            let original = configuration_from_xml(&rule_xml(&elements));
-            let rules = parse_rules(original.clone())
+            let original_configuration = configuration_from_xml(&rule_xml(&elements));
+            let rules = parse_rules(original_configuration.clone())
                 .unwrap_or_else(|error| panic!("{elements}: {}", error.message()));
-            let rules = rules_to_dto(&Lifecycle {
+            let rules = rules_to_dto(&LifecycleConfig {
                 rules,
                 transition_minimum: None,
             });
@@ -552,16 +563,20 @@ mod tests {
             };
             assert_eq!(
                 to_xml(BucketLifecycleConfiguration { rules }),
-                to_xml(original)
+                to_xml(original_configuration)
             );
         }
     }
 
     #[test]
     fn invalid_rules_get_s3_error_codes_and_messages() {
-        let rule_xml_with_filter =
-            |inner: &str| rule_xml(&format!("<Filter>{inner}</Filter>{EXPIRE_AFTER_ONE_DAY}"));
-        let rule_xml_with_action = |inner: &str| rule_xml(&format!("{EMPTY_FILTER}{inner}"));
+        let rule_xml_with_filter = |conditions_xml: &str| {
+            rule_xml(&format!(
+                "<Filter>{conditions_xml}</Filter>{EXPIRE_AFTER_ONE_DAY}"
+            ))
+        };
+        let rule_xml_with_action =
+            |action_xml: &str| rule_xml(&format!("{EMPTY_FILTER}{action_xml}"));
         let tag_xml = "<Tag><Key>k</Key><Value>v</Value></Tag>";
         let size_filter = "<ObjectSizeGreaterThan>5</ObjectSizeGreaterThan>";
         let abort_action = "<AbortIncompleteMultipartUpload><DaysAfterInitiation>1</DaysAfterInitiation></AbortIncompleteMultipartUpload>";
@@ -580,7 +595,7 @@ mod tests {
             .collect();
         let (malformed_xml_code, invalid_request_code, invalid_argument_code) =
             ("MalformedXML", "InvalidRequest", "InvalidArgument");
-        for (rules, code, expected_message) in [
+        for (rules_xml, expected_code, expected_message) in [
             (too_many_rules, malformed_xml_code, "1000 rules"),
             (
                 rule_xml_with_action("").replace("<ID>a", &format!("<ID>{}", "x".repeat(256))),
@@ -747,8 +762,9 @@ mod tests {
                 "overlapping prefixes 'a/' and 'a/b'",
             ),
         ] {
-            let error = parse_rules(configuration_from_xml(&rules)).expect_err(expected_message);
-            assert_eq!(error.code(), code, "{rules}");
+            let error =
+                parse_rules(configuration_from_xml(&rules_xml)).expect_err(expected_message);
+            assert_eq!(error.code(), expected_code, "{rules_xml}");
             assert!(
                 error.message().contains(expected_message),
                 "{expected_message}: {}",

@@ -6,7 +6,7 @@ use super::translate::{
 };
 use crate::errors::{self, to_s3_error};
 use crate::query::percent_encode;
-use crate::response::xml::if_valid_in_xml;
+use crate::response::xml::echo_if_valid_xml;
 use s3s::dto::{
     CommonPrefix, EncodingType, Initiator, ListMultipartUploadsInput, ListMultipartUploadsOutput,
     ListObjectsInput, ListObjectsOutput, ListObjectsV2Input, ListObjectsV2Output, ListPartsInput,
@@ -61,7 +61,7 @@ impl KeyEncoding {
 
 /// A page of an object listing, converted to the response types of the s3s crate.
 struct ResponsePage {
-    contents: Vec<Object>,
+    objects: Vec<Object>,
     prefixes: Vec<CommonPrefix>,
     /// The key or common prefix after which the next page starts, if the listing is truncated.
     next_marker: Option<String>,
@@ -74,7 +74,7 @@ fn to_response_page(
 ) -> ResponsePage {
     let last_sort_key = page.entries.last().map(|entry| entry.sort_key().to_owned());
     let mut response_page = ResponsePage {
-        contents: Vec::new(),
+        objects: Vec::new(),
         prefixes: Vec::new(),
         next_marker: if page.has_more { last_sort_key } else { None },
     };
@@ -93,7 +93,7 @@ fn to_response_page(
                 etag,
                 modified_ms,
                 checksums,
-                class,
+                storage_class: class,
             } => (key, size, etag, modified_ms, checksums, Some(class)),
             ListEntry::CommonPrefix(prefix) => {
                 response_page.prefixes.push(CommonPrefix {
@@ -102,7 +102,7 @@ fn to_response_page(
                 continue;
             }
         };
-        response_page.contents.push(Object {
+        response_page.objects.push(Object {
             key: Some(key_encoding.encode(&key)),
             size: i64::try_from(size).ok(),
             e_tag: Some(etag_to_dto(object_etag)),
@@ -110,7 +110,7 @@ fn to_response_page(
             storage_class: Some(ObjectStorageClass::from(
                 storage_class.unwrap_or_else(|| STANDARD_STORAGE_CLASS.to_owned()),
             )),
-            checksum_type: translate::listed_checksum_type(object_etag, &checksums),
+            checksum_type: translate::infer_checksum_type(object_etag, &checksums),
             checksum_algorithm: none_if_empty(
                 checksums.into_iter().map(algorithm_to_dto).collect(),
             ),
@@ -156,7 +156,7 @@ impl Operations {
             max_keys: i32::try_from(limit).ok(),
             is_truncated: Some(response_page.next_marker.is_some()),
             next_marker: key_encoding.encode_optional(response_page.next_marker.as_ref()),
-            contents: none_if_empty(response_page.contents),
+            contents: none_if_empty(response_page.objects),
             common_prefixes: none_if_empty(response_page.prefixes),
             delimiter: key_encoding.encode_optional(input.delimiter.as_ref()),
             encoding_type: input.encoding_type,
@@ -178,7 +178,7 @@ impl Operations {
         let key_encoding = KeyEncoding::new(input.encoding_type.as_ref())?;
         let limit = translate::parse_list_limit(input.max_keys, "max-keys").map_err(to_s3_error)?;
         let start_after = match input.continuation_token.as_deref() {
-            Some(token) => Some(listing::parse_token(token).ok_or_else(|| {
+            Some(token) => Some(listing::decode_continuation_token(token).ok_or_else(|| {
                 to_s3_error(errors::rejection(
                     S3ErrorCode::InvalidArgument,
                     "The continuation token provided is incorrect",
@@ -205,15 +205,15 @@ impl Operations {
             name: Some(input.bucket),
             prefix: Some(key_encoding.encode(&page_request.prefix)),
             max_keys: i32::try_from(limit).ok(),
-            key_count: i32::try_from(response_page.contents.len() + response_page.prefixes.len())
+            key_count: i32::try_from(response_page.objects.len() + response_page.prefixes.len())
                 .ok(),
             continuation_token: input.continuation_token,
             is_truncated: Some(response_page.next_marker.is_some()),
             next_continuation_token: response_page
                 .next_marker
                 .as_deref()
-                .map(listing::encode_token),
-            contents: none_if_empty(response_page.contents),
+                .map(listing::encode_continuation_token),
+            contents: none_if_empty(response_page.objects),
             common_prefixes: none_if_empty(response_page.prefixes),
             delimiter: key_encoding.encode_optional(input.delimiter.as_ref()),
             encoding_type: input.encoding_type,
@@ -227,7 +227,7 @@ impl Operations {
         access_request: &tenfour_ops::requester::AccessRequest,
     ) -> S3Result<Owner> {
         let bucket = access_request
-            .resolve_bucket(&*self.backend)
+            .authorize_with_refresh(&*self.backend)
             .await
             .map_err(to_s3_error)?;
         Ok(self.bucket_owner_dto(&bucket))
@@ -279,7 +279,7 @@ impl Operations {
             .map(|text| translate::parse_upload_id(&text))
             .transpose()
             .map_err(to_s3_error)?;
-        let page_request = upload_listing::UploadsRequest {
+        let page_request = upload_listing::ListUploadsRequest {
             prefix: input.prefix.clone().unwrap_or_default(),
             delimiter: clone_if_non_empty(input.delimiter.as_ref()),
             start_after: clone_if_non_empty(input.key_marker.as_ref())
@@ -289,17 +289,17 @@ impl Operations {
         let page = upload_listing::list(&*self.backend, &access, &page_request)
             .await
             .map_err(to_s3_error)?;
-        let owner = self.resolve_bucket_owner(&access).await?;
+        let bucket_owner = self.resolve_bucket_owner(&access).await?;
         let uploads = page
             .uploads
             .into_iter()
-            .map(|upload| (self.upload_owner(&access, &upload, &owner), upload));
-        let uploads = uploads.map(|(owner, upload)| MultipartUpload {
+            .map(|upload| (self.upload_owner(&access, &upload, &bucket_owner), upload));
+        let uploads = uploads.map(|(bucket_owner, upload)| MultipartUpload {
             key: Some(key_encoding.encode(&upload.key)),
             upload_id: Some(upload.upload.to_string()),
             initiated: Some(timestamp_to_dto(upload.created_ms)),
-            initiator: Some(self.upload_initiator(&upload.headers, &owner)),
-            owner: Some(owner),
+            initiator: Some(self.upload_initiator(&upload.headers, &bucket_owner)),
+            owner: Some(bucket_owner),
             storage_class: Some(StorageClass::from(
                 upload
                     .headers
@@ -312,14 +312,14 @@ impl Operations {
                 .checksum
                 .map(|(_, is_full_object_checksum)| checksum_type_to_dto(is_full_object_checksum)),
         });
-        let prefixes = page.prefixes.iter().map(|prefix| CommonPrefix {
+        let common_prefixes = page.prefixes.iter().map(|prefix| CommonPrefix {
             prefix: Some(key_encoding.encode(prefix)),
         });
         let next_marker = page.next_marker.as_ref();
         Ok(S3Response::new(ListMultipartUploadsOutput {
             bucket: Some(input.bucket),
             uploads: none_if_empty(uploads.collect()),
-            common_prefixes: none_if_empty(prefixes.collect()),
+            common_prefixes: none_if_empty(common_prefixes.collect()),
             is_truncated: Some(next_marker.is_some()),
             next_key_marker: next_marker.map(|(key, _)| key_encoding.encode(key)),
             next_upload_id_marker: next_marker
@@ -368,7 +368,7 @@ impl Operations {
             &self.resolve_bucket_owner(&access).await?,
         );
         let (abort_date, abort_rule_id) = self
-            .abort_date_and_rule(&access, &key, parts_page.upload.created_ms)
+            .upload_abort_schedule(&access, &key, parts_page.upload.created_ms)
             .unzip();
         let last_part_number = parts_page
             .parts
@@ -396,7 +396,7 @@ impl Operations {
         });
         Ok(S3Response::new(ListPartsOutput {
             bucket: Some(input.bucket),
-            key: if_valid_in_xml(&input.key),
+            key: echo_if_valid_xml(&input.key),
             upload_id: Some(input.upload_id),
             parts: none_if_empty(parts.collect()),
             is_truncated: Some(parts_page.has_more),

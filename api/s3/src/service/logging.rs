@@ -13,7 +13,7 @@ use s3s::{S3Request, S3Response, S3Result};
 use tenfour_metadata_client::api::Config;
 use tenfour_metadata_client::api::cluster::BucketChange;
 use tenfour_ops::actions::PUT_OBJECT;
-use tenfour_ops::audit::buckets::{LOGGING_DOCUMENT, LogKeyFormat, LogTarget};
+use tenfour_ops::audit::buckets::{LOGGING_DOCUMENT_NAME, LogKeyFormat, LogTarget};
 use tenfour_ops::requester::{AccessRequest, LogDeliveryDecision};
 use tenfour_ops::transfer::Authorize as _;
 use tenfour_ops::{OpError, buckets, condition_keys, now_ms};
@@ -44,9 +44,9 @@ impl Operations {
         request: S3Request<PutBucketLoggingInput>,
     ) -> S3Result<S3Response<PutBucketLoggingOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        let document = match request.input.bucket_logging_status.logging_enabled {
-            Some(logging) => {
-                let log_target = parse_log_target(logging).map_err(to_s3_error)?;
+        let log_target_json = match request.input.bucket_logging_status.logging_enabled {
+            Some(logging_config) => {
+                let log_target = parse_log_target(logging_config).map_err(to_s3_error)?;
                 let config = self.backend.refresh_config().await.map_err(to_s3_error)?;
                 check_log_target(&config, &access, &log_target, &self.region)
                     .map_err(to_s3_error)?;
@@ -57,10 +57,14 @@ impl Operations {
         let current_settings = buckets::authorized_settings(&*self.backend, &access)
             .await
             .map_err(to_s3_error)?;
-        if document.is_some() || current_settings.documents.contains_key(LOGGING_DOCUMENT) {
+        if log_target_json.is_some()
+            || current_settings
+                .documents
+                .contains_key(LOGGING_DOCUMENT_NAME)
+        {
             let change = BucketChange::Document {
-                name: LOGGING_DOCUMENT.to_owned(),
-                text: document,
+                name: LOGGING_DOCUMENT_NAME.to_owned(),
+                text: log_target_json,
             };
             buckets::change_settings(&*self.backend, &access, change)
                 .await
@@ -87,13 +91,13 @@ impl Operations {
 fn check_log_target(
     config: &Config,
     access_request: &AccessRequest,
-    target: &LogTarget,
+    log_target: &LogTarget,
     region: &str,
 ) -> Result<(), Rejection> {
     let invalid_target_error =
         |message: &'static str| custom_rejection("InvalidTargetBucketForLogging", 400, message);
     let source_bucket = access_request.check(config).map_err(OpError::from)?;
-    let target_bucket = config.buckets.get(&parse_bucket_name(&target.bucket)?);
+    let target_bucket = config.buckets.get(&parse_bucket_name(&log_target.bucket)?);
     let target_bucket = target_bucket
         .ok_or_else(|| invalid_target_error("The target bucket for logging does not exist"))?;
     if target_bucket.owner != source_bucket.owner {
@@ -101,7 +105,7 @@ fn check_log_target(
             "The owner for the bucket to be logged and the target bucket must be the same.",
         ));
     }
-    let sample_log_key = target.generate_key(&source_bucket.name, region, now_ms());
+    let sample_log_key = log_target.generate_object_key(&source_bucket.name, region, now_ms());
     let sample_log_key = sample_log_key.ok_or_else(|| {
         invalid_target_error(
             "TargetPrefix is invalid: log objects with this prefix would not have valid keys.",
@@ -137,8 +141,8 @@ fn check_log_target(
     }
 }
 
-fn parse_log_target(logging: LoggingEnabled) -> Result<LogTarget, Rejection> {
-    if logging
+fn parse_log_target(logging_config: LoggingEnabled) -> Result<LogTarget, Rejection> {
+    if logging_config
         .target_grants
         .is_some_and(|grants| !grants.is_empty())
     {
@@ -146,14 +150,14 @@ fn parse_log_target(logging: LoggingEnabled) -> Result<LogTarget, Rejection> {
             "TargetGrants (use a policy on the target bucket to control who can read the logs)",
         ));
     }
-    if logging.target_prefix.len() > TARGET_PREFIX_BYTES_MAX {
+    if logging_config.target_prefix.len() > TARGET_PREFIX_BYTES_MAX {
         return Err(custom_rejection(
             "InvalidArgument",
             400,
             "The TargetPrefix is longer than 800 bytes.",
         ));
     }
-    let key_format = match logging.target_object_key_format {
+    let key_format = match logging_config.target_object_key_format {
         None => LogKeyFormat::Unspecified,
         Some(TargetObjectKeyFormat {
             simple_prefix: Some(_),
@@ -184,20 +188,20 @@ fn parse_log_target(logging: LoggingEnabled) -> Result<LogTarget, Rejection> {
         }
     };
     Ok(LogTarget {
-        bucket: logging.target_bucket,
-        prefix: logging.target_prefix,
+        bucket: logging_config.target_bucket,
+        prefix: logging_config.target_prefix,
         keys: key_format,
     })
 }
 
-fn log_target_to_dto(target: LogTarget) -> LoggingEnabled {
+fn log_target_to_dto(log_target: LogTarget) -> LoggingEnabled {
     let partitioned_format = |date_source| TargetObjectKeyFormat {
         partitioned_prefix: Some(PartitionedPrefix {
             partition_date_source: Some(PartitionDateSource::from_static(date_source)),
         }),
         simple_prefix: None,
     };
-    let format = match target.keys {
+    let key_format = match log_target.keys {
         LogKeyFormat::Unspecified => None,
         LogKeyFormat::Simple => Some(TargetObjectKeyFormat {
             partitioned_prefix: None,
@@ -209,9 +213,9 @@ fn log_target_to_dto(target: LogTarget) -> LoggingEnabled {
         }
     };
     LoggingEnabled {
-        target_bucket: target.bucket,
-        target_prefix: target.prefix,
+        target_bucket: log_target.bucket,
+        target_prefix: log_target.prefix,
         target_grants: None,
-        target_object_key_format: format,
+        target_object_key_format: key_format,
     }
 }

@@ -13,7 +13,9 @@ use serde_json::json;
 use std::collections::BTreeSet;
 use tenfour_metadata_client::api::cluster::BucketChange;
 use tenfour_ops::dates::iso_date;
-use tenfour_ops::notification::{DOCUMENT_NAME, NotificationRules, Rule, parse_arn};
+use tenfour_ops::notification::{
+    DOCUMENT_NAME, NotificationRule, NotificationRules, parse_event_target_arn,
+};
 use tenfour_ops::requester::RequestContext;
 use tenfour_ops::{buckets, now_ms};
 
@@ -31,10 +33,10 @@ impl Operations {
             .documents
             .get(DOCUMENT_NAME)
             .map(|text| NotificationRules::from_text(text).0);
-        let queues = notification_rules
+        let queue_configurations = notification_rules
             .map(|notification_rules| notification_rules.into_iter().map(rule_to_dto).collect());
         let output = GetBucketNotificationConfigurationOutput {
-            queue_configurations: queues,
+            queue_configurations,
             ..GetBucketNotificationConfigurationOutput::default()
         };
         Ok(S3Response::new(output))
@@ -63,17 +65,17 @@ impl Operations {
             let request_id = request
                 .extensions
                 .get::<RequestContext>()
-                .map_or("", |context| &*context.id);
-            for name in &target_names {
-                self.send_test_event(name, &input.bucket, request_id)
+                .map_or("", |context| &*context.request_id);
+            for target_name in &target_names {
+                self.send_test_event(target_name, &input.bucket, request_id)
                     .await
                     .map_err(to_s3_error)?;
             }
         }
-        let document = (!notification_rules.0.is_empty()).then(|| notification_rules.to_text());
+        let rules_text = (!notification_rules.0.is_empty()).then(|| notification_rules.to_text());
         let change = BucketChange::Document {
             name: DOCUMENT_NAME.to_owned(),
-            text: document,
+            text: rules_text,
         };
         buckets::change_settings(&*self.backend, &access, change)
             .await
@@ -90,7 +92,7 @@ impl Operations {
         notification_rules: &NotificationRules,
     ) -> Result<BTreeSet<String>, Rejection> {
         let configured_targets = self.backend.event_targets();
-        let resolve_target = |rule: &Rule| match parse_arn(&rule.arn) {
+        let resolve_target = |rule: &NotificationRule| match parse_event_target_arn(&rule.arn) {
             Some((name, kind)) if configured_targets.has_target_of_kind(name, kind) => {
                 Ok(name.to_owned())
             }
@@ -141,26 +143,26 @@ fn invalid_argument(message: impl Into<std::borrow::Cow<'static, str>>) -> Rejec
     errors::rejection(S3ErrorCode::InvalidArgument, message)
 }
 
-fn destination_error(target: &str, reason: &str) -> Rejection {
+fn destination_error(target_name_or_arn: &str, reason: &str) -> Rejection {
     invalid_argument(format!(
-        "Unable to validate the following destination configurations: {target}: {reason}"
+        "Unable to validate the following destination configurations: {target_name_or_arn}: {reason}"
     ))
 }
 
-fn parse_rules(input: NotificationConfiguration) -> Result<NotificationRules, Rejection> {
-    let has_unsupported_destination = input
+fn parse_rules(configuration: NotificationConfiguration) -> Result<NotificationRules, Rejection> {
+    let has_unsupported_destination = configuration
         .topic_configurations
         .is_some_and(|list| !list.is_empty())
-        || input
+        || configuration
             .lambda_function_configurations
             .is_some_and(|list| !list.is_empty())
-        || input.event_bridge_configuration.is_some();
+        || configuration.event_bridge_configuration.is_some();
     if has_unsupported_destination {
         let message = "Only QueueConfigurations are supported. The queue ARN must name a target configured on \
              the gateways, in the form arn:tenfour:sqs::NAME:KIND.";
         return Err(invalid_argument(message));
     }
-    input
+    configuration
         .queue_configurations
         .unwrap_or_default()
         .into_iter()
@@ -169,21 +171,21 @@ fn parse_rules(input: NotificationConfiguration) -> Result<NotificationRules, Re
         .map(NotificationRules)
 }
 
-fn parse_rule(input: QueueConfiguration) -> Result<Rule, Rejection> {
-    let mut rule = Rule {
-        id: input
+fn parse_rule(queue_configuration: QueueConfiguration) -> Result<NotificationRule, Rejection> {
+    let mut rule = NotificationRule {
+        id: queue_configuration
             .id
             .filter(|id| !id.is_empty())
             .unwrap_or_else(|| hex::encode(rand::random::<[u8; 16]>())),
-        arn: input.queue_arn,
-        events: input
+        arn: queue_configuration.queue_arn,
+        events: queue_configuration
             .events
             .iter()
             .map(|event| AsRef::<str>::as_ref(event).to_owned())
             .collect(),
-        ..Rule::default()
+        ..NotificationRule::default()
     };
-    let filter_rules = input
+    let filter_rules = queue_configuration
         .filter
         .and_then(|filter| filter.key)
         .and_then(|key| key.filter_rules);
@@ -213,24 +215,26 @@ fn parse_rule(input: QueueConfiguration) -> Result<Rule, Rejection> {
     Ok(rule)
 }
 
-fn rule_to_dto(rule: Rule) -> QueueConfiguration {
+fn rule_to_dto(rule: NotificationRule) -> QueueConfiguration {
     let to_filter_rule = |name: &'static str, value: Option<String>| {
         value.map(|value| FilterRule {
             name: Some(FilterRuleName::from_static(name)),
             value: Some(value),
         })
     };
-    let filters: Vec<_> = to_filter_rule("Prefix", rule.prefix)
+    let filter_rules: Vec<_> = to_filter_rule("Prefix", rule.prefix)
         .into_iter()
         .chain(to_filter_rule("Suffix", rule.suffix))
         .collect();
-    let key = (!filters.is_empty()).then_some(S3KeyFilter {
-        filter_rules: Some(filters),
+    let key_filter = (!filter_rules.is_empty()).then_some(S3KeyFilter {
+        filter_rules: Some(filter_rules),
     });
     QueueConfiguration {
         id: Some(rule.id),
         queue_arn: rule.arn,
         events: rule.events.into_iter().map(Event::from).collect(),
-        filter: key.map(|key| NotificationConfigurationFilter { key: Some(key) }),
+        filter: key_filter.map(|key_filter| NotificationConfigurationFilter {
+            key: Some(key_filter),
+        }),
     }
 }

@@ -11,7 +11,7 @@ use crate::request::auth::parse_bucket_name;
 use crate::request::headers::stored_headers;
 use crate::request::normalize::canonical_headers;
 use crate::response::headers;
-use crate::response::xml::if_valid_in_xml;
+use crate::response::xml::echo_if_valid_xml;
 use hyper::HeaderMap;
 use s3s::dto::{
     CopyObjectInput, CopyObjectOutput, CopyObjectResult, CopySource, DeleteObjectInput,
@@ -23,7 +23,7 @@ use tenfour_metadata_client::api::Precondition;
 use tenfour_metadata_client::api::index::DeleteConditions;
 use tenfour_metadata_client::api::index::replication::ReplicationStatus;
 use tenfour_ops::copy::{CopySourceSpec, CopyTarget, with_source_tags};
-use tenfour_ops::delete::{self, DeleteOutcome, Deletion};
+use tenfour_ops::delete::{self, DeleteOutcome, DeleteRequest};
 use tenfour_ops::encryption::request_headers::COPY_SOURCE_KEY_HEADERS;
 use tenfour_ops::encryption::{WriteEncryption, bucket_default};
 use tenfour_ops::requester::AccessRequest;
@@ -55,15 +55,15 @@ impl Operations {
             .await
             .map_err(to_s3_error)?;
         encryption.add_to_headers(&mut object_headers);
-        if let Some(replica) = self
+        if let Some(replica_identity) = self
             .checked_replica_identity(&request.extensions, &access)
             .await?
         {
-            replica.add_to_headers(&mut object_headers);
+            replica_identity.add_to_headers(&mut object_headers);
         }
         let (key, precondition) = (
             translate::parse_key(&request.input.key).map_err(to_s3_error)?,
-            parse_precondition(&request.input)?,
+            parse_put_precondition(&request.input)?,
         );
         let conditional_access_request =
             reading::with_precondition_permission(&*self.backend, &access, &key, &precondition)
@@ -115,21 +115,21 @@ impl Operations {
     ) -> S3Result<S3Response<DeleteObjectOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
         let input = request.input;
-        if let Some(replica) = self
+        if let Some(replica_identity) = self
             .checked_replica_identity(&request.extensions, &access)
             .await?
         {
             let key = translate::parse_key(&input.key).map_err(to_s3_error)?;
-            let version_id = replica
+            let commit_result = replica_identity
                 .commit_delete_marker(&*self.backend, &access, &key)
                 .await;
             return Ok(S3Response::new(DeleteObjectOutput {
                 delete_marker: Some(true),
-                version_id: Some(version_id.map_err(to_s3_error)?),
+                version_id: Some(commit_result.map_err(to_s3_error)?),
                 ..DeleteObjectOutput::default()
             }));
         }
-        let deletion = Deletion {
+        let deletion = DeleteRequest {
             key: translate::parse_key(&input.key).map_err(to_s3_error)?,
             version: translate::parse_version_id(input.version_id.as_deref())
                 .map_err(to_s3_error)?,
@@ -162,9 +162,9 @@ impl Operations {
         request: S3Request<DeleteObjectsInput>,
     ) -> S3Result<S3Response<DeleteObjectsOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        let identifiers = request.input.delete.objects;
+        let object_identifiers = request.input.delete.objects;
         let is_quiet = request.input.delete.quiet == Some(true);
-        if identifiers.is_empty() || identifiers.len() > LIST_KEYS_MAX {
+        if object_identifiers.is_empty() || object_identifiers.len() > LIST_KEYS_MAX {
             let message = "The XML you provided was not well-formed: a DeleteObjects request must list 1 to 1,000 objects.";
             return Err(to_s3_error(errors::rejection(
                 S3ErrorCode::MalformedXML,
@@ -174,7 +174,7 @@ impl Operations {
         let bypass_governance = request.input.bypass_governance_retention == Some(true);
         let (mut deleted_objects, mut failures, mut deletions) =
             (Vec::new(), Vec::new(), Vec::new());
-        for identifier in identifiers {
+        for identifier in object_identifiers {
             match parse_deletion(&identifier, bypass_governance) {
                 Ok(_)
                     if access.requester().is_anonymous()
@@ -201,10 +201,10 @@ impl Operations {
                 Err(error) => failures.push(to_delete_error(&identifier, error.into())),
             }
         }
-        let non_empty = |list: Vec<DeletedObject>| (!list.is_empty()).then_some(list);
+        let none_if_empty = |list: Vec<DeletedObject>| (!list.is_empty()).then_some(list);
         let error_entries = (!failures.is_empty()).then_some(failures);
         Ok(S3Response::new(DeleteObjectsOutput {
-            deleted: non_empty(deleted_objects),
+            deleted: none_if_empty(deleted_objects),
             errors: error_entries,
             request_charged: None,
         }))
@@ -218,7 +218,7 @@ impl Operations {
         reject_transient_checksums(&request.headers).map_err(to_s3_error)?;
         let input = &request.input;
         let key = translate::parse_key(&input.key).map_err(to_s3_error)?;
-        let conditions = translate::parse_read_conditions(
+        let source_conditions = translate::parse_read_conditions(
             input.copy_source_if_match.as_ref(),
             input.copy_source_if_none_match.as_ref(),
             input.copy_source_if_modified_since.clone(),
@@ -226,7 +226,7 @@ impl Operations {
         );
         let source_customer_key = self.customer_key(&request, COPY_SOURCE_KEY_HEADERS)?;
         let copy_source = CopySourceSpec {
-            conditions,
+            conditions: source_conditions,
             customer_key: source_customer_key,
             ..parse_copy_source(&request, &input.copy_source)?
         };
@@ -288,16 +288,16 @@ impl Operations {
         } else {
             Some(copy_source.fetch_tags(&*self.backend).await)
         };
-        let access_request = source_tags
+        let write_access_request = source_tags
             .as_ref()
             .map_or_else(|| access.clone(), |tags| with_source_tags(&access, tags));
-        access_request
-            .resolve_bucket(&*self.backend)
+        write_access_request
+            .authorize_with_refresh(&*self.backend)
             .await
             .map_err(to_s3_error)?;
-        let access_request = reading::with_precondition_permission(
+        let write_access_request = reading::with_precondition_permission(
             &*self.backend,
-            &access_request,
+            &write_access_request,
             &key,
             &precondition,
         )
@@ -305,17 +305,17 @@ impl Operations {
         .map_err(to_s3_error)?;
         let mut object_headers =
             stored_headers(canonical_headers(&request)).map_err(to_s3_error)?;
-        retention::validate_lock_headers(&*self.backend, &access_request, &object_headers)
+        retention::validate_lock_headers(&*self.backend, &write_access_request, &object_headers)
             .await
             .map_err(to_s3_error)?;
         self.add_acl_to_stored_headers(
-            &access_request,
+            &write_access_request,
             canonical_headers(&request),
             &mut object_headers,
         )
         .await?;
         let encryption =
-            WriteEncryption::new(&*self.backend, &access_request, requested_encryption)
+            WriteEncryption::new(&*self.backend, &write_access_request, requested_encryption)
                 .await
                 .map_err(to_s3_error)?;
         encryption.add_to_headers(&mut object_headers);
@@ -323,8 +323,11 @@ impl Operations {
         let requested_checksum =
             translate::parse_upload_checksum(input.checksum_algorithm.as_ref(), None)
                 .map_err(to_s3_error)?;
-        let build_copy_target = |manifest: &Manifest, source_attributes: &Attributes| {
-            let source_checksum_kind = manifest.checksums.first().map(|checksum| checksum.kind);
+        let build_copy_target = |source_manifest: &Manifest, source_attributes: &Attributes| {
+            let source_checksum_kind = source_manifest
+                .checksums
+                .first()
+                .map(|checksum| checksum.kind);
             let checksum_kind = requested_checksum
                 .map(|(kind, _)| kind)
                 .or(source_checksum_kind)
@@ -332,21 +335,21 @@ impl Operations {
             let headers = if replaces_metadata {
                 new_headers
             } else {
-                let mut source_headers = manifest.headers.clone();
+                let mut source_headers = source_manifest.headers.clone();
                 ReplicationStatus::remove_from(&mut source_headers);
                 source_headers
             };
             // Authorize again with the tags of the version being copied. The source may have
             // changed since `fetch_tags` read them.
-            let access_request = if replaces_tags {
-                access_request.clone()
+            let write_access_request = if replaces_tags {
+                write_access_request.clone()
             } else {
-                with_source_tags(&access_request, &source_attributes.tags)
+                with_source_tags(&write_access_request, &source_attributes.tags)
             };
-            access_request.check(&self.backend.config())?;
+            write_access_request.check(&self.backend.config())?;
             let copies_source_tags = !replaces_tags && !source_attributes.tags.is_empty();
             if copies_source_tags
-                && !self.may_copy_tags(&copy_source, source_attributes, &access_request)
+                && !self.may_copy_tags(&copy_source, source_attributes, &write_access_request)
             {
                 return Err(OpError::Access(AccessError::Denied));
             }
@@ -357,7 +360,7 @@ impl Operations {
             } else {
                 source_attributes.tags.clone()
             };
-            let headers = attributes::join(
+            let headers = attributes::join_attributes(
                 headers,
                 &Attributes {
                     tags,
@@ -376,10 +379,10 @@ impl Operations {
         };
         let copy_result = self
             .copy_limiter
-            .run(
+            .copy_with_permit(
                 &*self.backend,
                 &copy_source,
-                &access_request,
+                &write_access_request,
                 &encryption,
                 build_copy_target,
             )
@@ -402,10 +405,13 @@ impl Operations {
             version_id: put_result.version_id.map(|id| id.to_string()),
             ..CopyObjectOutput::default()
         };
-        let mut headers = headers::transport_headers(put_result.transports);
-        headers.extend(to_header_map(encryption.response_headers()));
-        headers.extend(self.look_up_expiration_headers(&access_request, &key).await);
-        Ok(S3Response::with_headers(output, headers))
+        let mut response_headers = headers::transport_headers(put_result.transports);
+        response_headers.extend(to_header_map(encryption.response_headers()));
+        response_headers.extend(
+            self.look_up_expiration_headers(&write_access_request, &key)
+                .await,
+        );
+        Ok(S3Response::with_headers(output, response_headers))
     }
 
     /// Returns whether the cached policies allow a deletion. Anonymous requests must pass this
@@ -420,7 +426,7 @@ impl Operations {
             .unwrap_or_default();
         let access_request = access_request
             .for_actions(actions, Some(&identifier.key))
-            .with_condition_keys(condition_keys::from_version(
+            .with_condition_keys(condition_keys::from_version_id(
                 identifier.version_id.as_deref(),
             ));
         access_request.check(&self.backend.config()).is_ok()
@@ -432,7 +438,7 @@ impl Operations {
         &self,
         copy_source: &CopySourceSpec,
         source_attributes: &Attributes,
-        access_request: &AccessRequest,
+        write_access_request: &AccessRequest,
     ) -> bool {
         let config = self.backend.config();
         let read_actions =
@@ -446,7 +452,7 @@ impl Operations {
         read_actions
             .iter()
             .all(|action| source_access_request.also_allows(&config, action))
-            && access_request
+            && write_access_request
                 .with_object_attributes(None)
                 .also_allows(&config, "s3:PutObjectTagging")
     }
@@ -478,7 +484,7 @@ pub(super) fn parse_copy_source<T>(
     Ok(CopySourceSpec {
         read_access_request: access_request
             .for_actions(actions, Some(key))
-            .with_condition_keys(condition_keys::from_version(version_id.as_deref())),
+            .with_condition_keys(condition_keys::from_version_id(version_id.as_deref())),
         key: translate::parse_key(key).map_err(to_s3_error)?,
         version: translate::parse_version_id(version_id.as_deref()).map_err(to_s3_error)?,
         range: ReadRange::All,
@@ -487,7 +493,7 @@ pub(super) fn parse_copy_source<T>(
     })
 }
 
-fn parse_precondition(input: &PutObjectInput) -> S3Result<Precondition> {
+fn parse_put_precondition(input: &PutObjectInput) -> S3Result<Precondition> {
     translate::parse_write_precondition(input.if_match.as_ref(), input.if_none_match.as_ref())
         .map_err(to_s3_error)
 }
@@ -500,12 +506,12 @@ pub(super) fn has_checksum_header(headers: &HeaderMap) -> bool {
 fn parse_deletion(
     identifier: &ObjectIdentifier,
     bypass_governance: bool,
-) -> Result<Deletion, Rejection> {
+) -> Result<DeleteRequest, Rejection> {
     let expected_etag = identifier
         .e_tag
         .as_ref()
-        .map(|expected_etag| tenfour_ops::conditions::parse_etag(expected_etag.value()));
-    Ok(Deletion {
+        .map(|etag| tenfour_ops::conditions::parse_etag(etag.value()));
+    Ok(DeleteRequest {
         key: translate::parse_key(&identifier.key)?,
         version: translate::parse_version_id(identifier.version_id.as_deref())?,
         conditions: DeleteConditions {
@@ -532,7 +538,7 @@ fn to_deleted_object(
     }: DeleteOutcome,
 ) -> DeletedObject {
     DeletedObject {
-        key: if_valid_in_xml(&identifier.key),
+        key: echo_if_valid_xml(&identifier.key),
         version_id: identifier.version_id,
         delete_marker: is_marker.then_some(true),
         delete_marker_version_id: version_id.filter(|_| is_marker).map(|id| id.to_string()),
@@ -541,7 +547,7 @@ fn to_deleted_object(
 
 fn to_delete_error(identifier: &ObjectIdentifier, error: Rejection) -> s3s::dto::Error {
     let key = identifier.key.as_str();
-    let (xml_safe_key, message) = (if_valid_in_xml(key), error.message());
+    let (xml_safe_key, message) = (echo_if_valid_xml(key), error.message());
     let message_with_key = || format!("{message} (key, URL-encoded: {})", percent_encode(key));
     s3s::dto::Error {
         message: Some(if xml_safe_key.is_some() {

@@ -14,7 +14,7 @@ use tenfour_api_rdma::token::TokenService;
 use tenfour_metadata_client::api::Bucket;
 use tenfour_ops::Backend;
 use tenfour_ops::copy::CopyLimiter;
-use tenfour_ops::lifecycle::RulesCache;
+use tenfour_ops::lifecycle::LifecycleRulesCache;
 use tenfour_ops::rejection::slow_down;
 use tenfour_ops::requester::{AccessRequest, RequestContext, Requester};
 use tenfour_ops::transfer::{SourceError, WriteError};
@@ -33,10 +33,10 @@ const ANONYMOUS_UPLOADS_MAX: usize = 32;
 pub struct Operations {
     pub(super) backend: Arc<dyn Backend>,
     pub(super) region: Arc<str>,
-    pub(super) domain: Option<Arc<str>>,
+    pub(super) virtual_host_domain: Option<Arc<str>>,
     pub(super) copy_limiter: Arc<CopyLimiter>,
     pub(super) rdma_token_service: Arc<TokenService>,
-    pub(super) lifecycle_cache: Arc<RulesCache>,
+    pub(super) lifecycle_cache: Arc<LifecycleRulesCache>,
     anonymous_upload_permits: Arc<Semaphore>,
 }
 
@@ -44,18 +44,18 @@ impl Operations {
     pub fn new(
         backend: Arc<dyn Backend>,
         rules: &RequestRules,
-        token_service: Arc<TokenService>,
+        rdma_token_service: Arc<TokenService>,
     ) -> Self {
         let copy_limiter = Arc::new(CopyLimiter::new(backend.memory_bytes()));
         let region = rules.region.as_str().into();
-        let domain = rules.domain.as_deref().map(Arc::from);
+        let virtual_host_domain = rules.domain.as_deref().map(Arc::from);
         let anonymous_upload_permits = Arc::new(Semaphore::new(ANONYMOUS_UPLOADS_MAX));
         Self {
             backend,
             region,
-            domain,
+            virtual_host_domain,
             copy_limiter,
-            rdma_token_service: token_service,
+            rdma_token_service,
             lifecycle_cache: Arc::default(),
             anonymous_upload_permits,
         }
@@ -81,13 +81,13 @@ impl Operations {
     }
 
     /// Returns the `Owner` element for the user with this canonical id.
-    pub(super) fn user_dto(&self, id: &str) -> Owner {
+    pub(super) fn user_dto(&self, user_id: &str) -> Owner {
         owner_dto(
-            id,
+            user_id,
             self.backend
                 .config()
                 .users
-                .get(id)
+                .get(user_id)
                 .map_or("", |user| user.display_name.as_str()),
         )
     }
@@ -149,18 +149,18 @@ pub(super) fn open_body<T>(
     let body = request.extensions.get::<RawBody>();
     let expected_digests = ExpectedDigests::from_headers(&request.headers).map_err(to_s3_error)?;
     let requester = requester(request)?;
-    let date = header(request, "x-amz-date").unwrap_or_default();
-    let source_and_signed_flag = body.and_then(|body| {
-        let source = body.open(
+    let amz_date = header(request, "x-amz-date").unwrap_or_default();
+    let opened_body = body.and_then(|body| {
+        let body_source = body.open(
             expected_digests,
             requester.secret_key(),
-            date,
+            amz_date,
             default_checksum_kinds,
         )?;
-        Some((source, body.has_signed_chunks()))
+        Some((body_source, body.has_signed_chunks()))
     });
     // `RawBody` is missing only if `guard::admit` did not recognise the URL path as an object path.
-    source_and_signed_flag.ok_or_else(|| {
+    opened_body.ok_or_else(|| {
         to_s3_error(errors::rejection(
             S3ErrorCode::InvalidURI,
             "Couldn't parse the specified URI.",
@@ -182,9 +182,9 @@ pub(super) fn map_write_error(error: WriteError, has_signed_chunks: bool) -> S3E
 }
 
 /// Builds the `Owner` DTO for a user.
-pub(super) fn owner_dto(id: &str, display_name: &str) -> Owner {
+pub(super) fn owner_dto(user_id: &str, display_name: &str) -> Owner {
     Owner {
-        id: Some(id.to_owned()),
+        id: Some(user_id.to_owned()),
         display_name: Some(
             tenfour_access::directory::escape_unprintable(display_name).into_owned(),
         ),

@@ -17,14 +17,15 @@ use tenfour_ops::stored_acls::{OWNERSHIP_DOCUMENT, bucket_acl, ownership};
 use tenfour_ops::transfer::Authorize as _;
 
 /// Parses the `x-amz-object-ownership` header of CreateBucket.
-pub(super) fn parse_ownership(name: Option<&str>) -> Result<Option<Ownership>, Rejection> {
+pub(super) fn parse_ownership(header_value: Option<&str>) -> Result<Option<Ownership>, Rejection> {
     let invalid_header_error = || {
         errors::rejection(
             S3ErrorCode::InvalidArgument,
             "Invalid x-amz-object-ownership header",
         )
     };
-    name.map(|name| Ownership::from_name(name).ok_or_else(invalid_header_error))
+    header_value
+        .map(|header_value| Ownership::from_name(header_value).ok_or_else(invalid_header_error))
         .transpose()
 }
 

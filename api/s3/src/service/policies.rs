@@ -36,7 +36,7 @@ impl Operations {
         };
         let StoredPolicy {
             text,
-            ids: principal_ids,
+            principal_ids,
         } = StoredPolicy::from_settings(&settings).ok_or_else(no_policy_error)?;
         let policy = iam_directory(&self.backend.config())
             .render_with_current_principals(text, &principal_ids);
@@ -74,7 +74,7 @@ impl Operations {
     ) -> S3Result<S3Response<PutBucketPolicyOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
         // Strip the byte order mark that some editors put at the start of a policy file.
-        let text = request
+        let policy_text = request
             .input
             .policy
             .trim_start_matches('\u{feff}')
@@ -82,10 +82,11 @@ impl Operations {
         let settings = buckets::authorized_settings(&*self.backend, &access)
             .await
             .map_err(to_s3_error)?;
-        let policy = parse_policy(&text, &request.input.bucket).map_err(to_s3_error)?;
-        let principal_ids = iam_directory(&self.backend.config()).bind_bucket_policy(&policy);
-        let principal_ids =
-            principal_ids.map_err(|error| to_s3_error(malformed_policy(error.to_string())))?;
+        let policy = parse_policy(&policy_text, &request.input.bucket).map_err(to_s3_error)?;
+        let bind_result =
+            iam_directory(&self.backend.config()).bind_bucket_policy_principals(&policy);
+        let bind_result =
+            bind_result.map_err(|error| to_s3_error(malformed_policy(error.to_string())))?;
         if policy.is_public() && PublicAccessBlock::from_settings(&settings).block_public_policy {
             let message = "Access Denied: the policy is public, and the bucket's public access block \
                  (BlockPublicPolicy) does not allow public policies.";
@@ -95,8 +96,8 @@ impl Operations {
             )));
         }
         let document = StoredPolicy {
-            text: &text,
-            ids: principal_ids,
+            text: &policy_text,
+            principal_ids: bind_result,
         }
         .to_document(self.backend.feature_level());
         self.set_setting(&access, POLICY_DOCUMENT, document).await?;
@@ -118,21 +119,21 @@ fn malformed_policy(reason: impl Into<std::borrow::Cow<'static, str>>) -> Reject
 }
 
 /// Parses and validates a new policy for this bucket.
-fn parse_policy(text: &str, bucket: &str) -> Result<Policy, Rejection> {
-    if text.is_empty() {
+fn parse_policy(policy_text: &str, bucket: &str) -> Result<Policy, Rejection> {
+    if policy_text.is_empty() {
         let message = "The request body must contain a policy.";
         return Err(errors::rejection(
             S3ErrorCode::MissingRequestBodyError,
             message,
         ));
     }
-    if text.len() > POLICY_BYTES_MAX {
+    if policy_text.len() > POLICY_BYTES_MAX {
         return Err(malformed_policy(
             "Policy exceeds the maximum allowed document size.",
         ));
     }
-    let policy =
-        Policy::parse_bucket(text, bucket).map_err(|error| malformed_policy(error.to_string()))?;
+    let policy = Policy::parse_bucket(policy_text, bucket)
+        .map_err(|error| malformed_policy(error.to_string()))?;
     policy
         .check_bucket_conditions()
         .map_err(|error| malformed_policy(error.to_string()))?;

@@ -20,13 +20,13 @@ use hyper::HeaderMap;
 use hyper::header::{CONTENT_LENGTH, HeaderName, HeaderValue};
 use s3s::{S3ErrorCode, S3Request, S3Result};
 use std::sync::atomic::Ordering;
-use tenfour_api_rdma::token::{DeliverError, ExpectedChecksums, TokenMemory, TransferError};
+use tenfour_api_rdma::token::{DeliverError, DescriptorMemory, ExpectedChecksums, TransferError};
 use tenfour_ops::counters::RdmaTokenCounters;
 use tenfour_ops::encryption::WriteEncryption;
 use tenfour_ops::headers::USER_METADATA_PREFIX;
 use tenfour_ops::requester::AccessRequest;
 use tenfour_ops::transfer::{BodyStream, PutResult, WriteDestination};
-use tenfour_ops::transport::Transports;
+use tenfour_ops::transport::TransportSet;
 use tenfour_types::ChecksumKind;
 use tenfour_types::rdma_token::Token;
 use tenfour_types::rdma_token::headers::{BYTES_TRANSFERRED, REPLY, TOKEN};
@@ -36,7 +36,7 @@ use tenfour_types::rdma_token::headers::{BYTES_TRANSFERRED, REPLY, TOKEN};
 const DECLINE_REASON_HEADER: HeaderName = HeaderName::from_static("x-tenfour-rdma-reason");
 
 /// The header in which Dell's benchmark tool sends its descriptor.
-const DELL_METADATA_TOKEN_HEADER: &str = "x-amz-meta-rdma-token";
+const DELL_DESCRIPTOR_HEADER: &str = "x-amz-meta-rdma-token";
 
 /// How a body is transferred.
 pub(super) enum BodyTransport {
@@ -46,11 +46,11 @@ pub(super) enum BodyTransport {
     /// over HTTP if the client can fall back; otherwise the request fails.
     Declined(String),
     /// RDMA, to or from the given client memory.
-    Rdma(TokenMemory),
+    Rdma(DescriptorMemory),
 }
 
 /// Determines the requested body transport from the headers.
-pub(super) fn body_transport(headers: &HeaderMap) -> S3Result<BodyTransport> {
+pub(super) fn requested_body_transport(headers: &HeaderMap) -> S3Result<BodyTransport> {
     if let Some(value) = headers.get(TOKEN) {
         return parse_descriptor(value);
     }
@@ -58,9 +58,7 @@ pub(super) fn body_transport(headers: &HeaderMap) -> S3Result<BodyTransport> {
         return Ok(BodyTransport::Http);
     };
     Ok(match parse_descriptor(value) {
-        Ok(transport) if name == RDMA_INFO_HEADER || name == DELL_METADATA_TOKEN_HEADER => {
-            transport
-        }
+        Ok(transport) if name == RDMA_INFO_HEADER || name == DELL_DESCRIPTOR_HEADER => transport,
         _ => BodyTransport::Declined(format!(
             "The header {name} is not a supported RDMA descriptor: send the body over HTTP."
         )),
@@ -71,7 +69,7 @@ pub(super) fn body_transport(headers: &HeaderMap) -> S3Result<BodyTransport> {
 /// they ignore `x-amz-rdma-reply`, and treat any successful response as a completed RDMA transfer.
 fn find_vendor_descriptor(headers: &HeaderMap) -> Option<(&HeaderName, &HeaderValue)> {
     let is_rdma_header = |name: &str| {
-        name == DELL_METADATA_TOKEN_HEADER
+        name == DELL_DESCRIPTOR_HEADER
             || name.contains("-rdma-") && !name.starts_with(USER_METADATA_PREFIX)
     };
     let rdma_info_header = headers.iter().find(|(name, _)| *name == RDMA_INFO_HEADER);
@@ -89,8 +87,8 @@ fn parse_descriptor(value: &HeaderValue) -> S3Result<BodyTransport> {
     })?;
     Ok(match text.parse().map_err(|error| invalid_descriptor_error(format!("The RDMA descriptor (token) is not valid: {error}.")))? {
         Token::Rc(token) => BodyTransport::Rdma(token.into()),
-        Token::Dc(descriptor) => match TokenMemory::from_dc_descriptor(&descriptor) {
-            Some(memory) => BodyTransport::Rdma(memory),
+        Token::Dc(descriptor) => match DescriptorMemory::from_dc_descriptor(&descriptor) {
+            Some(client_memory) => BodyTransport::Rdma(client_memory),
             None => BodyTransport::Declined("The RDMA descriptor names no memory region: send the body over HTTP.".to_owned()),
         },
         Token::Fabric(_) => BodyTransport::Declined(
@@ -120,13 +118,13 @@ fn add_declined_headers(headers: &mut HeaderMap, reason: &str) {
 pub(crate) fn record_transfer(
     counters: &RdmaTokenCounters,
     reply_status: &'static str,
-    bytes: u64,
-    shard_transports: Transports,
+    byte_count: u64,
+    shard_transports: TransportSet,
 ) -> HeaderMap {
-    counters.bytes.fetch_add(bytes, Ordering::Relaxed);
+    counters.bytes.fetch_add(byte_count, Ordering::Relaxed);
     let mut headers = HeaderMap::new();
     headers.insert(REPLY, HeaderValue::from_static(reply_status));
-    headers.insert(BYTES_TRANSFERRED, bytes.into());
+    headers.insert(BYTES_TRANSFERRED, byte_count.into());
     headers.insert(
         TRANSPORT_HEADER,
         transport_value_for_protocol("http+verbs", shard_transports),
@@ -138,7 +136,7 @@ pub(crate) fn record_transfer(
 pub(crate) fn count_rdma_error(counters: &RdmaTokenCounters, error: &errors::Rejection) {
     let counter = match error.code() {
         "RDMANotSupported" => &counters.declined_requests,
-        "RDMATransferFailed" => &counters.failed,
+        "RDMATransferFailed" => &counters.failed_transfers,
         _ => return,
     };
     counter.fetch_add(1, Ordering::Relaxed);
@@ -155,30 +153,30 @@ impl Operations {
         destination_and_encryption: (WriteDestination, &WriteEncryption),
         default_checksum_kinds: &[ChecksumKind],
     ) -> S3Result<(PutResult, HeaderMap)> {
-        let transport = body_transport(canonical_headers(request))?;
+        let transport = requested_body_transport(canonical_headers(request))?;
         let has_empty_body = request
             .extensions
             .get::<RawBody>()
-            .is_none_or(|body| body.payload().size == 0);
+            .is_none_or(|body| body.payload_info().size == 0);
         let decline_reason = match transport {
-            BodyTransport::Rdma(memory) if has_empty_body => {
+            BodyTransport::Rdma(client_memory) if has_empty_body => {
                 return self
                     .store_by_rdma(
                         request,
                         access_request,
                         destination_and_encryption,
-                        (memory, default_checksum_kinds),
+                        (client_memory, default_checksum_kinds),
                     )
                     .await;
             }
             BodyTransport::Declined(reason) if has_empty_body => {
                 return Err(to_s3_error(
-                    self.count_rdma_rejection(TransferError::NotSupported(reason)),
+                    self.count_and_convert_error(TransferError::NotSupported(reason)),
                 ));
             }
             // Clients of NVIDIA's cuObject library may send both a descriptor and a body. Store the
             // body.
-            BodyTransport::Rdma(memory) if !memory.is_connected() => {
+            BodyTransport::Rdma(client_memory) if !client_memory.is_connected() => {
                 Some("The request has an HTTP body, which was stored instead of the data in the RDMA buffer.".to_owned())
             }
             BodyTransport::Rdma(_) => {
@@ -192,14 +190,14 @@ impl Operations {
             BodyTransport::Declined(reason) => Some(reason),
             BodyTransport::Http => None,
         };
-        let (mut source, has_signed_chunks) = open_body(request, default_checksum_kinds)?;
-        let (destination_and_encryption, encryption) = destination_and_encryption;
+        let (mut body_source, has_signed_chunks) = open_body(request, default_checksum_kinds)?;
+        let (destination, encryption) = destination_and_encryption;
         let put_result = encryption
             .store(
                 &*self.backend,
                 access_request,
-                destination_and_encryption,
-                &mut source,
+                destination,
+                &mut body_source,
             )
             .await;
         let put_result = put_result.map_err(|error| map_write_error(error, has_signed_chunks))?;
@@ -219,15 +217,13 @@ impl Operations {
         request: &S3Request<T>,
         access_request: &AccessRequest,
         (mut destination, encryption): (WriteDestination, &WriteEncryption),
-        (memory, default_checksum_kinds): (TokenMemory, &[ChecksumKind]),
+        (client_memory, default_checksum_kinds): (DescriptorMemory, &[ChecksumKind]),
     ) -> S3Result<(PutResult, HeaderMap)> {
         check_empty_payload(request)?;
         if let WriteDestination::Object { headers, .. } = &mut destination {
             // The descriptor grants access to the client's memory, so it must not be stored where
             // readers of the object can see it.
-            headers
-                .0
-                .retain(|(name, _)| name != DELL_METADATA_TOKEN_HEADER);
+            headers.0.retain(|(name, _)| name != DELL_DESCRIPTOR_HEADER);
         }
         let expected_digests =
             ExpectedDigests::from_headers(&request.headers).map_err(to_s3_error)?;
@@ -258,22 +254,29 @@ impl Operations {
             stored_kinds: stored_checksum_kinds,
         };
         let access_key = requester(request)?.access_key;
-        let source = self
+        let open_result = self
             .rdma_token_service
-            .open_body_from_client_memory(&access_key, &memory, expected_checksums)
+            .open_body_from_client_memory(&access_key, &client_memory, expected_checksums)
             .await;
-        let mut source = source.map_err(|error| to_s3_error(self.count_rdma_rejection(error)))?;
+        let mut open_result =
+            open_result.map_err(|error| to_s3_error(self.count_and_convert_error(error)))?;
         let put_result = encryption
-            .store(&*self.backend, access_request, destination, &mut source)
+            .store(
+                &*self.backend,
+                access_request,
+                destination,
+                &mut open_result,
+            )
             .await;
         if put_result.is_err() {
-            source.drain().await;
+            open_result.drain_transfers().await;
         }
-        let put_result = put_result
-            .map_err(|error| to_s3_error(self.count_rdma_rejection(source.to_rejection(error))))?;
+        let put_result = put_result.map_err(|error| {
+            to_s3_error(self.count_and_convert_error(open_result.take_rejection(error)))
+        })?;
         let counters = self.rdma_token_service.counters();
         counters.puts.fetch_add(1, Ordering::Relaxed);
-        let headers = record_transfer(counters, "200", memory.bytes, put_result.transports);
+        let headers = record_transfer(counters, "200", client_memory.bytes, put_result.transports);
         Ok((put_result, headers))
     }
 
@@ -283,27 +286,27 @@ impl Operations {
     pub(super) async fn deliver_by_rdma<T>(
         &self,
         request: &S3Request<T>,
-        memory: &TokenMemory,
+        client_memory: &DescriptorMemory,
         body: &mut dyn BodyStream,
         (headers, is_partial, byte_count, shard_transports): (
             &mut HeaderMap,
             bool,
             u64,
-            Transports,
+            TransportSet,
         ),
     ) -> S3Result<Option<String>> {
         let access_key = requester(request)?.access_key;
         let window_bytes = self.backend.direct_read_settings().window_bytes;
         match self
             .rdma_token_service
-            .write_to_client(&access_key, memory, body, byte_count, window_bytes)
+            .write_to_client(&access_key, client_memory, body, byte_count, window_bytes)
             .await
         {
             Ok(()) => {}
             Err(DeliverError::Transfer(TransferError::NotSupported(reason))) => {
                 return Ok(Some(reason));
             }
-            Err(error) => return Err(to_s3_error(self.count_rdma_rejection(error))),
+            Err(error) => return Err(to_s3_error(self.count_and_convert_error(error))),
         }
         let counters = self.rdma_token_service.counters();
         counters.gets.fetch_add(1, Ordering::Relaxed);
@@ -324,22 +327,22 @@ impl Operations {
         &self,
         request: &S3Request<T>,
         headers: &mut HeaderMap,
-        reason: String,
+        decline_reason: String,
     ) -> S3Result<()> {
         if !request.headers.contains_key(TOKEN) {
-            return Err(to_s3_error(
-                self.count_rdma_rejection(TransferError::NotSupported(reason)),
-            ));
+            return Err(to_s3_error(self.count_and_convert_error(
+                TransferError::NotSupported(decline_reason),
+            )));
         }
         self.rdma_token_service
             .counters()
             .declined_requests
             .fetch_add(1, Ordering::Relaxed);
-        add_declined_headers(headers, &reason);
+        add_declined_headers(headers, &decline_reason);
         Ok(())
     }
 
-    fn count_rdma_rejection(&self, error: impl Into<errors::Rejection>) -> errors::Rejection {
+    fn count_and_convert_error(&self, error: impl Into<errors::Rejection>) -> errors::Rejection {
         let error = error.into();
         count_rdma_error(self.rdma_token_service.counters(), &error);
         error
@@ -356,7 +359,7 @@ fn check_empty_payload<T>(request: &S3Request<T>) -> S3Result<()> {
             "Couldn't parse the specified URI.",
         )));
     };
-    let payload = body.payload();
+    let payload = body.payload_info();
     let is_empty_or_unsigned = payload
         .sha256
         .is_none_or(|sha256| sha256 == digest(&SHA256, b"").as_ref());

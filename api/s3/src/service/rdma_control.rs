@@ -24,7 +24,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tenfour_api_rdma::token::{ExpectedChecksums, NegotiatedTransfer, TokenService, TransferError};
 use tenfour_metadata_client::api::Precondition;
-use tenfour_ops::encryption::{ReadScope, WriteEncryption, unlock};
+use tenfour_ops::encryption::{ReadScope, WriteEncryption, unlock_for_read};
 use tenfour_ops::reading::{authorize_before_body, open};
 use tenfour_ops::requester::{AccessRequest, Requester};
 use tenfour_ops::transfer::{ReadError, ReadRange, WriteDestination};
@@ -32,7 +32,7 @@ use tenfour_ops::{Backend, actions, condition_keys, upload};
 use tenfour_types::rdma_token::HIPOBJ_RC_V2;
 use tenfour_types::rdma_token::control::{
     Connect, ControlError, HeaderList, HeaderLookup, PrepareRequest, ReadyRequest,
-    TransferDirection, check_hipobj_protocol, parse_session,
+    TransferDirection, check_hipobj_protocol, parse_session_id,
 };
 use tenfour_types::rdma_token::headers::{
     CANCEL_PATH, CONNECT_PATH, COOKIE, DISCONNECT_PATH, ETAG, PREPARE_PATH, PROTOCOL,
@@ -52,7 +52,7 @@ impl NameValidation for AnyBucketName {
 /// The s3s route that handles control requests.
 pub struct RdmaControlRoute {
     backend: Arc<dyn Backend>,
-    token_service: Arc<TokenService>,
+    rdma_service: Arc<TokenService>,
 }
 
 /// The response to a control request, which never has a body.
@@ -109,7 +109,7 @@ impl S3Route for RdmaControlRoute {
                 Ok(response)
             }
             Err(error) => {
-                count_rdma_error(self.token_service.counters(), &error);
+                count_rdma_error(self.rdma_service.counters(), &error);
                 Err(to_s3_error(error))
             }
         }
@@ -117,10 +117,10 @@ impl S3Route for RdmaControlRoute {
 }
 
 impl RdmaControlRoute {
-    pub fn new(backend: Arc<dyn Backend>, token_service: Arc<TokenService>) -> Self {
+    pub fn new(backend: Arc<dyn Backend>, rdma_service: Arc<TokenService>) -> Self {
         Self {
             backend,
-            token_service,
+            rdma_service,
         }
     }
 
@@ -166,7 +166,7 @@ impl RdmaControlRoute {
                 let connect_request =
                     Connect::from_headers(&headers).map_err(control_error_to_rejection)?;
                 let connect_response = self
-                    .token_service
+                    .rdma_service
                     .connect(access_key, &connect_request)
                     .await?;
                 Ok(ControlResponse::new(
@@ -175,17 +175,17 @@ impl RdmaControlRoute {
                 ))
             }
             DISCONNECT_PATH => {
-                self.token_service.disconnect(
+                self.rdma_service.disconnect(
                     access_key,
-                    parse_session(&headers).map_err(control_error_to_rejection)?,
+                    parse_session_id(&headers).map_err(control_error_to_rejection)?,
                 );
                 Ok(ControlResponse::new(StatusCode::NO_CONTENT, Vec::new()))
             }
             CANCEL_PATH => {
                 check_hipobj_protocol(&headers).map_err(control_error_to_rejection)?;
-                self.token_service.cancel(
+                self.rdma_service.cancel_transfer(
                     access_key,
-                    parse_session(&headers).map_err(control_error_to_rejection)?,
+                    parse_session_id(&headers).map_err(control_error_to_rejection)?,
                 );
                 let response_headers = vec![(PROTOCOL, HIPOBJ_RC_V2.to_owned())];
                 Ok(ControlResponse::new(
@@ -211,29 +211,29 @@ impl RdmaControlRoute {
     ) -> Result<ControlResponse, Rejection> {
         let prepare_request =
             PrepareRequest::from_headers(headers).map_err(control_error_to_rejection)?;
-        let transfer_object = TransferTarget::from_prepare(&prepare_request)?;
-        let access_request = transfer_object.access_request(requester, prepare_request.op)?;
+        let target = TransferTarget::from_prepare(&prepare_request)?;
+        let access_request = target.access_request(requester, prepare_request.op)?;
         let access_request = authorize_before_body(
             &*self.backend,
             access_request,
-            Some(&transfer_object.key),
-            transfer_object.version,
+            Some(&target.key),
+            target.version,
         )
         .await?;
-        if let Some(reason) = self.token_service.unavailable_reason() {
+        if let Some(reason) = self.rdma_service.unavailable_reason() {
             return Err(TransferError::NotSupported(reason).into());
         }
-        match (prepare_request.op, transfer_object.part) {
+        match (prepare_request.op, target.part) {
             (TransferDirection::Get, _) => {
                 let mut object = open(
                     &*self.backend,
                     &access_request,
-                    &transfer_object.key,
-                    transfer_object.version,
+                    &target.key,
+                    target.version,
                     ReadRange::Head,
                 )
                 .await?;
-                unlock(
+                unlock_for_read(
                     &*self.backend,
                     &access_request,
                     &mut object,
@@ -241,19 +241,19 @@ impl RdmaControlRoute {
                     ReadScope::Metadata,
                 )
                 .await?;
-                let size = object.manifest.size;
-                if prepare_request.offset + prepare_request.bytes > size {
-                    return Err(ReadError::InvalidRange { size }.into());
+                let object_size = object.manifest.size;
+                if prepare_request.offset + prepare_request.bytes > object_size {
+                    return Err(ReadError::InvalidRange { size: object_size }.into());
                 }
             }
             (TransferDirection::Put, Some((upload_id, _))) => {
-                self.load_part_settings(&access_request, &transfer_object.key, upload_id)
+                self.load_part_settings(&access_request, &target.key, upload_id)
                     .await?;
             }
             (TransferDirection::Put, None) => {}
         }
         let prepare_response = self
-            .token_service
+            .rdma_service
             .prepare_transfer(&requester.access_key, prepare_request)
             .await?;
         Ok(ControlResponse::new(
@@ -270,18 +270,18 @@ impl RdmaControlRoute {
         let ready_request =
             ReadyRequest::from_headers(headers).map_err(control_error_to_rejection)?;
         let mut transfer = self
-            .token_service
+            .rdma_service
             .take_and_connect_transfer(&requester.access_key, &ready_request)
             .await?;
-        let transfer_object = TransferTarget::from_prepare(transfer.params())?;
-        let access_request = transfer_object.access_request(requester, transfer.params().op)?;
-        let (transfer_headers, etag) = match transfer.params().op {
+        let target = TransferTarget::from_prepare(transfer.prepare_request())?;
+        let access_request = target.access_request(requester, transfer.prepare_request().op)?;
+        let (transfer_headers, etag) = match transfer.prepare_request().op {
             TransferDirection::Get => {
-                self.transfer_to_client(&access_request, &transfer_object, &transfer)
+                self.transfer_to_client(&access_request, &target, &transfer)
                     .await?
             }
             TransferDirection::Put => {
-                self.transfer_from_client(&access_request, transfer_object, &mut transfer)
+                self.transfer_from_client(&access_request, target, &mut transfer)
                     .await?
             }
         };
@@ -304,7 +304,7 @@ impl RdmaControlRoute {
         target: &TransferTarget,
         transfer: &NegotiatedTransfer,
     ) -> Result<(HeaderMap, String), Rejection> {
-        let PrepareRequest { bytes, offset, .. } = *transfer.params();
+        let PrepareRequest { bytes, offset, .. } = *transfer.prepare_request();
         let range = ReadRange::From(offset, Some(offset + bytes));
         let mut object = open(
             &*self.backend,
@@ -320,7 +320,7 @@ impl RdmaControlRoute {
             }
             .into());
         }
-        unlock(
+        unlock_for_read(
             &*self.backend,
             access_request,
             &mut object,
@@ -329,7 +329,7 @@ impl RdmaControlRoute {
         )
         .await?;
         transfer.write_to_client(&mut *object.body, bytes).await?;
-        let counters = self.token_service.counters();
+        let counters = self.rdma_service.counters();
         counters.gets.fetch_add(1, Ordering::Relaxed);
         let etag = format!("\"{}\"", object.manifest.etag);
         Ok((
@@ -344,10 +344,10 @@ impl RdmaControlRoute {
         target: TransferTarget,
         transfer: &mut NegotiatedTransfer,
     ) -> Result<(HeaderMap, String), Rejection> {
-        let bytes = transfer.params().bytes;
+        let byte_count = transfer.prepare_request().bytes;
         let (destination, checksum_kind, encryption) = match target.part {
             Some((upload_id, part_number)) => {
-                let (kind, encryption) = self
+                let (checksum_kind, encryption) = self
                     .load_part_settings(access_request, &target.key, upload_id)
                     .await?;
                 (
@@ -356,7 +356,7 @@ impl RdmaControlRoute {
                         upload: upload_id,
                         number: part_number,
                     },
-                    kind,
+                    checksum_kind,
                     encryption,
                 )
             }
@@ -372,21 +372,26 @@ impl RdmaControlRoute {
                 (destination, ChecksumKind::Crc64Nvme, encryption)
             }
         };
-        let mut source = transfer
-            .receive(ExpectedChecksums {
+        let mut body_source = transfer
+            .receive_body(ExpectedChecksums {
                 stored_kinds: vec![checksum_kind],
                 ..ExpectedChecksums::default()
             })
             .await?;
         let put_result = encryption
-            .store(&*self.backend, access_request, destination, &mut source)
+            .store(
+                &*self.backend,
+                access_request,
+                destination,
+                &mut body_source,
+            )
             .await;
-        let put_result = put_result.map_err(|error| source.to_rejection(error))?;
-        let counters = self.token_service.counters();
+        let put_result = put_result.map_err(|error| body_source.take_rejection(error))?;
+        let counters = self.rdma_service.counters();
         counters.puts.fetch_add(1, Ordering::Relaxed);
         let etag = format!("\"{}\"", put_result.summary.etag);
         Ok((
-            record_transfer(counters, "200", bytes, put_result.transports),
+            record_transfer(counters, "200", byte_count, put_result.transports),
             etag,
         ))
     }
@@ -430,9 +435,9 @@ impl TransferTarget {
         let malformed_target_error =
             || invalid_argument("x-amz-rdma-target must be /BUCKET/KEY, percent-encoded.");
         let (path, query) = prepare_request
-            .target
+            .object_path
             .split_once('?')
-            .unwrap_or((&prepare_request.target, ""));
+            .unwrap_or((&prepare_request.object_path, ""));
         let (bucket, key) = path
             .strip_prefix('/')
             .and_then(|path| path.split_once('/'))
@@ -449,13 +454,13 @@ impl TransferTarget {
             query.get("partNumber"),
         ) {
             (_, None, None) => None,
-            (TransferDirection::Put, Some(upload_id), Some(number)) => {
-                let number = number
+            (TransferDirection::Put, Some(upload_id), Some(part_number)) => {
+                let part_number = part_number
                     .parse()
                     .map_err(|_| invalid_argument("partNumber is not a number."))?;
                 Some((
                     translate::parse_upload_id(upload_id)?,
-                    translate::parse_part_number(number)?,
+                    translate::parse_part_number(part_number)?,
                 ))
             }
             _ => {
@@ -465,12 +470,12 @@ impl TransferTarget {
                 ));
             }
         };
-        let version_id = query
+        let raw_version_id = query
             .get("versionId")
             .filter(|_| prepare_request.op == TransferDirection::Get)
             .map(str::to_owned);
-        let version = translate::parse_version_id(version_id.as_deref())?;
-        if query.count()
+        let version = translate::parse_version_id(raw_version_id.as_deref())?;
+        if query.parameter_count()
             != if part.is_some() {
                 2
             } else {
@@ -491,25 +496,26 @@ impl TransferTarget {
             key: translate::parse_key(&decode_non_empty(key)?)?,
             part,
             version,
-            raw_version_id: version_id,
+            raw_version_id,
         })
     }
 
     fn access_request(
         &self,
         requester: &Requester,
-        op: TransferDirection,
+        direction: TransferDirection,
     ) -> Result<AccessRequest, Rejection> {
-        let operation = match (op, self.part) {
+        let operation_name = match (direction, self.part) {
             (TransferDirection::Get, _) => "GetObject",
             (TransferDirection::Put, Some(_)) => "UploadPart",
             (TransferDirection::Put, None) => "PutObject",
         };
-        let actions = actions::for_operation(operation, self.version.is_some()).unwrap_or_default();
+        let actions =
+            actions::for_operation(operation_name, self.version.is_some()).unwrap_or_default();
         let access_request = requester.access_request(parse_bucket_name(&self.bucket)?, None);
         let condition_values = [
-            condition_keys::from_operation(operation),
-            condition_keys::from_version(self.raw_version_id.as_deref()),
+            condition_keys::from_operation(operation_name),
+            condition_keys::from_version_id(self.raw_version_id.as_deref()),
         ]
         .concat();
         Ok(access_request

@@ -2,7 +2,7 @@
 
 use super::encryption::to_header_map;
 use super::operations::{Operations, access_request, header};
-use super::rdma_body::{BodyTransport, body_transport};
+use super::rdma_body::{BodyTransport, requested_body_transport};
 use super::translate;
 use crate::body::expected::to_header_value;
 use crate::errors::{self, to_s3_error};
@@ -39,7 +39,7 @@ const OVERRIDABLE_HEADERS: [(&str, &str); 6] = [
 /// Builds the `ReadRequest` for a GET or HEAD.
 fn build_read_request<T>(
     request: &S3Request<T>,
-    range: Option<Range>,
+    range_header: Option<Range>,
     part_number: Option<i32>,
     version_id: Option<&String>,
     conditions: Conditions,
@@ -47,8 +47,9 @@ fn build_read_request<T>(
 ) -> S3Result<ReadRequest> {
     let version =
         translate::parse_version_id(version_id.map(String::as_str)).map_err(to_s3_error)?;
-    let requested_range = translate::parse_read_range(range, part_number).map_err(to_s3_error)?;
-    let if_range = range
+    let requested_range =
+        translate::parse_read_range(range_header, part_number).map_err(to_s3_error)?;
+    let if_range = range_header
         .and_then(|_| header(request, "if-range"))
         .map(translate::parse_if_range);
     Ok(ReadRequest {
@@ -75,7 +76,7 @@ impl Operations {
         request: S3Request<GetObjectInput>,
     ) -> S3Result<S3Response<GetObjectOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        let overrides = header_overrides(&request.uri, access.requester())?;
+        let overridden_headers = header_overrides(&request.uri, access.requester())?;
         let input = &request.input;
         let key = translate::parse_key(&input.key).map_err(to_s3_error)?;
         let conditions = translate::parse_read_conditions(
@@ -94,7 +95,7 @@ impl Operations {
             conditions,
             customer_key,
         )?;
-        let requested_transport = body_transport(canonical_headers(&request))?;
+        let requested_transport = requested_body_transport(canonical_headers(&request))?;
         let (requested_range, object) = object_or_not_modified(
             read_request
                 .get(&*self.backend, &access, &key)
@@ -110,19 +111,22 @@ impl Operations {
             transports,
             mut body,
         } = object;
-        let response = ObjectHeaderInputs {
+        let header_inputs = ObjectHeaderInputs {
             manifest: &manifest,
             attributes: &access.visible_attributes(&self.backend.config(), &attributes),
             version_id,
             part_count: input.part_number.and(part_count),
             range: response_range(requested_range, range, manifest.size),
             include_checksums: input.checksum_mode.is_some(),
-            overrides: &overrides,
+            header_overrides: &overridden_headers,
             customer_key: read_request.customer_key.as_ref(),
         };
-        let mut headers = response.headers();
-        if response.include_checksums && matches!(requested_range, ReadRange::Part(_)) {
-            headers.extend(self.part_checksum_headers(&access, &key, &response).await?);
+        let mut headers = header_inputs.headers();
+        if header_inputs.include_checksums && matches!(requested_range, ReadRange::Part(_)) {
+            headers.extend(
+                self.part_checksum_headers(&access, &key, &header_inputs)
+                    .await?,
+            );
         }
         let lifecycle_object =
             LifecycleObject::new(&input.key, manifest.size, &attributes, manifest.modified_ms);
@@ -140,7 +144,7 @@ impl Operations {
             .and_then(|value| value.to_str().ok())
             .map(str::to_owned);
         let (decline_reason, was_delivered_by_rdma) = match requested_transport {
-            BodyTransport::Rdma(memory) => {
+            BodyTransport::Rdma(client_memory) => {
                 let rdma_delivery_args = (
                     &mut headers,
                     content_range.is_some(),
@@ -149,7 +153,7 @@ impl Operations {
                 );
                 let decline_reason = Box::pin(self.deliver_by_rdma(
                     &request,
-                    &memory,
+                    &client_memory,
                     &mut *body,
                     rdma_delivery_args,
                 ))
@@ -182,7 +186,7 @@ impl Operations {
         request: S3Request<HeadObjectInput>,
     ) -> S3Result<S3Response<HeadObjectOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        let overrides = header_overrides(&request.uri, access.requester())?;
+        let overridden_headers = header_overrides(&request.uri, access.requester())?;
         let input = &request.input;
         let key = translate::parse_key(&input.key).map_err(to_s3_error)?;
         let conditions = translate::parse_read_conditions(
@@ -221,7 +225,7 @@ impl Operations {
             ..
         } = object;
         drop(body);
-        let range = match requested_range {
+        let resolved_range = match requested_range {
             ReadRange::Part(_) => range,
             _ => {
                 let size = manifest.size;
@@ -230,22 +234,22 @@ impl Operations {
                     .ok_or_else(|| to_s3_error(ReadError::InvalidRange { size }))?
             }
         };
-        let range = response_range(requested_range, range, manifest.size);
-        let object_response = ObjectHeaderInputs {
+        let resolved_range = response_range(requested_range, resolved_range, manifest.size);
+        let header_inputs = ObjectHeaderInputs {
             manifest: &manifest,
             attributes: &access.visible_attributes(&self.backend.config(), &attributes),
             version_id,
             part_count: input.part_number.and(part_count),
-            range,
+            range: resolved_range,
             include_checksums: read_request.wants_checksums,
-            overrides: &overrides,
+            header_overrides: &overridden_headers,
             customer_key: read_request.customer_key.as_ref(),
         };
-        let is_partial = range.is_some();
-        let mut headers = object_response.headers();
-        if object_response.include_checksums && matches!(requested_range, ReadRange::Part(_)) {
+        let is_partial = resolved_range.is_some();
+        let mut headers = header_inputs.headers();
+        if header_inputs.include_checksums && matches!(requested_range, ReadRange::Part(_)) {
             headers.extend(
-                self.part_checksum_headers(&access, &key, &object_response)
+                self.part_checksum_headers(&access, &key, &header_inputs)
                     .await?,
             );
         }
@@ -270,13 +274,13 @@ impl Operations {
         &self,
         access_request: &AccessRequest,
         key: &ObjectKey,
-        response: &ObjectHeaderInputs<'_>,
+        header_inputs: &ObjectHeaderInputs<'_>,
     ) -> S3Result<HeaderMap> {
         let ObjectHeaderInputs {
             manifest,
             attributes,
             ..
-        } = response;
+        } = header_inputs;
         let composite_checksum = manifest
             .checksums
             .iter()
@@ -289,7 +293,7 @@ impl Operations {
         let part_number_marker = parts
             .first()
             .map_or(0, |part| part.number.saturating_sub(1));
-        let page = reading::list_parts(
+        let parts_result = reading::list_parts(
             &*self.backend,
             access_request,
             key,
@@ -298,7 +302,7 @@ impl Operations {
             1,
         )
         .await;
-        let checksums = page
+        let checksums = parts_result
             .map_err(to_s3_error)?
             .parts
             .into_iter()
@@ -326,17 +330,17 @@ fn not_modified_error(
 ) -> S3Error {
     let mut error = S3Error::new(S3ErrorCode::NotModified);
     let version_id = *version_id;
-    let response = ObjectHeaderInputs {
+    let header_inputs = ObjectHeaderInputs {
         manifest,
         attributes,
         version_id,
         part_count: None,
         range: None,
         include_checksums: false,
-        overrides: &[],
+        header_overrides: &[],
         customer_key: None,
     };
-    let mut headers = response.headers();
+    let mut headers = header_inputs.headers();
     headers.remove("content-length");
     headers.remove("content-type");
     error.set_headers(headers);
@@ -348,11 +352,11 @@ fn not_modified_error(
 fn response_range(
     requested_range: ReadRange,
     resolved_range: (u64, u64),
-    size: u64,
+    object_size: u64,
 ) -> Option<(u64, u64)> {
     match requested_range {
         ReadRange::Head | ReadRange::All => None,
-        _ if size == 0 => None,
+        _ if object_size == 0 => None,
         _ => Some(resolved_range),
     }
 }
@@ -361,10 +365,10 @@ fn response_range(
 /// otherwise anyone could choose how a browser interprets a public object.
 fn header_overrides(uri: &Uri, requester: &Requester) -> S3Result<Vec<(&'static str, String)>> {
     let query = Query::parse(uri.query());
-    let query_value = |parameter: &str| {
+    let query_value = |parameter_name: &str| {
         query
             .as_ref()
-            .and_then(|query| query.get(parameter))
+            .and_then(|query| query.get(parameter_name))
             .map(str::to_owned)
     };
     let requested_overrides = OVERRIDABLE_HEADERS

@@ -12,14 +12,14 @@ use s3s::dto::{
 use s3s::{S3Request, S3Response, S3Result};
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
-use tenfour_metadata_client::api::index::replication::Filter;
+use tenfour_metadata_client::api::index::replication::RuleFilter;
 use tenfour_ops::replication::replica::ReplicaIdentity;
 use tenfour_ops::replication::{
-    DOCUMENT_NAME, Destination, ReplicationConfig, Rule, USE_REMOTE_ACTION,
+    DOCUMENT_NAME, ReplicationConfig, ReplicationDestination, Rule, USE_REMOTE_ACTION,
 };
 use tenfour_ops::requester::AccessRequest;
 use tenfour_ops::{OpError, attributes, buckets};
-use tenfour_types::level::REMOTES_LEVEL;
+use tenfour_types::level::REMOTE_STORES_LEVEL;
 use tenfour_types::limits::KEY_BYTES_MAX;
 use tenfour_types::{BucketName, Versioning};
 
@@ -37,13 +37,13 @@ impl Operations {
         extensions: &Extensions,
         access: &AccessRequest,
     ) -> S3Result<Option<ReplicaIdentity>> {
-        let replica = extensions.get::<ReplicaIdentity>().cloned();
-        if replica.is_some() {
+        let replica_identity = extensions.get::<ReplicaIdentity>().cloned();
+        if replica_identity.is_some() {
             ReplicaIdentity::check_bucket_accepts_replicas(&*self.backend, access)
                 .await
                 .map_err(to_s3_error)?;
         }
-        Ok(replica)
+        Ok(replica_identity)
     }
 
     pub(super) async fn on_get_bucket_replication(
@@ -54,7 +54,7 @@ impl Operations {
         let settings = buckets::authorized_settings(&*self.backend, &access)
             .await
             .map_err(to_s3_error)?;
-        let replication_config = ReplicationConfig::for_bucket(&settings).ok_or_else(|| {
+        let replication_config = ReplicationConfig::from_settings(&settings).ok_or_else(|| {
             let message = "The replication configuration was not found";
             to_s3_error(custom_rejection(
                 "ReplicationConfigurationNotFoundError",
@@ -83,45 +83,48 @@ impl Operations {
     async fn set_replication(
         &self,
         access: &AccessRequest,
-        mut document: ReplicationConfiguration,
+        mut configuration: ReplicationConfiguration,
     ) -> Result<(), Rejection> {
-        let level = self.backend.feature_level();
-        if level < REMOTES_LEVEL {
+        let feature_level = self.backend.feature_level();
+        if feature_level < REMOTE_STORES_LEVEL {
             return Err(OpError::InsufficientFeatureLevel(format!(
-                "Replication requires feature level {REMOTES_LEVEL}, but the cluster is at level \
-                 {level}. Retry after the upgrade."
+                "Replication requires feature level {REMOTE_STORES_LEVEL}, but the cluster is at level \
+                 {feature_level}. Retry after the upgrade."
             ))
             .into());
         }
-        let (destination, rules) = parse_configuration(&mut document)?;
+        let (destination, rules) = parse_configuration(&mut configuration)?;
         let bucket = buckets::find(&*self.backend, access).await?;
-        let config = self.backend.config();
-        let settings = config.bucket_settings(bucket.id);
+        let cluster_config = self.backend.config();
+        let settings = cluster_config.bucket_settings(bucket.id);
         if settings.versioning != Versioning::Enabled {
             return Err(invalid_request(
                 "Versioning must be 'Enabled' on the bucket to apply a replication configuration",
             ));
         }
-        let (requester, arn) = (access.requester(), destination.arn());
+        let (requester, destination_arn) = (access.requester(), destination.arn());
         if requester
-            .authorize_key_or_remote_use(&config, USE_REMOTE_ACTION, &arn)
+            .authorize_key_or_remote_use(&cluster_config, USE_REMOTE_ACTION, &destination_arn)
             .is_err()
         {
             let message = format!(
-                "Replicating to {destination} requires permission for {USE_REMOTE_ACTION} on {arn}."
+                "Replicating to {destination} requires permission for {USE_REMOTE_ACTION} on {destination_arn}."
             );
             return Err(Rejection::new("AccessDenied", message));
         }
-        let Some(destination_check) = self.backend.destination_check() else {
+        let Some(destination_check) = self.backend.replication_destination_check() else {
             let message = "Replication is not enabled on this gateway.";
             return Err(Rejection::new("NotImplemented", message));
         };
         destination_check.check(&bucket, &destination).await?;
-        let previous_config = ReplicationConfig::for_bucket(&settings);
-        let xml = serialize_document(&document)?;
-        let new_config =
-            ReplicationConfig::new(destination, rules, xml, previous_config.as_deref());
-        Ok(buckets::change_settings(&*self.backend, access, new_config.to_bucket_change()).await?)
+        let previous_replication = ReplicationConfig::from_settings(&settings);
+        let xml = serialize_document(&configuration)?;
+        let new_replication =
+            ReplicationConfig::new(destination, rules, xml, previous_replication.as_deref());
+        Ok(
+            buckets::change_settings(&*self.backend, access, new_replication.to_bucket_change())
+                .await?,
+        )
     }
 
     pub(super) async fn on_delete_bucket_replication(
@@ -145,9 +148,9 @@ fn invalid_argument(message: impl Into<String>) -> Rejection {
 /// Validates a configuration, and assigns an id to each rule that has none. Returns the destination
 /// and the rules, highest priority first.
 fn parse_configuration(
-    document: &mut ReplicationConfiguration,
-) -> Result<(Destination, Vec<Rule>), Rejection> {
-    let bucket_arn = match &document.rules[..] {
+    configuration: &mut ReplicationConfiguration,
+) -> Result<(ReplicationDestination, Vec<Rule>), Rejection> {
+    let bucket_arn = match &configuration.rules[..] {
         [first_rule, other_rules @ ..] if other_rules.len() < RULES_MAX => {
             first_rule.destination.bucket.clone()
         }
@@ -157,32 +160,33 @@ fn parse_configuration(
             )));
         }
     };
-    let (mut ids, mut priorities, mut rules) = (BTreeSet::new(), BTreeSet::new(), Vec::new());
-    for input in &mut document.rules {
-        let id = input.id.take().filter(|id| !id.is_empty());
+    let (mut seen_ids, mut seen_priorities, mut rules) =
+        (BTreeSet::new(), BTreeSet::new(), Vec::new());
+    for rule_dto in &mut configuration.rules {
+        let id = rule_dto.id.take().filter(|id| !id.is_empty());
         let id = id.unwrap_or_else(|| hex::encode(rand::random::<[u8; 16]>()));
-        if id.chars().count() > RULE_ID_CHARS_MAX || !ids.insert(id.clone()) {
+        if id.chars().count() > RULE_ID_CHARS_MAX || !seen_ids.insert(id.clone()) {
             return Err(invalid_argument(format!(
                 "Rule IDs must be unique, and at most {RULE_ID_CHARS_MAX} characters long."
             )));
         }
-        input.id = Some(id);
-        if input
+        rule_dto.id = Some(id);
+        if rule_dto
             .priority
-            .is_some_and(|priority| !priorities.insert(priority))
+            .is_some_and(|priority| !seen_priorities.insert(priority))
         {
             return Err(invalid_request("Found duplicate priority."));
         }
-        if input.destination.bucket != bucket_arn {
+        if rule_dto.destination.bucket != bucket_arn {
             return Err(not_supported_error(
                 "Replication to more than one destination",
                 "give all rules the same destination bucket",
             ));
         }
-        rules.push((input.priority, parse_rule(input)?));
+        rules.push((rule_dto.priority, parse_rule(rule_dto)?));
     }
     rules.sort_by_key(|(priority, _)| Reverse(*priority));
-    let destination = parse_destination(&document.role, &bucket_arn)?;
+    let destination = parse_destination(&configuration.role, &bucket_arn)?;
     Ok((
         destination,
         rules.into_iter().map(|(_, rule)| rule).collect(),
@@ -192,12 +196,12 @@ fn parse_configuration(
 /// Parses the destination. `role` is the name of a remote: another S3 store that an operator has
 /// registered. The name may be wrapped in an IAM role ARN, because tools such as Terraform require
 /// that form.
-fn parse_destination(role: &str, bucket_arn: &str) -> Result<Destination, Rejection> {
+fn parse_destination(role: &str, bucket_arn: &str) -> Result<ReplicationDestination, Rejection> {
     let account_and_role_name = role
         .strip_prefix("arn:aws:iam::")
         .and_then(|rest| rest.split_once(":role/"));
-    let remote = account_and_role_name.map_or(role, |(_, name)| name);
-    if remote.is_empty() || remote.contains([':', '/']) {
+    let remote_name = account_and_role_name.map_or(role, |(_, name)| name);
+    if remote_name.is_empty() || remote_name.contains([':', '/']) {
         return Err(invalid_argument(
             "The Role must name a remote that an operator has added, as NAME or as \
              arn:aws:iam::ACCOUNT:role/NAME.",
@@ -207,35 +211,35 @@ fn parse_destination(role: &str, bucket_arn: &str) -> Result<Destination, Reject
         .strip_prefix("arn:aws:s3:::")
         .filter(|name| BucketName::new(name).is_ok())
         .ok_or_else(|| invalid_argument("The destination Bucket must be arn:aws:s3:::NAME."))?;
-    Ok(Destination {
-        remote: remote.to_owned(),
+    Ok(ReplicationDestination {
+        remote: remote_name.to_owned(),
         bucket: bucket.to_owned(),
     })
 }
 
-fn parse_rule(input: &ReplicationRule) -> Result<Rule, Rejection> {
-    reject_unsupported_options(input)?;
-    let (prefix, tags) = parse_prefix_and_tags(input)?;
-    let marker_status = input
+fn parse_rule(rule_dto: &ReplicationRule) -> Result<Rule, Rejection> {
+    reject_unsupported_options(rule_dto)?;
+    let (prefix, tags) = parse_prefix_and_tags(rule_dto)?;
+    let delete_marker_status = rule_dto
         .delete_marker_replication
         .as_ref()
         .and_then(|markers| markers.status.as_ref());
-    let replicates_delete_markers = match marker_status {
+    let replicates_delete_markers = match delete_marker_status {
         Some(status) => parse_is_enabled(status.as_str())?,
         // S3's original schema, which has no Filter, always replicates delete markers.
-        None => input.filter.is_none(),
+        None => rule_dto.filter.is_none(),
     };
     if replicates_delete_markers && !tags.is_empty() {
         return Err(invalid_request(
             "Delete marker replication is not supported if any Tag filter is specified.",
         ));
     }
-    let kms_criterion = input
+    let kms_criterion = rule_dto
         .source_selection_criteria
         .as_ref()
         .and_then(|criteria| criteria.sse_kms_encrypted_objects.as_ref());
-    let existing_objects = input.existing_object_replication.as_ref();
-    let filter = Filter {
+    let existing_objects = rule_dto.existing_object_replication.as_ref();
+    let filter = RuleFilter {
         prefix,
         tags,
         includes_markers: replicates_delete_markers,
@@ -245,11 +249,11 @@ fn parse_rule(input: &ReplicationRule) -> Result<Rule, Rejection> {
             parse_is_enabled(existing_objects.status.as_str())
         })?,
     };
-    let destination = &input.destination;
+    let destination = &rule_dto.destination;
     let storage_class = destination.storage_class.as_ref();
     let encryption = destination.encryption_configuration.as_ref();
     let rule = Rule {
-        is_disabled: !parse_is_enabled(input.status.as_str())?,
+        is_disabled: !parse_is_enabled(rule_dto.status.as_str())?,
         filter,
         storage_class: storage_class.map(|class| class.as_str().to_owned()),
         kms_key_id: encryption.and_then(|encryption| encryption.replica_kms_key_id.clone()),
@@ -267,11 +271,11 @@ fn parse_rule(input: &ReplicationRule) -> Result<Rule, Rejection> {
 }
 
 fn parse_prefix_and_tags(
-    input: &ReplicationRule,
+    rule_dto: &ReplicationRule,
 ) -> Result<(String, Vec<(String, String)>), Rejection> {
-    let (prefix, tags): (_, &[dto::Tag]) = match &input.filter {
-        None => (input.prefix.as_ref(), &[]),
-        Some(_) if input.prefix.is_some() => {
+    let (prefix, tags): (_, &[dto::Tag]) = match &rule_dto.filter {
+        None => (rule_dto.prefix.as_ref(), &[]),
+        Some(_) if rule_dto.prefix.is_some() => {
             return Err(malformed_xml(
                 "a rule cannot have both a Prefix and a Filter",
             ));
@@ -304,8 +308,11 @@ fn parse_prefix_and_tags(
     Ok((prefix, tags))
 }
 
-fn reject_unsupported_options(input: &ReplicationRule) -> Result<(), Rejection> {
-    let (destination, criteria) = (&input.destination, input.source_selection_criteria.as_ref());
+fn reject_unsupported_options(rule_dto: &ReplicationRule) -> Result<(), Rejection> {
+    let (destination, criteria) = (
+        &rule_dto.destination,
+        rule_dto.source_selection_criteria.as_ref(),
+    );
     if let Some(modifications) =
         criteria.and_then(|criteria| criteria.replica_modifications.as_ref())
         && parse_is_enabled(modifications.status.as_str())?
@@ -363,22 +370,25 @@ mod tests {
 
     const DESTINATION_XML: &str = "<Destination><Bucket>arn:aws:s3:::copy</Bucket></Destination>";
 
-    fn parse_rule_xml(role: &str, rules: &[&str]) -> Result<(Destination, Vec<Rule>), Rejection> {
-        let to_rule_xml = |content: &&str| {
-            let has_destination = content.contains("<Destination>");
+    fn parse_configuration_xml(
+        role: &str,
+        rule_bodies: &[&str],
+    ) -> Result<(ReplicationDestination, Vec<Rule>), Rejection> {
+        let to_rule_xml = |rule_body: &&str| {
+            let has_destination = rule_body.contains("<Destination>");
             let destination = if has_destination { "" } else { DESTINATION_XML };
-            format!("<Rule><Status>Enabled</Status>{content}{destination}</Rule>")
+            format!("<Rule><Status>Enabled</Status>{rule_body}{destination}</Rule>")
         };
-        let rules: String = rules.iter().map(to_rule_xml).collect();
+        let rule_bodies: String = rule_bodies.iter().map(to_rule_xml).collect();
         let xml = format!(
-            "<ReplicationConfiguration><Role>{role}</Role>{rules}</ReplicationConfiguration>"
+            "<ReplicationConfiguration><Role>{role}</Role>{rule_bodies}</ReplicationConfiguration>"
         );
         parse_configuration(&mut parse_document(&xml).unwrap())
     }
 
     #[test]
     fn rules_are_ordered_by_priority() {
-        let (destination, rules) = parse_rule_xml(
+        let (destination, rules) = parse_configuration_xml(
             "arn:aws:iam::123456789012:role/west",
             &[
                 "<Priority>1</Priority><Prefix>old/</Prefix>",
@@ -388,7 +398,7 @@ mod tests {
         )
         .unwrap();
         assert_eq!(destination.to_string(), "west/copy");
-        let summarize = |Rule { filter, .. }: &Rule| {
+        let summarize_filter = |Rule { filter, .. }: &Rule| {
             (
                 filter.prefix.clone(),
                 filter.tags.len(),
@@ -396,7 +406,7 @@ mod tests {
             )
         };
         assert_eq!(
-            rules.iter().map(summarize).collect::<Vec<_>>(),
+            rules.iter().map(summarize_filter).collect::<Vec<_>>(),
             [("new/".to_owned(), 1, false), ("old/".to_owned(), 0, true)]
         );
     }
@@ -438,14 +448,14 @@ mod tests {
                 "NotImplemented",
             ),
         ];
-        for (rules, code) in cases {
+        for (rules, expected_code) in cases {
             assert_eq!(
-                parse_rule_xml("west", rules).unwrap_err().code(),
-                code,
+                parse_configuration_xml("west", rules).unwrap_err().code(),
+                expected_code,
                 "{rules:?}"
             );
         }
-        let url_as_role_result = parse_rule_xml("http://host:9000", &[""]);
+        let url_as_role_result = parse_configuration_xml("http://host:9000", &[""]);
         assert_eq!(url_as_role_result.unwrap_err().code(), "InvalidArgument");
     }
 }

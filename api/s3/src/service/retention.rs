@@ -36,7 +36,7 @@ impl Operations {
         let settings = buckets::authorized_settings(&*self.backend, &access)
             .await
             .map_err(to_s3_error)?;
-        let lock = settings.object_lock.ok_or_else(|| {
+        let object_lock = settings.object_lock.ok_or_else(|| {
             let message = "Object Lock configuration does not exist for this bucket";
             to_s3_error(custom_rejection(
                 "ObjectLockConfigurationNotFoundError",
@@ -46,7 +46,7 @@ impl Operations {
         })?;
         let object_lock_configuration = Some(ObjectLockConfiguration {
             object_lock_enabled: Some(ObjectLockEnabled::from_static(ObjectLockEnabled::ENABLED)),
-            rule: lock.default.map(default_retention_to_dto),
+            rule: object_lock.default.map(default_retention_to_dto),
         });
         Ok(S3Response::new(GetObjectLockConfigurationOutput {
             object_lock_configuration,
@@ -58,11 +58,16 @@ impl Operations {
         request: S3Request<PutObjectLockConfigurationInput>,
     ) -> S3Result<S3Response<PutObjectLockConfigurationOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        let lock = parse_object_lock(request.input.object_lock_configuration.unwrap_or_default())
-            .map_err(to_s3_error)?;
-        buckets::change_settings(&*self.backend, &access, BucketChange::ObjectLock(lock))
-            .await
-            .map_err(to_s3_error)?;
+        let object_lock =
+            parse_object_lock(request.input.object_lock_configuration.unwrap_or_default())
+                .map_err(to_s3_error)?;
+        buckets::change_settings(
+            &*self.backend,
+            &access,
+            BucketChange::ObjectLock(object_lock),
+        )
+        .await
+        .map_err(to_s3_error)?;
         Ok(S3Response::new(PutObjectLockConfigurationOutput::default()))
     }
 
@@ -71,18 +76,18 @@ impl Operations {
         request: S3Request<GetObjectRetentionInput>,
     ) -> S3Result<S3Response<GetObjectRetentionOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        let (key, version) = (&request.input.key, request.input.version_id.as_deref());
+        let (key, raw_version_id) = (&request.input.key, request.input.version_id.as_deref());
         let retention = self
-            .load_lock_attributes(&access, key, version)
+            .load_lock_attributes(&access, key, raw_version_id)
             .await?
             .retention
             .ok_or_else(|| to_s3_error(no_lock_configuration_error()))?;
-        let retention = ObjectLockRetention {
+        let retention_dto = ObjectLockRetention {
             mode: Some(mode_to_dto(retention.mode)),
             retain_until_date: Some(dates::datetime_from_ms(retention.until_ms).into()),
         };
         Ok(S3Response::new(GetObjectRetentionOutput {
-            retention: Some(retention),
+            retention: Some(retention_dto),
         }))
     }
 
@@ -92,8 +97,8 @@ impl Operations {
     ) -> S3Result<S3Response<PutObjectRetentionOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
         let input = request.input;
-        let retention = parse_retention(input.retention.unwrap_or_default());
-        let access_with_condition_keys = match &retention {
+        let parse_result = parse_retention(input.retention.unwrap_or_default());
+        let access_with_condition_keys = match &parse_result {
             Ok(Some(Retention { mode, until_ms })) => {
                 let (mode, retain_until) = (
                     attributes::retention_mode_name(*mode),
@@ -110,7 +115,7 @@ impl Operations {
         retention::require_object_lock(&*self.backend, &access_with_condition_keys)
             .await
             .map_err(to_s3_error)?;
-        let retention = retention.map_err(to_s3_error)?;
+        let parse_result = parse_result.map_err(to_s3_error)?;
         let bypass_governance = input.bypass_governance_retention == Some(true);
         let key = translate::parse_key(&input.key).map_err(to_s3_error)?;
         let version =
@@ -120,7 +125,7 @@ impl Operations {
             &access_with_condition_keys,
             &key,
             version,
-            retention,
+            parse_result,
             bypass_governance,
         )
         .await
@@ -133,8 +138,10 @@ impl Operations {
         request: S3Request<GetObjectLegalHoldInput>,
     ) -> S3Result<S3Response<GetObjectLegalHoldOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        let (key, version) = (&request.input.key, request.input.version_id.as_deref());
-        let version_attributes = self.load_lock_attributes(&access, key, version).await?;
+        let (key, raw_version_id) = (&request.input.key, request.input.version_id.as_deref());
+        let version_attributes = self
+            .load_lock_attributes(&access, key, raw_version_id)
+            .await?;
         if !version_attributes.legal_hold && !version_attributes.hold_was_set {
             return Err(to_s3_error(no_lock_configuration_error()));
         }
@@ -186,18 +193,18 @@ impl Operations {
         &self,
         access_request: &AccessRequest,
         key: &str,
-        version: Option<&str>,
+        raw_version_id: Option<&str>,
     ) -> S3Result<Attributes> {
         retention::require_object_lock(&*self.backend, access_request)
             .await
             .map_err(to_s3_error)?;
         let key = translate::parse_key(key).map_err(to_s3_error)?;
-        let version = translate::parse_version_id(version).map_err(to_s3_error)?;
+        let raw_version_id = translate::parse_version_id(raw_version_id).map_err(to_s3_error)?;
         let object = open(
             &*self.backend,
             access_request,
             &key,
-            version,
+            raw_version_id,
             ReadRange::Head,
         )
         .await
@@ -245,8 +252,8 @@ fn parse_mode(mode: &ObjectLockRetentionMode) -> Result<RetentionMode, Rejection
 }
 
 /// Parses the requested retention. An empty `Retention` element removes the current retention.
-fn parse_retention(input: ObjectLockRetention) -> Result<Option<Retention>, Rejection> {
-    let (mode, retain_until) = match (input.mode, input.retain_until_date) {
+fn parse_retention(retention_dto: ObjectLockRetention) -> Result<Option<Retention>, Rejection> {
+    let (mode, retain_until) = match (retention_dto.mode, retention_dto.retain_until_date) {
         (None, None) => return Ok(None),
         (Some(mode), Some(retain_until)) => {
             (parse_mode(&mode)?, time::OffsetDateTime::from(retain_until))
@@ -262,7 +269,7 @@ fn parse_retention(input: ObjectLockRetention) -> Result<Option<Retention>, Reje
 fn default_retention_to_dto(
     DefaultRetention {
         mode: retention_mode,
-        count: period,
+        period,
         is_years,
     }: DefaultRetention,
 ) -> ObjectLockRule {
@@ -281,14 +288,14 @@ fn default_retention_to_dto(
     }
 }
 
-fn parse_object_lock(input: ObjectLockConfiguration) -> Result<ObjectLock, Rejection> {
-    if input
+fn parse_object_lock(configuration: ObjectLockConfiguration) -> Result<ObjectLock, Rejection> {
+    if configuration
         .object_lock_enabled
         .is_none_or(|status| status.as_str() != ObjectLockEnabled::ENABLED)
     {
         return Err(malformed_xml());
     }
-    let Some(rule) = input.rule else {
+    let Some(rule) = configuration.rule else {
         return Ok(ObjectLock::default());
     };
     let default_retention = rule.default_retention.ok_or_else(malformed_xml)?;
@@ -307,10 +314,10 @@ fn parse_object_lock(input: ObjectLockConfiguration) -> Result<ObjectLock, Rejec
         Ok(_) if period > max_period => invalid_period_error(format!(
             "Default retention period must be at most {RETENTION_DAYS_MAX} days or {RETENTION_YEARS_MAX} years."
         )),
-        Ok(count) => Ok(ObjectLock {
+        Ok(valid_period) => Ok(ObjectLock {
             default: Some(DefaultRetention {
                 mode,
-                count,
+                period: valid_period,
                 is_years,
             }),
         }),
@@ -340,13 +347,17 @@ mod tests {
     fn parse_default_retention(
         days: Option<i32>,
         years: Option<i32>,
-        mode: &'static str,
+        mode_name: &'static str,
     ) -> Result<Option<DefaultRetention>, String> {
-        let mode = Some(ObjectLockRetentionMode::from_static(mode));
+        let mode_name = Some(ObjectLockRetentionMode::from_static(mode_name));
         let input = ObjectLockConfiguration {
             object_lock_enabled: Some(ObjectLockEnabled::from_static(ObjectLockEnabled::ENABLED)),
             rule: Some(ObjectLockRule {
-                default_retention: Some(dto::DefaultRetention { days, mode, years }),
+                default_retention: Some(dto::DefaultRetention {
+                    days,
+                    mode: mode_name,
+                    years,
+                }),
             }),
         };
         parse_object_lock(input)
@@ -360,7 +371,7 @@ mod tests {
             .unwrap()
             .unwrap();
         assert_eq!(
-            (two_year_retention.mode, two_year_retention.days()),
+            (two_year_retention.mode, two_year_retention.period_days()),
             (RetentionMode::Compliance, 730)
         );
         assert_eq!(
@@ -374,10 +385,10 @@ mod tests {
             parse_default_retention(Some(36_500), None, "GOVERNANCE")
                 .unwrap()
                 .unwrap()
-                .days(),
+                .period_days(),
             36_500
         );
-        for (days, years, mode, code) in [
+        for (days, years, mode, expected_code) in [
             (Some(1), Some(1), "GOVERNANCE", "MalformedXML"),
             (None, None, "GOVERNANCE", "MalformedXML"),
             (Some(1), None, "governance", "MalformedXML"),
@@ -388,7 +399,7 @@ mod tests {
         ] {
             assert_eq!(
                 parse_default_retention(days, years, mode).unwrap_err(),
-                code,
+                expected_code,
                 "{days:?} {years:?} {mode}"
             );
         }

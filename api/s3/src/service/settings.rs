@@ -125,8 +125,8 @@ impl Operations {
         request: S3Request<GetBucketAccelerateConfigurationInput>,
     ) -> S3Result<S3Response<GetBucketAccelerateConfigurationOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        let document = self.get_setting(&access, ACCELERATE_SETTING).await?;
-        let configuration = document
+        let stored_xml = self.get_setting(&access, ACCELERATE_SETTING).await?;
+        let configuration = stored_xml
             .map(|text| parse_document::<AccelerateConfiguration>(&text))
             .transpose()
             .map_err(to_s3_error)?;

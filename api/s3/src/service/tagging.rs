@@ -52,7 +52,7 @@ impl Operations {
         let input = request.input;
         let tags = parse_tags(input.tagging, OBJECT_TAGS_MAX).map_err(to_s3_error)?;
         let access_request =
-            access.with_condition_keys(condition_keys::from_tags(tags.iter().cloned()));
+            access.with_condition_keys(condition_keys::from_object_tags(tags.iter().cloned()));
         let version_id = self
             .set_object_tags(
                 &access_request,
@@ -80,16 +80,16 @@ impl Operations {
         &self,
         access_request: &AccessRequest,
         key: &str,
-        version: Option<&str>,
+        raw_version_id: Option<&str>,
         tags: Vec<(String, String)>,
     ) -> S3Result<Option<String>> {
         let key = translate::parse_key(key).map_err(to_s3_error)?;
-        let version = translate::parse_version_id(version).map_err(to_s3_error)?;
+        let raw_version_id = translate::parse_version_id(raw_version_id).map_err(to_s3_error)?;
         let result = amend::change_attributes(
             &*self.backend,
             access_request,
             &key,
-            version,
+            raw_version_id,
             AttributeChange::Tags(tags),
         )
         .await;
@@ -104,13 +104,13 @@ impl Operations {
         let settings = buckets::authorized_settings(&*self.backend, &access)
             .await
             .map_err(to_s3_error)?;
-        let text = settings.documents.get(TAGGING_SETTING).ok_or_else(|| {
+        let tags_xml = settings.documents.get(TAGGING_SETTING).ok_or_else(|| {
             to_s3_error(errors::rejection(
                 S3ErrorCode::NoSuchTagSet,
                 "The TagSet does not exist",
             ))
         })?;
-        let Tagging { tag_set } = parse_document(text).map_err(to_s3_error)?;
+        let Tagging { tag_set } = parse_document(tags_xml).map_err(to_s3_error)?;
         Ok(S3Response::new(GetBucketTaggingOutput { tag_set }))
     }
 
@@ -119,8 +119,8 @@ impl Operations {
         request: S3Request<PutBucketTaggingInput>,
     ) -> S3Result<S3Response<PutBucketTaggingOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        let document = serialize_bucket_tags(request.input.tagging).map_err(to_s3_error)?;
-        self.store_bucket_tags(&access, document).await?;
+        let tags_xml = serialize_bucket_tags(request.input.tagging).map_err(to_s3_error)?;
+        self.store_bucket_tags(&access, tags_xml).await?;
         Ok(S3Response::new(PutBucketTaggingOutput::default()))
     }
 
@@ -151,7 +151,7 @@ impl Operations {
 /// Validates a tag set, and converts it to key-value pairs.
 pub(super) fn parse_tags(
     tagging: Tagging,
-    max_tags: usize,
+    max_tag_count: usize,
 ) -> Result<Vec<(String, String)>, Rejection> {
     let to_pair = |tag: Tag| Some((tag.key?, tag.value?));
     let tags: Option<Vec<_>> = tagging.tag_set.into_iter().map(to_pair).collect();
@@ -161,7 +161,7 @@ pub(super) fn parse_tags(
             "The XML you provided was not well-formed: each tag must have <Key> and <Value>.",
         )
     })?;
-    check_tags(&tags, max_tags)?;
+    check_tags(&tags, max_tag_count)?;
     Ok(tags)
 }
 

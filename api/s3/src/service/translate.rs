@@ -54,8 +54,11 @@ pub fn parse_part_number(number: i32) -> Result<u32, Rejection> {
 }
 
 /// Validates a listing's page size. The default and the maximum are both 1,000.
-pub fn parse_list_limit(value: Option<i32>, parameter_name: &str) -> Result<u32, Rejection> {
-    let limit = u32::try_from(value.unwrap_or(1000));
+pub fn parse_list_limit(
+    requested_limit: Option<i32>,
+    parameter_name: &str,
+) -> Result<u32, Rejection> {
+    let limit = u32::try_from(requested_limit.unwrap_or(1000));
     limit.map(|limit| limit.min(1000)).map_err(|_| {
         invalid_argument(format!(
             "Argument {parameter_name} must be an integer between 0 and 2147483647"
@@ -254,7 +257,7 @@ impl ChecksumFields {
     /// Parses the checksums sent by a client. A composite checksum's part count suffix (`-N`) is
     /// optional, and is ignored.
     pub fn parse(&self) -> Result<Vec<Checksum>, Rejection> {
-        let fields = [
+        let fields_by_kind = [
             (ChecksumKind::Crc32, &self.crc32),
             (ChecksumKind::Crc32c, &self.crc32c),
             (ChecksumKind::Crc64Nvme, &self.crc64nvme),
@@ -262,9 +265,9 @@ impl ChecksumFields {
             (ChecksumKind::Sha256, &self.sha256),
         ];
         let mut checksums = Vec::new();
-        for (kind, text) in fields {
+        for (kind, text) in fields_by_kind {
             let Some(text) = text else { continue };
-            let value = text
+            let base64_digest = text
                 .split_once('-')
                 .map_or(text.as_str(), |(value, _)| value);
             let invalid_checksum_error = || {
@@ -276,7 +279,8 @@ impl ChecksumFields {
                     ),
                 )
             };
-            checksums.push(parse(kind, value.as_bytes()).ok_or_else(invalid_checksum_error)?);
+            checksums
+                .push(parse(kind, base64_digest.as_bytes()).ok_or_else(invalid_checksum_error)?);
         }
         Ok(checksums)
     }
@@ -292,7 +296,7 @@ pub fn checksum_type_to_dto(is_full_object: bool) -> dto::ChecksumType {
 
 /// Infers the checksum type of a listed object, since listing entries do not record it. Returns
 /// `None` for a multipart object with CRC32 or CRC32C, which may have either type.
-pub fn listed_checksum_type(
+pub fn infer_checksum_type(
     etag: ETag,
     checksum_kinds: &[ChecksumKind],
 ) -> Option<dto::ChecksumType> {

@@ -13,7 +13,7 @@ use crate::request::headers::stored_headers;
 use crate::request::normalize::canonical_headers;
 use crate::response::headers;
 use crate::response::xml::EarlyResponse;
-use crate::response::xml::if_valid_in_xml;
+use crate::response::xml::echo_if_valid_xml;
 use s3s::dto::{
     AbortMultipartUploadInput, AbortMultipartUploadOutput, CompleteMultipartUploadInput,
     CompleteMultipartUploadOutput, CompletedPart, CopyPartResult, CreateMultipartUploadInput,
@@ -59,11 +59,11 @@ impl Operations {
         let encryption = WriteEncryption::new(&*self.backend, &access, requested_encryption)
             .await
             .map_err(to_s3_error)?;
-        if let Some(replica) = self
+        if let Some(replica_identity) = self
             .checked_replica_identity(&request.extensions, &access)
             .await?
         {
-            replica.add_to_headers(&mut object_headers);
+            replica_identity.add_to_headers(&mut object_headers);
         }
         let input = request.input;
         let key = translate::parse_key(&input.key).map_err(to_s3_error)?;
@@ -82,10 +82,11 @@ impl Operations {
         )
         .await;
         let upload_id = create_result.map_err(to_s3_error)?;
-        let (abort_date, abort_rule_id) = self.abort_date_and_rule(&access, &key, now_ms()).unzip();
+        let (abort_date, abort_rule_id) =
+            self.upload_abort_schedule(&access, &key, now_ms()).unzip();
         let output = CreateMultipartUploadOutput {
             bucket: Some(input.bucket),
-            key: if_valid_in_xml(&input.key),
+            key: echo_if_valid_xml(&input.key),
             upload_id: Some(upload_id.to_string()),
             checksum_algorithm: checksum_options.map(|(kind, _)| algorithm_to_dto(kind)),
             checksum_type: checksum_options
@@ -170,44 +171,44 @@ impl Operations {
         let key = translate::parse_key(&input.key).map_err(to_s3_error)?;
         let upload_id = translate::parse_upload_id(&input.upload_id).map_err(to_s3_error)?;
         let part_number = translate::parse_part_number(input.part_number).map_err(to_s3_error)?;
-        let range = input
+        let source_byte_range = input
             .copy_source_range
             .as_deref()
             .map(translate::parse_copy_range)
             .transpose()
             .map_err(to_s3_error)?;
-        let conditions = translate::parse_read_conditions(
+        let source_conditions = translate::parse_read_conditions(
             input.copy_source_if_match.as_ref(),
             input.copy_source_if_none_match.as_ref(),
             input.copy_source_if_modified_since.clone(),
             input.copy_source_if_unmodified_since.clone(),
         );
-        let source_range = range.map_or(ReadRange::All, |(first, end)| {
-            ReadRange::From(first, Some(end))
+        let source_read_range = source_byte_range.map_or(ReadRange::All, |(start, end)| {
+            ReadRange::From(start, Some(end))
         });
         let source_customer_key = self.customer_key(&request, COPY_SOURCE_KEY_HEADERS)?;
         let copy_source = CopySourceSpec {
-            conditions,
-            range: source_range,
+            conditions: source_conditions,
+            range: source_read_range,
             customer_key: source_customer_key,
             ..parse_copy_source(&request, &input.copy_source)?
         };
         let upload_view = self.find_upload(&access, &key, upload_id).await?;
         let checksum_kind = upload::part_checksum_kind(&upload_view, None).map_err(to_s3_error)?;
-        let source_customer_key = self.customer_key_for_read(&request)?;
+        let destination_customer_key = self.customer_key_for_read(&request)?;
         let encryption = WriteEncryption::for_part(
             &*self.backend,
             &access,
             &upload_view.headers,
-            source_customer_key,
+            destination_customer_key,
         )
         .await
         .map_err(to_s3_error)?;
-        let build_copy_target = |manifest: &Manifest, _: &Attributes| {
-            if range.is_some_and(|(_, end)| end > manifest.size) {
+        let build_copy_target = |source_manifest: &Manifest, _: &Attributes| {
+            if source_byte_range.is_some_and(|(_, end)| end > source_manifest.size) {
                 let message = format!(
                     "Range specified is not valid for source object of size: {}",
-                    manifest.size
+                    source_manifest.size
                 );
                 return Err(OpError::Invalid(message));
             }
@@ -222,7 +223,7 @@ impl Operations {
         };
         let copy_result = self
             .copy_limiter
-            .run(
+            .copy_with_permit(
                 &*self.backend,
                 &copy_source,
                 &access,
@@ -256,32 +257,37 @@ impl Operations {
         request: S3Request<CompleteMultipartUploadInput>,
     ) -> S3Result<S3Response<CompleteMultipartUploadOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        let location = request_url(&request);
+        let object_url = request_url(&request);
         let input = request.input;
         let key = translate::parse_key(&input.key).map_err(to_s3_error)?;
         let upload_id = translate::parse_upload_id(&input.upload_id).map_err(to_s3_error)?;
-        let completion = parse_completion(&input)?;
+        let completion_request = parse_completion_request(&input)?;
         let operations = self.clone();
         let mut completion_future = Box::pin(async move {
-            let mut completion_result =
-                upload::complete(&*operations.backend, &access, &key, upload_id, &completion)
-                    .await
-                    .map_err(to_s3_error)?;
-            if completion_result.checksum.is_none() {
+            let mut completed_upload = upload::complete(
+                &*operations.backend,
+                &access,
+                &key,
+                upload_id,
+                &completion_request,
+            )
+            .await
+            .map_err(to_s3_error)?;
+            if completed_upload.checksum.is_none() {
                 operations
-                    .fill_encryption_and_checksum(&access, &key, &mut completion_result)
+                    .fill_encryption_and_checksum(&access, &key, &mut completed_upload)
                     .await;
             }
-            let expiration = operations.look_up_expiration_headers(&access, &key).await;
-            let expiration = expiration
+            let expiration_headers = operations.look_up_expiration_headers(&access, &key).await;
+            let expiration_headers = expiration_headers
                 .values()
                 .next()
                 .and_then(|value| value.to_str().ok())
                 .map(str::to_owned);
-            let output = completion_to_dto(input.bucket, &input.key, &completion_result);
+            let output = completion_to_dto(input.bucket, &input.key, &completed_upload);
             Ok(CompleteMultipartUploadOutput {
-                location: Some(location),
-                expiration,
+                location: Some(object_url),
+                expiration: expiration_headers,
                 ..output
             })
         });
@@ -311,9 +317,9 @@ impl Operations {
         &self,
         access_request: &AccessRequest,
         key: &ObjectKey,
-        completion_result: &mut CompletedUpload,
+        completed_upload: &mut CompletedUpload,
     ) {
-        let version = completion_result.version_id.map(VersionRef::Id);
+        let version = completed_upload.version_id.map(VersionRef::Id);
         let object = self
             .backend
             .get(
@@ -325,15 +331,15 @@ impl Operations {
             .await;
         if let Some(object) = object
             .ok()
-            .filter(|object| object.manifest.etag == completion_result.etag)
+            .filter(|object| object.manifest.etag == completed_upload.etag)
         {
-            completion_result.encryption = object.attributes.encryption;
+            completed_upload.encryption = object.attributes.encryption;
             if may_reveal_checksums(
                 &*self.backend,
                 access_request,
-                completion_result.encryption.as_deref(),
+                completed_upload.encryption.as_deref(),
             ) {
-                completion_result.checksum = object.manifest.checksums.first().cloned();
+                completed_upload.checksum = object.manifest.checksums.first().cloned();
             }
         }
     }
@@ -362,7 +368,9 @@ impl Operations {
     }
 }
 
-fn parse_completion(input: &CompleteMultipartUploadInput) -> S3Result<CompleteUploadRequest> {
+fn parse_completion_request(
+    input: &CompleteMultipartUploadInput,
+) -> S3Result<CompleteUploadRequest> {
     let listed_parts = input
         .multipart_upload
         .as_ref()
@@ -384,7 +392,7 @@ fn parse_completion(input: &CompleteMultipartUploadInput) -> S3Result<CompleteUp
         .checksum_type
         .as_ref()
         .map(|checksum_type| checksum_type.as_str() == s3s::dto::ChecksumType::FULL_OBJECT);
-    let size = input.mpu_object_size.map(u64::try_from).transpose();
+    let expected_size = input.mpu_object_size.map(u64::try_from).transpose();
     Ok(CompleteUploadRequest {
         parts,
         precondition: translate::parse_write_precondition(
@@ -398,7 +406,7 @@ fn parse_completion(input: &CompleteMultipartUploadInput) -> S3Result<CompleteUp
             .into_iter()
             .next(),
         is_full_object_checksum,
-        size: size.map_err(|_| {
+        size: expected_size.map_err(|_| {
             to_s3_error(errors::rejection(
                 S3ErrorCode::InvalidArgument,
                 "x-amz-mp-object-size must not be negative.",
@@ -416,14 +424,14 @@ fn parse_part(part: &CompletedPart) -> S3Result<ListedPart> {
         sha256: part.checksum_sha256.clone(),
         checksum_type: None,
     };
-    let number = part.part_number.ok_or_else(|| {
+    let part_number = part.part_number.ok_or_else(|| {
         to_s3_error(errors::rejection(
             S3ErrorCode::MalformedXML,
             "Each part must have a PartNumber.",
         ))
     })?;
     Ok(ListedPart {
-        number: translate::parse_part_number(number).map_err(to_s3_error)?,
+        number: translate::parse_part_number(part_number).map_err(to_s3_error)?,
         etag: part.e_tag.as_ref().and_then(|tag| parse_etag(tag.value())),
         checksums: checksums.parse().map_err(to_s3_error)?,
     })
@@ -432,11 +440,11 @@ fn parse_part(part: &CompletedPart) -> S3Result<ListedPart> {
 fn completion_to_dto(
     bucket: String,
     key: &str,
-    completion_result: &CompletedUpload,
+    completed_upload: &CompletedUpload,
 ) -> CompleteMultipartUploadOutput {
-    let checksums = ChecksumFields::new(completion_result.checksum.as_slice());
+    let checksums = ChecksumFields::new(completed_upload.checksum.as_slice());
     let encryption_headers =
-        response_headers::for_object(completion_result.encryption.as_deref(), None);
+        response_headers::for_object(completed_upload.encryption.as_deref(), None);
     let encryption_header = |name: &str| {
         encryption_headers
             .iter()
@@ -445,15 +453,15 @@ fn completion_to_dto(
     };
     CompleteMultipartUploadOutput {
         bucket: Some(bucket),
-        key: if_valid_in_xml(key),
-        e_tag: Some(etag_to_dto(completion_result.etag)),
+        key: echo_if_valid_xml(key),
+        e_tag: Some(etag_to_dto(completed_upload.etag)),
         checksum_crc32: checksums.crc32,
         checksum_crc32c: checksums.crc32c,
         checksum_crc64nvme: checksums.crc64nvme,
         checksum_sha1: checksums.sha1,
         checksum_sha256: checksums.sha256,
         checksum_type: checksums.checksum_type,
-        version_id: completion_result.version_id.map(|id| id.to_string()),
+        version_id: completed_upload.version_id.map(|id| id.to_string()),
         server_side_encryption: encryption_header(SSE_METHOD_HEADER)
             .map(ServerSideEncryption::from),
         ssekms_key_id: encryption_header(KEY_ID_HEADER),

@@ -17,7 +17,7 @@ use tenfour_metadata_client::api::index::{VersionEntry, VersionListEntry};
 use tenfour_ops::listing::{self, PageRequest};
 use tenfour_ops::replication::replica::{FINGERPRINT_HEADER, bucket_fingerprint};
 use tenfour_ops::{attributes, buckets, replication};
-use tenfour_types::level::REMOTES_LEVEL;
+use tenfour_types::level::REMOTE_STORES_LEVEL;
 use tenfour_types::{VersionId, Versioning};
 
 impl Operations {
@@ -41,7 +41,7 @@ impl Operations {
             status,
             ..Default::default()
         });
-        if self.backend.feature_level() >= REMOTES_LEVEL
+        if self.backend.feature_level() >= REMOTE_STORES_LEVEL
             && let Some(bucket) = self.backend.config().buckets.get(access.bucket())
             && let Ok(fingerprint) = bucket_fingerprint(bucket).parse()
         {
@@ -113,7 +113,7 @@ impl Operations {
                 .map_err(to_s3_error)?;
         }
         let bucket = access
-            .resolve_bucket(&*self.backend)
+            .authorize_with_refresh(&*self.backend)
             .await
             .map_err(to_s3_error)?;
         let input = request.input.clone();
@@ -127,11 +127,11 @@ impl Operations {
         }
         let key_encoding = KeyEncoding::new(input.encoding_type.as_ref())?;
         let limit = translate::parse_list_limit(input.max_keys, "max-keys").map_err(to_s3_error)?;
-        let version_marker = clone_if_non_empty(input.version_id_marker.as_ref());
-        let version_marker =
-            translate::parse_version_id(version_marker.as_deref()).map_err(to_s3_error)?;
+        let version_id_marker = clone_if_non_empty(input.version_id_marker.as_ref());
+        let version_id_marker =
+            translate::parse_version_id(version_id_marker.as_deref()).map_err(to_s3_error)?;
         let key_marker = clone_if_non_empty(input.key_marker.as_ref());
-        if version_marker.is_some() && key_marker.is_none() {
+        if version_id_marker.is_some() && key_marker.is_none() {
             let message = "A version-id marker cannot be specified without a key marker.";
             return Err(to_s3_error(errors::rejection(
                 S3ErrorCode::InvalidArgument,
@@ -144,30 +144,30 @@ impl Operations {
             start_after: None,
             limit,
         };
-        let start_after = key_marker.map(|key| (key, version_marker));
+        let start_after = key_marker.map(|key| (key, version_id_marker));
         let page = listing::list_versions(&*self.backend, &access, &page_request, start_after)
             .await
             .map_err(to_s3_error)?;
         let owner = self.bucket_owner_dto(&bucket);
 
-        let next_page_marker =
-            page.entries
-                .last()
-                .filter(|_| page.is_truncated)
-                .map(|last_entry| match last_entry {
-                    VersionListEntry::Version(version) => (
-                        &version.key,
-                        Some(version.attributes.id.to_listing_marker()),
-                    ),
-                    VersionListEntry::CommonPrefix(prefix) => (prefix, None),
-                });
-        let next_page_marker = next_page_marker.map(|(key, id)| (key_encoding.encode(key), id));
-        let is_delete_marker = |entry: &VersionListEntry| match entry {
+        let next_page_start = page
+            .entries
+            .last()
+            .filter(|_| page.is_truncated)
+            .map(|last_entry| match last_entry {
+                VersionListEntry::Version(version) => (
+                    &version.key,
+                    Some(version.attributes.id.to_listing_marker()),
+                ),
+                VersionListEntry::CommonPrefix(prefix) => (prefix, None),
+            });
+        let next_page_start = next_page_start.map(|(key, id)| (key_encoding.encode(key), id));
+        let delete_marker_flag = |entry: &VersionListEntry| match entry {
             VersionListEntry::Version(entry) => Some(entry.attributes.is_marker),
             VersionListEntry::CommonPrefix(_) => None,
         };
         let version_order =
-            VersionOrder(page.entries.iter().filter_map(is_delete_marker).collect());
+            VersionOrder(page.entries.iter().filter_map(delete_marker_flag).collect());
         let (mut versions, mut delete_markers, mut prefixes) = (Vec::new(), Vec::new(), Vec::new());
         for entry in page.entries {
             match entry {
@@ -192,9 +192,9 @@ impl Operations {
             max_keys: i32::try_from(limit).ok(),
             key_marker: Some(key_encoding.encode(input.key_marker.as_deref().unwrap_or_default())),
             version_id_marker: input.version_id_marker,
-            is_truncated: Some(next_page_marker.is_some()),
-            next_version_id_marker: next_page_marker.as_ref().and_then(|(_, id)| id.clone()),
-            next_key_marker: next_page_marker.map(|(key, _)| key),
+            is_truncated: Some(next_page_start.is_some()),
+            next_version_id_marker: next_page_start.as_ref().and_then(|(_, id)| id.clone()),
+            next_key_marker: next_page_start.map(|(key, _)| key),
             versions: none_if_empty(versions),
             delete_markers: none_if_empty(delete_markers),
             common_prefixes: none_if_empty(prefixes),
@@ -220,7 +220,7 @@ impl Operations {
             encoding_type: input.encoding_type,
             ..ListObjectsInput::default()
         });
-        let page = self.on_list_objects(list_request).await?.output;
+        let object_listing = self.on_list_objects(list_request).await?.output;
         let to_object_version = |object: Object| ObjectVersion {
             key: object.key,
             version_id: Some(VersionId::default().to_string()),
@@ -237,23 +237,23 @@ impl Operations {
             ..ObjectVersion::default()
         };
         Ok(S3Response::new(ListObjectVersionsOutput {
-            name: page.name,
-            prefix: page.prefix,
-            delimiter: page.delimiter,
-            encoding_type: page.encoding_type,
-            max_keys: page.max_keys,
-            key_marker: page.marker,
+            name: object_listing.name,
+            prefix: object_listing.prefix,
+            delimiter: object_listing.delimiter,
+            encoding_type: object_listing.encoding_type,
+            max_keys: object_listing.max_keys,
+            key_marker: object_listing.marker,
             version_id_marker,
-            is_truncated: page.is_truncated,
-            next_version_id_marker: page
+            is_truncated: object_listing.is_truncated,
+            next_version_id_marker: object_listing
                 .next_marker
                 .is_some()
                 .then(|| VersionId::default().to_string()),
-            next_key_marker: page.next_marker,
-            versions: page
+            next_key_marker: object_listing.next_marker,
+            versions: object_listing
                 .contents
                 .map(|objects| objects.into_iter().map(to_object_version).collect()),
-            common_prefixes: page.common_prefixes,
+            common_prefixes: object_listing.common_prefixes,
             ..ListObjectVersionsOutput::default()
         }))
     }
@@ -281,7 +281,7 @@ fn version_to_dto(entry: VersionEntry, key_encoding: KeyEncoding, owner: &Owner)
         e_tag: Some(etag_to_dto(object_etag)),
         last_modified: Some(timestamp_to_dto(modified_ms)),
         storage_class: Some(ObjectVersionStorageClass::from(storage_class)),
-        checksum_type: translate::listed_checksum_type(object_etag, &checksums),
+        checksum_type: translate::infer_checksum_type(object_etag, &checksums),
         checksum_algorithm: none_if_empty(checksums.into_iter().map(algorithm_to_dto).collect()),
         owner: Some(owner.clone()),
         ..ObjectVersion::default()

@@ -1,5 +1,5 @@
 //! Simulated clocks. Each machine's monotonic and wall clocks are derived from the simulation's
-//! global time (`World::now`).
+//! global time (`World::now_ns`).
 
 use super::gate::real_syscall;
 use super::threads::is_active;
@@ -32,10 +32,10 @@ unsafe extern "C" fn clock_gettime(
         ) as i32;
     }
     let reading_ns = borrow_world(|world| {
-        world.threads.spin_detector().reset();
-        world.now += CLOCK_READ_COST_NS;
-        let clock = world.clock();
-        let monotonic_ns = clock.reading_at(world.now);
+        world.scheduler.current_spin_detector().reset();
+        world.now_ns += CLOCK_READ_COST_NS;
+        let clock = world.current_clock();
+        let monotonic_ns = clock.reading_at(world.now_ns);
         let is_wall_clock = matches!(clock_id, libc::CLOCK_REALTIME | libc::CLOCK_REALTIME_COARSE);
         if is_wall_clock {
             monotonic_ns + wall_clock_offset_ns(clock)

@@ -13,20 +13,20 @@ const SECTOR_BYTES: usize = 512;
 
 static ZEROS: [u8; PAGE_BYTES] = [0; PAGE_BYTES];
 
-type Page = Option<Box<[u8; PAGE_BYTES]>>;
+type SparsePage = Option<Box<[u8; PAGE_BYTES]>>;
 
 /// The file length and page contents as they were before some unflushed changes. A power cut uses
 /// them to undo those changes.
 #[derive(Default)]
 struct UndoRecord {
-    len: u64,
-    pages: BTreeMap<usize, Page>,
+    old_len: u64,
+    old_pages: BTreeMap<usize, SparsePage>,
 }
 
 #[derive(Default)]
 pub struct FileContent {
     pub len: u64,
-    pages: Vec<Page>,
+    pages: Vec<SparsePage>,
     /// Undo records, oldest first. A write during a flush starts a new record, so there can be
     /// several.
     undo_records: Vec<UndoRecord>,
@@ -42,12 +42,12 @@ impl FileContent {
         while copied_bytes < readable_len {
             let (page_index, page_offset) = page_and_offset(offset + copied_bytes as u64);
             let chunk_len = (PAGE_BYTES - page_offset).min(readable_len - copied_bytes);
-            let buffer = &mut buffer[copied_bytes..copied_bytes + chunk_len];
+            let destination = &mut buffer[copied_bytes..copied_bytes + chunk_len];
             match self.pages.get(page_index) {
                 Some(Some(page)) => {
-                    buffer.copy_from_slice(&page[page_offset..page_offset + chunk_len]);
+                    destination.copy_from_slice(&page[page_offset..page_offset + chunk_len]);
                 }
-                _ => buffer.fill(0),
+                _ => destination.fill(0),
             }
             copied_bytes += chunk_len;
         }
@@ -60,17 +60,17 @@ impl FileContent {
         while written_bytes < data.len() {
             let (page_index, page_offset) = page_and_offset(offset + written_bytes as u64);
             let chunk_len = (PAGE_BYTES - page_offset).min(data.len() - written_bytes);
-            let bytes = &data[written_bytes..written_bytes + chunk_len];
+            let chunk = &data[written_bytes..written_bytes + chunk_len];
             written_bytes += chunk_len;
             if self.pages.get(page_index).is_none_or(Option::is_none)
-                && *bytes == ZEROS[..chunk_len]
+                && *chunk == ZEROS[..chunk_len]
             {
                 continue;
             }
             self.save_page_for_undo(page_index);
             self.pages[page_index].get_or_insert_with(|| Box::new([0; PAGE_BYTES]))
                 [page_offset..page_offset + chunk_len]
-                .copy_from_slice(bytes);
+                .copy_from_slice(chunk);
         }
         self.len = self.len.max(offset + data.len() as u64);
     }
@@ -79,12 +79,12 @@ impl FileContent {
     pub fn resize(&mut self, new_len: u64) {
         self.ensure_undo_record();
         if new_len < self.len {
-            let (first_page, page_offset) = page_and_offset(new_len);
-            for page_index in first_page..self.pages.len() {
+            let (first_page_index, page_offset) = page_and_offset(new_len);
+            for page_index in first_page_index..self.pages.len() {
                 if self.pages[page_index].is_some() {
                     self.save_page_for_undo(page_index);
                     match &mut self.pages[page_index] {
-                        Some(data) if page_index == first_page && page_offset > 0 => {
+                        Some(data) if page_index == first_page_index && page_offset > 0 => {
                             data[page_offset..].fill(0);
                         }
                         page_to_clear => *page_to_clear = None,
@@ -98,8 +98,8 @@ impl FileContent {
     fn ensure_undo_record(&mut self) {
         if self.undo_records.len() == self.flushing_record_count {
             self.undo_records.push(UndoRecord {
-                len: self.len,
-                pages: BTreeMap::new(),
+                old_len: self.len,
+                old_pages: BTreeMap::new(),
             });
         }
     }
@@ -109,10 +109,10 @@ impl FileContent {
             self.pages.resize_with(page_index + 1, || None);
         }
         if let Some(record) = self.undo_records.last_mut()
-            && !record.pages.contains_key(&page_index)
+            && !record.old_pages.contains_key(&page_index)
         {
             record
-                .pages
+                .old_pages
                 .insert(page_index, self.pages[page_index].clone());
         }
     }
@@ -135,10 +135,10 @@ impl FileContent {
         for record in std::mem::take(&mut self.undo_records).into_iter().rev() {
             // If the file was extended, the new length may survive, in which case the added range
             // may read as zeros. If the file was truncated, the old length is always restored.
-            if self.len < record.len || random.once_in(2) {
-                self.len = record.len;
+            if self.len < record.old_len || random.once_in(2) {
+                self.len = record.old_len;
             }
-            for (page_index, old_page) in record.pages {
+            for (page_index, old_page) in record.old_pages {
                 match random.below(8) {
                     0..3 => {}
                     3..7 => self.pages[page_index] = old_page,
@@ -147,10 +147,10 @@ impl FileContent {
             }
         }
         self.flushing_record_count = 0;
-        let (first_page, page_offset) = page_and_offset(self.len);
-        for (page_index, page) in self.pages.iter_mut().enumerate().skip(first_page) {
+        let (first_page_index, page_offset) = page_and_offset(self.len);
+        for (page_index, page) in self.pages.iter_mut().enumerate().skip(first_page_index) {
             match page {
-                Some(data) if page_index == first_page => data[page_offset..].fill(0),
+                Some(data) if page_index == first_page_index => data[page_offset..].fill(0),
                 page_to_clear => *page_to_clear = None,
             }
         }
@@ -158,7 +158,7 @@ impl FileContent {
 }
 
 /// Simulates a torn write by reverting a random subset of the page's sectors.
-fn tear_page(page: &mut Page, old_page: &Page, random: &mut Random) {
+fn tear_page(page: &mut SparsePage, old_page: &SparsePage, random: &mut Random) {
     let new_page = page.get_or_insert_with(|| Box::new([0; PAGE_BYTES]));
     for sector_offset in (0..PAGE_BYTES).step_by(SECTOR_BYTES) {
         if random.once_in(2) {

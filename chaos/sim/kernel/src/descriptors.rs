@@ -8,7 +8,7 @@
 
 use super::killed::DEAD_MACHINE;
 use super::sockets::{Listener, Stream};
-use super::world::{Machine, World};
+use super::world::{MachineId, World};
 use std::collections::{BTreeMap, VecDeque};
 
 /// Lowest simulated file descriptor.
@@ -28,7 +28,7 @@ pub struct OpenFile {
 pub enum FileKind {
     /// A regular file or directory.
     File {
-        inode: u64,
+        inode_number: u64,
         /// File offset or, for a directory, the index of the next entry.
         position: u64,
         /// Opened with `O_APPEND`.
@@ -47,14 +47,14 @@ pub enum FileKind {
 /// An epoll instance: its interest list, ready list and waiting threads.
 #[derive(Default)]
 pub struct EpollSet {
-    interests: BTreeMap<i32, Interest>,
+    interests: BTreeMap<i32, EpollInterest>,
     ready_fds: VecDeque<i32>,
     waiting_threads: Vec<usize>,
 }
 
-struct Interest {
+struct EpollInterest {
     file_id: usize,
-    events: u32,
+    event_mask: u32,
     user_data: u64,
     is_in_ready_list: bool,
 }
@@ -62,7 +62,7 @@ struct Interest {
 /// The descriptor table, shared by all machines.
 #[derive(Default)]
 pub struct DescriptorTable {
-    fds: Vec<Option<(usize, Machine)>>,
+    file_and_owner_by_fd: Vec<Option<(usize, MachineId)>>,
     files: BTreeMap<usize, OpenFile>,
     last_file_id: usize,
 }
@@ -82,34 +82,34 @@ impl DescriptorTable {
     }
 
     /// Allocates a descriptor for an open file.
-    pub fn assign_fd(&mut self, file_id: usize, machine: Machine, is_blocking: bool) -> i32 {
+    pub fn assign_fd(&mut self, file_id: usize, machine: MachineId, is_blocking: bool) -> i32 {
         if let Some(file) = self.files.get_mut(&file_id) {
             file.ref_count += 1;
             file.is_blocking = is_blocking;
         }
         let free_index = self
-            .fds
+            .file_and_owner_by_fd
             .iter()
             .position(Option::is_none)
-            .unwrap_or(self.fds.len());
-        if free_index == self.fds.len() {
-            self.fds.push(None);
+            .unwrap_or(self.file_and_owner_by_fd.len());
+        if free_index == self.file_and_owner_by_fd.len() {
+            self.file_and_owner_by_fd.push(None);
         }
-        self.fds[free_index] = Some((file_id, machine));
+        self.file_and_owner_by_fd[free_index] = Some((file_id, machine));
         FIRST_FD + free_index as i32
     }
 
     /// Prevents reuse of a killed machine's descriptor. Otherwise, that machine's remaining threads
     /// could reach another machine's file through it.
     pub fn retire_fd(&mut self, fd: i32) {
-        self.fds[(fd - FIRST_FD) as usize] = Some((0, DEAD_MACHINE));
+        self.file_and_owner_by_fd[(fd - FIRST_FD) as usize] = Some((0, DEAD_MACHINE));
     }
 
     /// Returns the id of the open file that a descriptor refers to.
-    pub fn find(&self, fd: i32) -> Option<usize> {
+    pub fn file_id_of(&self, fd: i32) -> Option<usize> {
         let index = usize::try_from(fd - FIRST_FD).ok()?;
         let entry = self
-            .fds
+            .file_and_owner_by_fd
             .get(index)
             .copied()
             .flatten()
@@ -123,7 +123,7 @@ impl DescriptorTable {
     }
 
     /// Returns the stream with this id, if it is still open.
-    pub fn stream(&mut self, file_id: usize) -> Option<&mut Stream> {
+    pub fn stream_mut(&mut self, file_id: usize) -> Option<&mut Stream> {
         match &mut self.files.get_mut(&file_id)?.kind {
             FileKind::Stream(stream) => Some(stream),
             _ => None,
@@ -140,9 +140,9 @@ impl DescriptorTable {
     }
 
     /// Returns the descriptors held by a machine's processes.
-    pub fn machine_fds(&self, machine: Machine) -> Vec<i32> {
+    pub fn machine_fds(&self, machine: MachineId) -> Vec<i32> {
         let owned_fds = (FIRST_FD..)
-            .zip(&self.fds)
+            .zip(&self.file_and_owner_by_fd)
             .filter(|(_, entry)| entry.is_some_and(|slot| slot.1 == machine));
         owned_fds.map(|(fd, _)| fd).collect()
     }
@@ -150,8 +150,8 @@ impl DescriptorTable {
 
 impl World {
     pub fn close(&mut self, fd: i32) -> Option<()> {
-        let file_id = self.descriptors.find(fd)?;
-        self.descriptors.fds[(fd - FIRST_FD) as usize] = None;
+        let file_id = self.descriptors.file_id_of(fd)?;
+        self.descriptors.file_and_owner_by_fd[(fd - FIRST_FD) as usize] = None;
         self.release(file_id);
         Some(())
     }
@@ -168,13 +168,16 @@ impl World {
         let Some(closed_file) = self.descriptors.files.remove(&file_id) else {
             return;
         };
-        for (epoll_id, fd) in closed_file.watchers {
-            if let Some(epoll) = self.epoll_set(epoll_id) {
+        for (epoll_file_id, fd) in closed_file.watchers {
+            if let Some(epoll) = self.epoll_set(epoll_file_id) {
                 epoll.interests.remove(&fd);
             }
         }
         match closed_file.kind {
-            FileKind::File { inode, .. } => self.disks.on_close(inode, file_id),
+            FileKind::File {
+                inode_number: inode,
+                ..
+            } => self.disks.on_close(inode, file_id),
             FileKind::Stream(stream) => self.on_stream_closed(&stream),
             FileKind::Listener(listener) => self.on_listener_closed(&listener),
             FileKind::EventFd(_) | FileKind::Epoll(_) => {}
@@ -194,8 +197,8 @@ impl World {
         let Some(file) = self.descriptors.files.get(&file_id) else {
             return;
         };
-        for (epoll_id, fd) in file.watchers.clone() {
-            let Some(epoll) = self.epoll_set(epoll_id) else {
+        for (epoll_file_id, fd) in file.watchers.clone() {
+            let Some(epoll) = self.epoll_set(epoll_file_id) else {
                 continue;
             };
             let Some(interest) = epoll.interests.get_mut(&fd) else {
@@ -206,7 +209,7 @@ impl World {
                 epoll.ready_fds.push_back(fd);
             }
             for waiter in std::mem::take(&mut epoll.waiting_threads) {
-                self.threads.wake(waiter);
+                self.scheduler.wake(waiter);
             }
         }
     }
@@ -214,15 +217,15 @@ impl World {
     /// Implements `epoll_ctl`. Returns 0 or `-errno`.
     pub fn epoll_ctl(
         &mut self,
-        epoll_id: usize,
+        epoll_file_id: usize,
         op: i32,
         fd: i32,
         event: Option<libc::epoll_event>,
     ) -> i32 {
-        let Some(file_id) = self.descriptors.find(fd) else {
+        let Some(file_id) = self.descriptors.file_id_of(fd) else {
             return -libc::EBADF;
         };
-        let Some(epoll) = self.epoll_set(epoll_id) else {
+        let Some(epoll) = self.epoll_set(epoll_file_id) else {
             return -libc::EINVAL;
         };
         let is_registered = epoll.interests.contains_key(&fd);
@@ -234,14 +237,15 @@ impl World {
             (libc::EPOLL_CTL_DEL, _) => {
                 epoll.interests.remove(&fd);
                 if let Some(file) = self.descriptors.files.get_mut(&file_id) {
-                    file.watchers.retain(|watcher| *watcher != (epoll_id, fd));
+                    file.watchers
+                        .retain(|watcher| *watcher != (epoll_file_id, fd));
                 }
                 return 0;
             }
             (libc::EPOLL_CTL_ADD | libc::EPOLL_CTL_MOD, Some(event)) => {
-                let interest = Interest {
+                let interest = EpollInterest {
                     file_id,
-                    events: event.events,
+                    event_mask: event.events,
                     user_data: event.u64,
                     is_in_ready_list: false,
                 };
@@ -250,7 +254,7 @@ impl World {
             _ => return -libc::EINVAL,
         }
         if let (libc::EPOLL_CTL_ADD, Some(file)) = (op, self.descriptors.files.get_mut(&file_id)) {
-            file.watchers.push((epoll_id, fd));
+            file.watchers.push((epoll_file_id, fd));
         }
         if self.readiness(file_id) != 0 {
             self.notify_watchers(file_id);
@@ -258,15 +262,15 @@ impl World {
         0
     }
 
-    /// Returns up to `max_events` ready events, or `None` if `epoll_id` is not an epoll instance.
+    /// Returns up to `max_events` ready events, or `None` if `epoll_file_id` is not an epoll instance.
     pub fn collect_events(
         &mut self,
-        epoll_id: usize,
+        epoll_file_id: usize,
         max_events: usize,
     ) -> Option<Vec<libc::epoll_event>> {
         let (mut ready_events, mut fds_to_requeue) = (Vec::new(), Vec::new());
         while ready_events.len() < max_events {
-            let epoll = self.epoll_set(epoll_id)?;
+            let epoll = self.epoll_set(epoll_file_id)?;
             let Some(fd) = epoll.ready_fds.pop_front() else {
                 break;
             };
@@ -274,20 +278,21 @@ impl World {
                 continue;
             };
             interest.is_in_ready_list = false;
-            let (file_id, events, data) = (interest.file_id, interest.events, interest.user_data);
-            let requested_events = events | (libc::EPOLLERR | libc::EPOLLHUP) as u32;
+            let (file_id, event_mask, user_data) =
+                (interest.file_id, interest.event_mask, interest.user_data);
+            let requested_events = event_mask | (libc::EPOLLERR | libc::EPOLLHUP) as u32;
             let active_events = self.readiness(file_id) & requested_events;
             if active_events != 0 {
                 ready_events.push(libc::epoll_event {
                     events: active_events,
-                    u64: data,
+                    u64: user_data,
                 });
-                if events & libc::EPOLLET as u32 == 0 {
+                if event_mask & libc::EPOLLET as u32 == 0 {
                     fds_to_requeue.push(fd);
                 }
             }
         }
-        let epoll = self.epoll_set(epoll_id)?;
+        let epoll = self.epoll_set(epoll_file_id)?;
         for fd in fds_to_requeue {
             if let Some(interest) = epoll.interests.get_mut(&fd) {
                 interest.is_in_ready_list = true;
@@ -298,18 +303,18 @@ impl World {
     }
 
     /// Registers the current thread as waiting on an epoll set.
-    pub fn add_epoll_waiter(&mut self, epoll_id: usize) {
-        let current_thread = self.threads.current();
-        if let Some(epoll) = self.epoll_set(epoll_id)
+    pub fn add_epoll_waiter(&mut self, epoll_file_id: usize) {
+        let current_thread = self.scheduler.current_thread_id();
+        if let Some(epoll) = self.epoll_set(epoll_file_id)
             && !epoll.waiting_threads.contains(&current_thread)
         {
             epoll.waiting_threads.push(current_thread);
         }
     }
 
-    pub fn remove_epoll_waiter(&mut self, epoll_id: usize) {
-        let current_thread = self.threads.current();
-        if let Some(epoll) = self.epoll_set(epoll_id) {
+    pub fn remove_epoll_waiter(&mut self, epoll_file_id: usize) {
+        let current_thread = self.scheduler.current_thread_id();
+        if let Some(epoll) = self.epoll_set(epoll_file_id) {
             epoll
                 .waiting_threads
                 .retain(|waiter| *waiter != current_thread);
@@ -334,7 +339,7 @@ impl World {
             }
             FileKind::Stream(stream) => {
                 let peer = stream
-                    .peer
+                    .peer_id
                     .and_then(|peer| self.descriptors.files.get(&peer));
                 let peer_unread_bytes = match peer.map(|peer| &peer.kind) {
                     Some(FileKind::Stream(peer)) => peer.unread_bytes(),

@@ -5,7 +5,7 @@
 
 use super::content::FileContent;
 use super::random::Random;
-use super::world::Machine;
+use super::world::MachineId;
 use std::collections::BTreeMap;
 
 /// Inode number of the root directory.
@@ -55,14 +55,14 @@ pub struct Directory {
 /// The inodes and disk faults of all machines.
 pub struct Disks {
     inodes: BTreeMap<u64, Inode>,
-    next_inode: u64,
-    pub faults: BTreeMap<Machine, DiskFault>,
+    next_inode_number: u64,
+    pub faults: BTreeMap<MachineId, DiskFault>,
 }
 
 /// The result of path resolution: the parent directory and the last path component. That component
 /// need not exist.
 pub struct Entry<'a> {
-    pub dir: u64,
+    pub dir_inode: u64,
     pub name: &'a str,
     /// `None` if the name does not exist.
     pub inode: Option<u64>,
@@ -72,7 +72,7 @@ impl Default for Disks {
     fn default() -> Self {
         let mut disks = Self {
             inodes: BTreeMap::new(),
-            next_inode: ROOT_INODE,
+            next_inode_number: ROOT_INODE,
             faults: BTreeMap::new(),
         };
         disks.create_inode(InodeKind::Directory(Directory::default()), ROOT_INODE);
@@ -83,10 +83,10 @@ impl Default for Disks {
 impl Disks {
     /// Creates an inode without adding a directory entry for it.
     pub fn create_inode(&mut self, kind: InodeKind, parent_inode: u64) -> u64 {
-        let inode = self.next_inode;
-        self.next_inode += 1;
+        let inode_number = self.next_inode_number;
+        self.next_inode_number += 1;
         self.inodes.insert(
-            inode,
+            inode_number,
             Inode {
                 kind,
                 link_count: 1,
@@ -96,18 +96,18 @@ impl Disks {
                 lock_holder_file_id: None,
             },
         );
-        inode
+        inode_number
     }
 
-    pub fn get(&mut self, inode: u64) -> Result<&mut Inode, i32> {
-        self.inodes.get_mut(&inode).ok_or(libc::ENOENT)
+    pub fn get(&mut self, inode_number: u64) -> Result<&mut Inode, i32> {
+        self.inodes.get_mut(&inode_number).ok_or(libc::ENOENT)
     }
 
     /// Returns an errno if the machine has a disk fault that makes this call fail. `needs_space`
     /// says whether the call needs additional disk space.
     pub fn check_disk_fault(
         &self,
-        machine: Machine,
+        machine: MachineId,
         needs_space: bool,
         random: &mut Random,
     ) -> Result<(), i32> {
@@ -118,44 +118,52 @@ impl Disks {
         }
     }
 
-    pub fn file_content_mut(&mut self, inode: u64) -> Result<&mut FileContent, i32> {
-        match &mut self.get(inode)?.kind {
+    pub fn file_content_mut(&mut self, inode_number: u64) -> Result<&mut FileContent, i32> {
+        match &mut self.get(inode_number)?.kind {
             InodeKind::File(content) => Ok(content),
             InodeKind::Directory(_) => Err(libc::EISDIR),
         }
     }
 
-    pub fn dir(&mut self, inode: u64) -> Result<&mut Directory, i32> {
-        match &mut self.get(inode)?.kind {
+    pub fn directory_mut(&mut self, inode_number: u64) -> Result<&mut Directory, i32> {
+        match &mut self.get(inode_number)?.kind {
             InodeKind::Directory(dir) => Ok(dir),
             InodeKind::File(_) => Err(libc::ENOTDIR),
         }
     }
 
     /// Resolves `path` relative to a base directory.
-    pub fn resolve<'a>(&mut self, base_dir: u64, path: &'a str) -> Result<Entry<'a>, i32> {
-        let mut dir = if path.starts_with('/') {
+    pub fn resolve_path<'a>(
+        &mut self,
+        base_dir_inode: u64,
+        path: &'a str,
+    ) -> Result<Entry<'a>, i32> {
+        let mut dir_inode = if path.starts_with('/') {
             ROOT_INODE
         } else {
-            base_dir
+            base_dir_inode
         };
         let mut components = path
             .split('/')
             .filter(|name| !name.is_empty() && *name != ".")
             .peekable();
         let mut last_entry = Entry {
-            dir,
+            dir_inode,
             name: "",
-            inode: Some(dir),
+            inode: Some(dir_inode),
         };
         while let Some(name) = components.next() {
             let inode = match name {
-                ".." => Some(self.get(dir)?.parent_dir_inode),
-                name => self.dir(dir)?.entries.get(name).copied(),
+                ".." => Some(self.get(dir_inode)?.parent_dir_inode),
+                name => self.directory_mut(dir_inode)?.entries.get(name).copied(),
             };
-            last_entry = Entry { dir, name, inode };
+            last_entry = Entry {
+                dir_inode,
+                name,
+                inode,
+            };
             match inode {
-                Some(inode) => dir = inode,
+                Some(inode) => dir_inode = inode,
                 None if components.peek().is_some() => return Err(libc::ENOENT),
                 None => {}
             }
@@ -170,7 +178,7 @@ impl Disks {
         dir_inode: u64,
         changes: &[(&str, Option<u64>)],
     ) -> Result<(), i32> {
-        let directory = self.dir(dir_inode)?;
+        let directory = self.directory_mut(dir_inode)?;
         let mut previous_entries = Vec::new();
         for (name, inode) in changes {
             let old_inode = match inode {
@@ -191,7 +199,7 @@ impl Disks {
     /// Makes a directory's changes durable. Also frees the inodes that those changes unlinked,
     /// unless they are open: a power cut can no longer restore their directory entries.
     pub fn flush_dir(&mut self, dir_inode: u64) -> Result<(), i32> {
-        let undo_records = std::mem::take(&mut self.dir(dir_inode)?.undo_records);
+        let undo_records = std::mem::take(&mut self.directory_mut(dir_inode)?.undo_records);
         for inode in undo_records
             .into_iter()
             .flatten()
@@ -202,43 +210,42 @@ impl Disks {
         Ok(())
     }
 
-    fn free_if_unused(&mut self, inode: u64) {
-        let is_unused = self
-            .inodes
-            .get(&inode)
-            .is_some_and(|inode| inode.link_count == 0 && inode.open_count == 0);
+    fn free_if_unused(&mut self, inode_number: u64) {
+        let is_unused = self.inodes.get(&inode_number).is_some_and(|inode_number| {
+            inode_number.link_count == 0 && inode_number.open_count == 0
+        });
         if is_unused {
-            self.inodes.remove(&inode);
+            self.inodes.remove(&inode_number);
         }
     }
 
     /// Increments the inode's open count.
-    pub fn on_open(&mut self, inode: u64) {
-        if let Some(inode) = self.inodes.get_mut(&inode) {
-            inode.open_count += 1;
+    pub fn on_open(&mut self, inode_number: u64) {
+        if let Some(inode_number) = self.inodes.get_mut(&inode_number) {
+            inode_number.open_count += 1;
         }
     }
 
     /// Decrements the inode's open count, and releases the inode's `flock` if the closed file holds
     /// it.
-    pub fn on_close(&mut self, inode: u64, file_id: usize) {
-        if let Some(inode) = self.inodes.get_mut(&inode) {
-            inode.open_count -= 1;
-            if inode.lock_holder_file_id == Some(file_id) {
-                inode.lock_holder_file_id = None;
+    pub fn on_close(&mut self, inode_number: u64, file_id: usize) {
+        if let Some(inode_number) = self.inodes.get_mut(&inode_number) {
+            inode_number.open_count -= 1;
+            if inode_number.lock_holder_file_id == Some(file_id) {
+                inode_number.lock_holder_file_id = None;
             }
         }
     }
 
     /// Implements `flock`, without ever blocking. Returns 0 or `-errno`.
-    pub fn flock(&mut self, inode: u64, file_id: usize, is_acquiring: bool) -> i32 {
-        let Ok(inode) = self.get(inode) else {
+    pub fn flock(&mut self, inode_number: u64, file_id: usize, is_acquiring: bool) -> i32 {
+        let Ok(inode_number) = self.get(inode_number) else {
             return -libc::EBADF;
         };
-        match inode.lock_holder_file_id {
+        match inode_number.lock_holder_file_id {
             Some(holder_file_id) if holder_file_id != file_id => -libc::EWOULDBLOCK,
             _ => {
-                inode.lock_holder_file_id = is_acquiring.then_some(file_id);
+                inode_number.lock_holder_file_id = is_acquiring.then_some(file_id);
                 0
             }
         }
@@ -246,7 +253,7 @@ impl Disks {
 
     /// Simulates a power cut on the tree under `dir_inode`: unflushed changes may be lost.
     pub fn simulate_power_cut(&mut self, dir_inode: u64, random: &mut Random) {
-        let Ok(directory) = self.dir(dir_inode) else {
+        let Ok(directory) = self.directory_mut(dir_inode) else {
             return;
         };
         let surviving_change_count = random.below(directory.undo_records.len() as u64 + 1) as usize;
@@ -266,16 +273,23 @@ impl Disks {
             }
         }
         let child_inodes: Vec<u64> = directory.entries.values().copied().collect();
-        for inode in affected_inodes {
-            let link_count = child_inodes.iter().filter(|child| **child == inode).count() as u64;
-            if let Some(inode) = self.inodes.get_mut(&inode) {
-                inode.link_count = link_count;
+        for inode_number in affected_inodes {
+            let link_count = child_inodes
+                .iter()
+                .filter(|child| **child == inode_number)
+                .count() as u64;
+            if let Some(inode_number) = self.inodes.get_mut(&inode_number) {
+                inode_number.link_count = link_count;
             }
         }
-        for inode in child_inodes {
-            match self.inodes.get_mut(&inode).map(|inode| &mut inode.kind) {
+        for inode_number in child_inodes {
+            match self
+                .inodes
+                .get_mut(&inode_number)
+                .map(|inode_number| &mut inode_number.kind)
+            {
                 Some(InodeKind::File(content)) => content.simulate_power_cut(random),
-                Some(InodeKind::Directory(_)) => self.simulate_power_cut(inode, random),
+                Some(InodeKind::Directory(_)) => self.simulate_power_cut(inode_number, random),
                 None => {}
             }
         }
@@ -302,7 +316,7 @@ mod tests {
                 .unwrap();
             disks.simulate_power_cut(ROOT_INODE, &mut Random::new(seed));
             let names: Vec<_> = disks
-                .dir(ROOT_INODE)
+                .directory_mut(ROOT_INODE)
                 .unwrap()
                 .entries
                 .keys()

@@ -3,33 +3,33 @@
 
 pub use super::disk::DiskFault;
 use super::with_world;
-use super::world::{Machine, World};
+use super::world::{MachineId, World};
 
 /// Kills a machine's processes, as SIGKILL does: all file writes are kept, even unflushed ones, and
 /// connections are closed.
-pub fn kill(machine: Machine) {
+pub fn kill(machine: MachineId) {
     with_world(|world| world.kill_processes(machine));
 }
 
 /// Cuts a machine's power. `dir` is the directory that holds the machine's files; unflushed changes
 /// under it may be lost. The other ends of the machine's TCP connections are not notified.
-pub fn cut_power(machine: Machine, dir: &str) {
+pub fn cut_power(machine: MachineId, dir: &str) {
     with_world(|world| {
         world.drop_connections_silently(machine);
         world.kill_processes(machine);
-        let inode = world
+        let inode_number = world
             .disks
-            .resolve(super::disk::ROOT_INODE, dir)
+            .resolve_path(super::disk::ROOT_INODE, dir)
             .ok()
             .and_then(|entry| entry.inode);
-        if let Some(dir_inode) = inode {
+        if let Some(dir_inode) = inode_number {
             world.disks.simulate_power_cut(dir_inode, &mut world.random);
         }
     });
 }
 
 /// Cuts or restores the network link from `source` to `destination`, in that direction only.
-pub fn set_link_cut(source: Machine, destination: Machine, is_cut: bool) {
+pub fn set_link_cut(source: MachineId, destination: MachineId, is_cut: bool) {
     with_world(|world| {
         world.network.set_cut(source, destination, is_cut);
         if is_cut {
@@ -39,42 +39,42 @@ pub fn set_link_cut(source: Machine, destination: Machine, is_cut: bool) {
 }
 
 /// Adds latency, in nanoseconds, to all traffic to and from a machine.
-pub fn set_extra_latency(machine: Machine, latency_ns: u64) {
+pub fn set_extra_latency(machine: MachineId, latency_ns: u64) {
     with_world(|world| world.network.set_extra_latency(machine, latency_ns));
 }
 
 /// Limits each of a machine's network links to `bytes_per_second`; 0 removes the limit.
-pub fn limit_bandwidth(machine: Machine, bytes_per_second: u64) {
+pub fn limit_bandwidth(machine: MachineId, bytes_per_second: u64) {
     with_world(|world| world.network.set_bandwidth_limit(machine, bytes_per_second));
 }
 
 /// While enabled, delays some TCP segments to and from a machine by several seconds, so that they
 /// may arrive after the sender has retried the request.
-pub fn set_tcp_segments_delayed(machine: Machine, is_delayed: bool) {
+pub fn set_tcp_segments_delayed(machine: MachineId, is_delayed: bool) {
     with_world(|world| world.network.set_long_delays(machine, is_delayed));
 }
 
 /// Resets each of a machine's connections to other machines with probability 1/2. A server may then
 /// execute a request whose response never reaches the client.
-pub fn reset_connections(machine: Machine) {
+pub fn reset_connections(machine: MachineId) {
     with_world(|world| {
         for stream_id in world.descriptors.stream_ids() {
-            let Some(socket) = world.descriptors.stream(stream_id) else {
+            let Some(stream) = world.descriptors.stream_mut(stream_id) else {
                 continue;
             };
             let is_connected_to_other_machine =
-                socket.machine == machine && socket.peer_machine != machine;
-            if let Some(peer) = socket.peer.filter(|_| is_connected_to_other_machine)
+                stream.machine == machine && stream.peer_machine != machine;
+            if let Some(peer_id) = stream.peer_id.filter(|_| is_connected_to_other_machine)
                 && world.random.once_in(2)
             {
-                world.reset_connection(stream_id, peer);
+                world.reset_connection(stream_id, peer_id);
             }
         }
     });
 }
 
 /// Sets or clears a machine's disk fault.
-pub fn set_disk_fault(machine: Machine, fault: Option<DiskFault>) {
+pub fn set_disk_fault(machine: MachineId, fault: Option<DiskFault>) {
     with_world(|world| match fault {
         Some(fault) => world.disks.faults.insert(machine, fault),
         None => world.disks.faults.remove(&machine),
@@ -82,37 +82,37 @@ pub fn set_disk_fault(machine: Machine, fault: Option<DiskFault>) {
 }
 
 /// Suspends all threads of a machine, as SIGSTOP does, or resumes them.
-pub fn freeze(machine: Machine, is_frozen: bool) {
-    with_world(|world| world.threads.freeze(machine, is_frozen));
+pub fn freeze(machine: MachineId, is_frozen: bool) {
+    with_world(|world| world.scheduler.freeze(machine, is_frozen));
 }
 
 /// Sets a machine's wall-clock offset, and the speed of its clocks. At a speed of 1024, the clocks
 /// advance as fast as the simulation's global time.
-pub fn set_clock(machine: Machine, wall_offset_ns: i64, rate: u64) {
+pub fn set_clock(machine: MachineId, wall_offset_ns: i64, speed_per_1024: u64) {
     with_world(|world| {
-        let now = world.now;
+        let now = world.now_ns;
         let clock = world.clocks.entry(machine).or_default();
-        clock.last_rate_change = (now, clock.reading_at(now));
-        (clock.wall_offset_ns, clock.speed_per_1024) = (wall_offset_ns, rate);
+        clock.last_speed_change = (now, clock.reading_at(now));
+        (clock.wall_offset_ns, clock.speed_per_1024) = (wall_offset_ns, speed_per_1024);
     });
 }
 
 impl World {
     /// Drops a machine's connections without notifying the peers.
-    fn drop_connections_silently(&mut self, machine: Machine) {
+    fn drop_connections_silently(&mut self, machine: MachineId) {
         for stream_id in self.descriptors.stream_ids() {
-            let Some(socket) = self.descriptors.stream(stream_id) else {
+            let Some(stream) = self.descriptors.stream_mut(stream_id) else {
                 continue;
             };
-            if socket.machine == machine {
-                socket.mark_dead();
+            if stream.machine == machine {
+                stream.mark_dead();
             }
         }
     }
 
     /// Kills a machine's threads and closes its descriptors.
-    pub(super) fn kill_processes(&mut self, machine: Machine) {
-        self.threads.kill_machine(machine);
+    pub(super) fn kill_processes(&mut self, machine: MachineId) {
+        self.scheduler.kill_machine(machine);
         for fd in self.descriptors.machine_fds(machine) {
             self.close(fd);
             self.descriptors.retire_fd(fd);

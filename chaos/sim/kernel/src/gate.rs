@@ -67,11 +67,11 @@ struct KernelSigaction {
 }
 
 /// Makes a system call to the real kernel.
-pub fn real_syscall(number: libc::c_long, arguments: [usize; 6]) -> isize {
+pub fn real_syscall(syscall_number: libc::c_long, arguments: [usize; 6]) -> isize {
     let [a, b, c, d, e, f] = arguments;
     // SAFETY: the assembly stub only makes the system call, and the callers pass valid arguments
     // for it.
-    unsafe { tenfour_sim_gate_call(number as usize, a, b, c, d, e, f) }
+    unsafe { tenfour_sim_gate_call(syscall_number as usize, a, b, c, d, e, f) }
 }
 
 pub type SignalHandler = extern "C" fn(i32, *mut libc::siginfo_t, *mut libc::ucontext_t);
@@ -126,14 +126,14 @@ pub fn is_intercepting() -> bool {
 
 /// Simulates a system call, or makes the real one if interception is off. Follows libc's
 /// convention: on failure, sets `errno` and returns -1.
-fn libc_syscall(number: libc::c_long, arguments: [usize; 6]) -> isize {
+fn dispatch_and_set_errno(syscall_number: libc::c_long, arguments: [usize; 6]) -> isize {
     let result = if is_intercepting() {
         stop_intercepting();
-        let result = super::syscalls::handle_syscall(number as usize, arguments);
+        let result = super::syscalls::handle_syscall(syscall_number as usize, arguments);
         start_intercepting();
         result
     } else {
-        real_syscall(number, arguments)
+        real_syscall(syscall_number, arguments)
     };
     if result >= 0 {
         return result;
@@ -146,7 +146,7 @@ fn libc_syscall(number: libc::c_long, arguments: [usize; 6]) -> isize {
 /// Overrides glibc's `syscall`. Always takes six arguments; unused arguments are ignored.
 #[unsafe(no_mangle)]
 extern "C" fn syscall(
-    number: libc::c_long,
+    syscall_number: libc::c_long,
     a: usize,
     b: usize,
     c: usize,
@@ -154,17 +154,22 @@ extern "C" fn syscall(
     e: usize,
     f: usize,
 ) -> isize {
-    libc_syscall(number, [a, b, c, d, e, f])
+    dispatch_and_set_errno(syscall_number, [a, b, c, d, e, f])
 }
 
 /// Overrides glibc's `epoll_wait`.
 #[unsafe(no_mangle)]
-extern "C" fn epoll_wait(epoll_fd: i32, buffer: usize, max_events: i32, timeout_ms: i32) -> i32 {
-    libc_syscall(
+extern "C" fn epoll_wait(
+    epoll_fd: i32,
+    events_address: usize,
+    max_events: i32,
+    timeout_ms: i32,
+) -> i32 {
+    dispatch_and_set_errno(
         libc::SYS_epoll_wait,
         [
             epoll_fd as usize,
-            buffer,
+            events_address,
             max_events as usize,
             timeout_ms as usize,
             0,
@@ -175,26 +180,26 @@ extern "C" fn epoll_wait(epoll_fd: i32, buffer: usize, max_events: i32, timeout_
 
 /// Overrides glibc's `recv`.
 #[unsafe(no_mangle)]
-extern "C" fn recv(fd: i32, buffer: usize, len: usize, flags: i32) -> isize {
-    libc_syscall(
+extern "C" fn recv(fd: i32, buffer_address: usize, len: usize, flags: i32) -> isize {
+    dispatch_and_set_errno(
         libc::SYS_recvfrom,
-        [fd as usize, buffer, len, flags as usize, 0, 0],
+        [fd as usize, buffer_address, len, flags as usize, 0, 0],
     )
 }
 
 /// Overrides glibc's `send`.
 #[unsafe(no_mangle)]
-extern "C" fn send(fd: i32, buffer: usize, len: usize, flags: i32) -> isize {
-    libc_syscall(
+extern "C" fn send(fd: i32, buffer_address: usize, len: usize, flags: i32) -> isize {
+    dispatch_and_set_errno(
         libc::SYS_sendto,
-        [fd as usize, buffer, len, flags as usize, 0, 0],
+        [fd as usize, buffer_address, len, flags as usize, 0, 0],
     )
 }
 
 /// Overrides glibc's `write`.
 #[unsafe(no_mangle)]
-extern "C" fn write(fd: i32, buffer: usize, len: usize) -> isize {
-    libc_syscall(libc::SYS_write, [fd as usize, buffer, len, 0, 0, 0])
+extern "C" fn write(fd: i32, buffer_address: usize, len: usize) -> isize {
+    dispatch_and_set_errno(libc::SYS_write, [fd as usize, buffer_address, len, 0, 0, 0])
 }
 
 extern "C" fn on_sigsys(_signal: i32, _info: *mut libc::siginfo_t, context: *mut libc::ucontext_t) {
@@ -202,7 +207,7 @@ extern "C" fn on_sigsys(_signal: i32, _info: *mut libc::siginfo_t, context: *mut
     // SAFETY: the kernel passes the interrupted thread's context, which the handler may modify
     // until it returns.
     let registers = unsafe { &mut (*context).uc_mcontext.gregs };
-    let read_register = |register: i32| registers[register as usize] as usize;
+    let read_register = |register_index: i32| registers[register_index as usize] as usize;
     let arguments = [
         read_register(libc::REG_RDI),
         read_register(libc::REG_RSI),

@@ -42,7 +42,7 @@ impl CpuList {
     /// Pins the calling thread, and any threads or processes that it spawns afterwards, to one CPU.
     /// `cpu_index` indexes this list and wraps around. Simulated threads run one at a time, so more
     /// CPUs would only make each wake-up slower.
-    pub fn pin(&self, cpu_index: usize) {
+    pub fn pin_current_thread(&self, cpu_index: usize) {
         let Some(cpu) = self.0.get(cpu_index % self.count()) else {
             return;
         };

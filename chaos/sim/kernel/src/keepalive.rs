@@ -4,7 +4,7 @@
 //! As with real TCP, a connection detects a vanished peer only if it has keep-alive enabled or has
 //! unacknowledged data.
 
-use super::world::{Event, Machine, World};
+use super::world::{Event, MachineId, World};
 
 /// Interval between probes of a silent peer.
 const PROBE_INTERVAL_NS: u64 = 2_000_000_000;
@@ -14,29 +14,29 @@ const SILENT_PEER_TIMEOUT_NS: u64 = 10_000_000_000;
 impl World {
     /// Starts probing the stream's silent peer, unless probing is already under way.
     pub(super) fn start_probing(&mut self, stream_id: usize) {
-        let now = self.now;
-        if let Some(socket) = self.descriptors.stream(stream_id)
-            && socket.silent_since.is_none()
+        let now = self.now_ns;
+        if let Some(stream) = self.descriptors.stream_mut(stream_id)
+            && stream.silent_since.is_none()
         {
-            socket.silent_since = Some(now);
-            self.schedule(now + PROBE_INTERVAL_NS, Event::Probe { stream: stream_id });
+            stream.silent_since = Some(now);
+            self.schedule(now + PROBE_INTERVAL_NS, Event::Probe { stream_id });
         }
     }
 
     pub(super) fn probe(&mut self, stream_id: usize) {
-        let now = self.now;
-        let Some(socket) = self.descriptors.stream(stream_id) else {
+        let now = self.now_ns;
+        let Some(stream) = self.descriptors.stream_mut(stream_id) else {
             return;
         };
-        let (Some(silent_since), Some(peer)) = (socket.silent_since, socket.peer) else {
+        let (Some(silent_since), Some(peer_id)) = (stream.silent_since, stream.peer_id) else {
             return;
         };
-        let (local_machine, peer_machine) = (socket.machine, socket.peer_machine);
+        let (local_machine, peer_machine) = (stream.machine, stream.peer_machine);
         if self.network.is_cut(local_machine, peer_machine)
             || self.network.is_cut(peer_machine, local_machine)
         {
             if now - silent_since < SILENT_PEER_TIMEOUT_NS {
-                self.schedule(now + PROBE_INTERVAL_NS, Event::Probe { stream: stream_id });
+                self.schedule(now + PROBE_INTERVAL_NS, Event::Probe { stream_id });
             } else {
                 self.fail_stream(stream_id, libc::ETIMEDOUT);
             }
@@ -44,10 +44,10 @@ impl World {
         }
         // The peer's machine is reachable, but it may have lost its end of this connection, for
         // example in a power cut.
-        if self.descriptors.stream(peer).is_none() {
+        if self.descriptors.stream_mut(peer_id).is_none() {
             self.fail_stream(stream_id, libc::ECONNRESET);
-        } else if let Some(socket) = self.descriptors.stream(stream_id) {
-            socket.silent_since = None;
+        } else if let Some(stream) = self.descriptors.stream_mut(stream_id) {
+            stream.silent_since = None;
         }
     }
 
@@ -56,25 +56,25 @@ impl World {
     /// data in flight.
     pub fn start_probing_streams_between(
         &mut self,
-        first_machine: Machine,
-        second_machine: Machine,
+        first_machine: MachineId,
+        second_machine: MachineId,
     ) {
         for stream_id in self.descriptors.stream_ids() {
-            let Some(socket) = self.descriptors.stream(stream_id) else {
+            let Some(stream) = self.descriptors.stream_mut(stream_id) else {
                 continue;
             };
-            let machines = (socket.machine, socket.peer_machine);
-            let Some(peer) = socket.peer.filter(|_| {
+            let machines = (stream.machine, stream.peer_machine);
+            let Some(peer_id) = stream.peer_id.filter(|_| {
                 machines == (first_machine, second_machine)
                     || machines == (second_machine, first_machine)
             }) else {
                 continue;
             };
-            let should_probe = socket.keepalive_enabled
+            let should_probe = stream.keepalive_enabled
                 || self
                     .descriptors
-                    .stream(peer)
-                    .is_some_and(|peer| peer.incoming_bytes > 0);
+                    .stream_mut(peer_id)
+                    .is_some_and(|peer_id| peer_id.incoming_bytes > 0);
             if should_probe {
                 self.start_probing(stream_id);
             }
@@ -82,10 +82,10 @@ impl World {
     }
 
     pub(super) fn fail_stream(&mut self, stream_id: usize, errno: i32) {
-        if let Some(socket) = self.descriptors.stream(stream_id) {
-            socket.error = Some(errno);
-            socket.is_broken = true;
-            socket.is_connecting = false;
+        if let Some(stream) = self.descriptors.stream_mut(stream_id) {
+            stream.error = Some(errno);
+            stream.is_broken = true;
+            stream.is_connecting = false;
             self.notify_watchers(stream_id);
         }
     }

@@ -10,14 +10,14 @@
 //! descriptors are closed.
 
 use super::threads;
-use super::world::{Machine, borrow_world};
+use super::world::{MachineId, borrow_world};
 
 /// The pseudo-machine to which killed threads are moved.
-pub const DEAD_MACHINE: Machine = Machine::MAX;
+pub const DEAD_MACHINE: MachineId = MachineId::MAX;
 
 /// Returns whether the current thread belongs to a killed machine.
 pub fn is_current_thread_killed() -> bool {
-    borrow_world(|world| world.machine() == DEAD_MACHINE)
+    borrow_world(|world| world.current_machine() == DEAD_MACHINE)
 }
 
 /// Parks the current thread permanently if its machine was killed and this system call cannot come
@@ -33,11 +33,11 @@ pub fn park_if_killed_outside_sled(syscall_number: libc::c_long, arguments: [usi
 /// situations, sled waits on futexes without a timeout, so a timed wait is not from sled.
 fn may_come_from_sled(
     syscall_number: libc::c_long,
-    [_, op, _, timeout_address, ..]: [usize; 6],
+    [_, futex_op, _, timeout_address, ..]: [usize; 6],
 ) -> bool {
     match syscall_number {
         libc::SYS_futex => {
-            op as i32 & !libc::FUTEX_PRIVATE_FLAG == libc::FUTEX_WAKE || timeout_address == 0
+            futex_op as i32 & !libc::FUTEX_PRIVATE_FLAG == libc::FUTEX_WAKE || timeout_address == 0
         }
         libc::SYS_prctl
         | libc::SYS_sched_yield

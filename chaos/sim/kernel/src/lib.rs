@@ -37,7 +37,7 @@ mod world;
 
 pub use network::ip_of;
 pub use random::Random;
-pub use world::Machine;
+pub use world::MachineId;
 
 use gate::real_syscall;
 use std::collections::BTreeMap;
@@ -45,15 +45,16 @@ use std::time::Duration;
 use world::{World, borrow_world};
 
 /// Machine and exit status of each process that exited by itself, rather than being killed.
-static EXITED_PROCESSES: std::sync::Mutex<Vec<(Machine, i32)>> = std::sync::Mutex::new(Vec::new());
+static EXITED_PROCESSES: std::sync::Mutex<Vec<(MachineId, i32)>> =
+    std::sync::Mutex::new(Vec::new());
 
 /// Starts the simulation in this process with the given seed. The calling thread becomes the first
 /// thread, on machine 0.
 pub fn init(seed: u64) -> Result<(), &'static str> {
     world::init(World {
-        now: 0,
+        now_ns: 0,
         random: Random::new(seed),
-        threads: threads::Scheduler::new(),
+        scheduler: threads::Scheduler::new(),
         events: BTreeMap::new(),
         last_event_sequence: 0,
         descriptors: descriptors::DescriptorTable::default(),
@@ -86,42 +87,42 @@ fn with_world<T>(operation: impl FnOnce(&mut World) -> T) -> T {
 }
 
 /// Starts a process on a machine.
-pub fn start_process(machine: Machine, process_main: impl FnOnce() -> i32 + Send + 'static) {
-    with_world(|world| world.threads.move_current_to(machine));
+pub fn start_process(machine: MachineId, process_main: impl FnOnce() -> i32 + Send + 'static) {
+    with_world(|world| world.scheduler.move_current_to(machine));
     let thread_main = move || {
-        let status =
+        let exit_status =
             std::panic::catch_unwind(std::panic::AssertUnwindSafe(process_main)).unwrap_or(101);
         gate::stop_intercepting();
-        exit_process(status);
+        exit_process(exit_status);
     };
     let spawn_result = std::thread::Builder::new()
         .name(format!("machine-{machine}"))
         .spawn(thread_main);
-    with_world(|world| world.threads.move_current_to(0));
+    with_world(|world| world.scheduler.move_current_to(0));
     drop(spawn_result);
 }
 
 /// Exits the current simulated process. On machine 0, which runs the simulation's driver, exits the
 /// real process instead.
-fn exit_process(status: i32) -> ! {
-    let machine = borrow_world(|world| world.machine());
+fn exit_process(exit_status: i32) -> ! {
+    let machine = borrow_world(|world| world.current_machine());
     if machine == killed::DEAD_MACHINE {
         threads::park_forever();
     }
     if machine == 0 {
         borrow_world(|world| world.trace.flush());
-        real_syscall(libc::SYS_exit_group, [status as usize, 0, 0, 0, 0, 0]);
+        real_syscall(libc::SYS_exit_group, [exit_status as usize, 0, 0, 0, 0, 0]);
     }
     EXITED_PROCESSES
         .lock()
         .unwrap_or_else(std::sync::PoisonError::into_inner)
-        .push((machine, status));
+        .push((machine, exit_status));
     borrow_world(|world| world.kill_processes(machine));
     threads::park_forever();
 }
 
 /// Returns the machine and exit status of each process that exited on its own since the last call.
-pub fn take_exited_processes() -> Vec<(Machine, i32)> {
+pub fn take_exited_processes() -> Vec<(MachineId, i32)> {
     std::mem::take(
         &mut *EXITED_PROCESSES
             .lock()
@@ -139,7 +140,7 @@ pub fn finish() -> (Duration, u64, u64) {
     borrow_world(|world| {
         world.trace.flush();
         let (step_count, digest) = world.trace.step_count_and_digest();
-        (Duration::from_nanos(world.now), step_count, digest)
+        (Duration::from_nanos(world.now_ns), step_count, digest)
     })
 }
 
@@ -148,7 +149,7 @@ pub fn trace_message(text: &str) {
     with_world(|world| {
         world
             .trace
-            .log_line(world.now, "simulation", format_args!("{text}"));
+            .log_line(world.now_ns, "simulation", format_args!("{text}"));
     });
 }
 

@@ -2,7 +2,7 @@
 
 use super::random::Random;
 use super::sockets::SocketAddress;
-use super::world::Machine;
+use super::world::MachineId;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Range of loopback latencies.
@@ -22,22 +22,22 @@ pub struct Network {
     /// File id of the listening socket at each address.
     pub listeners: BTreeMap<SocketAddress, usize>,
     /// Cut links, as (sender, receiver).
-    cut_links: BTreeSet<(Machine, Machine)>,
+    cut_links: BTreeSet<(MachineId, MachineId)>,
     /// Extra latency of segments to and from each machine, in nanoseconds.
-    extra_latency_ns: BTreeMap<Machine, u64>,
+    extra_latency_ns: BTreeMap<MachineId, u64>,
     /// Machines for which some segments arrive seconds late. Such a segment also holds up the later
     /// segments of its connection.
-    machines_with_long_delays: BTreeSet<Machine>,
+    machines_with_long_delays: BTreeSet<MachineId>,
     /// Bandwidth limit of each throttled machine's links, in bytes per second. Each direction is
     /// limited separately.
-    bandwidth_limits: BTreeMap<Machine, u64>,
+    bandwidth_limits: BTreeMap<MachineId, u64>,
     /// Time until which each throttled link is busy with earlier segments, by sender and receiver.
-    busy_until_ns: BTreeMap<(Machine, Machine), u64>,
+    busy_until_ns: BTreeMap<(MachineId, MachineId), u64>,
     port_counter: u16,
 }
 
 /// Returns the IPv4 address of machine N, which is 10.0.0.N.
-pub fn ip_of(machine: Machine) -> u32 {
+pub fn ip_of(machine: MachineId) -> u32 {
     (10 << 24) | machine as u32
 }
 
@@ -46,7 +46,7 @@ impl Network {
     pub fn sample_latency_ns(
         &self,
         random: &mut Random,
-        (sender, receiver): (Machine, Machine),
+        (sender, receiver): (MachineId, MachineId),
     ) -> u64 {
         if sender == receiver {
             return random.between(LOCAL_LATENCY_RANGE_NS.0, LOCAL_LATENCY_RANGE_NS.1);
@@ -77,7 +77,7 @@ impl Network {
     pub fn reserve_transmission_time(
         &mut self,
         now_ns: u64,
-        (sender, receiver): (Machine, Machine),
+        (sender, receiver): (MachineId, MachineId),
         segment_bytes: usize,
     ) -> u64 {
         let bytes_per_second = self
@@ -95,7 +95,7 @@ impl Network {
     }
 
     /// Limits a machine's links to `bytes_per_second`; 0 removes the limit.
-    pub fn set_bandwidth_limit(&mut self, machine: Machine, bytes_per_second: u64) {
+    pub fn set_bandwidth_limit(&mut self, machine: MachineId, bytes_per_second: u64) {
         if bytes_per_second > 0 {
             self.bandwidth_limits.insert(machine, bytes_per_second)
         } else {
@@ -103,12 +103,12 @@ impl Network {
         };
     }
 
-    pub fn is_cut(&self, sender: Machine, receiver: Machine) -> bool {
+    pub fn is_cut(&self, sender: MachineId, receiver: MachineId) -> bool {
         self.cut_links.contains(&(sender, receiver))
     }
 
     /// Cuts or restores one direction of a link.
-    pub fn set_cut(&mut self, sender: Machine, receiver: Machine, is_cut: bool) {
+    pub fn set_cut(&mut self, sender: MachineId, receiver: MachineId, is_cut: bool) {
         if is_cut {
             self.cut_links.insert((sender, receiver))
         } else {
@@ -118,7 +118,7 @@ impl Network {
 
     /// Adds latency, in nanoseconds, to all traffic to and from a machine; 0 removes the extra
     /// latency.
-    pub fn set_extra_latency(&mut self, machine: Machine, latency_ns: u64) {
+    pub fn set_extra_latency(&mut self, machine: MachineId, latency_ns: u64) {
         if latency_ns > 0 {
             self.extra_latency_ns.insert(machine, latency_ns)
         } else {
@@ -127,7 +127,7 @@ impl Network {
     }
 
     /// Enables or disables multi-second delays for some of a machine's segments.
-    pub fn set_long_delays(&mut self, machine: Machine, is_delayed: bool) {
+    pub fn set_long_delays(&mut self, machine: MachineId, is_delayed: bool) {
         if is_delayed {
             self.machines_with_long_delays.insert(machine)
         } else {
@@ -135,12 +135,12 @@ impl Network {
         };
     }
 
-    /// Returns the machine that owns an address. A loopback address maps to `caller`.
-    pub fn machine_of(&self, (ip, _): SocketAddress, caller: Machine) -> Machine {
+    /// Returns the machine that owns an address. A loopback address maps to `calling_machine`.
+    pub fn machine_of(&self, (ip, _): SocketAddress, calling_machine: MachineId) -> MachineId {
         if ip >> 24 == 10 {
-            (ip & 0xffff) as Machine
+            (ip & 0xffff) as MachineId
         } else {
-            caller
+            calling_machine
         }
     }
 

@@ -12,13 +12,13 @@ pub fn handle_socket_syscall(
     arguments: [usize; 6],
 ) -> Option<SyscallResult> {
     let [arg0, arg1, arg2, arg3, ..] = arguments;
-    let descriptor = arg0 as i32;
+    let fd = arg0 as i32;
     Some(match syscall_number {
         libc::SYS_socket => {
             if arg0 as i32 != libc::AF_INET || arg1 as i32 & 0xf != libc::SOCK_STREAM {
                 return Some(errno_result(libc::EAFNOSUPPORT));
             }
-            let stream = Stream::new(borrow_world(|world| world.machine()));
+            let stream = Stream::new(borrow_world(|world| world.current_machine()));
             install_descriptor(
                 FileKind::Stream(stream),
                 arg1 as i32 & libc::SOCK_NONBLOCK == 0,
@@ -27,63 +27,63 @@ pub fn handle_socket_syscall(
         libc::SYS_socketpair => {
             let is_blocking = arg1 as i32 & libc::SOCK_NONBLOCK == 0;
             let fds = borrow_world(|world| {
-                let (machine, (first_id, second_id)) = (world.machine(), world.socket_pair());
+                let (machine, (first_id, second_id)) =
+                    (world.current_machine(), world.socket_pair());
                 [first_id, second_id]
                     .map(|file_id| world.descriptors.assign_fd(file_id, machine, is_blocking))
             });
             user::write_value(arg3, fds);
             0
         }
-        libc::SYS_bind => with_stream(descriptor, |stream| {
+        libc::SYS_bind => with_stream(fd, |stream| {
             stream.local_address = read_sockaddr(arg1);
         }),
-        libc::SYS_listen => with_open_file(descriptor, |world, file_id| {
-            world.listen(file_id) as SyscallResult
-        }),
-        libc::SYS_connect => with_open_file(descriptor, |world, file_id| {
+        libc::SYS_listen => {
+            with_open_file(fd, |world, file_id| world.listen(file_id) as SyscallResult)
+        }
+        libc::SYS_connect => with_open_file(fd, |world, file_id| {
             world.connect(file_id, read_sockaddr(arg1)) as SyscallResult
         }),
-        libc::SYS_accept4 => accept(descriptor, arg1, arg2, arg3 as i32),
-        libc::SYS_getsockname => with_open_file(descriptor, |world, file_id| {
+        libc::SYS_accept4 => accept(fd, arg1, arg2, arg3 as i32),
+        libc::SYS_getsockname => with_open_file(fd, |world, file_id| {
             write_socket_address(world, file_id, false, arg1, arg2)
         }),
-        libc::SYS_getpeername => with_open_file(descriptor, |world, file_id| {
+        libc::SYS_getpeername => with_open_file(fd, |world, file_id| {
             write_socket_address(world, file_id, true, arg1, arg2)
         }),
         libc::SYS_setsockopt
             if (arg1 as i32, arg2 as i32) == (libc::SOL_SOCKET, libc::SO_KEEPALIVE) =>
         {
-            with_stream(descriptor, |stream| {
+            with_stream(fd, |stream| {
                 stream.keepalive_enabled = user::read_value::<i32>(arg3) == Some(1);
             })
         }
         libc::SYS_setsockopt => 0,
-        libc::SYS_getsockopt => with_open_file(descriptor, |world, file_id| {
-            getsockopt(world, file_id, arguments)
-        }),
-        libc::SYS_shutdown => with_open_file(descriptor, |world, file_id| match arg1 as i32 {
+        libc::SYS_getsockopt => {
+            with_open_file(fd, |world, file_id| getsockopt(world, file_id, arguments))
+        }
+        libc::SYS_shutdown => with_open_file(fd, |world, file_id| match arg1 as i32 {
             libc::SHUT_RD => 0,
             _ => world.shutdown_write(file_id) as SyscallResult,
         }),
-        libc::SYS_recvfrom => receive(descriptor, &[(arg1, arg2)], arg3 as i32),
-        libc::SYS_sendto => send(descriptor, &[(arg1, arg2)]),
+        libc::SYS_recvfrom => receive(fd, &[(arg1, arg2)], arg3 as i32),
+        libc::SYS_sendto => send(fd, &[(arg1, arg2)]),
         libc::SYS_recvmsg | libc::SYS_sendmsg => {
             let message: libc::msghdr = user::read_value(arg1)?;
-            let iovecs: Vec<_> = user::iovecs(message.msg_iov.addr(), message.msg_iovlen).collect();
+            let iovecs: Vec<_> =
+                user::read_iovecs(message.msg_iov.addr(), message.msg_iovlen).collect();
             match syscall_number {
-                libc::SYS_sendmsg => send(descriptor, &iovecs),
-                _ => receive(descriptor, &iovecs, arg2 as i32),
+                libc::SYS_sendmsg => send(fd, &iovecs),
+                _ => receive(fd, &iovecs, arg2 as i32),
             }
         }
-        libc::SYS_read if !is_file_or_directory(descriptor) => {
-            receive(descriptor, &[(arg1, arg2)], 0)
+        libc::SYS_read if !is_file_or_directory(fd) => receive(fd, &[(arg1, arg2)], 0),
+        libc::SYS_write if !is_file_or_directory(fd) => send(fd, &[(arg1, arg2)]),
+        libc::SYS_readv if !is_file_or_directory(fd) => {
+            receive(fd, &user::read_iovecs(arg1, arg2).collect::<Vec<_>>(), 0)
         }
-        libc::SYS_write if !is_file_or_directory(descriptor) => send(descriptor, &[(arg1, arg2)]),
-        libc::SYS_readv if !is_file_or_directory(descriptor) => {
-            receive(descriptor, &user::iovecs(arg1, arg2).collect::<Vec<_>>(), 0)
-        }
-        libc::SYS_writev if !is_file_or_directory(descriptor) => {
-            send(descriptor, &user::iovecs(arg1, arg2).collect::<Vec<_>>())
+        libc::SYS_writev if !is_file_or_directory(fd) => {
+            send(fd, &user::read_iovecs(arg1, arg2).collect::<Vec<_>>())
         }
         _ => return None,
     })
@@ -91,7 +91,7 @@ pub fn handle_socket_syscall(
 
 fn is_file_or_directory(fd: i32) -> bool {
     borrow_world(|world| {
-        let file_id = world.descriptors.find(fd);
+        let file_id = world.descriptors.file_id_of(fd);
         let kind = file_id
             .and_then(|file_id| world.descriptors.get(file_id))
             .map(|file| &file.kind);
@@ -103,7 +103,7 @@ fn with_open_file(
     fd: i32,
     operation: impl FnOnce(&mut World, usize) -> SyscallResult,
 ) -> SyscallResult {
-    borrow_world(|world| match world.descriptors.find(fd) {
+    borrow_world(|world| match world.descriptors.file_id_of(fd) {
         Some(file_id) => operation(world, file_id),
         None => errno_result(libc::EBADF),
     })
@@ -111,7 +111,7 @@ fn with_open_file(
 
 fn with_stream(fd: i32, operation: impl FnOnce(&mut Stream)) -> SyscallResult {
     with_open_file(fd, |world, file_id| {
-        match world.descriptors.stream(file_id) {
+        match world.descriptors.stream_mut(file_id) {
             Some(stream) => {
                 operation(stream);
                 0
@@ -131,16 +131,16 @@ fn receive(fd: i32, iovecs: &[(usize, usize)], flags: i32) -> SyscallResult {
     }
     retry_blocking(fd, || {
         with_open_file(fd, |world, file_id| {
-            if let Some(FileKind::EventFd(count)) =
+            if let Some(FileKind::EventFd(counter)) =
                 world.descriptors.get(file_id).map(|file| &mut file.kind)
             {
                 let Some((address, _)) = iovecs.first() else {
                     return errno_result(libc::EINVAL);
                 };
-                return match std::mem::take(count) {
+                return match std::mem::take(counter) {
                     0 => errno_result(libc::EAGAIN),
-                    count => {
-                        user::write_value(*address, count);
+                    counter => {
+                        user::write_value(*address, counter);
                         8
                     }
                 };
@@ -169,10 +169,10 @@ fn send(fd: i32, iovecs: &[(usize, usize)]) -> SyscallResult {
     }
     retry_blocking(fd, || {
         with_open_file(fd, |world, file_id| {
-            if let Some(FileKind::EventFd(count)) =
+            if let Some(FileKind::EventFd(counter)) =
                 world.descriptors.get(file_id).map(|file| &mut file.kind)
             {
-                *count += iovecs
+                *counter += iovecs
                     .first()
                     .and_then(|iovec| user::read_value::<u64>(iovec.0))
                     .unwrap_or(0);
@@ -192,7 +192,7 @@ fn send(fd: i32, iovecs: &[(usize, usize)]) -> SyscallResult {
 /// Adds a simulated process's stdout or stderr output to the trace.
 fn append_output_to_trace(iovecs: &[(usize, usize)]) -> SyscallResult {
     borrow_world(|world| {
-        let (now, machine) = (world.now, world.machine());
+        let (now, machine) = (world.now_ns, world.current_machine());
         for (address, length) in iovecs {
             let text = String::from_utf8_lossy(user::bytes(*address, *length));
             for line in text.lines() {
@@ -205,15 +205,15 @@ fn append_output_to_trace(iovecs: &[(usize, usize)]) -> SyscallResult {
     iovecs.iter().map(|iovec| iovec.1 as SyscallResult).sum()
 }
 
-fn accept(fd: i32, out_address: usize, length_address: usize, flags: i32) -> SyscallResult {
+fn accept(fd: i32, sockaddr_out_ptr: usize, length_out_ptr: usize, flags: i32) -> SyscallResult {
     retry_blocking(fd, || {
         with_open_file(fd, |world, listener_id| {
             let file_id = match world.accept(listener_id) {
                 Ok(file_id) => file_id,
                 Err(errno) => return errno_result(errno),
             };
-            write_socket_address(world, file_id, true, out_address, length_address);
-            let machine = world.machine();
+            write_socket_address(world, file_id, true, sockaddr_out_ptr, length_out_ptr);
+            let machine = world.current_machine();
             let fd =
                 world
                     .descriptors
@@ -225,8 +225,8 @@ fn accept(fd: i32, out_address: usize, length_address: usize, flags: i32) -> Sys
     })
 }
 
-fn read_sockaddr(sockaddr_address: usize) -> SocketAddress {
-    let sockaddr: Option<libc::sockaddr_in> = user::read_value(sockaddr_address);
+fn read_sockaddr(sockaddr_ptr: usize) -> SocketAddress {
+    let sockaddr: Option<libc::sockaddr_in> = user::read_value(sockaddr_ptr);
     sockaddr.map_or((0, 0), |sockaddr| {
         (
             u32::from_be(sockaddr.sin_addr.s_addr),
@@ -244,7 +244,7 @@ fn write_socket_address(
 ) -> SyscallResult {
     let (ip, port) = match world.descriptors.get(file_id).map(|file| &file.kind) {
         Some(FileKind::Listener(listener)) => listener.address,
-        Some(FileKind::Stream(stream)) if wants_peer_address && stream.peer.is_none() => {
+        Some(FileKind::Stream(stream)) if wants_peer_address && stream.peer_id.is_none() => {
             return errno_result(libc::ENOTCONN);
         }
         Some(FileKind::Stream(stream)) => {
@@ -268,19 +268,19 @@ fn write_socket_address(
 fn getsockopt(
     world: &mut World,
     file_id: usize,
-    [_, level, option, out_address, length_address, _]: [usize; 6],
+    [_, level, option, value_out_ptr, length_out_ptr, _]: [usize; 6],
 ) -> SyscallResult {
     let value = match (level as i32, option as i32) {
         (libc::SOL_SOCKET, libc::SO_ERROR) => world
             .descriptors
-            .stream(file_id)
+            .stream_mut(file_id)
             .and_then(|stream| stream.error.take())
             .unwrap_or(0),
         (libc::SOL_SOCKET, libc::SO_TYPE) => libc::SOCK_STREAM,
         (libc::SOL_SOCKET, libc::SO_DOMAIN) => libc::AF_INET,
         _ => 0,
     };
-    user::write_value(out_address, value);
-    user::write_value(length_address, 4u32);
+    user::write_value(value_out_ptr, value);
+    user::write_value(length_out_ptr, 4u32);
     0
 }

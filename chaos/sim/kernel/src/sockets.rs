@@ -7,7 +7,7 @@
 //! times out if its peer stays silent.
 
 use super::descriptors::FileKind;
-use super::world::{Event, Machine, World};
+use super::world::{Event, MachineId, World};
 use std::collections::VecDeque;
 
 /// Maximum bytes in flight or unread in one direction. The sender blocks at this limit.
@@ -39,16 +39,16 @@ enum Segment {
 
 /// One end of a connection, or a socket that is not connected yet.
 pub struct Stream {
-    pub machine: Machine,
+    pub machine: MachineId,
     pub local_address: SocketAddress,
     pub remote_address: SocketAddress,
     /// Id of the peer's stream, once connected.
-    pub peer: Option<usize>,
+    pub peer_id: Option<usize>,
     /// Pending errno, which the next call on this socket returns.
     pub error: Option<i32>,
     /// Whether `SO_KEEPALIVE` is set, so that even an idle connection detects a vanished peer.
     pub keepalive_enabled: bool,
-    pub(super) peer_machine: Machine,
+    pub(super) peer_machine: MachineId,
     /// Segments that have arrived and are not fully read, each with the offset of its first unread
     /// byte.
     receive_queue: VecDeque<(Vec<u8>, usize)>,
@@ -68,12 +68,12 @@ pub struct Stream {
 
 impl Stream {
     /// Creates an unconnected stream.
-    pub fn new(machine: Machine) -> Self {
+    pub fn new(machine: MachineId) -> Self {
         Self {
             machine,
             local_address: (0, 0),
             remote_address: (0, 0),
-            peer: None,
+            peer_id: None,
             error: None,
             keepalive_enabled: false,
             peer_machine: machine,
@@ -107,28 +107,28 @@ impl Stream {
         if self.is_connecting {
             return 0;
         }
-        let mut events = 0;
+        let mut event_mask = 0;
         if self.is_broken || self.error.is_some() {
-            events |=
+            event_mask |=
                 libc::EPOLLIN | libc::EPOLLOUT | libc::EPOLLERR | libc::EPOLLHUP | libc::EPOLLRDHUP;
         }
         if self.receive_queue_bytes > 0 || self.received_fin {
-            events |= libc::EPOLLIN;
+            event_mask |= libc::EPOLLIN;
         }
         if self.received_fin {
-            events |= libc::EPOLLRDHUP;
-            events |= if self.is_write_shutdown {
+            event_mask |= libc::EPOLLRDHUP;
+            event_mask |= if self.is_write_shutdown {
                 libc::EPOLLHUP
             } else {
                 0
             };
         }
-        if self.peer.is_none() && !self.received_fin {
-            events |= libc::EPOLLOUT | libc::EPOLLHUP;
+        if self.peer_id.is_none() && !self.received_fin {
+            event_mask |= libc::EPOLLOUT | libc::EPOLLHUP;
         } else if unread_by_peer < WINDOW_BYTES {
-            events |= libc::EPOLLOUT;
+            event_mask |= libc::EPOLLOUT;
         }
-        events
+        event_mask
     }
 
     fn read(&mut self, buffer: &mut [u8]) -> usize {
@@ -166,16 +166,16 @@ impl Stream {
 impl World {
     /// Creates a pair of connected streams on the current machine.
     pub fn socket_pair(&mut self) -> (usize, usize) {
-        let machine = self.machine();
+        let machine = self.current_machine();
         let first_id = self
             .descriptors
             .create_open_file(FileKind::Stream(Stream::new(machine)));
         let second_id = self
             .descriptors
             .create_open_file(FileKind::Stream(Stream::new(machine)));
-        for (stream, peer) in [(first_id, second_id), (second_id, first_id)] {
-            if let Some(stream) = self.descriptors.stream(stream) {
-                stream.peer = Some(peer);
+        for (stream_id, peer_id) in [(first_id, second_id), (second_id, first_id)] {
+            if let Some(stream_id) = self.descriptors.stream_mut(stream_id) {
+                stream_id.peer_id = Some(peer_id);
             }
         }
         (first_id, second_id)
@@ -185,7 +185,7 @@ impl World {
     /// `-errno`.
     pub fn send(&mut self, stream_id: usize, buffers: &mut dyn Iterator<Item = &[u8]>) -> isize {
         let unread_bytes = self.bytes_unread_by_peer(stream_id);
-        let Some(sender) = self.descriptors.stream(stream_id) else {
+        let Some(sender) = self.descriptors.stream_mut(stream_id) else {
             return -libc::ENOTSOCK as isize;
         };
         if let Some(errno) = sender.error.take() {
@@ -197,7 +197,7 @@ impl World {
         if sender.is_connecting {
             return -libc::EAGAIN as isize;
         }
-        let Some(peer) = sender.peer else {
+        let Some(peer_id) = sender.peer_id else {
             return -libc::ENOTCONN as isize;
         };
         let free_window_bytes = WINDOW_BYTES.saturating_sub(unread_bytes);
@@ -212,23 +212,24 @@ impl World {
         }
         sender.is_waiting_for_send_window = data.len() == free_window_bytes;
         let sent_bytes = data.len();
-        self.send_segment(stream_id, peer, Segment::Data(data));
+        self.send_segment(stream_id, peer_id, Segment::Data(data));
         sent_bytes as isize
     }
 
     fn bytes_unread_by_peer(&mut self, stream_id: usize) -> usize {
-        let peer = self
+        let peer_id = self
             .descriptors
-            .stream(stream_id)
-            .and_then(|stream| stream.peer);
-        peer.and_then(|peer| self.descriptors.stream(peer))
-            .map_or(0, |peer| peer.unread_bytes())
+            .stream_mut(stream_id)
+            .and_then(|stream| stream.peer_id);
+        peer_id
+            .and_then(|peer_id| self.descriptors.stream_mut(peer_id))
+            .map_or(0, |peer_id| peer_id.unread_bytes())
     }
 
     /// Reads the available bytes, without consuming them if `is_peek` is set. Returns the byte
     /// count or `-errno`.
     pub fn receive(&mut self, stream_id: usize, buffer: &mut [u8], is_peek: bool) -> isize {
-        let Some(receiver) = self.descriptors.stream(stream_id) else {
+        let Some(receiver) = self.descriptors.stream_mut(stream_id) else {
             return -libc::ENOTSOCK as isize;
         };
         if let Some(errno) = receiver.error.take() {
@@ -244,7 +245,7 @@ impl World {
         };
         if received_bytes == 0 {
             let is_closed = receiver.received_fin || receiver.is_broken;
-            let is_unconnected = receiver.peer.is_none() && !receiver.is_connecting;
+            let is_unconnected = receiver.peer_id.is_none() && !receiver.is_connecting;
             return if is_closed {
                 0
             } else {
@@ -255,33 +256,33 @@ impl World {
                 } as isize
             };
         }
-        let (unread_bytes, peer) = (receiver.unread_bytes(), receiver.peer);
+        let (unread_bytes, peer_id) = (receiver.unread_bytes(), receiver.peer_id);
         if unread_bytes < WINDOW_BYTES / 3 * 2
-            && let Some(peer) = peer
-            && let Some(sender) = self.descriptors.stream(peer)
+            && let Some(peer_id) = peer_id
+            && let Some(sender) = self.descriptors.stream_mut(peer_id)
             && std::mem::take(&mut sender.is_waiting_for_send_window)
         {
-            self.notify_watchers(peer);
+            self.notify_watchers(peer_id);
         }
         received_bytes as isize
     }
 
     pub fn is_receive_queue_empty(&mut self, stream_id: usize) -> bool {
         self.descriptors
-            .stream(stream_id)
+            .stream_mut(stream_id)
             .is_none_or(|stream| stream.receive_queue_bytes == 0)
     }
 
     /// Shuts down the sending side, like `shutdown(SHUT_WR)`.
     pub fn shutdown_write(&mut self, stream_id: usize) -> i32 {
-        let Some(sender) = self.descriptors.stream(stream_id) else {
+        let Some(sender) = self.descriptors.stream_mut(stream_id) else {
             return -libc::ENOTSOCK;
         };
-        let Some(peer) = sender.peer.filter(|_| !sender.is_broken) else {
+        let Some(peer_id) = sender.peer_id.filter(|_| !sender.is_broken) else {
             return -libc::ENOTCONN;
         };
         if !std::mem::replace(&mut sender.is_write_shutdown, true) {
-            self.send_segment(stream_id, peer, Segment::Fin);
+            self.send_segment(stream_id, peer_id, Segment::Fin);
         }
         0
     }
@@ -289,7 +290,7 @@ impl World {
     fn send_segment(&mut self, sender_id: usize, receiver_id: usize, segment: Segment) {
         let Some(machines) = self
             .descriptors
-            .stream(sender_id)
+            .stream_mut(sender_id)
             .map(|sender| (sender.machine, sender.peer_machine))
         else {
             return;
@@ -298,18 +299,18 @@ impl World {
         if let Segment::Data(data) = &segment {
             delay_ns += self
                 .network
-                .reserve_transmission_time(self.now, machines, data.len());
+                .reserve_transmission_time(self.now_ns, machines, data.len());
         }
         self.schedule_segment_arrival(receiver_id, segment, delay_ns);
         // If the receiver's socket is already closed, the sender gets a reset after one round trip.
-        if self.descriptors.stream(receiver_id).is_none() {
+        if self.descriptors.stream_mut(receiver_id).is_none() {
             self.schedule_segment_arrival(sender_id, Segment::Reset, delay_ns * 2);
         }
     }
 
     fn schedule_segment_arrival(&mut self, receiver_id: usize, segment: Segment, delay_ns: u64) {
-        let now = self.now;
-        let Some(receiver) = self.descriptors.stream(receiver_id) else {
+        let now = self.now_ns;
+        let Some(receiver) = self.descriptors.stream_mut(receiver_id) else {
             return;
         };
         let arrival_ns = (now + delay_ns).max(receiver.latest_scheduled_arrival_ns);
@@ -321,30 +322,30 @@ impl World {
         self.schedule(
             arrival_ns,
             Event::SegmentArrival {
-                stream: receiver_id,
+                stream_id: receiver_id,
             },
         );
     }
 
     pub(super) fn deliver_next_segment(&mut self, stream_id: usize) {
-        let now = self.now;
-        let Some(receiver) = self.descriptors.stream(stream_id) else {
+        let now = self.now_ns;
+        let Some(receiver) = self.descriptors.stream_mut(stream_id) else {
             return;
         };
-        let (machine, peer_machine, peer) =
-            (receiver.machine, receiver.peer_machine, receiver.peer);
+        let (machine, peer_machine, peer_id) =
+            (receiver.machine, receiver.peer_machine, receiver.peer_id);
         if self.network.is_cut(peer_machine, machine) {
             self.schedule(
                 now + RETRANSMIT_INTERVAL_NS,
-                Event::SegmentArrival { stream: stream_id },
+                Event::SegmentArrival { stream_id },
             );
             // The sender gets no acknowledgement, and eventually times out.
-            if let Some(peer) = peer {
-                self.start_probing(peer);
+            if let Some(peer_id) = peer_id {
+                self.start_probing(peer_id);
             }
             return;
         }
-        let Some(receiver) = self.descriptors.stream(stream_id) else {
+        let Some(receiver) = self.descriptors.stream_mut(stream_id) else {
             return;
         };
         match receiver.incoming_segments.pop_front() {
@@ -381,7 +382,7 @@ impl World {
     /// Handles the last close of a stream: sends a FIN to the peer, or a reset if the stream has
     /// unread data.
     pub(super) fn on_stream_closed(&mut self, stream: &Stream) {
-        let Some(peer) = stream.peer.filter(|_| !stream.is_broken) else {
+        let Some(peer_id) = stream.peer_id.filter(|_| !stream.is_broken) else {
             return;
         };
         let has_unread_data = stream.receive_queue_bytes > 0 || stream.incoming_bytes > 0;
@@ -392,7 +393,7 @@ impl World {
             .network
             .sample_latency_ns(&mut self.random, (stream.machine, stream.peer_machine));
         self.schedule_segment_arrival(
-            peer,
+            peer_id,
             if has_unread_data {
                 Segment::Reset
             } else {
@@ -403,7 +404,7 @@ impl World {
     }
 
     pub fn listen(&mut self, file_id: usize) -> i32 {
-        let Some(stream) = self.descriptors.stream(file_id) else {
+        let Some(stream) = self.descriptors.stream_mut(file_id) else {
             return -libc::EINVAL;
         };
         let address = stream.local_address;
@@ -428,11 +429,11 @@ impl World {
     }
 
     /// Starts a non-blocking connect.
-    pub fn connect(&mut self, file_id: usize, remote_address: SocketAddress) -> i32 {
-        let machine = self.machine();
+    pub fn connect(&mut self, stream_id: usize, remote_address: SocketAddress) -> i32 {
+        let machine = self.current_machine();
         let port = self.network.allocate_ephemeral_port();
         let peer_machine = self.network.machine_of(remote_address, machine);
-        let Some(stream) = self.descriptors.stream(file_id) else {
+        let Some(stream) = self.descriptors.stream_mut(stream_id) else {
             return -libc::EINVAL;
         };
         stream.remote_address = remote_address;
@@ -449,22 +450,22 @@ impl World {
         let delay_ns = self
             .network
             .sample_latency_ns(&mut self.random, (machine, peer_machine));
-        let now = self.now;
+        let now = self.now_ns;
         self.schedule(
             now + delay_ns,
             Event::Connect {
-                stream: file_id,
+                stream_id,
                 retry_count: 0,
             },
         );
         -libc::EINPROGRESS
     }
 
-    pub(super) fn on_syn_arrival(&mut self, file_id: usize, retry_count: u32) {
-        let now = self.now;
+    pub(super) fn on_syn_arrival(&mut self, client_stream_id: usize, retry_count: u32) {
+        let now = self.now_ns;
         let Some(client) = self
             .descriptors
-            .stream(file_id)
+            .stream_mut(client_stream_id)
             .filter(|client| client.is_connecting)
         else {
             return;
@@ -478,12 +479,12 @@ impl World {
                 self.schedule(
                     now + 1_000_000_000,
                     Event::Connect {
-                        stream: file_id,
+                        stream_id: client_stream_id,
                         retry_count: retry_count + 1,
                     },
                 );
             } else {
-                self.fail_stream(file_id, libc::ETIMEDOUT);
+                self.fail_stream(client_stream_id, libc::ETIMEDOUT);
             }
             return;
         }
@@ -491,13 +492,14 @@ impl World {
             .network
             .sample_latency_ns(&mut self.random, (server_machine, client_machine));
         let Some(listener_id) = self.network.listeners.get(&server_address).copied() else {
-            self.schedule_segment_arrival(file_id, Segment::Reset, delay_ns);
+            self.schedule_segment_arrival(client_stream_id, Segment::Reset, delay_ns);
             return;
         };
         let mut server_stream = Stream::new(server_machine);
         (server_stream.local_address, server_stream.remote_address) =
             (server_address, client_address);
-        (server_stream.peer, server_stream.peer_machine) = (Some(file_id), client_machine);
+        (server_stream.peer_id, server_stream.peer_machine) =
+            (Some(client_stream_id), client_machine);
         let server_stream_id = self
             .descriptors
             .create_open_file(FileKind::Stream(server_stream));
@@ -510,15 +512,15 @@ impl World {
             listener.backlog.push_back(server_stream_id);
         }
         self.notify_watchers(listener_id);
-        if let Some(client) = self.descriptors.stream(file_id) {
-            client.peer = Some(server_stream_id);
+        if let Some(client) = self.descriptors.stream_mut(client_stream_id) {
+            client.peer_id = Some(server_stream_id);
         }
-        self.schedule_segment_arrival(file_id, Segment::Connected, delay_ns);
+        self.schedule_segment_arrival(client_stream_id, Segment::Connected, delay_ns);
     }
 
     /// Takes the next connection from a listener's backlog, and returns its stream id.
-    pub fn accept(&mut self, file_id: usize) -> Result<usize, i32> {
-        match self.descriptors.get(file_id).map(|file| &mut file.kind) {
+    pub fn accept(&mut self, listener_id: usize) -> Result<usize, i32> {
+        match self.descriptors.get(listener_id).map(|file| &mut file.kind) {
             Some(FileKind::Listener(listener)) => listener.backlog.pop_front().ok_or(libc::EAGAIN),
             _ => Err(libc::EINVAL),
         }

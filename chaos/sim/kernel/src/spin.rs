@@ -89,12 +89,12 @@ pub fn start_sampling() -> bool {
 }
 
 pub fn stop_sampling() {
-    let timer: libc::itimerval = super::user::zeroed();
+    let disarmed_timer: libc::itimerval = super::user::zeroed();
     real_syscall(
         libc::SYS_setitimer,
         [
             libc::ITIMER_VIRTUAL as usize,
-            (&raw const timer).addr(),
+            (&raw const disarmed_timer).addr(),
             0,
             0,
             0,
@@ -134,9 +134,13 @@ extern "C" fn on_sample(signal: i32, _info: *mut libc::siginfo_t, context: *mut 
     });
     // The thread may have been interrupted inside the allocator, so do not allocate until the
     // thread is known to be spinning.
-    let suspension_ns =
-        try_borrow_world(|world| world.threads.spin_detector().record_sample(sample));
-    if let Some(suspend_ns) = suspension_ns.flatten() {
+    let spin_check_result = try_borrow_world(|world| {
+        world
+            .scheduler
+            .current_spin_detector()
+            .record_sample(sample)
+    });
+    if let Some(suspend_ns) = spin_check_result.flatten() {
         gate::stop_intercepting();
         threads::pause(suspend_ns);
         gate::start_intercepting();

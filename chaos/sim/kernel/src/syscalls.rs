@@ -47,23 +47,23 @@ pub fn handle_syscall(syscall_number: usize, arguments: [usize; 6]) -> SyscallRe
             return if killed::is_current_thread_killed() {
                 errno_result(libc::EBADF)
             } else {
-                dispatch(syscall_number, arguments)
+                dispatch_syscall(syscall_number, arguments)
             };
         }
         _ => {}
     }
     threads::charge_syscall();
     killed::park_if_killed_outside_sled(syscall_number, arguments);
-    let result = dispatch(syscall_number, arguments);
+    let result = dispatch_syscall(syscall_number, arguments);
     // The machine may have been killed while the call was blocked.
     killed::park_if_killed_outside_sled(syscall_number, arguments);
     borrow_world(|world| {
-        let (thread_id, now) = (world.threads.current() as u64, world.now);
+        let (thread_id, now) = (world.scheduler.current_thread_id() as u64, world.now_ns);
         world
             .trace
             .record_step([now, thread_id, syscall_number as u64, result as u64]);
-        if world.trace.is_enabled() {
-            let machine = world.machine();
+        if world.trace.is_log_enabled() {
+            let machine = world.current_machine();
             world.trace.log_line(
                 now,
                 "",
@@ -85,9 +85,9 @@ pub fn to_syscall_result(result: Result<usize, i32>) -> SyscallResult {
     result.map_or_else(errno_result, |count| count as SyscallResult)
 }
 
-fn dispatch(syscall_number: libc::c_long, arguments: [usize; 6]) -> SyscallResult {
+fn dispatch_syscall(syscall_number: libc::c_long, arguments: [usize; 6]) -> SyscallResult {
     let [arg0, arg1, arg2, arg3, ..] = arguments;
-    let descriptor = arg0 as i32;
+    let fd = arg0 as i32;
     match syscall_number {
         libc::SYS_futex => futex(arguments),
         libc::SYS_sched_yield => {
@@ -107,21 +107,21 @@ fn dispatch(syscall_number: libc::c_long, arguments: [usize; 6]) -> SyscallResul
             FileKind::Epoll(super::descriptors::EpollSet::default()),
             true,
         ),
-        libc::SYS_epoll_ctl => borrow_world(|world| match world.descriptors.find(descriptor) {
-            Some(epoll_id) => {
-                world.epoll_ctl(epoll_id, arg1 as i32, arg2 as i32, user::read_value(arg3)) as SyscallResult
+        libc::SYS_epoll_ctl => borrow_world(|world| match world.descriptors.file_id_of(fd) {
+            Some(epoll_file_id) => {
+                world.epoll_ctl(epoll_file_id, arg1 as i32, arg2 as i32, user::read_value(arg3)) as SyscallResult
             }
             None => errno_result(libc::EBADF),
         }),
-        libc::SYS_epoll_wait | libc::SYS_epoll_pwait => epoll_wait(descriptor, arg1, arg2, arg3 as i32),
+        libc::SYS_epoll_wait | libc::SYS_epoll_pwait => epoll_wait(fd, arg1, arg2, arg3 as i32),
         libc::SYS_eventfd2 => install_descriptor(
             FileKind::EventFd(arg0 as u64),
             arg1 as i32 & libc::EFD_NONBLOCK == 0,
         ),
-        libc::SYS_close if descriptor < FIRST_SIMULATED_FD => real_syscall(syscall_number, arguments),
+        libc::SYS_close if fd < FIRST_SIMULATED_FD => real_syscall(syscall_number, arguments),
         libc::SYS_close => borrow_world(|world| {
             world
-                .close(descriptor)
+                .close(fd)
                 .map_or(errno_result(libc::EBADF), |()| 0)
         }),
         libc::SYS_fcntl => fcntl(arguments),
@@ -130,7 +130,7 @@ fn dispatch(syscall_number: libc::c_long, arguments: [usize; 6]) -> SyscallResul
             borrow_world(|world| {
                 match world
                     .descriptors
-                    .find(descriptor)
+                    .file_id_of(fd)
                     .and_then(|file_id| world.descriptors.get(file_id))
                 {
                     Some(file) => {
@@ -144,7 +144,7 @@ fn dispatch(syscall_number: libc::c_long, arguments: [usize; 6]) -> SyscallResul
         libc::SYS_ioctl => errno_result(libc::ENOTTY),
         libc::SYS_prctl => {
             if arg0 as i32 == libc::PR_SET_NAME && user::c_str(arg1).starts_with(SLED_THREAD_NAME_PREFIX) {
-                borrow_world(|world| world.threads.move_current_to(0));
+                borrow_world(|world| world.scheduler.move_current_to(0));
             }
             0
         }
@@ -154,8 +154,8 @@ fn dispatch(syscall_number: libc::c_long, arguments: [usize; 6]) -> SyscallResul
         }
         libc::SYS_exit_group => exit_process(arg0 as i32),
         libc::SYS_tgkill | libc::SYS_tkill | libc::SYS_kill => exit_process(128 + libc::SIGABRT),
-        libc::SYS_getpid => 1000 + borrow_world(|world| world.machine()) as SyscallResult,
-        libc::SYS_gettid => 10_000 + borrow_world(|world| world.threads.current()) as SyscallResult,
+        libc::SYS_getpid => 1000 + borrow_world(|world| world.current_machine()) as SyscallResult,
+        libc::SYS_gettid => 10_000 + borrow_world(|world| world.scheduler.current_thread_id()) as SyscallResult,
         libc::SYS_getuid
         | libc::SYS_geteuid
         | libc::SYS_getgid
@@ -183,8 +183,8 @@ fn dispatch(syscall_number: libc::c_long, arguments: [usize; 6]) -> SyscallResul
         }
         libc::SYS_uname => {
             let mut uts_name: libc::utsname = user::zeroed();
-            let name = format!("machine-{}", borrow_world(|world| world.machine()));
-            for (slot, byte) in uts_name.nodename.iter_mut().zip(name.bytes()) {
+            let host_name = format!("machine-{}", borrow_world(|world| world.current_machine()));
+            for (slot, byte) in uts_name.nodename.iter_mut().zip(host_name.bytes()) {
                 *slot = byte as i8;
             }
             user::write_value(arg0, uts_name);
@@ -203,28 +203,31 @@ fn dispatch(syscall_number: libc::c_long, arguments: [usize; 6]) -> SyscallResul
 /// Creates an open file of the given kind, and returns a new descriptor for it.
 pub fn install_descriptor(kind: FileKind, is_blocking: bool) -> SyscallResult {
     borrow_world(|world| {
-        let (machine, file_id) = (world.machine(), world.descriptors.create_open_file(kind));
+        let (machine, file_id) = (
+            world.current_machine(),
+            world.descriptors.create_open_file(kind),
+        );
         world.descriptors.assign_fd(file_id, machine, is_blocking) as SyscallResult
     })
 }
 
-fn futex([address, op, value, timespec_address, ..]: [usize; 6]) -> SyscallResult {
+fn futex([futex_address, op, value, timespec_address, ..]: [usize; 6]) -> SyscallResult {
     let op = op as i32;
     let is_pthread_join_wait = op & libc::FUTEX_PRIVATE_FLAG == 0;
     match op & !(libc::FUTEX_PRIVATE_FLAG | libc::FUTEX_CLOCK_REALTIME) {
-        libc::FUTEX_WAKE | libc::FUTEX_WAKE_BITSET => {
-            borrow_world(|world| world.threads.wake_futex_waiters(address, value) as SyscallResult)
-        }
+        libc::FUTEX_WAKE | libc::FUTEX_WAKE_BITSET => borrow_world(|world| {
+            world.scheduler.wake_futex_waiters(futex_address, value) as SyscallResult
+        }),
         command @ (libc::FUTEX_WAIT | libc::FUTEX_WAIT_BITSET) => {
-            if user::read_value::<u32>(address) != Some(value as u32) {
+            if user::read_value::<u32>(futex_address) != Some(value as u32) {
                 return errno_result(libc::EAGAIN);
             }
-            let deadline = user::read_timespec_ns(timespec_address).map(|timespec_ns| {
+            let deadline_ns = user::read_timespec_ns(timespec_address).map(|timespec_ns| {
                 borrow_world(|world| {
-                    let clock = world.clock();
+                    let clock = world.current_clock();
                     match command {
                         libc::FUTEX_WAIT => {
-                            clock.world_time_at(clock.reading_at(world.now) + timespec_ns)
+                            clock.world_time_at(clock.reading_at(world.now_ns) + timespec_ns)
                         }
                         _ if op & libc::FUTEX_CLOCK_REALTIME != 0 => clock.world_time_at(
                             timespec_ns.saturating_sub(super::clock::wall_clock_offset_ns(clock)),
@@ -235,13 +238,13 @@ fn futex([address, op, value, timespec_address, ..]: [usize; 6]) -> SyscallResul
             });
             borrow_world(|world| {
                 world
-                    .threads
-                    .add_futex_waiter(address, is_pthread_join_wait);
+                    .scheduler
+                    .add_futex_waiter(futex_address, is_pthread_join_wait);
             });
-            if wait(deadline) {
+            if wait(deadline_ns) {
                 return 0;
             }
-            borrow_world(|world| world.threads.remove_futex_waiter(address));
+            borrow_world(|world| world.scheduler.remove_futex_waiter(futex_address));
             errno_result(libc::ETIMEDOUT)
         }
         _ => abort(&format!(
@@ -254,30 +257,31 @@ fn sleep(time_ns: Option<u64>, is_absolute: bool) -> SyscallResult {
     let Some(time_ns) = time_ns else {
         return errno_result(libc::EFAULT);
     };
-    let deadline = borrow_world(|world| {
-        let clock = world.clock();
+    let deadline_ns = borrow_world(|world| {
+        let clock = world.current_clock();
         clock.world_time_at(if is_absolute {
             time_ns
         } else {
-            clock.reading_at(world.now) + time_ns
+            clock.reading_at(world.now_ns) + time_ns
         })
     });
-    wait(Some(deadline));
+    wait(Some(deadline_ns));
     0
 }
 
 fn epoll_wait(fd: i32, events_address: usize, max_events: usize, timeout_ms: i32) -> SyscallResult {
-    let Some(epoll_id) = borrow_world(|world| world.descriptors.find(fd)) else {
+    let Some(epoll_file_id) = borrow_world(|world| world.descriptors.file_id_of(fd)) else {
         return errno_result(libc::EBADF);
     };
-    let deadline = (timeout_ms >= 0).then(|| {
+    let deadline_ns = (timeout_ms >= 0).then(|| {
         borrow_world(|world| {
-            let clock = world.clock();
-            clock.world_time_at(clock.reading_at(world.now) + timeout_ms as u64 * 1_000_000)
+            let clock = world.current_clock();
+            clock.world_time_at(clock.reading_at(world.now_ns) + timeout_ms as u64 * 1_000_000)
         })
     });
     loop {
-        let Some(events) = borrow_world(|world| world.collect_events(epoll_id, max_events)) else {
+        let Some(events) = borrow_world(|world| world.collect_events(epoll_file_id, max_events))
+        else {
             return errno_result(libc::EINVAL);
         };
         if !events.is_empty() || timeout_ms == 0 {
@@ -289,9 +293,9 @@ fn epoll_wait(fd: i32, events_address: usize, max_events: usize, timeout_ms: i32
             }
             return events.len() as SyscallResult;
         }
-        borrow_world(|world| world.add_epoll_waiter(epoll_id));
-        if !wait(deadline) {
-            borrow_world(|world| world.remove_epoll_waiter(epoll_id));
+        borrow_world(|world| world.add_epoll_waiter(epoll_file_id));
+        if !wait(deadline_ns) {
+            borrow_world(|world| world.remove_epoll_waiter(epoll_file_id));
             return 0;
         }
     }
@@ -306,10 +310,10 @@ fn fcntl([fd, command, value, ..]: [usize; 6]) -> SyscallResult {
         );
     }
     borrow_world(|world| {
-        let Some(file_id) = world.descriptors.find(fd) else {
+        let Some(file_id) = world.descriptors.file_id_of(fd) else {
             return errno_result(libc::EBADF);
         };
-        let machine = world.machine();
+        let machine = world.current_machine();
         let Some(file) = world.descriptors.get(file_id) else {
             return errno_result(libc::EBADF);
         };
@@ -342,7 +346,7 @@ pub fn retry_blocking(fd: i32, mut operation: impl FnMut() -> SyscallResult) -> 
     /// Retry interval of a blocked call.
     const POLL_INTERVAL_NS: u64 = 100_000;
     let is_blocking = borrow_world(|world| {
-        let file_id = world.descriptors.find(fd);
+        let file_id = world.descriptors.file_id_of(fd);
         file_id
             .and_then(|file_id| world.descriptors.get(file_id))
             .is_some_and(|file| file.is_blocking)

@@ -8,7 +8,7 @@
 use super::gate::{self, real_syscall};
 use super::killed::DEAD_MACHINE;
 use super::spin::SpinDetector;
-use super::world::{Event, Machine, World, borrow_world};
+use super::world::{Event, MachineId, World, borrow_world};
 use std::collections::{BTreeMap, VecDeque};
 use std::ffi::c_void;
 use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU32, Ordering};
@@ -31,7 +31,7 @@ enum State {
 }
 
 struct Thread {
-    machine: Machine,
+    machine: MachineId,
     state: State,
     /// Incremented for each wait, so that the timeout of an earlier wait cannot end a later one.
     wait_id: u64,
@@ -57,7 +57,7 @@ pub struct Scheduler {
     join_futexes: Vec<usize>,
     /// Suspended (frozen) machines, each with the ids of the threads that will become runnable when
     /// the machine is resumed.
-    frozen_machines: BTreeMap<Machine, Vec<usize>>,
+    frozen_machines: BTreeMap<MachineId, Vec<usize>>,
 }
 
 /// TID of the real thread that has the turn, or 0 while a thread is starting. The spin detector's
@@ -71,7 +71,7 @@ static IS_ACTIVE: AtomicBool = AtomicBool::new(false);
 impl Scheduler {
     /// Creates the scheduler, with the calling thread as the first thread, on machine 0.
     pub fn new() -> Self {
-        let mut threads = Self {
+        let mut scheduler = Self {
             threads_by_id: Vec::with_capacity(4096),
             run_queue: Vec::with_capacity(4096),
             current_thread_id: 0,
@@ -80,13 +80,13 @@ impl Scheduler {
             join_futexes: Vec::new(),
             frozen_machines: BTreeMap::new(),
         };
-        threads.add_thread(0, calling_host_tid());
-        threads.set_current(0);
-        threads.run_queue.clear();
-        threads
+        scheduler.add_thread(0, calling_host_tid());
+        scheduler.set_current_thread(0);
+        scheduler.run_queue.clear();
+        scheduler
     }
 
-    fn add_thread(&mut self, machine: Machine, host_tid: i32) -> &'static AtomicU32 {
+    fn add_thread(&mut self, machine: MachineId, host_tid: i32) -> &'static AtomicU32 {
         let turn_futex: &'static AtomicU32 = Box::leak(Box::default());
         self.run_queue.push(self.threads_by_id.len());
         self.threads_by_id.push(Thread {
@@ -102,27 +102,27 @@ impl Scheduler {
     }
 
     /// Returns the current thread's machine.
-    pub fn machine(&self) -> Machine {
+    pub fn current_machine(&self) -> MachineId {
         self.threads_by_id[self.current_thread_id].machine
     }
 
     /// Returns the current thread's spin detector.
-    pub fn spin_detector(&mut self) -> &mut SpinDetector {
+    pub fn current_spin_detector(&mut self) -> &mut SpinDetector {
         &mut self.threads_by_id[self.current_thread_id].spin_detector
     }
 
-    fn set_current(&mut self, thread_id: usize) -> &'static AtomicU32 {
+    fn set_current_thread(&mut self, thread_id: usize) -> &'static AtomicU32 {
         self.current_thread_id = thread_id;
         RUNNING_TID.store(self.threads_by_id[thread_id].host_tid, Ordering::Relaxed);
         self.threads_by_id[thread_id].turn_futex
     }
 
-    pub fn current(&self) -> usize {
+    pub fn current_thread_id(&self) -> usize {
         self.current_thread_id
     }
 
-    /// Moves the current thread to `machine`. Threads that it spawns inherit the machine.
-    pub fn move_current_to(&mut self, machine: Machine) {
+    /// Moves the current thread to `current_machine`. Threads that it spawns inherit the machine.
+    pub fn move_current_to(&mut self, machine: MachineId) {
         self.threads_by_id[self.current_thread_id].machine = machine;
     }
 
@@ -173,9 +173,9 @@ impl Scheduler {
 
     /// Removes the current thread from a futex word's queue.
     pub fn remove_futex_waiter(&mut self, address: usize) {
-        let current_thread = self.current_thread_id;
+        let current_id = self.current_thread_id;
         if let Some(waiters) = self.futex_waiters.get_mut(&address) {
-            waiters.retain(|waiter| *waiter != current_thread);
+            waiters.retain(|waiter| *waiter != current_id);
         }
     }
 
@@ -195,7 +195,7 @@ impl Scheduler {
 
     /// Kills a machine's threads. The threads keep running until they have released any
     /// process-wide locks, and are then parked; see [`super::killed`].
-    pub fn kill_machine(&mut self, machine: Machine) {
+    pub fn kill_machine(&mut self, machine: MachineId) {
         self.freeze(machine, false);
         for thread in self
             .threads_by_id
@@ -207,7 +207,7 @@ impl Scheduler {
     }
 
     /// Suspends all threads of a machine, or resumes them if `is_frozen` is false.
-    pub fn freeze(&mut self, machine: Machine, is_frozen: bool) {
+    pub fn freeze(&mut self, machine: MachineId, is_frozen: bool) {
         if is_frozen {
             self.frozen_machines.entry(machine).or_default();
         } else {
@@ -215,7 +215,7 @@ impl Scheduler {
             self.run_queue.extend(
                 suspended_threads
                     .into_iter()
-                    .filter(|thread| self.threads_by_id[*thread].state == State::Ready),
+                    .filter(|thread_id| self.threads_by_id[*thread_id].state == State::Ready),
             );
         }
     }
@@ -223,10 +223,10 @@ impl Scheduler {
 
 impl World {
     pub(super) fn on_wait_timeout(&mut self, thread_id: usize, wait_id: u64) {
-        let waiter = &mut self.threads.threads_by_id[thread_id];
+        let waiter = &mut self.scheduler.threads_by_id[thread_id];
         if waiter.state == State::Waiting && waiter.wait_id == wait_id {
             waiter.state = State::Ready;
-            self.threads.run_queue.push(thread_id);
+            self.scheduler.run_queue.push(thread_id);
         }
     }
 
@@ -234,13 +234,13 @@ impl World {
     fn pick_next_thread(&mut self) -> usize {
         loop {
             self.run_due_events();
-            if !self.threads.run_queue.is_empty() {
-                let index = self.random.below(self.threads.run_queue.len() as u64) as usize;
-                let thread_id = self.threads.run_queue.swap_remove(index);
+            if !self.scheduler.run_queue.is_empty() {
+                let index = self.random.below(self.scheduler.run_queue.len() as u64) as usize;
+                let thread_id = self.scheduler.run_queue.swap_remove(index);
                 match self
-                    .threads
+                    .scheduler
                     .frozen_machines
-                    .get_mut(&self.threads.threads_by_id[thread_id].machine)
+                    .get_mut(&self.scheduler.threads_by_id[thread_id].machine)
                 {
                     Some(suspended_threads) => suspended_threads.push(thread_id),
                     None => return thread_id,
@@ -250,7 +250,7 @@ impl World {
             let Some(((next_event_ns, _), _)) = self.events.first_key_value() else {
                 super::abort("deadlock: all simulated threads are waiting and no event is pending");
             };
-            self.now = *next_event_ns;
+            self.now_ns = *next_event_ns;
         }
     }
 }
@@ -259,11 +259,12 @@ impl World {
 /// waiting.
 fn switch_thread() {
     let (own_turn_futex, next_turn_futex) = borrow_world(|world| {
-        let current_id = world.threads.current_thread_id;
-        let next_thread = world.pick_next_thread();
+        let current_id = world.scheduler.current_thread_id;
+        let next_thread_id = world.pick_next_thread();
         (
-            world.threads.threads_by_id[current_id].turn_futex,
-            (next_thread != current_id).then(|| world.threads.set_current(next_thread)),
+            world.scheduler.threads_by_id[current_id].turn_futex,
+            (next_thread_id != current_id)
+                .then(|| world.scheduler.set_current_thread(next_thread_id)),
         )
     });
     if let Some(next_turn_futex) = next_turn_futex {
@@ -296,7 +297,7 @@ fn await_turn(turn_futex: &AtomicU32) {
 /// Waits until the exiting real thread is gone, and wakes the threads that wait for it in
 /// `pthread_join`.
 fn reap_exiting_thread() {
-    let Some(host_tid) = borrow_world(|world| world.threads.exiting_tid.take()) else {
+    let Some(host_tid) = borrow_world(|world| world.scheduler.exiting_tid.take()) else {
         return;
     };
     let pid = real_syscall(libc::SYS_getpid, [0; 6]) as usize;
@@ -304,45 +305,45 @@ fn reap_exiting_thread() {
         real_syscall(libc::SYS_sched_yield, [0; 6]);
     }
     // The real kernel has cleared the futex word on which `pthread_join` waits.
-    borrow_world(|world| world.threads.wake_joiners());
+    borrow_world(|world| world.scheduler.wake_joiners());
 }
 
 /// Blocks the current thread until it is woken, or until the simulation's global time
-/// (`World::now`) reaches `deadline`. Returns `true` if the thread was woken, and `false` on
+/// (`World::now_ns`) reaches `deadline_ns`. Returns `true` if the thread was woken, and `false` on
 /// timeout.
-pub fn wait(deadline: Option<u64>) -> bool {
+pub fn wait(deadline_ns: Option<u64>) -> bool {
     borrow_world(|world| {
-        let current_id = world.threads.current_thread_id;
-        let thread = &mut world.threads.threads_by_id[current_id];
+        let current_id = world.scheduler.current_thread_id;
+        let thread = &mut world.scheduler.threads_by_id[current_id];
         thread.state = State::Waiting;
         thread.is_woken = false;
         thread.wait_id += 1;
         let wait_id = thread.wait_id;
-        if let Some(deadline) = deadline {
+        if let Some(deadline_ns) = deadline_ns {
             world.schedule(
-                deadline,
+                deadline_ns,
                 Event::Timeout {
-                    thread: current_id,
+                    thread_id: current_id,
                     wait_id,
                 },
             );
         }
     });
     switch_thread();
-    borrow_world(|world| world.threads.threads_by_id[world.threads.current_thread_id].is_woken)
+    borrow_world(|world| world.scheduler.threads_by_id[world.scheduler.current_thread_id].is_woken)
 }
 
 /// Blocks the current thread for the given simulated time.
 pub fn pause(duration_ns: u64) {
-    let deadline = borrow_world(|world| world.now + duration_ns);
-    wait(Some(deadline));
+    let deadline_ns = borrow_world(|world| world.now_ns + duration_ns);
+    wait(Some(deadline_ns));
 }
 
 /// Advances time by the cost of a system call, and may preempt the current thread.
 pub fn charge_syscall() {
     let is_preempted = borrow_world(|world| {
-        world.threads.spin_detector().reset();
-        world.now += SYSCALL_COST_NS;
+        world.scheduler.current_spin_detector().reset();
+        world.now_ns += SYSCALL_COST_NS;
         world.random.once_in(SYSCALLS_PER_PREEMPTION)
     });
     if is_preempted {
@@ -353,11 +354,11 @@ pub fn charge_syscall() {
 /// Implements `sched_yield`. If no other thread is runnable, advances time to the next event.
 pub fn yield_now() {
     borrow_world(|world| {
-        world.now += YIELD_COST_NS;
-        if world.threads.run_queue.is_empty()
+        world.now_ns += YIELD_COST_NS;
+        if world.scheduler.run_queue.is_empty()
             && let Some(((next_event_ns, _), _)) = world.events.first_key_value()
         {
-            world.now = world.now.max(*next_event_ns);
+            world.now_ns = world.now_ns.max(*next_event_ns);
         }
     });
     reschedule();
@@ -365,8 +366,8 @@ pub fn yield_now() {
 
 fn reschedule() {
     borrow_world(|world| {
-        let current = world.threads.current_thread_id;
-        world.threads.run_queue.push(current);
+        let current_id = world.scheduler.current_thread_id;
+        world.scheduler.run_queue.push(current_id);
     });
     switch_thread();
 }
@@ -374,8 +375,8 @@ fn reschedule() {
 /// Parks the current thread permanently, without freeing its stack or anything that it holds.
 pub fn park_forever() -> ! {
     borrow_world(|world| {
-        let current = world.threads.current_thread_id;
-        world.threads.threads_by_id[current].state = State::Dead;
+        let current_id = world.scheduler.current_thread_id;
+        world.scheduler.threads_by_id[current_id].state = State::Dead;
     });
     loop {
         switch_thread();
@@ -385,11 +386,11 @@ pub fn park_forever() -> ! {
 /// Gives the turn to the next thread, and exits the real thread.
 pub fn exit_thread() -> ! {
     let next_turn_futex = borrow_world(|world| {
-        let threads = &mut world.threads;
-        threads.threads_by_id[threads.current_thread_id].state = State::Dead;
-        threads.exiting_tid = Some(threads.threads_by_id[threads.current_thread_id].host_tid);
-        let next_thread = world.pick_next_thread();
-        world.threads.set_current(next_thread)
+        let scheduler = &mut world.scheduler;
+        scheduler.threads_by_id[scheduler.current_thread_id].state = State::Dead;
+        scheduler.exiting_tid = Some(scheduler.threads_by_id[scheduler.current_thread_id].host_tid);
+        let next_thread_id = world.pick_next_thread();
+        world.scheduler.set_current_thread(next_thread_id)
     });
     give_turn(next_turn_futex);
     loop {
@@ -440,7 +441,7 @@ struct SpawnInfo {
 /// Same requirements as `pthread_create`.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn pthread_create(
-    thread: *mut u64,
+    out_thread_id: *mut u64,
     attributes: *const c_void,
     start_routine: ThreadStartFn,
     argument: *mut c_void,
@@ -455,20 +456,20 @@ unsafe extern "C" fn pthread_create(
     };
     if !is_active() {
         // SAFETY: the caller's arguments are passed on unchanged.
-        return unsafe { real_pthread_create(thread, attributes, start_routine, argument) };
+        return unsafe { real_pthread_create(out_thread_id, attributes, start_routine, argument) };
     }
-    let turn_futex = borrow_world(|world| world.threads.add_thread(world.machine(), 0));
+    let turn_futex = borrow_world(|world| world.scheduler.add_thread(world.current_machine(), 0));
     let spawn_info: &'static SpawnInfo = Box::leak(Box::new(SpawnInfo {
         start_routine,
         argument,
         turn_futex,
         has_started: AtomicBool::new(false),
     }));
-    // SAFETY: the caller's `thread` and `attributes` are passed on unchanged, and `thread_main`
+    // SAFETY: the caller's `out_thread_id` and `attributes` are passed on unchanged, and `thread_main`
     // gets the `SpawnInfo` that it expects.
     let error_code = unsafe {
         real_pthread_create(
-            thread,
+            out_thread_id,
             attributes,
             thread_main,
             (&raw const *spawn_info).cast_mut().cast(),
@@ -495,8 +496,8 @@ extern "C" fn thread_main(spawn_info: *mut c_void) -> *mut c_void {
     spawn_info.has_started.store(true, Ordering::Release);
     await_turn(spawn_info.turn_futex);
     borrow_world(|world| {
-        let (current_id, host_tid) = (world.threads.current_thread_id, calling_host_tid());
-        world.threads.threads_by_id[current_id].host_tid = host_tid;
+        let (current_id, host_tid) = (world.scheduler.current_thread_id, calling_host_tid());
+        world.scheduler.threads_by_id[current_id].host_tid = host_tid;
         RUNNING_TID.store(host_tid, Ordering::Relaxed);
     });
     gate::start_intercepting();

@@ -18,7 +18,7 @@ const LINE_BYTES_MAX: usize = 2048;
 pub struct Trace {
     digest: u64,
     step_count: u64,
-    buffer: Vec<u8>,
+    log_buffer: Vec<u8>,
     is_log_enabled: bool,
 }
 
@@ -27,49 +27,49 @@ impl Trace {
         Self {
             digest: 0xcbf2_9ce4_8422_2325,
             step_count: 0,
-            buffer: Vec::with_capacity(BUFFER_BYTES),
+            log_buffer: Vec::with_capacity(BUFFER_BYTES),
             is_log_enabled,
         }
     }
 
     /// Adds a step to the digest.
-    pub fn record_step(&mut self, words: [u64; 4]) {
+    pub fn record_step(&mut self, step_fields: [u64; 4]) {
         self.step_count += 1;
-        for word in words {
+        for word in step_fields {
             self.digest = (self.digest ^ word)
                 .wrapping_mul(0x0000_0100_0000_01b3)
                 .rotate_left(23);
         }
     }
 
-    pub fn is_enabled(&self) -> bool {
+    pub fn is_log_enabled(&self) -> bool {
         self.is_log_enabled
     }
 
     /// Appends a line to the text log.
-    pub fn log_line(&mut self, now_ns: u64, source: &str, message: std::fmt::Arguments<'_>) {
+    pub fn log_line(&mut self, now_ns: u64, source_label: &str, message: std::fmt::Arguments<'_>) {
         if !self.is_log_enabled {
             return;
         }
-        if self.buffer.len() + LINE_BYTES_MAX > BUFFER_BYTES {
+        if self.log_buffer.len() + LINE_BYTES_MAX > BUFFER_BYTES {
             self.flush();
         }
         let mut line_writer = TruncatingWriter {
-            buffer: &mut self.buffer,
+            buffer: &mut self.log_buffer,
             remaining_bytes: LINE_BYTES_MAX - 1,
         };
         let _ = write!(
             line_writer,
-            "{:4}.{:09} {source:<12} {message}",
+            "{:4}.{:09} {source_label:<12} {message}",
             now_ns / 1_000_000_000,
             now_ns % 1_000_000_000
         );
-        self.buffer.push(b'\n');
+        self.log_buffer.push(b'\n');
     }
 
     /// Writes out the buffered text.
     pub fn flush(&mut self) {
-        let mut unwritten_bytes = self.buffer.as_slice();
+        let mut unwritten_bytes = self.log_buffer.as_slice();
         while !unwritten_bytes.is_empty() {
             let write_result = real_syscall(
                 libc::SYS_write,
@@ -87,7 +87,7 @@ impl Trace {
             };
             unwritten_bytes = &unwritten_bytes[written_bytes..];
         }
-        self.buffer.clear();
+        self.log_buffer.clear();
     }
 
     /// Returns the number of steps and their digest.

@@ -49,7 +49,7 @@ pub fn write_value<T>(address: usize, value: T) {
 }
 
 /// Reads the array of `count` `iovec`s at `address`. Yields the address and length of each buffer.
-pub fn iovecs(address: usize, count: usize) -> impl Iterator<Item = (usize, usize)> {
+pub fn read_iovecs(address: usize, count: usize) -> impl Iterator<Item = (usize, usize)> {
     (0..count).filter_map(move |index| {
         let iovec: libc::iovec = read_value(address + index * size_of::<libc::iovec>())?;
         Some((iovec.iov_base.addr(), iovec.iov_len))

@@ -14,15 +14,15 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 /// The number of a simulated machine. Machine 0 runs the simulation driver.
-pub type Machine = usize;
+pub type MachineId = usize;
 
 /// The complete state of the simulation.
 pub struct World {
     /// The simulation's global time ("world time"), in nanoseconds since the start.
-    pub now: u64,
+    pub now_ns: u64,
     /// The source of all randomness, initialised from the seed.
     pub random: Random,
-    pub threads: Scheduler,
+    pub scheduler: Scheduler,
     /// Pending events, keyed by time and sequence number.
     pub events: BTreeMap<(u64, u64), Event>,
     /// Sequence number of the most recently scheduled event.
@@ -30,7 +30,7 @@ pub struct World {
     pub descriptors: DescriptorTable,
     pub disks: Disks,
     pub network: Network,
-    pub clocks: BTreeMap<Machine, Clock>,
+    pub clocks: BTreeMap<MachineId, Clock>,
     pub trace: Trace,
 }
 
@@ -38,13 +38,13 @@ pub struct World {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Event {
     /// A thread's wait times out. Ignored if that wait has already ended.
-    Timeout { thread: usize, wait_id: u64 },
+    Timeout { thread_id: usize, wait_id: u64 },
     /// The next TCP segment arrives at a stream socket.
-    SegmentArrival { stream: usize },
+    SegmentArrival { stream_id: usize },
     /// A connecting stream's SYN arrives at the server.
-    Connect { stream: usize, retry_count: u32 },
+    Connect { stream_id: usize, retry_count: u32 },
     /// A stream sends a keep-alive probe to its peer.
-    Probe { stream: usize },
+    Probe { stream_id: usize },
 }
 
 /// A machine's clock, relative to world time.
@@ -56,7 +56,7 @@ pub struct Clock {
     pub speed_per_1024: u64,
     /// The world time at which `speed_per_1024` last changed, and this clock's reading at that
     /// time. Both are in nanoseconds.
-    pub last_rate_change: (u64, u64),
+    pub last_speed_change: (u64, u64),
 }
 
 impl Default for Clock {
@@ -64,7 +64,7 @@ impl Default for Clock {
         Self {
             wall_offset_ns: 0,
             speed_per_1024: 1024,
-            last_rate_change: (0, 0),
+            last_speed_change: (0, 0),
         }
     }
 }
@@ -72,14 +72,14 @@ impl Default for Clock {
 impl Clock {
     /// Returns the monotonic clock's reading at world time `now_ns`.
     pub fn reading_at(&self, now_ns: u64) -> u64 {
-        self.last_rate_change.1 + (now_ns - self.last_rate_change.0) * self.speed_per_1024 / 1024
+        self.last_speed_change.1 + (now_ns - self.last_speed_change.0) * self.speed_per_1024 / 1024
     }
 
-    /// Returns the world time at which the monotonic clock reaches `reading`.
-    pub fn world_time_at(&self, reading: u64) -> u64 {
-        self.last_rate_change.0
-            + reading
-                .saturating_sub(self.last_rate_change.1)
+    /// Returns the world time at which the monotonic clock reaches `reading_ns`.
+    pub fn world_time_at(&self, reading_ns: u64) -> u64 {
+        self.last_speed_change.0
+            + reading_ns
+                .saturating_sub(self.last_speed_change.1)
                 .saturating_mul(1024)
                 .div_ceil(self.speed_per_1024)
     }
@@ -129,25 +129,25 @@ impl World {
     pub fn schedule(&mut self, time_ns: u64, event: Event) {
         self.last_event_sequence += 1;
         self.events
-            .insert((time_ns.max(self.now), self.last_event_sequence), event);
+            .insert((time_ns.max(self.now_ns), self.last_event_sequence), event);
     }
 
     /// Returns the current thread's machine.
-    pub fn machine(&self) -> Machine {
-        self.threads.machine()
+    pub fn current_machine(&self) -> MachineId {
+        self.scheduler.current_machine()
     }
 
     /// Returns the current machine's clock.
-    pub fn clock(&self) -> Clock {
+    pub fn current_clock(&self) -> Clock {
         self.clocks
-            .get(&self.machine())
+            .get(&self.current_machine())
             .copied()
             .unwrap_or_default()
     }
 
     pub fn run_due_events(&mut self) {
         while let Some(entry) = self.events.first_entry() {
-            if entry.key().0 > self.now {
+            if entry.key().0 > self.now_ns {
                 break;
             }
             let event = entry.remove();
@@ -158,15 +158,15 @@ impl World {
     fn handle_event(&mut self, event: Event) {
         match event {
             Event::Timeout {
-                thread,
+                thread_id: thread,
                 wait_id: expired_wait_id,
             } => self.on_wait_timeout(thread, expired_wait_id),
-            Event::SegmentArrival { stream } => self.deliver_next_segment(stream),
+            Event::SegmentArrival { stream_id: stream } => self.deliver_next_segment(stream),
             Event::Connect {
-                stream,
+                stream_id: stream,
                 retry_count,
             } => self.on_syn_arrival(stream, retry_count),
-            Event::Probe { stream } => self.probe(stream),
+            Event::Probe { stream_id: stream } => self.probe(stream),
         }
     }
 }

@@ -1,7 +1,9 @@
 //! Batch requests of the workload. Each item of a batch is recorded as a separate operation, with
 //! the batch's start and end times. The history checkers thus treat it like a single request.
 
-use super::{COLD_KEY_COUNT, HOT_KEY_COUNT, OPERATION_TIMEOUT, WRITE_ONCE_KEY_COUNT, Worker};
+use super::{
+    COLD_KEY_COUNT, HOT_KEY_COUNT, OPERATION_TIMEOUT, WRITE_ONCE_KEY_COUNT, WorkloadClient,
+};
 use crate::load::history::{Action, Condition, Outcome};
 use crate::load::value::OBJECT_BYTES_MIN;
 use rand::RngExt as _;
@@ -12,36 +14,37 @@ use tokio::time::timeout;
 const BATCH_KEYS_MAX: usize = 6;
 /// Each object in a PUT batch gets one of these size limits at random. Most objects are small
 /// enough to travel in the batch request; the SDK sends the few larger ones as separate PUTs.
-const VALUE_SIZE_LIMITS: [u64; 4] = [4 << 10, 4 << 10, 64 << 10, 512 << 10];
+const OBJECT_SIZE_LIMITS: [u64; 4] = [4 << 10, 4 << 10, 64 << 10, 512 << 10];
 const TIMEOUT_REASON: &str = "the batch request timed out";
 
-impl Worker {
-    /// Chooses distinct random keys. Each entry of `prefixes` is (prefix, number of keys under it).
-    fn choose_keys(&mut self, prefixes: &[(&str, u32)]) -> BTreeSet<String> {
-        let count = self.random.random_range(2..=BATCH_KEYS_MAX);
+impl WorkloadClient {
+    /// Chooses distinct random keys. Each entry of `prefixes_and_key_counts` is (prefix, number of keys under it).
+    fn choose_keys(&mut self, prefixes_and_key_counts: &[(&str, u32)]) -> BTreeSet<String> {
+        let draw_count = self.rng.random_range(2..=BATCH_KEYS_MAX);
         let choose_key = |_| {
-            let (prefix, key_count) = prefixes[self.random.random_range(0..prefixes.len())];
-            format!("{prefix}/{}", self.random.random_range(0..key_count))
+            let (prefix, key_count) =
+                prefixes_and_key_counts[self.rng.random_range(0..prefixes_and_key_counts.len())];
+            format!("{prefix}/{}", self.rng.random_range(0..key_count))
         };
-        (0..count).map(choose_key).collect()
+        (0..draw_count).map(choose_key).collect()
     }
 
     pub(super) async fn perform_get_batch(&mut self) {
-        let prefixes = [
+        let prefixes_and_key_counts = [
             ("hot", HOT_KEY_COUNT),
             ("cold", COLD_KEY_COUNT),
             ("kept", WRITE_ONCE_KEY_COUNT),
         ];
         let mut items = Vec::new();
-        for key in self.choose_keys(&prefixes) {
-            let range = if self.random.random_ratio(1, 4) {
+        for key in self.choose_keys(&prefixes_and_key_counts) {
+            let range = if self.rng.random_ratio(1, 4) {
                 self.random_read_range(&key)
             } else {
                 Range::All
             };
             items.push(GetItem::new(key).with_range(range));
         }
-        let start_us = self.journal.now_us();
+        let start_us = self.recorder.now_us();
         let outcomes = timeout(OPERATION_TIMEOUT, self.batch_endpoint.get_many(&items)).await;
         let outcomes = outcomes.unwrap_or_else(|_| {
             vec![Some(Outcome::Failed(TIMEOUT_REASON.to_owned())); items.len()]
@@ -53,7 +56,7 @@ impl Worker {
                 Action::GetRange
             };
             if let Some(outcome) = outcome {
-                self.record(&item.key, action, start_us, outcome);
+                self.record_operation(&item.key, action, start_us, outcome);
             }
         }
     }
@@ -61,21 +64,18 @@ impl Worker {
     pub(super) async fn perform_put_batch(&mut self) {
         let mut writes = Vec::new();
         for key in self.choose_keys(&[("hot", HOT_KEY_COUNT), ("cold", COLD_KEY_COUNT)]) {
-            let condition = match (
-                self.random.random_range(0..5),
-                self.last_seen_values.get(&key),
-            ) {
+            let condition = match (self.rng.random_range(0..5), self.last_seen_values.get(&key)) {
                 (0, _) => Condition::Absent,
                 (1, Some(last_value)) => Condition::Is(*last_value),
                 _ => Condition::None,
             };
-            let max_bytes = VALUE_SIZE_LIMITS[self.random.random_range(0..VALUE_SIZE_LIMITS.len())];
+            let max_bytes = OBJECT_SIZE_LIMITS[self.rng.random_range(0..OBJECT_SIZE_LIMITS.len())];
             let object_bytes = self
-                .random
+                .rng
                 .random_range(OBJECT_BYTES_MIN..max_bytes.min(self.object_bytes_max));
             writes.push((key, self.next_value(object_bytes), condition));
         }
-        let start_us = self.journal.now_us();
+        let start_us = self.recorder.now_us();
         let outcomes = timeout(OPERATION_TIMEOUT, self.batch_endpoint.put_many(&writes)).await;
         let outcomes = outcomes
             .unwrap_or_else(|_| vec![Outcome::Unknown(TIMEOUT_REASON.to_owned()); writes.len()]);
@@ -85,7 +85,7 @@ impl Worker {
                 condition,
                 parts: false,
             };
-            self.record(&key, action, start_us, outcome);
+            self.record_operation(&key, action, start_us, outcome);
         }
     }
 }

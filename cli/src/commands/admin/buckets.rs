@@ -52,9 +52,9 @@ async fn create(name: BucketName, owner: Option<&str>, session: &Session) -> Res
         session.with_gateway(Fabric::Auto, KeysConfig::default(), async |gateway| {
             create_bucket(gateway, &name, owner).await
         });
-    let owner = create_future.await?;
-    outln!(session, "created bucket {name}, owned by {owner}");
-    session.set_result(json!({ "name": name.as_str(), "owner": owner }));
+    let owner_name = create_future.await?;
+    outln!(session, "created bucket {name}, owned by {owner_name}");
+    session.set_result(json!({ "name": name.as_str(), "owner": owner_name }));
     Ok(())
 }
 
@@ -69,13 +69,13 @@ pub(crate) async fn create_bucket(
     if let Some(bucket) = config.buckets.get(name) {
         bail!(
             "bucket {name} already exists; it is owned by {}",
-            display_name(&config, &bucket.owner)
+            user_display_name(&config, &bucket.owner)
         );
     }
-    let (owner, owner_id) = resolve_owner(&config, owner)?;
+    let (owner_credentials, owner_id) = resolve_owner(&config, owner)?;
     let mut settings = BucketSettings::default();
-    let requester = Requester::new(&owner.access_key, &owner.secret_key);
-    acls::init_bucket(
+    let requester = Requester::new(&owner_credentials.access_key, &owner_credentials.secret_key);
+    acls::authorize_and_init_bucket(
         gateway,
         (&requester, name),
         None,
@@ -84,24 +84,24 @@ pub(crate) async fn create_bucket(
     )
     .await
     .map_err(rejection_to_error)?;
-    let (name, owner, created_ms) = (name.clone(), owner_id, now_ms());
+    let (name, owner_credentials, created_ms) = (name.clone(), owner_id, now_ms());
     // Use `CreateBucket` when there are no settings, because `CreateBucketWithSettings` requires a
     // higher cluster feature level.
     let command = match settings == BucketSettings::default() {
         true => ClusterCommand::CreateBucket {
             name,
-            owner,
+            owner: owner_credentials,
             created_ms,
         },
         false => ClusterCommand::CreateBucketWithSettings {
             name,
-            owner,
+            owner: owner_credentials,
             created_ms,
             settings,
         },
     };
     super::commit_cluster_command(metadata, command).await?;
-    Ok(display_name(&config, &requester.access_key))
+    Ok(user_display_name(&config, &requester.access_key))
 }
 
 async fn remove(name: BucketName, session: &Session) -> Result<()> {
@@ -141,7 +141,7 @@ async fn list(session: &Session) -> Result<()> {
         let (name, created) = (bucket.name.to_string(), iso_date(bucket.created_ms));
         vec![
             name,
-            display_name(&config, &bucket.owner),
+            user_display_name(&config, &bucket.owner),
             created,
             versioning.to_owned(),
         ]
@@ -153,18 +153,18 @@ async fn list(session: &Session) -> Result<()> {
             Versioning::Suspended => "suspended",
         };
         json!({
-            "name": bucket.name.as_str(), "owner": display_name(&config, &bucket.owner), "created": iso_date(bucket.created_ms),
+            "name": bucket.name.as_str(), "owner": user_display_name(&config, &bucket.owner), "created": iso_date(bucket.created_ms),
             "versioning": versioning, "being_removed": bucket.state == BucketState::Closing,
         })
     };
     session.set_result(buckets.iter().map(bucket_json).collect());
     let rows: Vec<_> = buckets.into_iter().map(format_row).collect();
-    session.table(&["bucket", "owner", "created", "versions"], &rows);
+    session.print_table(&["bucket", "owner", "created", "versions"], &rows);
     Ok(())
 }
 
 /// Returns the name of the user with this access key, as `tenfour admin user list` shows it.
-fn display_name(config: &Config, access_key: &str) -> String {
+fn user_display_name(config: &Config, access_key: &str) -> String {
     let name = config
         .users
         .get(access_key)
@@ -185,7 +185,7 @@ fn resolve_owner<'a>(config: &'a Config, name_or_key: Option<&str>) -> Result<(&
         .get(&any_access_key(config, name_or_key)?)
         .context("the specified bucket owner is not a known user name or access key")?;
     let directory = iam_directory(config);
-    let Some(owner_id) = directory.owner_id(&user.access_key) else {
+    let Some(owner_id) = directory.bucket_owner_id(&user.access_key) else {
         bail!(
             "{name_or_key} is an IAM user, and IAM users cannot own buckets; create the bucket as \
              root and grant access with a policy"

@@ -4,32 +4,32 @@
 use crate::commands::session::Session;
 use anyhow::Result;
 use serde_json::{Value, json};
-use tenfour_access::policy::Finding;
+use tenfour_access::policy::LintFinding;
 use tenfour_daemon::exit::CheckFailed;
-use tenfour_ops::policy_check::findings;
+use tenfour_ops::policy_check::lint_stored_policies;
 
 /// Prints each statement that can never match, and fails if there is one.
 pub async fn run(session: &Session) -> Result<()> {
     let config = session.metadata().await?.refresh_config().await?;
-    let findings = findings(&config);
-    let mut rows = Vec::new();
+    let findings = lint_stored_policies(&config);
+    let mut json_findings = Vec::new();
     for (
         policy,
-        Finding {
-            statement,
+        LintFinding {
+            statement_label: statement,
             is_deny,
             problem,
         },
     ) in &findings
     {
         let effect = if *is_deny { "Deny" } else { "Allow" };
-        rows.push(json!({ "policy": policy, "statement": statement, "effect": effect, "problem": problem }));
+        json_findings.push(json!({ "policy": policy, "statement": statement, "effect": effect, "problem": problem }));
         // Policies are user input. Replace control characters, so that a policy cannot inject lines
         // into the output.
         let line = format!("{policy}, {statement} ({effect}): {problem}");
         session.print(line.replace(char::is_control, "\u{fffd}"));
     }
-    session.set_result(Value::Array(rows));
+    session.set_result(Value::Array(json_findings));
     if findings.is_empty() {
         session.print("no problems found");
         Ok(())

@@ -23,11 +23,11 @@ pub async fn run(session: &Session, command: CollectCommand) -> Result<()> {
         bail!("unexpected response type from the metadata service");
     };
     let new_state_mark = StateMark {
-        mark: rand::random(),
-        adopts_all: true,
+        id: rand::random(),
+        adopts_all_shards: true,
     };
     let set_mark_command = ClusterCommand::SetStateMark {
-        expected_mark: previous_state_mark.map(|previous| previous.mark),
+        expected_mark: previous_state_mark.map(|previous| previous.id),
         state_mark: new_state_mark,
     };
     match metadata.cluster_command(set_mark_command).await? {

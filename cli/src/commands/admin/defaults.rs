@@ -89,7 +89,7 @@ fn print_defaults(session: &Session, defaults: BucketDefaults) {
         "off"
     };
     let make_row = |name: &str, value: &str| vec![name.to_owned(), value.to_owned()];
-    session.table(
+    session.print_table(
         &["default for new buckets", ""],
         &[
             make_row("object ownership", defaults.object_ownership.name()),

@@ -39,10 +39,10 @@ pub struct EncryptArguments {
 
 /// Encrypts the bucket's unencrypted objects, showing progress.
 pub async fn run(session: &Session, arguments: EncryptArguments) -> Result<()> {
-    let keys = arguments.master_keys.load(session)?;
+    let master_keys = arguments.master_keys.load(session)?;
     let mut last_progress = EncryptionProgress::default();
     let result = session
-        .with_gateway(arguments.fabric, keys, async |gateway| {
+        .with_gateway(arguments.fabric, master_keys, async |gateway| {
             encrypt_objects(gateway, &arguments, session, &mut last_progress).await
         })
         .await;
@@ -96,7 +96,7 @@ async fn encrypt_objects(
                     version.attributes.id
                 );
             }
-            session.progress(|| format_summary(progress));
+            session.report_progress(|| format_summary(progress));
             last_progress.clone_from(progress);
         };
     Ok(gateway

@@ -44,7 +44,7 @@ pub async fn run(session: &Session, arguments: ExplainArguments) -> Result<()> {
         context,
     } = arguments;
     let Verdict {
-        principal,
+        principal_arn: principal,
         action,
         resource,
         decision,
@@ -54,7 +54,7 @@ pub async fn run(session: &Session, arguments: ExplainArguments) -> Result<()> {
             user,
             action,
             resource,
-            context,
+            condition_keys: context,
         },
     )?;
     let Decision { is_allowed, reason } = &decision;

@@ -14,8 +14,8 @@ use crate::commands::session::{Session, outln};
 use anyhow::{Result, bail};
 use serde_json::json;
 use tenfour_metadata_client::api::ClusterCommand;
-use tenfour_report::cluster_status;
-use tenfour_report::gateways::{GatewayLease, leases};
+use tenfour_report::fetch_cluster_status;
+use tenfour_report::gateways::{GatewayLease, gateway_leases};
 use tenfour_report::units::format_elapsed;
 
 /// Subcommands of `tenfour admin gateway`.
@@ -35,7 +35,7 @@ pub enum GatewayCommand {
 }
 
 fn state_label(lease: &GatewayLease<'_>) -> &'static str {
-    match lease.since_last_heartbeat {
+    match lease.heartbeat_age {
         None => "unknown",
         Some(_) if lease.is_silent() => "DOWN",
         Some(_) => "up",
@@ -44,21 +44,21 @@ fn state_label(lease: &GatewayLease<'_>) -> &'static str {
 
 pub(super) async fn run(session: &Session, command: GatewayCommand) -> Result<()> {
     let metadata = session.metadata().await?;
-    let status = cluster_status(&metadata).await?;
+    let status = fetch_cluster_status(&metadata).await?;
     let GatewayCommand::Forget { name, force } = command else {
         let lease_json = |lease: GatewayLease<'_>| {
             let silent_ms = lease
-                .since_last_heartbeat
+                .heartbeat_age
                 .map(|elapsed| elapsed.as_millis() as u64);
             json!({
                 "name": lease.name, "state": state_label(&lease), "silent_ms": silent_ms, "responding": !lease.is_silent(),
             })
         };
-        session.set_result(leases(&status).map(lease_json).collect());
+        session.set_result(gateway_leases(&status).map(lease_json).collect());
         let format_row = |lease: GatewayLease<'_>| {
             let last_heartbeat_text =
                 lease
-                    .since_last_heartbeat
+                    .heartbeat_age
                     .map_or("-".to_owned(), |since_last_heartbeat| {
                         format!("{} ago", format_elapsed(since_last_heartbeat.as_secs()))
                     });
@@ -68,14 +68,15 @@ pub(super) async fn run(session: &Session, command: GatewayCommand) -> Result<()
                 state_label(&lease).to_owned(),
             ]
         };
-        session.table(
+        session.print_table(
             &["gateway", "last heard", "state"],
-            &leases(&status).map(format_row).collect::<Vec<_>>(),
+            &gateway_leases(&status).map(format_row).collect::<Vec<_>>(),
         );
         return Ok(());
     };
-    let matching_leases: Vec<GatewayLease<'_>> =
-        leases(&status).filter(|lease| lease.name == name).collect();
+    let matching_leases: Vec<GatewayLease<'_>> = gateway_leases(&status)
+        .filter(|lease| lease.name == name)
+        .collect();
     if matching_leases.is_empty() {
         bail!(
             "no gateway named {name:?} is registered with the cluster; see `tenfour admin gateway \

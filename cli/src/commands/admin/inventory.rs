@@ -56,10 +56,10 @@ async fn fetch_nodes_and_disks(session: &Session) -> Result<(Vec<Value>, Vec<Val
             .map(disk_json)
             .collect();
         // If the node has reported no sizes, the sum is `None` (unknown) instead of zero.
-        let sum_disk_field = |field: &str| {
+        let sum_disk_field = |field_name: &str| {
             node_disks
                 .iter()
-                .filter_map(|disk| disk[field].as_u64())
+                .filter_map(|disk| disk[field_name].as_u64())
                 .reduce(u64::saturating_add)
         };
         nodes.push(json!({
@@ -74,11 +74,13 @@ async fn fetch_nodes_and_disks(session: &Session) -> Result<(Vec<Value>, Vec<Val
 
 /// Prints `json_rows` as a table, and sets them as the `--json` result. `columns` holds each
 /// column's title and JSON field name.
-fn print_table(session: &Session, objects: Vec<Value>, columns: &[(&str, &str)]) {
-    let format_cell = |object: &Value, field: &str| match &object[field] {
+fn print_table(session: &Session, json_rows: Vec<Value>, columns: &[(&str, &str)]) {
+    let format_cell = |object: &Value, field_name: &str| match &object[field_name] {
         Value::Null => "-".to_owned(),
         Value::String(text) => text.clone(),
-        bytes if field.ends_with("_bytes") => ByteSize(bytes.as_u64().unwrap_or(0)).to_string(),
+        bytes if field_name.ends_with("_bytes") => {
+            ByteSize(bytes.as_u64().unwrap_or(0)).to_string()
+        }
         value => value.to_string(),
     };
     let format_row = |object| {
@@ -88,8 +90,11 @@ fn print_table(session: &Session, objects: Vec<Value>, columns: &[(&str, &str)])
             .collect()
     };
     let titles: Vec<&str> = columns.iter().map(|(title, _)| *title).collect();
-    session.table(&titles, &objects.iter().map(format_row).collect::<Vec<_>>());
-    session.set_result(Value::Array(objects));
+    session.print_table(
+        &titles,
+        &json_rows.iter().map(format_row).collect::<Vec<_>>(),
+    );
+    session.set_result(Value::Array(json_rows));
 }
 
 pub(super) async fn list_nodes(session: &Session) -> Result<()> {
@@ -134,47 +139,47 @@ pub(super) async fn list_disks(session: &Session) -> Result<()> {
 
 pub(super) async fn list_replicas(session: &Session) -> Result<()> {
     let status = session.metadata().await?.status().await?;
-    let cluster_group_status = status.group(MetaGroupId(0));
-    let mut members: Vec<(u64, &str)> = Vec::new();
-    members.extend(
+    let cluster_group_status = status.group_status(MetaGroupId(0));
+    let mut replica_roles: Vec<(u64, &str)> = Vec::new();
+    replica_roles.extend(
         cluster_group_status
             .iter()
             .flat_map(|group| &group.voters)
             .map(|id| (*id, "voter")),
     );
-    members.extend(
+    replica_roles.extend(
         cluster_group_status
             .iter()
             .flat_map(|group| &group.learners)
             .map(|id| (*id, "learner")),
     );
-    members.sort_unstable();
-    let unresponsive_count = members
+    replica_roles.sort_unstable();
+    let unresponsive_count = replica_roles
         .iter()
         .filter(|(id, _)| {
             status
                 .replicas
                 .iter()
-                .all(|(_, replica)| replica.replica != *id)
+                .all(|(_, replica)| replica.replica_id != *id)
         })
         .count();
     let replica_json = |(id, role): (u64, &str)| {
         let response = status
             .replicas
             .iter()
-            .find(|(_, replica)| replica.replica == id);
+            .find(|(_, replica)| replica.replica_id == id);
         // `status.unreachable` lists addresses without replica ids. An address can therefore be
         // matched to a replica only if exactly one replica and exactly one address did not respond.
         let unreachable_address = status
-            .unreachable
+            .unreachable_addresses
             .first()
-            .filter(|_| (unresponsive_count, status.unreachable.len()) == (1, 1));
+            .filter(|_| (unresponsive_count, status.unreachable_addresses.len()) == (1, 1));
         let address = response.map(|(address, _)| address).or(unreachable_address);
         json!({
             "id": id, "address": address.map(ToString::to_string), "role": role,
             "state": if response.is_some() { "up" } else { "DOWN" },
-            "groups": status.groups().filter(|group| group.voters.contains(&id)).count(),
-            "leads": status.groups().filter(|group| status.leader(group.group) == Some(id)).count(),
+            "groups": status.group_statuses().filter(|group| group.voters.contains(&id)).count(),
+            "leads": status.group_statuses().filter(|group| status.leader(group.group) == Some(id)).count(),
         })
     };
     let columns = [
@@ -187,10 +192,10 @@ pub(super) async fn list_replicas(session: &Session) -> Result<()> {
     ];
     print_table(
         session,
-        members.into_iter().map(replica_json).collect(),
+        replica_roles.into_iter().map(replica_json).collect(),
         &columns,
     );
-    for address in &status.unreachable {
+    for address in &status.unreachable_addresses {
         noteln!(
             session,
             "no response from the metadata replica at {address}"

@@ -62,7 +62,7 @@ pub(super) async fn run(session: &Session, arguments: KeyUsageArguments) -> Resu
     };
     let mut usages = Vec::new();
     for bucket in buckets {
-        let usage_by_key = count_bucket_usage(&metadata, bucket, session).await;
+        let usage_by_key = scan_bucket_key_usage(&metadata, bucket, session).await;
         usages.extend(
             usage_by_key
                 .with_context(|| format!("failed to count the objects in bucket {}", bucket.name))?
@@ -76,11 +76,11 @@ pub(super) async fn run(session: &Session, arguments: KeyUsageArguments) -> Resu
         });
     }
     session.set_result(json!(usages));
-    print_usage(session, &usages, arguments.id.as_deref());
+    print_key_usage_table(session, &usages, arguments.id.as_deref());
     Ok(())
 }
 
-async fn count_bucket_usage(
+async fn scan_bucket_key_usage(
     metadata: &Metadata,
     bucket: &Bucket,
     session: &Session,
@@ -98,7 +98,7 @@ async fn count_bucket_usage(
         };
         let (_, page) = metadata.list_versions(request).await?;
         version_count += page.entries.len();
-        session.progress(|| {
+        session.report_progress(|| {
             format!(
                 "counted {version_count} object versions in bucket {}",
                 bucket.name
@@ -108,7 +108,7 @@ async fn count_bucket_usage(
             let VersionListEntry::Version(entry) = entry else {
                 continue;
             };
-            add_version(&mut usage_by_key, &bucket.name, &entry);
+            add_version_to_usage(&mut usage_by_key, &bucket.name, &entry);
             list_marker = Some((entry.key, Some(VersionRef::Id(entry.attributes.id))));
         }
         if !page.is_truncated || list_marker.is_none() {
@@ -117,11 +117,11 @@ async fn count_bucket_usage(
     }
 }
 
-fn add_version(usage_by_key: &mut UsageByKey, bucket: &BucketName, entry: &VersionEntry) {
+fn add_version_to_usage(usage_by_key: &mut UsageByKey, bucket: &BucketName, entry: &VersionEntry) {
     if entry.attributes.is_marker {
         return;
     }
-    let (encryption, key_id) = match entry.attributes.encryption.as_deref() {
+    let (encryption_mode, key_id) = match entry.attributes.encryption.as_deref() {
         None => ("none", None),
         Some(params) => match params.kind {
             EncryptionKind::S3 => ("SSE-S3", Some(params.key_id.clone())),
@@ -131,19 +131,19 @@ fn add_version(usage_by_key: &mut UsageByKey, bucket: &BucketName, entry: &Versi
     };
     let empty_usage = || KeyUsage {
         bucket: bucket.to_string(),
-        encryption,
+        encryption: encryption_mode,
         key: key_id.clone(),
         ..KeyUsage::default()
     };
     let usage = usage_by_key
-        .entry((encryption, key_id.clone()))
+        .entry((encryption_mode, key_id.clone()))
         .or_insert_with(empty_usage);
     usage.objects += u64::from(entry.is_latest);
     usage.noncurrent_versions += u64::from(!entry.is_latest);
     usage.bytes += entry.size;
 }
 
-fn print_usage(session: &Session, usages: &[KeyUsage], key_id: Option<&str>) {
+fn print_key_usage_table(session: &Session, usages: &[KeyUsage], key_id: Option<&str>) {
     let format_row = |usage: &KeyUsage| {
         vec![
             usage.bucket.clone(),
@@ -168,7 +168,7 @@ fn print_usage(session: &Session, usages: &[KeyUsage], key_id: Option<&str>) {
                 "noncurrent versions",
                 "size",
             ];
-            session.table(&header, &usages.iter().map(format_row).collect::<Vec<_>>());
+            session.print_table(&header, &usages.iter().map(format_row).collect::<Vec<_>>());
         }
     }
 }

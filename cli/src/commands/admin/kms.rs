@@ -14,7 +14,7 @@ use tenfour_kms::keyring::{
     DEFAULT_KEY_ID, DELETION_TIME_UNSET, DocumentChanges, KeyState, Keyring, KeyringKey,
 };
 use tenfour_kms::master::{MasterKey, MasterKeys};
-use tenfour_kms::service::Services;
+use tenfour_kms::service::KeyServices;
 use tenfour_kms::store::{KeyringStore as _, update_keyring};
 use tenfour_kms::{KeyError, KeysConfig, now_s};
 use tenfour_report::units::{Period, format_age_since};
@@ -128,16 +128,18 @@ async fn commit_keyring_changes(
     compute_changes: impl Fn(&Keyring) -> Result<DocumentChanges, KeyError> + Send,
 ) -> Result<()> {
     let result = update_keyring(&session.metadata().await?, compute_changes).await;
-    result.context("failed to update the cluster's encryption keys; nothing was changed").map(drop)
+    result
+        .context("failed to update the cluster's encryption keys; nothing was changed")
+        .map(drop)
 }
 
 async fn commit_key_change(
     session: &Session,
-    id: &str,
-    update: impl Fn(&KeyringKey) -> Result<KeyringKey, KeyError> + Send + Sync,
+    key_id: &str,
+    update_key: impl Fn(&KeyringKey) -> Result<KeyringKey, KeyError> + Send + Sync,
 ) -> Result<()> {
     commit_keyring_changes(session, |keyring| {
-        update(keyring.find(id)?).map(|key| keyring.changes_to_store_key(&key))
+        update_key(keyring.find(key_id)?).map(|key| keyring.changes_to_store_key(&key))
     })
     .await
 }
@@ -156,7 +158,7 @@ pub(super) async fn run(session: &Session, command: KmsCommand) -> Result<()> {
         } => {
             let master_keys = master_keys.load(session)?.master_keys;
             commit_keyring_changes(session, |keyring| {
-                keyring.create(&master_keys, &id, &description, now_s())
+                keyring.changes_to_create_key(&master_keys, &id, &description, now_s())
             })
             .await?;
             outln!(session, "created the key {id}");
@@ -165,16 +167,18 @@ pub(super) async fn run(session: &Session, command: KmsCommand) -> Result<()> {
         KmsCommand::Rotate { id, master_keys } => {
             let master_keys = master_keys.load(session)?.master_keys;
             commit_keyring_changes(session, |keyring| {
-                keyring.rotate(&master_keys, &id, now_s())
+                keyring.changes_to_rotate_key(&master_keys, &id, now_s())
             })
             .await?;
             outln!(session, "rotated the key {id}");
             Ok(())
         }
         KmsCommand::Disable { id, .. } => {
-            commit_key_change(session, &id, KeyringKey::disabled).await
+            commit_key_change(session, &id, KeyringKey::to_disabled).await
         }
-        KmsCommand::Enable { id, .. } => commit_key_change(session, &id, KeyringKey::enabled).await,
+        KmsCommand::Enable { id, .. } => {
+            commit_key_change(session, &id, KeyringKey::to_enabled).await
+        }
         KmsCommand::Restrict { id, .. } => {
             commit_key_change(session, &id, |key| Ok(key.with_restricted(true))).await
         }
@@ -182,7 +186,7 @@ pub(super) async fn run(session: &Session, command: KmsCommand) -> Result<()> {
             commit_key_change(session, &id, |key| Ok(key.with_restricted(false))).await
         }
         KmsCommand::CancelDeletion { id, .. } => {
-            commit_key_change(session, &id, KeyringKey::deletion_cancelled).await?;
+            commit_key_change(session, &id, KeyringKey::with_deletion_cancelled).await?;
             outln!(
                 session,
                 "deletion of the key {id} is cancelled, and the key is disabled; run `tenfour \
@@ -194,7 +198,7 @@ pub(super) async fn run(session: &Session, command: KmsCommand) -> Result<()> {
             id, wait, confirm, ..
         } => schedule_key_deletion(&id, wait, confirm, session).await,
         KmsCommand::Reseal(master_keys) => {
-            reseal(session, &master_keys.load(session)?.master_keys).await
+            reseal_all_keys(session, &master_keys.load(session)?.master_keys).await
         }
     }
 }
@@ -260,7 +264,7 @@ async fn list_keys(session: &Session) -> Result<()> {
         "default for buckets",
         "description",
     ];
-    session.table(&header, &keyring.keys().map(format_row).collect::<Vec<_>>());
+    session.print_table(&header, &keyring.keys().map(format_row).collect::<Vec<_>>());
     for id in keyring.unparsable_ids() {
         outln!(
             session,
@@ -276,8 +280,8 @@ async fn list_keys(session: &Session) -> Result<()> {
     Ok(())
 }
 
-async fn check_keys_and_services(session: &Session, key_settings: KeysConfig) -> Result<()> {
-    let master_keys = key_settings.master_keys;
+async fn check_keys_and_services(session: &Session, keys_config: KeysConfig) -> Result<()> {
+    let master_keys = keys_config.master_keys;
     let (mut key_reports, mut service_reports) = (Vec::new(), Vec::new());
     let keyring = Keyring::from_config(&*session.metadata().await?.refresh_config().await?);
     let mut is_healthy = true;
@@ -292,10 +296,11 @@ async fn check_keys_and_services(session: &Session, key_settings: KeysConfig) ->
         }
     );
     for key in keyring.keys() {
-        let result = key.check_can_unseal(&master_keys);
-        key_reports
-            .push(json!({ "id": key.id, "error": result.as_ref().err().map(ToString::to_string) }));
-        match result {
+        let unseal_result = key.check_can_unseal(&master_keys);
+        key_reports.push(
+            json!({ "id": key.id, "error": unseal_result.as_ref().err().map(ToString::to_string) }),
+        );
+        match unseal_result {
             Ok(()) => outln!(session, "key {}: can be unsealed", key.id),
             Err(error) => {
                 is_healthy = false;
@@ -303,7 +308,7 @@ async fn check_keys_and_services(session: &Session, key_settings: KeysConfig) ->
             }
         }
     }
-    for (service, self_test_result) in Services::new(&key_settings.services)?.self_test().await {
+    for (service, self_test_result) in KeyServices::new(&keys_config.services)?.self_test().await {
         service_reports.push(json!({ "service": service, "error": self_test_result.as_ref().err().map(ToString::to_string) }));
         match self_test_result {
             Ok(elapsed) => outln!(
@@ -326,32 +331,32 @@ async fn check_keys_and_services(session: &Session, key_settings: KeysConfig) ->
 }
 
 async fn schedule_key_deletion(
-    id: &str,
+    key_id: &str,
     waiting_period: Period,
-    confirm: Option<String>,
+    confirm_flag_value: Option<String>,
     session: &Session,
 ) -> Result<()> {
     let config = session.metadata().await?.refresh_config().await?;
     let keyring = Keyring::from_config(&config);
-    let key = keyring.find(id)?;
-    let buckets = buckets_using_key(&config, id);
+    let key = keyring.find(key_id)?;
+    let buckets_with_default_key = buckets_using_key(&config, key_id);
     noteln!(
         session,
-        "All versions of every object encrypted with the key {id} will become permanently \
-         unreadable in {waiting_period}. Once deleted, the key cannot be recovered. `tenfour admin kms usage {id}` \
+        "All versions of every object encrypted with the key {key_id} will become permanently \
+         unreadable in {waiting_period}. Once deleted, the key cannot be recovered. `tenfour admin kms usage {key_id}` \
          counts these objects."
     );
-    if id == DEFAULT_KEY_ID {
+    if key_id == DEFAULT_KEY_ID {
         noteln!(
             session,
             "This is the SSE-S3 key: it protects every encrypted object that was stored without naming a key."
         );
     }
-    if !buckets.is_empty() {
+    if !buckets_with_default_key.is_empty() {
         noteln!(
             session,
             "These buckets use this key as their default: {}",
-            buckets.join(" ")
+            buckets_with_default_key.join(" ")
         );
     }
     if key.versions.len() > 1 {
@@ -360,22 +365,25 @@ async fn schedule_key_deletion(
             "The key has been rotated: objects stored before the rotation will be lost too."
         );
     }
-    let confirmation = match confirm {
+    let confirmation = match confirm_flag_value {
         Some(confirmation) => confirmation,
-        None => session.prompt("To confirm, type the key id: ", &format!("--confirm {id}"))?,
+        None => session.prompt(
+            "To confirm, type the key id: ",
+            &format!("--confirm {key_id}"),
+        )?,
     };
-    if confirmation != id {
+    if confirmation != key_id {
         bail!(
-            "the confirmation {confirmation:?} does not match the key id {id:?}; nothing was changed"
+            "the confirmation {confirmation:?} does not match the key id {key_id:?}; nothing was changed"
         );
     }
-    schedule_deletion(&session.metadata().await?, id, waiting_period.0)
+    schedule_deletion(&session.metadata().await?, key_id, waiting_period.0)
         .await
         .context("failed to schedule the deletion of the encryption key")?;
     outln!(
         session,
-        "the key {id} is now unusable, and will be deleted in {waiting_period}; until then, `tenfour admin \
-         kms cancel-deletion {id}` cancels the deletion"
+        "the key {key_id} is now unusable, and will be deleted in {waiting_period}; until then, `tenfour admin \
+         kms cancel-deletion {key_id}` cancels the deletion"
     );
     Ok(())
 }
@@ -383,12 +391,12 @@ async fn schedule_key_deletion(
 /// Re-encrypts (reseals) all keys with the newest master key. Afterwards, a gateway that lacks that
 /// master key cannot use any encryption key. This command cannot verify that every gateway has the
 /// master key.
-async fn reseal(session: &Session, master_keys: &MasterKeys) -> Result<()> {
+async fn reseal_all_keys(session: &Session, master_keys: &MasterKeys) -> Result<()> {
     let Some(new_master_key) = master_keys.iter().next_back() else {
         bail!("{}", KeyError::NoMasterKey)
     };
     commit_keyring_changes(session, |keyring| {
-        keyring.reseal(master_keys, new_master_key)
+        keyring.changes_to_reseal(master_keys, new_master_key)
     })
     .await?;
     outln!(

@@ -30,7 +30,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 pub async fn run(session: &Session, requested_count: Option<u32>) -> Result<()> {
     let configured_nodes = session
         .config_path()
-        .map(expected_nodes)
+        .map(read_configured_nodes)
         .transpose()?
         .unwrap_or_default();
     let max_wait = REGISTRATION_TIMEOUT.scaled();
@@ -41,7 +41,7 @@ pub async fn run(session: &Session, requested_count: Option<u32>) -> Result<()> 
     let mut last_reported_hosts = Vec::new();
     loop {
         let map = metadata.refresh_map().await?;
-        let unregistered_hosts = missing_hosts(&configured_nodes, &map);
+        let unregistered_hosts = find_unregistered_hosts(&configured_nodes, &map);
         if !map.groups.is_empty() || unregistered_hosts.is_empty() {
             break;
         }
@@ -64,20 +64,22 @@ pub async fn run(session: &Session, requested_count: Option<u32>) -> Result<()> 
         }
         sleep(POLL_INTERVAL.scaled()).await;
     }
-    let count = match requested_count {
+    let new_group_count = match requested_count {
         Some(group_count) => group_count,
         None => {
             let feature_level = metadata.refresh_level().await?.level;
             recommended_group_count(metadata.map().disks.len(), feature_level) as u32
         }
     };
-    let result = metadata
-        .cluster_command(ClusterCommand::BuildGroups { count: Some(count) })
+    let create_result = metadata
+        .cluster_command(ClusterCommand::BuildPlacementGroups {
+            count: Some(new_group_count),
+        })
         .await?;
     let map = metadata.refresh_map().await?;
     let (group_count, disk_count, node_count) =
         (map.groups.len(), map.disks.len(), map.nodes.len());
-    match result {
+    match create_result {
         Ok(_) => {
             outln!(
                 session,
@@ -95,9 +97,13 @@ pub async fn run(session: &Session, requested_count: Option<u32>) -> Result<()> 
     session.set_result(json!({ "groups": group_count, "disks": disk_count, "nodes": node_count }));
     // The groups exist by now, so a failed status query must not fail the command.
     let status = metadata.status().await.ok();
-    let min_voter_count =
-        status.and_then(|status| status.groups().map(|group| group.voters.len()).min());
-    sizing::warnings(
+    let min_voter_count = status.and_then(|status| {
+        status
+            .group_statuses()
+            .map(|group| group.voters.len())
+            .min()
+    });
+    sizing::fault_tolerance_warnings(
         map.planned_tolerance(map.shape()).unwrap_or_default(),
         min_voter_count,
     )
@@ -108,7 +114,7 @@ pub async fn run(session: &Session, requested_count: Option<u32>) -> Result<()> 
 
 /// Returns the nodes listed in a shared `cluster.toml`, with their host names. Returns an empty map
 /// if `path` configures only a single process.
-fn expected_nodes(path: &Path) -> Result<BTreeMap<NodeId, String>> {
+fn read_configured_nodes(path: &Path) -> Result<BTreeMap<NodeId, String>> {
     let table = read_table(path)?;
     if !SharedConfig::is_shared(&table) {
         return Ok(BTreeMap::new());
@@ -119,11 +125,14 @@ fn expected_nodes(path: &Path) -> Result<BTreeMap<NodeId, String>> {
         .collect())
 }
 
-fn missing_hosts(configured_nodes: &BTreeMap<NodeId, String>, map: &ClusterMap) -> Vec<String> {
-    let missing_nodes = configured_nodes
+fn find_unregistered_hosts(
+    configured_nodes: &BTreeMap<NodeId, String>,
+    map: &ClusterMap,
+) -> Vec<String> {
+    let unregistered_nodes = configured_nodes
         .iter()
         .filter(|(id, _)| !map.nodes.contains_key(id));
-    missing_nodes.map(|(_, host)| host.clone()).collect()
+    unregistered_nodes.map(|(_, host)| host.clone()).collect()
 }
 
 #[cfg(test)]
@@ -132,18 +141,18 @@ mod tests {
     use tenfour_placement::{Node, NodeState};
 
     #[test]
-    fn missing_hosts_are_unregistered_nodes_of_shared_config() {
+    fn configured_hosts_are_reported_until_they_register() {
         let dir = tempfile::tempdir().unwrap();
-        let file = dir.path().join("cluster.toml");
-        let text = "[cluster]\nid = \"00\"\n\
+        let config_path = dir.path().join("cluster.toml");
+        let config_text = "[cluster]\nid = \"00\"\n\
                     [[host]]\nname = \"meta\"\nid = 1\nmeta = true\n\
                     [[host]]\nname = \"store-{1...3}\"\nid = 4\nnode = true\n\
                     [[host]]\nname = \"other\"\nid = 9\nnode = { id = 70 }\n";
-        std::fs::write(&file, text).unwrap();
-        let configured_nodes = expected_nodes(&file).unwrap();
+        std::fs::write(&config_path, config_text).unwrap();
+        let configured_nodes = read_configured_nodes(&config_path).unwrap();
         let mut map = ClusterMap::default();
         assert_eq!(
-            missing_hosts(&configured_nodes, &map),
+            find_unregistered_hosts(&configured_nodes, &map),
             ["store-1", "store-2", "store-3", "other"]
         );
         for id in [5, 70, 80] {
@@ -155,12 +164,14 @@ mod tests {
             map.nodes.insert(NodeId(id), node);
         }
         assert_eq!(
-            missing_hosts(&configured_nodes, &map),
+            find_unregistered_hosts(&configured_nodes, &map),
             ["store-1", "store-3"]
         );
-        std::fs::write(&file, "id = 1\n[cluster]\nid = \"00\"\n").unwrap();
+        std::fs::write(&config_path, "id = 1\n[cluster]\nid = \"00\"\n").unwrap();
         assert!(
-            super::expected_nodes(&file).unwrap().is_empty(),
+            super::read_configured_nodes(&config_path)
+                .unwrap()
+                .is_empty(),
             "a single-process configuration lists no nodes"
         );
     }

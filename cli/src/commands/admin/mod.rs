@@ -203,8 +203,14 @@ pub async fn run(session: &Session, command: AdminCommand) -> Result<()> {
             pause,
             resume,
         } => {
-            let slots = if pause { Some(0) } else { slots };
-            rebalance::set_and_show_rate(session, slots, bandwidth.map(|size| size.0), resume).await
+            let max_moving_slots = if pause { Some(0) } else { slots };
+            rebalance::set_and_show_limits(
+                session,
+                max_moving_slots,
+                bandwidth.map(|size| size.0),
+                resume,
+            )
+            .await
         }
         AdminCommand::Kms(command) => kms::run(session, command).await,
         AdminCommand::Collect(command) => collect::run(session, command).await,
@@ -249,8 +255,8 @@ async fn back_up_metadata(session: &Session, fabric: Fabric) -> Result<()> {
 async fn verify_all_shards(session: &Session, fabric: Fabric) -> Result<()> {
     let WidthSummary {
         stripes,
-        full_width_stripes: intact_stripe_count,
-        max_missing,
+        full_width_stripe_count: intact_stripe_count,
+        max_missing_shards: max_missing,
     } = session
         .with_gateway(fabric, KeysConfig::default(), verify_all)
         .await?;

@@ -10,7 +10,7 @@ use serde_json::json;
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tenfour_metadata_client::api::ClusterCommand;
-use tenfour_metadata_client::api::cluster::Locations;
+use tenfour_metadata_client::api::cluster::GroupLocations;
 use tenfour_metadata_client::{Metadata, MetadataStatus};
 use tenfour_report::locations::{self, to_text};
 use tenfour_types::{MetaGroupId, Scaled};
@@ -56,7 +56,7 @@ pub(super) async fn run(session: &Session, arguments: MoveGroupArguments) -> Res
     if let Some(spread) = &arguments.spread {
         commit_cluster_command(
             &metadata,
-            ClusterCommand::SpreadGroups {
+            ClusterCommand::SetAutoSpread {
                 is_enabled: spread == "on",
             },
         )
@@ -80,7 +80,7 @@ pub(super) async fn run(session: &Session, arguments: MoveGroupArguments) -> Res
         ClusterCommand::MoveGroup {
             group,
             from: source_replica,
-            to: destination_replica,
+            destination_replica,
         },
     )
     .await?;
@@ -106,7 +106,9 @@ fn validate_move(
     if group.0 == 0 {
         bail!("metadata group 0 runs on every replica and cannot be moved");
     }
-    let group_status = status.group(group).filter(|entry| !entry.voters.is_empty());
+    let group_status = status
+        .group_status(group)
+        .filter(|entry| !entry.voters.is_empty());
     let group_status = group_status.with_context(|| {
         format!(
             "there is no metadata group {}; `tenfour admin move-group` lists the groups",
@@ -117,7 +119,7 @@ fn validate_move(
         bail!(
             "replica {source_replica} does not host metadata group {}; its replicas are {}",
             group.0,
-            format_ids(&group_status.voters)
+            format_replica_ids(&group_status.voters)
         );
     }
     if group_status.voters.contains(&destination_replica) {
@@ -127,7 +129,7 @@ fn validate_move(
         );
     }
     let cluster_group_status = status
-        .group(MetaGroupId(0))
+        .group_status(MetaGroupId(0))
         .context("no metadata replica reported the membership of metadata group 0")?;
     if !cluster_group_status.voters.contains(&destination_replica)
         && !cluster_group_status.learners.contains(&destination_replica)
@@ -140,23 +142,23 @@ fn validate_move(
     if !status
         .replicas
         .iter()
-        .any(|(_, replica_status)| replica_status.replica == destination_replica)
+        .any(|(_, replica_status)| replica_status.replica_id == destination_replica)
     {
         bail!("replica {destination_replica} is not responding; start it first");
     }
     Ok(())
 }
 
-fn format_ids(replicas: &[u64]) -> String {
-    let replicas: BTreeSet<u64> = replicas.iter().copied().collect();
-    replicas
+fn format_replica_ids(replica_ids: &[u64]) -> String {
+    let replica_ids: BTreeSet<u64> = replica_ids.iter().copied().collect();
+    replica_ids
         .iter()
         .map(u64::to_string)
         .collect::<Vec<_>>()
         .join(", ")
 }
 
-fn print_groups(session: &Session, status: &MetadataStatus, locations: Option<&Locations>) {
+fn print_groups(session: &Session, status: &MetadataStatus, locations: Option<&GroupLocations>) {
     let format_row = |group_status: &tenfour_metadata_client::GroupStatus| {
         let leader = status
             .leader(group_status.group)
@@ -164,19 +166,19 @@ fn print_groups(session: &Session, status: &MetadataStatus, locations: Option<&L
         vec![
             group_status.group.0.to_string(),
             leader,
-            format_ids(&group_status.voters),
-            format_ids(&group_status.learners),
+            format_replica_ids(&group_status.voters),
+            format_replica_ids(&group_status.learners),
         ]
     };
-    let groups = status.groups().map(|group| {
+    let groups_json = status.group_statuses().map(|group| {
         json!({ "group": group.group.0, "leader": status.leader(group.group), "voters": group.voters, "learners": group.learners })
     });
     session.set_result(json!({
-        "groups": groups.collect::<Vec<_>>(), "move": locations::as_json(locations),
+        "groups": groups_json.collect::<Vec<_>>(), "move": locations::as_json(locations),
         "spread": locations.is_some_and(|locations| locations.is_auto_spread_enabled),
     }));
-    let rows: Vec<_> = status.groups().map(format_row).collect();
-    session.table(&["group", "leader", "replicas", "learners"], &rows);
+    let rows: Vec<_> = status.group_statuses().map(format_row).collect();
+    session.print_table(&["group", "leader", "replicas", "learners"], &rows);
     match locations.is_some_and(|locations| locations.is_auto_spread_enabled) {
         true => {
             outln!(
@@ -205,7 +207,7 @@ async fn wait_for_move(
     loop {
         let locations = locations::fetch(metadata).await?.unwrap_or_default();
         if locations.current_move.is_none() {
-            check_moved(&locations, group, destination_replica)?;
+            ensure_group_moved(&locations, group, destination_replica)?;
             outln!(
                 session,
                 "metadata group {} has moved to replica {destination_replica}",
@@ -218,7 +220,11 @@ async fn wait_for_move(
 }
 
 /// Fails if the move ended without placing the group on `destination_replica`.
-fn check_moved(locations: &Locations, group: MetaGroupId, destination_replica: u64) -> Result<()> {
+fn ensure_group_moved(
+    locations: &GroupLocations,
+    group: MetaGroupId,
+    destination_replica: u64,
+) -> Result<()> {
     if !locations.may_host(group, destination_replica) {
         bail!(
             "metadata group {} was not moved to replica {destination_replica}: the move was \
@@ -248,7 +254,7 @@ pub(super) async fn move_all_groups_off(
             ClusterCommand::MoveGroup {
                 group,
                 from: source_replica,
-                to: destination_replica,
+                destination_replica,
             },
         )
         .await?;
@@ -264,7 +270,7 @@ pub(super) async fn move_all_groups_off(
 /// Returns the next group to move off `source_replica`, and the replica to move it to.
 fn next_move(status: &MetadataStatus, source_replica: u64) -> Option<(MetaGroupId, u64)> {
     let groups: Vec<_> = status
-        .groups()
+        .group_statuses()
         .filter(|group_status| group_status.group.0 > 0)
         .collect();
     let count_hosted_groups = |replica_id: u64| {
@@ -273,20 +279,20 @@ fn next_move(status: &MetadataStatus, source_replica: u64) -> Option<(MetaGroupI
             .filter(|group_status| group_status.voters.contains(&replica_id))
             .count()
     };
-    let mut candidates: Vec<u64> = status
+    let mut candidate_replica_ids: Vec<u64> = status
         .replicas
         .iter()
-        .map(|(_, replica_status)| replica_status.replica)
+        .map(|(_, replica_status)| replica_status.replica_id)
         .collect();
-    candidates.retain(|candidate| *candidate != source_replica);
-    candidates.sort_by_key(|candidate| (count_hosted_groups(*candidate), *candidate));
+    candidate_replica_ids.retain(|candidate| *candidate != source_replica);
+    candidate_replica_ids.sort_by_key(|candidate| (count_hosted_groups(*candidate), *candidate));
     groups
         .iter()
         .filter(|group_status| group_status.voters.contains(&source_replica))
         .find_map(|group_status| {
             Some((
                 group_status.group,
-                *candidates
+                *candidate_replica_ids
                     .iter()
                     .find(|candidate| !group_status.voters.contains(candidate))?,
             ))
@@ -296,13 +302,13 @@ fn next_move(status: &MetadataStatus, source_replica: u64) -> Option<(MetaGroupI
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tenfour_metadata_client::api::cluster::Location;
+    use tenfour_metadata_client::api::cluster::GroupLocation;
     use tenfour_metadata_client::{GroupStatus, ReplicaStatus};
 
     fn status_with_voters(voters_by_group: &[&[u64]]) -> MetadataStatus {
         let group_status = |(group, voters): (u16, &&[u64])| GroupStatus {
             group: MetaGroupId(group),
-            leader: Some(1),
+            leader_id: Some(1),
             term: 1,
             voters: voters.to_vec(),
             learners: if group == 0 {
@@ -319,14 +325,14 @@ mod tests {
             (
                 ([127, 0, 0, 1], 9).into(),
                 ReplicaStatus {
-                    replica,
+                    replica_id: replica,
                     groups: groups.clone(),
                 },
             )
         };
         MetadataStatus {
             replicas: (1..=5).map(replica_status).collect(),
-            unreachable: Vec::new(),
+            unreachable_addresses: Vec::new(),
         }
     }
 
@@ -353,22 +359,22 @@ mod tests {
 
     #[test]
     fn cancelled_move_is_an_error() {
-        let location = Location {
+        let location = GroupLocation {
             replicas: [1, 2, 3].into(),
             membership_index: 7,
         };
         let groups = [(MetaGroupId(1), location)].into();
-        let locations = Locations {
+        let locations = GroupLocations {
             groups,
-            ..Locations::default()
+            ..GroupLocations::default()
         };
-        assert!(check_moved(&locations, MetaGroupId(1), 3).is_ok());
-        let reason = check_moved(&locations, MetaGroupId(1), 4)
+        assert!(ensure_group_moved(&locations, MetaGroupId(1), 3).is_ok());
+        let error_message = ensure_group_moved(&locations, MetaGroupId(1), 4)
             .unwrap_err()
             .to_string();
         assert!(
-            reason.contains("group 1 was not moved to replica 4"),
-            "{reason}"
+            error_message.contains("group 1 was not moved to replica 4"),
+            "{error_message}"
         );
     }
 

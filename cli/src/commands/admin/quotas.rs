@@ -110,7 +110,7 @@ pub(super) async fn run(session: &Session, command: QuotaCommand) -> Result<()> 
             let apply_limits = |current_quota: Quota| Quota {
                 bytes: bytes.map_or(current_quota.bytes, |limit| limit.0.map(|size| size.0)),
                 objects: objects.map_or(current_quota.objects, |limit| limit.0),
-                buckets: buckets.map_or(current_quota.buckets, |limit| limit.0),
+                max_buckets: buckets.map_or(current_quota.max_buckets, |limit| limit.0),
             };
             change_quota(&metadata, &subject, apply_limits).await?;
             print_quotas(session, &metadata, Some(&subject)).await
@@ -126,11 +126,13 @@ pub(super) async fn run(session: &Session, command: QuotaCommand) -> Result<()> 
 async fn change_quota(
     metadata: &Metadata,
     subject: &QuotaSubject,
-    update: impl Fn(Quota) -> Quota,
+    update_quota: impl Fn(Quota) -> Quota,
 ) -> Result<()> {
     match (&subject.bucket, &subject.user) {
-        (Some(bucket), _) => change_bucket_quota(metadata, bucket, update).await,
-        (None, Some(access_key)) => change_user_quota(metadata, access_key, update).await,
+        (Some(bucket), _) => change_bucket_quota(metadata, bucket, update_quota).await,
+        (None, Some(user_name_or_key)) => {
+            change_user_quota(metadata, user_name_or_key, update_quota).await
+        }
         (None, None) => bail!("specify --bucket or --user"),
     }
 }
@@ -140,11 +142,11 @@ async fn change_quota(
 async fn change_bucket_quota(
     metadata: &Metadata,
     name: &BucketName,
-    update: impl Fn(Quota) -> Quota,
+    update_quota: impl Fn(Quota) -> Quota,
 ) -> Result<()> {
     let config = metadata.refresh_config().await?;
     let bucket_id = find_bucket(&config, name)?.id;
-    let quota = update(Quota::from_settings(&config.bucket_settings(bucket_id)));
+    let quota = update_quota(Quota::from_settings(&config.bucket_settings(bucket_id)));
     if !quota.is_unlimited() {
         fetch_usage(metadata, &config, Some(name)).await?;
     }
@@ -166,7 +168,7 @@ async fn change_bucket_quota(
         "the quota is set, but some metadata groups do not enforce it yet; run the command again \
          to apply it to all of them",
     )? {
-        QuotaCheck::Available(_) | QuotaCheck::Full(_) => Ok(()),
+        QuotaCheck::Available(_) | QuotaCheck::Exceeded(_) => Ok(()),
         QuotaCheck::NotCounted if quota.is_unlimited() => Ok(()),
         QuotaCheck::NotCounted => bail!(USAGE_NOT_COUNTED_MESSAGE),
     }
@@ -174,19 +176,20 @@ async fn change_bucket_quota(
 
 async fn change_user_quota(
     metadata: &Metadata,
-    user: &str,
-    update: impl Fn(Quota) -> Quota,
+    user_name_or_key: &str,
+    update_quota: impl Fn(Quota) -> Quota,
 ) -> Result<()> {
     for _ in 0..ATTEMPTS_MAX {
         let config = metadata.refresh_config().await?;
-        let document_name = Quota::user_document_name(&owner_id(&config, user)?);
+        let document_name =
+            Quota::user_document_name(&resolve_owner_id(&config, user_name_or_key)?);
         let current_quota = config
             .identities
             .documents
             .get(&document_name)
             .map(|text| Quota::parse(text))
             .unwrap_or_default();
-        let quota = update(current_quota);
+        let quota = update_quota(current_quota);
         if quota.bytes.is_some() || quota.objects.is_some() {
             fetch_usage(metadata, &config, None).await?;
         }
@@ -220,14 +223,14 @@ async fn change_user_quota(
 
 /// Returns the id under which a user owns buckets. The user's quota is stored under this id, so
 /// that it applies to all of the user's access keys.
-fn owner_id(config: &Config, user: &str) -> Result<String> {
-    let access_key = &super::user_names::any_access_key(config, user)?;
+fn resolve_owner_id(config: &Config, user_name_or_key: &str) -> Result<String> {
+    let access_key = &super::user_names::any_access_key(config, user_name_or_key)?;
     iam_directory(config)
-        .owner_id(access_key)
+        .bucket_owner_id(access_key)
         .map(str::to_owned)
         .with_context(|| {
             format!(
-                "{user} is an IAM user, and IAM users own no buckets; set quotas on the buckets \
+                "{user_name_or_key} is an IAM user, and IAM users own no buckets; set quotas on the buckets \
                  that this user writes to"
             )
         })
@@ -260,10 +263,10 @@ async fn fetch_usage(
     }
 }
 
-fn format_usage_with_limit(usage: String, limit: Option<String>) -> String {
+fn format_usage_with_limit(usage_text: String, limit_text: Option<String>) -> String {
     format!(
-        "{usage} of {}",
-        limit.unwrap_or_else(|| "unlimited".to_owned())
+        "{usage_text} of {}",
+        limit_text.unwrap_or_else(|| "unlimited".to_owned())
     )
 }
 
@@ -287,10 +290,10 @@ async fn print_quotas(
     subject: Option<&QuotaSubject>,
 ) -> Result<()> {
     let config = metadata.refresh_config().await?;
-    let reports = fetch_usage(metadata, &config, None).await?;
+    let usage_reports = fetch_usage(metadata, &config, None).await?;
     let selected_owner_id = subject
         .and_then(|subject| subject.user.as_deref())
-        .map(|access_key| owner_id(&config, access_key))
+        .map(|user_name_or_key| resolve_owner_id(&config, user_name_or_key))
         .transpose()?;
     let is_selected = |bucket: Option<&BucketName>, user: Option<&str>| {
         subject.is_none_or(|subject| {
@@ -302,7 +305,9 @@ async fn print_quotas(
         bucket,
         usage: bucket_usage,
         quota,
-    } in reports.iter().filter(|report| !report.quota.is_unlimited())
+    } in usage_reports
+        .iter()
+        .filter(|report| !report.quota.is_unlimited())
     {
         if is_selected(Some(&bucket.name), None) {
             json_rows.push(usage_json(
@@ -320,7 +325,7 @@ async fn print_quotas(
         }
     }
     let mut reports_by_owner: BTreeMap<&str, Vec<&BucketUsageReport>> = BTreeMap::new();
-    reports.iter().for_each(|report| {
+    usage_reports.iter().for_each(|report| {
         reports_by_owner
             .entry(&report.bucket.owner)
             .or_default()
@@ -340,11 +345,11 @@ async fn print_quotas(
         let mut user_json = usage_json(("user", user_name), owner_usage, quota);
         (user_json["owner"], user_json["buckets"]) =
             (json!(quota_owner), json!(owned_buckets.len()));
-        user_json["quota_buckets"] = json!(quota.buckets);
+        user_json["quota_buckets"] = json!(quota.max_buckets);
         json_rows.push(user_json);
         let bucket_count_cell = format_usage_with_limit(
             owned_buckets.len().to_string(),
-            quota.buckets.map(|limit| limit.to_string()),
+            quota.max_buckets.map(|limit| limit.to_string()),
         );
         rows.push(
             [
@@ -358,7 +363,7 @@ async fn print_quotas(
     if rows.is_empty() {
         outln!(session, "no quotas are set");
     } else {
-        session.table(&["quota", "bytes", "objects", "buckets"], &rows);
+        session.print_table(&["quota", "bytes", "objects", "buckets"], &rows);
     }
     Ok(())
 }
@@ -391,19 +396,19 @@ pub(super) async fn show_usage(session: &Session, arguments: UsageArguments) -> 
             bucket.owner,
         ]
     };
-    let reports = fetch_usage(&metadata, &config, arguments.bucket.as_ref()).await?;
+    let usage_reports = fetch_usage(&metadata, &config, arguments.bucket.as_ref()).await?;
     let report_json = |report: &BucketUsageReport| {
-        let mut result = usage_json(
+        let mut bucket_json = usage_json(
             ("bucket", report.bucket.name.as_str()),
             report.usage,
             report.quota,
         );
-        result["owner"] = json!(report.bucket.owner);
-        result
+        bucket_json["owner"] = json!(report.bucket.owner);
+        bucket_json
     };
-    session.set_result(reports.iter().map(report_json).collect());
-    let rows: Vec<_> = reports.into_iter().map(format_row).collect();
-    session.table(
+    session.set_result(usage_reports.iter().map(report_json).collect());
+    let rows: Vec<_> = usage_reports.into_iter().map(format_row).collect();
+    session.print_table(
         &[
             "bucket",
             "objects",

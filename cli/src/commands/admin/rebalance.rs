@@ -11,7 +11,7 @@ use tenfour_report::units::ByteSize;
 
 /// Applies the given rate limits, if any, and prints the limits now in effect. `max_slots` limits
 /// how many slots move at once; a slot is one shard position of a placement group.
-pub(super) async fn set_and_show_rate(
+pub(super) async fn set_and_show_limits(
     session: &Session,
     max_slots: Option<u32>,
     bytes_per_second: Option<u64>,
@@ -23,20 +23,24 @@ pub(super) async fn set_and_show_rate(
     else {
         bail!("unexpected response type from the metadata service");
     };
-    let base_rate = if reset_to_defaults {
+    let base_limits = if reset_to_defaults {
         RebalanceRate::default()
     } else {
         rebalancing.limits
     };
-    let rate = RebalanceRate {
-        slots: max_slots.or(base_rate.slots),
-        bytes_per_second: bytes_per_second.or(base_rate.bytes_per_second),
+    let new_limits = RebalanceRate {
+        max_moving_slots: max_slots.or(base_limits.max_moving_slots),
+        max_bytes_per_second: bytes_per_second.or(base_limits.max_bytes_per_second),
     };
-    if rate != rebalancing.limits {
-        commit_cluster_command(metadata, ClusterCommand::SetRebalanceRate { rate }).await?;
+    if new_limits != rebalancing.limits {
+        commit_cluster_command(
+            metadata,
+            ClusterCommand::SetRebalanceRate { rate: new_limits },
+        )
+        .await?;
     }
     let map = metadata.refresh_map().await?;
-    let slots_text = match rate.slots {
+    let slots_text = match new_limits.max_moving_slots {
         Some(0) => "PAUSED: no new slot moves are started".to_owned(),
         slots => {
             format!(
@@ -45,7 +49,7 @@ pub(super) async fn set_and_show_rate(
             )
         }
     };
-    let bandwidth_text = match rate.bytes_per_second {
+    let bandwidth_text = match new_limits.max_bytes_per_second {
         None => "each node is limited by its `rebalance_bandwidth`".to_owned(),
         Some(0) => "no bandwidth limit".to_owned(),
         Some(bytes) => format!("each node reads {}/s", ByteSize(bytes)),
@@ -56,6 +60,6 @@ pub(super) async fn set_and_show_rate(
         "{slots_text}; {bandwidth_text}\n{}",
         remaining_moves.to_text()
     );
-    session.set_result(json!({ "slots": rate.slots, "bytes_per_second": rate.bytes_per_second, "rebalancing": remaining_moves.as_json() }));
+    session.set_result(json!({ "slots": new_limits.max_moving_slots, "bytes_per_second": new_limits.max_bytes_per_second, "rebalancing": remaining_moves.as_json() }));
     Ok(())
 }

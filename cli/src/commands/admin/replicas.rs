@@ -55,73 +55,76 @@ pub(super) async fn run(session: &Session, command: ReplicaCommand) -> Result<()
             learner: true,
             ..
         } => {
-            let new_replica = metadata
+            let new_replica_id = metadata
                 .replica_id_at(address.clone())
                 .await
-                .with_context(|| no_replica_message(&address))?;
-            if voters.contains(&new_replica) {
-                bail!("replica {new_replica} at {address} is already a voter");
+                .with_context(|| unreachable_replica_message(&address))?;
+            if voters.contains(&new_replica_id) {
+                bail!("replica {new_replica_id} at {address} is already a voter");
             }
             metadata
-                .add_non_voting_replica(new_replica, address)
+                .add_non_voting_replica(new_replica_id, address)
                 .await
                 .map_err(|error| with_retry_hint(&error))?;
             outln!(
                 session,
-                "replica {new_replica} was added, and can host groups moved to it: see `tenfour admin \
+                "replica {new_replica_id} was added, and can host groups moved to it: see `tenfour admin \
                  move-group`\n{ADDRESS_UPDATE_NOTE}"
             );
         }
         ReplicaCommand::Add { address, .. } => {
-            let new_replica = metadata
+            let new_replica_id = metadata
                 .replica_id_at(address.clone())
                 .await
-                .with_context(|| no_replica_message(&address))?;
-            add_learner(session, &metadata, &status, new_replica, address).await?;
-            change_voters(&metadata, Some(new_replica), None).await?;
+                .with_context(|| unreachable_replica_message(&address))?;
+            add_learner(session, &metadata, &status, new_replica_id, address).await?;
+            change_voters(&metadata, Some(new_replica_id), None).await?;
             outln!(
                 session,
-                "replica {new_replica} is now a voter\n{ADDRESS_UPDATE_NOTE}"
+                "replica {new_replica_id} is now a voter\n{ADDRESS_UPDATE_NOTE}"
             );
         }
         ReplicaCommand::Replace {
-            old: old_replica,
+            old: old_replica_id,
             address,
             ..
         } => {
-            let new_replica = metadata
+            let new_replica_id = metadata
                 .replica_id_at(address.clone())
                 .await
-                .with_context(|| no_replica_message(&address))?;
+                .with_context(|| unreachable_replica_message(&address))?;
             // Accept a learner as the old replica: after a restore, a replica is a learner until it
             // has rejoined. If the new replica is already a voter, this may be a rerun after an
             // interruption. The old replica may then have left already, so skip the check.
-            if !is_member(&status, old_replica) && !voters.contains(&new_replica) {
-                bail!("{}", unknown_replica_message(old_replica, &voters));
+            if !is_member(&status, old_replica_id) && !voters.contains(&new_replica_id) {
+                bail!("{}", unknown_replica_message(old_replica_id, &voters));
             }
-            let remaining_voters = voters.iter().copied().filter(|voter| *voter != old_replica);
-            let new_voters: BTreeSet<u64> = remaining_voters.chain([new_replica]).collect();
+            let remaining_voters = voters
+                .iter()
+                .copied()
+                .filter(|voter| *voter != old_replica_id);
+            let new_voters: BTreeSet<u64> = remaining_voters.chain([new_replica_id]).collect();
             // Reject a replacement by an existing voter if it would lower fault tolerance. Compare
             // tolerances instead of voter counts: an interrupted replacement leaves both replicas
             // voting, so its rerun lowers the count but must be allowed.
-            if new_replica == old_replica
+            if new_replica_id == old_replica_id
                 || tolerated_failures_for_voter_count(new_voters.len())
                     < tolerated_failures_for_voter_count(voters.len())
             {
                 bail!(
-                    "replica {new_replica} at {address} is already a voter; give the address of a new \
+                    "replica {new_replica_id} at {address} is already a voter; give the address of a new \
                      replica"
                 );
             }
-            check_no_other_learner(&metadata, &status, new_replica)?;
-            outln!(session, "replica {new_replica} is catching up");
+            check_no_other_learner(&metadata, &status, new_replica_id)?;
+            outln!(session, "replica {new_replica_id} is catching up");
             metadata
-                .replace_replica(old_replica, new_replica, address)
+                .replace_replica(old_replica_id, new_replica_id, address)
                 .await
                 .map_err(|error| with_retry_hint(&error))?;
             outln!(
                 session,
-                "replica {new_replica} has replaced {old_replica} as a voter; the old replica can be stopped after one \
+                "replica {new_replica_id} has replaced {old_replica_id} as a voter; the old replica can be stopped after one \
                  minute\n{ADDRESS_UPDATE_NOTE}"
             );
         }
@@ -130,7 +133,7 @@ pub(super) async fn run(session: &Session, command: ReplicaCommand) -> Result<()
                 bail!("{}", unknown_replica_message(replica, &voters));
             }
             check_no_other_learner(&metadata, &status, replica)?;
-            let status = match metadata.locations().await? {
+            let status = match metadata.group_locations().await? {
                 None => status,
                 Some(_) => {
                     move_group::move_all_groups_off(session, &metadata, replica).await?;
@@ -175,13 +178,13 @@ async fn add_learner(
     session: &Session,
     metadata: &Metadata,
     status: &MetadataStatus,
-    replica: u64,
+    replica_id: u64,
     address: HostPort,
 ) -> Result<()> {
-    check_no_other_learner(metadata, status, replica)?;
-    outln!(session, "replica {replica} is catching up");
+    check_no_other_learner(metadata, status, replica_id)?;
+    outln!(session, "replica {replica_id} is catching up");
     metadata
-        .add_replica(replica, address)
+        .add_replica(replica_id, address)
         .await
         .map_err(|error| with_retry_hint(&error))
 }
@@ -206,18 +209,18 @@ fn with_retry_hint(error: &MetadataError) -> anyhow::Error {
     anyhow::anyhow!("{error}{hint}")
 }
 
-fn no_replica_message(address: &HostPort) -> String {
+fn unreachable_replica_message(address: &HostPort) -> String {
     format!(
         "no metadata replica of this cluster responds at {address}; first start the new replica \
          on that host with `tenfour meta --config FILE`, an empty directory and a unique `id`"
     )
 }
 
-fn unknown_replica_message(replica: u64, voters: &BTreeSet<u64>) -> String {
-    let voters: Vec<String> = voters.iter().map(u64::to_string).collect();
+fn unknown_replica_message(replica_id: u64, voter_ids: &BTreeSet<u64>) -> String {
+    let voter_ids: Vec<String> = voter_ids.iter().map(u64::to_string).collect();
     format!(
-        "there is no replica {replica}; the voters are: {}",
-        voters.join(", ")
+        "there is no replica {replica_id}; the voters are: {}",
+        voter_ids.join(", ")
     )
 }
 
@@ -225,32 +228,32 @@ fn unknown_replica_message(replica: u64, voters: &BTreeSet<u64>) -> String {
 /// change is applied first.
 fn cluster_group_voters(status: &MetadataStatus) -> Result<BTreeSet<u64>> {
     let group = status
-        .group(MetaGroupId(0))
+        .group_status(MetaGroupId(0))
         .context("no metadata replica reported the voters of metadata group 0")?;
     Ok(group.voters.iter().copied().collect())
 }
 
 /// Whether the replica is a voter or learner in any group. After an interrupted change, it may be a
 /// member of only some groups.
-fn is_member(status: &MetadataStatus, replica: u64) -> bool {
+fn is_member(status: &MetadataStatus, replica_id: u64) -> bool {
     status
-        .groups()
-        .any(|group| group.voters.contains(&replica) || group.learners.contains(&replica))
+        .group_statuses()
+        .any(|group| group.voters.contains(&replica_id) || group.learners.contains(&replica_id))
 }
 
-/// Fails if the cluster is at feature level 1 and a replica other than `replica` is a learner. At
+/// Fails if the cluster is at feature level 1 and a replica other than `replica_id` is a learner. At
 /// that level, changing the voters removes all other learners. One of them could be a replica that
 /// is rejoining after losing its data.
 fn check_no_other_learner(
     metadata: &Metadata,
     status: &MetadataStatus,
-    replica: u64,
+    replica_id: u64,
 ) -> Result<()> {
     if metadata.level() > Level::FIRST {
         return Ok(());
     }
-    let mut learners = status.groups().flat_map(|group| &group.learners);
-    match learners.find(|learner| **learner != replica) {
+    let mut learners = status.group_statuses().flat_map(|group| &group.learners);
+    match learners.find(|learner| **learner != replica_id) {
         None => Ok(()),
         Some(learner) => bail!(
             "replica {learner} is still joining; wait until `tenfour status` shows it as a voter, or remove \
@@ -264,16 +267,16 @@ fn tolerated_failures_for_voter_count(voter_count: usize) -> usize {
     voter_count.saturating_sub(1) / 2
 }
 
-/// Returns how many further failures are tolerated once `replica` no longer votes, or `None` if the
+/// Returns how many further failures are tolerated once `replica_id` no longer votes, or `None` if the
 /// remaining voters have no live majority.
-fn tolerated_failures_without(status: &MetadataStatus, replica: u64) -> Option<usize> {
+fn tolerated_failures_without(status: &MetadataStatus, replica_id: u64) -> Option<usize> {
     let mut status_after = status.clone();
     for group in status_after
         .replicas
         .iter_mut()
         .flat_map(|(_, replica_status)| &mut replica_status.groups)
     {
-        group.voters.retain(|voter| *voter != replica);
+        group.voters.retain(|voter| *voter != replica_id);
     }
     status_after.tolerated_failures()
 }
@@ -286,7 +289,7 @@ mod tests {
     fn metadata_status(responding_replicas: &[u64], voters: &[u64]) -> MetadataStatus {
         let group = GroupStatus {
             group: MetaGroupId(0),
-            leader: responding_replicas.first().copied(),
+            leader_id: responding_replicas.first().copied(),
             term: 1,
             voters: voters.to_vec(),
             learners: Vec::new(),
@@ -298,7 +301,7 @@ mod tests {
             (
                 ([127, 0, 0, 1], 9).into(),
                 ReplicaStatus {
-                    replica: *replica,
+                    replica_id: *replica,
                     groups: vec![group.clone()],
                 },
             )
@@ -308,7 +311,7 @@ mod tests {
                 .iter()
                 .map(build_replica_status)
                 .collect(),
-            unreachable: Vec::new(),
+            unreachable_addresses: Vec::new(),
         }
     }
 

@@ -58,22 +58,22 @@ pub(super) async fn run(session: &Session, command: ReplicationCommand) -> Resul
         }
         ReplicationCommand::Retry { bucket } => {
             let (bucket_id, _) = find_replication_config(&config, &bucket)?;
-            let count = retry_failed_versions(&metadata, bucket_id).await?;
+            let queued_count = retry_failed_versions(&metadata, bucket_id).await?;
             outln!(
                 session,
-                "queued {count} failed versions of {bucket} for another replication attempt"
+                "queued {queued_count} failed versions of {bucket} for another replication attempt"
             );
-            session.set_result(json!({ "bucket": bucket.as_str(), "queued": count }));
+            session.set_result(json!({ "bucket": bucket.as_str(), "queued": queued_count }));
             Ok(())
         }
         ReplicationCommand::Resync { bucket } => {
-            let (bucket_id, replication) = find_replication_config(&config, &bucket)?;
+            let (bucket_id, replication_config) = find_replication_config(&config, &bucket)?;
             let command = ClusterCommand::ChangeBucket {
                 bucket: bucket_id,
-                change: replication.with_resync().to_bucket_change(),
+                change: replication_config.with_resync().to_bucket_change(),
             };
             super::commit_cluster_command(&metadata, command).await?;
-            let destination = replication.destination.to_string();
+            let destination = replication_config.destination.to_string();
             outln!(
                 session,
                 "comparing {bucket} with {destination}; `tenfour admin replication status` shows \
@@ -91,51 +91,60 @@ fn find_replication_config(
 ) -> Result<(BucketId, Arc<ReplicationConfig>)> {
     let bucket = config.buckets.get(name);
     let bucket = bucket.with_context(|| format!("bucket {name} does not exist"))?;
-    let replication = ReplicationConfig::for_bucket(&config.bucket_settings(bucket.id))
-        .with_context(|| format!("bucket {name} has no replication configuration"))?;
-    Ok((bucket.id, replication))
+    let replication_config =
+        ReplicationConfig::from_settings(&config.bucket_settings(bucket.id))
+            .with_context(|| format!("bucket {name} has no replication configuration"))?;
+    Ok((bucket.id, replication_config))
 }
 
 async fn show_status(session: &Session, metadata: &Metadata) -> Result<()> {
-    let buckets = replication::fetch(metadata).await?;
-    let (config, mut results) = (metadata.config(), Vec::new());
-    for (name, state) in buckets {
+    let queue_states = replication::fetch(metadata).await?;
+    let (config, mut buckets_json) = (metadata.config(), Vec::new());
+    for (bucket_name, queue_state) in queue_states {
         // The bucket's replication configuration may have been deleted since the queues were read.
-        let Ok((_, replication)) = find_replication_config(&config, &BucketName::new(&name)?)
+        let Ok((_, replication_config)) =
+            find_replication_config(&config, &BucketName::new(&bucket_name)?)
         else {
             continue;
         };
-        let (destination, mut result) = (replication.destination.to_string(), state.as_json());
-        (result["bucket"], result["destination"]) = (json!(name), json!(destination));
-        result["enabled"] = json!(replication.has_enabled_rule());
-        results.push(result);
-        let description = match (replication.has_enabled_rule(), state.is_up_to_date()) {
-            (true, _) => state.describe(),
+        let (destination, mut bucket_json) = (
+            replication_config.destination.to_string(),
+            queue_state.as_json(),
+        );
+        (bucket_json["bucket"], bucket_json["destination"]) =
+            (json!(bucket_name), json!(destination));
+        bucket_json["enabled"] = json!(replication_config.has_enabled_rule());
+        buckets_json.push(bucket_json);
+        let description = match (
+            replication_config.has_enabled_rule(),
+            queue_state.is_up_to_date(),
+        ) {
+            (true, _) => queue_state.describe(),
             (false, true) => "all rules are disabled".to_owned(),
-            (false, false) => format!("all rules are disabled; {}", state.describe()),
+            (false, false) => format!("all rules are disabled; {}", queue_state.describe()),
         };
-        outln!(session, "{name} to {destination}: {description}");
+        outln!(session, "{bucket_name} to {destination}: {description}");
     }
-    if results.is_empty() {
+    if buckets_json.is_empty() {
         outln!(session, "no bucket has a replication configuration");
     }
-    session.set_result(json!({ "buckets": results }));
+    session.set_result(json!({ "buckets": buckets_json }));
     Ok(())
 }
 
 /// Pages through a bucket's failed replication tasks, one metadata group after another.
-struct FailurePages<'a> {
+struct FailedTaskPager<'a> {
     metadata: &'a Metadata,
-    bucket: BucketId,
+    bucket_id: BucketId,
     remaining_groups: Vec<MetaGroupId>,
     cursor: Option<Vec<u8>>,
 }
 
-impl<'a> FailurePages<'a> {
-    fn new(metadata: &'a Metadata, bucket: BucketId) -> Self {
+impl<'a> FailedTaskPager<'a> {
+    fn new(metadata: &'a Metadata, bucket_id: BucketId) -> Self {
         Self {
             metadata,
-            bucket,
+            bucket_id,
             remaining_groups: metadata.index_groups(),
             cursor: None,
         }
@@ -147,7 +156,7 @@ impl<'a> FailurePages<'a> {
         };
         let (page, _) = self
             .metadata
-            .replication_tasks(group, self.bucket, TaskState::Failed, self.cursor.take())
+            .replication_tasks(group, self.bucket_id, TaskState::Failed, self.cursor.take())
             .await?;
         self.cursor = page.next;
         if self.cursor.is_none() {
@@ -160,10 +169,10 @@ impl<'a> FailurePages<'a> {
 async fn list_failures(
     session: &Session,
     metadata: &Metadata,
-    bucket: BucketId,
+    bucket_id: BucketId,
     limit: usize,
 ) -> Result<()> {
-    let (mut tasks, mut pages) = (Vec::new(), FailurePages::new(metadata, bucket));
+    let (mut tasks, mut pages) = (Vec::new(), FailedTaskPager::new(metadata, bucket_id));
     while tasks.len() <= limit
         && let Some(page) = pages.next_page().await?
     {
@@ -192,7 +201,7 @@ async fn list_failures(
     let to_json = |task: &Task| {
         json!({
             "key": task.key.as_str(), "version_id": task.version.to_string(), "bytes": task.size,
-            "since": iso_date(task.since_ms), "error": task.error,
+            "since": iso_date(task.pending_since_ms), "error": task.error,
         })
     };
     let failures: Vec<_> = tasks.iter().map(to_json).collect();
@@ -201,17 +210,17 @@ async fn list_failures(
 }
 
 /// Returns the number of versions that were queued.
-async fn retry_failed_versions(metadata: &Metadata, bucket: BucketId) -> Result<u64> {
-    let (mut queued_count, mut pages) = (0, FailurePages::new(metadata, bucket));
+async fn retry_failed_versions(metadata: &Metadata, bucket_id: BucketId) -> Result<u64> {
+    let (mut queued_count, mut pages) = (0, FailedTaskPager::new(metadata, bucket_id));
     while let Some(tasks) = pages.next_page().await? {
         let retries = tasks.into_iter().map(|Task { key, version, .. }| {
-            let group = metadata.group_of(bucket, &key);
+            let group = metadata.group_of(bucket_id, &key);
             let change = QueueChange::Task {
                 key,
                 version,
                 change: TaskChange::Retry,
             };
-            metadata.change_replication_queue(group, metadata.config().version, bucket, change)
+            metadata.change_replication_queue(group, metadata.config().version, bucket_id, change)
         });
         for reply in try_join_all(retries).await? {
             match reply {

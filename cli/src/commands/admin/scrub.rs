@@ -12,7 +12,7 @@ use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::ClusterCommand;
 use tenfour_metadata_client::api::cluster::{ClusterStatus, ClusterSuccess, ScrubProgress};
 use tenfour_placement::NodeState;
-use tenfour_report::cluster_status;
+use tenfour_report::fetch_cluster_status;
 use tenfour_report::scrub::{bad_shards, sum};
 use tenfour_report::units::ByteSize;
 use tenfour_types::{NodeId, Scaled};
@@ -27,9 +27,9 @@ const REPAIR_STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// repairs to finish.
 pub async fn run(session: &Session, should_wait: bool) -> Result<()> {
     let metadata = session.metadata().await?;
-    let totals_before = sum(&cluster_status(&metadata).await?);
+    let totals_before = sum(&fetch_cluster_status(&metadata).await?);
     let scrub_id = match metadata.cluster_command(ClusterCommand::Scrub).await? {
-        Ok(ClusterSuccess::Scrub(scrub_id)) => scrub_id,
+        Ok(ClusterSuccess::ScrubRequestNumber(scrub_id)) => scrub_id,
         Ok(response) => {
             bail!("unexpected response from the metadata service to a scrub request: {response:?}")
         }
@@ -46,14 +46,16 @@ pub async fn run(session: &Session, should_wait: bool) -> Result<()> {
     let totals_after = wait_for_repair(&metadata, totals_after_scrub).await?;
     let (bad_count, intact_count) = (
         bad_shards(&totals_after).saturating_sub(bad_shards(&totals_before)),
-        totals_after.intact.saturating_sub(totals_before.intact),
+        totals_after
+            .intact_shards
+            .saturating_sub(totals_before.intact_shards),
     );
     outln!(
         session,
         "{intact_count} shards are intact, {bad_count} were bad: {}",
         describe_damage(&totals_before, &totals_after)
     );
-    let down_nodes = down_node_ids(&cluster_status(&metadata).await?);
+    let down_nodes = down_node_ids(&fetch_cluster_status(&metadata).await?);
     session.set_result(json!({
         "intact_shards": intact_count, "bad_shards": bad_count, "unrepaired_shards": totals_after.pending_rebuilds, "nodes_down": down_nodes,
     }));
@@ -83,7 +85,7 @@ async fn wait_for_scrub(
     scrub_id: u64,
 ) -> Result<ScrubProgress> {
     loop {
-        let status = cluster_status(metadata).await?;
+        let status = fetch_cluster_status(metadata).await?;
         let has_finished_scrub = |node: &NodeId| {
             status
                 .scrub
@@ -102,7 +104,7 @@ async fn wait_for_scrub(
         if pending_nodes.is_empty() {
             return Ok(totals);
         }
-        session.progress(|| {
+        session.report_progress(|| {
             format!(
                 "{} of {} read, {} nodes done, {} remaining, {} bad shards",
                 ByteSize(totals.bytes_read),
@@ -122,7 +124,7 @@ async fn wait_for_repair(metadata: &Metadata, mut totals: ScrubProgress) -> Resu
     while totals.pending_rebuilds > 0 && last_decrease_at.elapsed() < REPAIR_STALL_TIMEOUT.scaled()
     {
         sleep(POLL_INTERVAL).await;
-        let current_totals = sum(&cluster_status(metadata).await?);
+        let current_totals = sum(&fetch_cluster_status(metadata).await?);
         if current_totals.pending_rebuilds < totals.pending_rebuilds {
             last_decrease_at = Instant::now();
         }
@@ -141,12 +143,13 @@ fn down_node_ids(status: &ClusterStatus) -> Vec<String> {
 }
 
 fn describe_damage(totals_before: &ScrubProgress, totals_after: &ScrubProgress) -> String {
-    let counter_increase =
-        |field: fn(&ScrubProgress) -> u64| field(totals_after).saturating_sub(field(totals_before));
+    let counter_increase = |select_counter: fn(&ScrubProgress) -> u64| {
+        select_counter(totals_after).saturating_sub(select_counter(totals_before))
+    };
     let (damaged_count, unreadable_count, missing_count) = (
-        counter_increase(|totals| totals.damaged),
-        counter_increase(|totals| totals.unreadable),
-        counter_increase(|totals| totals.missing),
+        counter_increase(|totals| totals.damaged_shards),
+        counter_increase(|totals| totals.unreadable_shards),
+        counter_increase(|totals| totals.missing_shards),
     );
     format!(
         "{damaged_count} damaged, {unreadable_count} unreadable, {missing_count} missing; {} still to be repaired",

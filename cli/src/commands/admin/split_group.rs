@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::ClusterCommand;
-use tenfour_metadata_client::api::cluster::{ClusterSuccess, SplitHistory, Splits};
+use tenfour_metadata_client::api::cluster::{ClusterSuccess, SplitHistory, SplitStatus};
 use tenfour_report::splitting::{self, object_counts, to_text};
 use tenfour_types::{MetaGroupId, Scaled};
 
@@ -85,7 +85,7 @@ pub(super) async fn run(session: &Session, arguments: SplitGroupArguments) -> Re
         .cluster_command(ClusterCommand::SplitGroup { group })
         .await?
     {
-        Ok(ClusterSuccess::Group(new_group)) => new_group,
+        Ok(ClusterSuccess::ChildGroup(new_group)) => new_group,
         Ok(_) => bail!("unexpected response type from the metadata service"),
         Err(error) => bail!("failed to start the metadata group split: {error}"),
     };
@@ -105,7 +105,7 @@ pub(super) async fn run(session: &Session, arguments: SplitGroupArguments) -> Re
 fn print_groups(
     session: &Session,
     metadata: &Metadata,
-    split_state: &Splits,
+    split_state: &SplitStatus,
     object_counts: &BTreeMap<MetaGroupId, u64>,
 ) {
     let config = metadata.config();
@@ -117,8 +117,8 @@ fn print_groups(
             .count()
     };
     let group_json = |group: &MetaGroupId| json!({ "group": group.0, "objects": object_counts.get(group), "key_slots": count_key_slots(group) });
-    let groups: Vec<_> = metadata.index_groups().iter().map(group_json).collect();
-    session.set_result(json!({ "groups": groups, "split_above": split_state.objects_max, "split": splitting::as_json(split_state) }));
+    let groups_json: Vec<_> = metadata.index_groups().iter().map(group_json).collect();
+    session.set_result(json!({ "groups": groups_json, "split_above": split_state.objects_max, "split": splitting::as_json(split_state) }));
     let format_row = |group: &MetaGroupId| {
         let slot_count = count_key_slots(group);
         let object_count = object_counts
@@ -127,7 +127,7 @@ fn print_groups(
         vec![group.0.to_string(), object_count, slot_count.to_string()]
     };
     let rows: Vec<_> = metadata.index_groups().iter().map(format_row).collect();
-    session.table(&["group", "objects", "key slots"], &rows);
+    session.print_table(&["group", "objects", "key slots"], &rows);
     match split_state.objects_max {
         Some(limit) => outln!(
             session,
@@ -157,12 +157,12 @@ async fn wait_for_split(
         splits.current = splits
             .current
             .filter(|split| (split.parent, split.child) == (parent, child));
-        let Some(progress) = to_text(&splits) else {
+        let Some(progress_text) = to_text(&splits) else {
             break;
         };
-        if progress != last_reported_progress {
-            noteln!(session, "{progress}");
-            last_reported_progress = progress;
+        if progress_text != last_reported_progress {
+            noteln!(session, "{progress_text}");
+            last_reported_progress = progress_text;
         }
         tokio::time::sleep(POLL_INTERVAL.scaled()).await;
     }

@@ -7,7 +7,7 @@ use crate::commands::session::{Session, outln};
 use anyhow::Result;
 
 use tenfour_metadata_client::api::ClusterCommand;
-use tenfour_placement::NODE_LOSSES_MAX;
+use tenfour_placement::NODE_TOLERANCE_MAX;
 use tenfour_report::shapes::Shapes;
 
 /// Options of `tenfour admin stripes`.
@@ -16,7 +16,7 @@ pub struct StripesArguments {
     /// Number of node losses that new stripes must survive: 1 (the default) or 2. Small clusters
     /// use fewer data shards per stripe to achieve this. A value of 2 takes more space in clusters
     /// of three to six nodes, and makes no difference in other clusters.
-    #[arg(id = "survive", long = "survive", value_name = "NODES", value_parser = clap::value_parser!(u8).range(1..=i64::from(NODE_LOSSES_MAX)))]
+    #[arg(id = "survive", long = "survive", value_name = "NODES", value_parser = clap::value_parser!(u8).range(1..=i64::from(NODE_TOLERANCE_MAX)))]
     node_losses: Option<u8>,
 }
 
@@ -30,9 +30,9 @@ pub async fn run(session: &Session, arguments: StripesArguments) -> Result<()> {
         .await?;
     }
     let map = metadata.refresh_map().await?;
-    let stripe_widths = Shapes::fetch(&metadata, &map).await;
-    session.print(stripe_widths.to_text(&map));
-    session.set_result(stripe_widths.as_json(&map));
+    let stripe_shapes = Shapes::fetch(&metadata, &map).await;
+    session.print(stripe_shapes.to_text(&map));
+    session.set_result(stripe_shapes.as_json(&map));
     match usize::from(map.target_node_tolerance) {
         0 => outln!(
             session,

@@ -12,7 +12,7 @@ use tenfour_ops::dates::iso_date;
 use tenfour_report::units::{Period, format_age_since, format_elapsed, now_ms};
 
 const DEFAULT_LIFETIME: Period = Period(Duration::from_hours(1));
-const ID_DIGITS: usize = 16;
+const TOKEN_ID_HEX_DIGITS: usize = 16;
 
 /// Subcommands of `tenfour admin token`.
 #[derive(clap::Subcommand, Clone, Debug)]
@@ -45,7 +45,7 @@ pub(super) async fn run(session: &Session, command: TokenCommand) -> Result<()> 
         } => {
             // A token gives access to the cluster key, and whoever holds that key can bypass every
             // policy. A policy must therefore never be able to grant the right to create a token.
-            if !session.caller().is_root {
+            if !session.caller_permissions().is_root {
                 bail!("only root may create a join token; use root's own access key");
             }
             let (token, current_time_ms) = (
@@ -71,14 +71,14 @@ pub(super) async fn run(session: &Session, command: TokenCommand) -> Result<()> 
                     .collect::<Result<DocumentUpdates>>()
             })
             .await?;
-            session.print(token.reveal());
+            session.print(token.to_secret_text());
             let metadata_address = cluster_config
                 .metadata
                 .first()
                 .map(ToString::to_string)
                 .unwrap_or_default();
             session.set_result(json!({
-                "token": token.reveal(), "id": format!("{:016x}", token.id()), "expires": iso_date(expires_at_ms), "address": metadata_address,
+                "token": token.to_secret_text(), "id": format!("{:016x}", token.id()), "expires": iso_date(expires_at_ms), "address": metadata_address,
             }));
             noteln!(
                 session,
@@ -105,26 +105,26 @@ pub(super) async fn run(session: &Session, command: TokenCommand) -> Result<()> 
             let all_tokens = tokens::list(&*metadata.refresh_config().await?);
             let token_json = |(id, token): (&u64, &Token)| json!({ "id": format!("{id:016x}"), "created": iso_date(token.created_ms), "expires": iso_date(token.until_ms), "roles": token.roles });
             session.set_result(all_tokens.iter().map(token_json).collect());
-            session.table(
+            session.print_table(
                 &["token", "created", "expires", "roles"],
                 &all_tokens.into_iter().map(format_row).collect::<Vec<_>>(),
             );
         }
         TokenCommand::Revoke { token, .. } => {
-            let id = token
-                .get(..ID_DIGITS)
+            let token_id = token
+                .get(..TOKEN_ID_HEX_DIGITS)
                 .and_then(|id| u64::from_str_radix(id, 16).ok());
-            let id = id.context(
+            let token_id = token_id.context(
                 "a join token id must be 16 hexadecimal digits; see `tenfour admin token list`",
             )?;
             update_documents(&metadata, |config| {
-                if !tokens::list(config).contains_key(&id) {
-                    bail!("there is no join token {id:016x}: it was revoked, or has expired");
+                if !tokens::list(config).contains_key(&token_id) {
+                    bail!("there is no join token {token_id:016x}: it was revoked, or has expired");
                 }
-                Ok(vec![tokens::document_update(id, None)?])
+                Ok(vec![tokens::document_update(token_id, None)?])
             })
             .await?;
-            outln!(session, "revoked the token {id:016x}");
+            outln!(session, "revoked the token {token_id:016x}");
         }
     }
     Ok(())

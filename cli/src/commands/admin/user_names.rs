@@ -21,10 +21,10 @@ fn resolve_access_keys(config: &Config, name_or_key: &str) -> Result<Vec<String>
     let matching_credentials = config.users.values().filter(|key| {
         key.display_name == name_or_key || user_name_of_key(&key.access_key) == Some(name_or_key)
     });
-    let keys: Vec<String> = matching_credentials
+    let matching_access_keys: Vec<String> = matching_credentials
         .map(|key| key.access_key.clone())
         .collect();
-    match keys
+    match matching_access_keys
         .iter()
         .map(|key| user_name_of_key(key))
         .collect::<BTreeSet<_>>()
@@ -42,7 +42,7 @@ fn resolve_access_keys(config: &Config, name_or_key: &str) -> Result<Vec<String>
         1 => {}
         _ => bail!(
             "several users are named {name_or_key}: specify one of their access keys instead: {}",
-            keys.join(", ")
+            matching_access_keys.join(", ")
         ),
     }
     let is_deleted = |key: &String| {
@@ -50,7 +50,8 @@ fn resolve_access_keys(config: &Config, name_or_key: &str) -> Result<Vec<String>
             .user_for_key(key)
             .is_some_and(|user| user.is_retired_key(key))
     };
-    let (deleted_keys, current_keys): (Vec<_>, Vec<_>) = keys.into_iter().partition(is_deleted);
+    let (deleted_keys, current_keys): (Vec<_>, Vec<_>) =
+        matching_access_keys.into_iter().partition(is_deleted);
     Ok(if current_keys.is_empty() {
         deleted_keys
     } else {

@@ -96,21 +96,21 @@ pub(super) async fn run(session: &Session, command: UserCommand) -> Result<()> {
             name,
             access_key,
             secret,
-        } => add(name, access_key, secret, session).await,
-        UserCommand::List => list(session).await,
+        } => add_user(name, access_key, secret, session).await,
+        UserCommand::List => list_users(session).await,
         UserCommand::RotateSecret { user, secret } => {
             let access_key = single_access_key(&*fetch_config(session).await?, &user)?;
             rotate_secret(&access_key, secret, session).await
         }
         UserCommand::Disable { user } => {
             let access_key = any_access_key(&*fetch_config(session).await?, &user)?;
-            set_enabled(session, &access_key, false).await
+            set_user_enabled(session, &access_key, false).await
         }
         UserCommand::Enable { user } => {
             let access_key = single_access_key(&*fetch_config(session).await?, &user)?;
-            set_enabled(session, &access_key, true).await
+            set_user_enabled(session, &access_key, true).await
         }
-        UserCommand::Remove { user } => remove(&user, session).await,
+        UserCommand::Remove { user } => remove_user(&user, session).await,
     }
 }
 
@@ -118,7 +118,7 @@ async fn fetch_config(session: &Session) -> Result<Arc<Config>> {
     Ok(session.metadata().await?.refresh_config().await?)
 }
 
-async fn add(
+async fn add_user(
     name: String,
     access_key: Option<String>,
     secret: SecretArguments,
@@ -130,7 +130,7 @@ async fn add(
             escape_unprintable(&name)
         );
     }
-    let has_explicit_key = access_key.is_some();
+    let has_explicit_access_key = access_key.is_some();
     let access_key = access_key.unwrap_or_else(keys::generate_access_key);
     let secret_key = secret.into_key_or_generate();
     validate_root_credentials(Some(&access_key), Some(&secret_key))?;
@@ -143,7 +143,7 @@ async fn add(
     };
     let metadata = session.metadata().await?;
     commit_identity_change(&metadata, |config| {
-        check_can_add(config, &user, has_explicit_key)?;
+        check_can_add_user(config, &user, has_explicit_access_key)?;
         // If a user with this name already exists, store that user's IAM document now. Policies
         // that mention the name then keep referring to that user, and not to the new one. Otherwise
         // store a document with the new user's creation time.
@@ -171,12 +171,12 @@ async fn add(
     Ok(())
 }
 
-fn check_can_add(config: &Config, user: &User, has_explicit_key: bool) -> Result<()> {
+fn check_can_add_user(config: &Config, user: &User, has_explicit_access_key: bool) -> Result<()> {
     let (name, access_key) = (&user.display_name, &user.access_key);
     if let Some(existing_user) = config
         .users
         .values()
-        .find(|user| !has_explicit_key && user.display_name == *name)
+        .find(|user| !has_explicit_access_key && user.display_name == *name)
     {
         bail!(
             "user {name} already exists, with the access key {0}: run `tenfour admin user \
@@ -227,7 +227,7 @@ async fn commit_identity_change(
                 .put_users
                 .into_iter()
                 .map(|user| ClusterCommand::PutUser { user });
-            let removed_keys = identity_change.removed_users.into_iter();
+            let removed_keys = identity_change.removed_access_keys.into_iter();
             let remove_commands =
                 removed_keys.map(|access_key| ClusterCommand::RemoveUser { access_key });
             for command in put_commands.chain(remove_commands) {
@@ -247,10 +247,12 @@ async fn commit_identity_change(
             Err(error) => bail!("failed to change the user: {error}"),
         }
     }
-    bail!("failed to change the user because of too many concurrent changes to users, groups, roles or policies: try again")
+    bail!(
+        "failed to change the user because of too many concurrent changes to users, groups, roles or policies: try again"
+    )
 }
 
-async fn list(session: &Session) -> Result<()> {
+async fn list_users(session: &Session) -> Result<()> {
     let metadata = session.metadata().await?;
     let config = metadata.refresh_config().await?;
     let last_used_time_by_key = fetch_last_used_times(&metadata, &config).await;
@@ -263,7 +265,7 @@ async fn list(session: &Session) -> Result<()> {
             _ if user.enabled => "enabled",
             _ => "disabled",
         };
-        let kind = match key_holder {
+        let user_kind = match key_holder {
             _ if user.root => "root",
             Some(key_holder) if key_holder.owner.is_none() => "IAM",
             _ => "owner",
@@ -276,7 +278,7 @@ async fn list(session: &Session) -> Result<()> {
             &user.access_key,
             state,
             &format_bucket_count(&user.access_key),
-            kind,
+            user_kind,
             last_used,
         ];
         cells.map(str::to_owned).to_vec()
@@ -297,14 +299,14 @@ async fn list(session: &Session) -> Result<()> {
         .chain(keyless_rows)
         .collect();
     let row_json = |row: &Vec<String>| {
-        let cell = |column: usize| row.get(column).filter(|text| *text != "-");
+        let cell = |column_index: usize| row.get(column_index).filter(|text| *text != "-");
         json!({
             "name": row.first(), "access_key": cell(1), "state": cell(2), "kind": cell(4), "last_used": cell(5),
             "buckets": cell(3).and_then(|count| count.parse::<u64>().ok()),
         })
     };
     session.set_result(rows.iter().map(row_json).collect());
-    session.table(
+    session.print_table(
         &[
             "user",
             "access key",
@@ -328,7 +330,7 @@ async fn fetch_last_used_times(metadata: &Metadata, config: &Config) -> BTreeMap
         .filter_map(|access_key| ObjectKey::new(access_key).ok())
     {
         keys_by_group
-            .entry(metadata.group_of(key_usage::USAGE_BUCKET, &key))
+            .entry(metadata.group_of(key_usage::USAGE_BUCKET_ID, &key))
             .or_default()
             .push(key);
     }
@@ -343,14 +345,14 @@ async fn fetch_last_used_times(metadata: &Metadata, config: &Config) -> BTreeMap
 async fn fetch_last_used_times_in_group(
     metadata: &Metadata,
     group: MetaGroupId,
-    keys: Vec<ObjectKey>,
+    access_keys: Vec<ObjectKey>,
 ) -> Vec<(String, String)> {
     let query_last_use = |key: ObjectKey| async move {
         let response = metadata.query(group, key_usage::last_use_query(&key)).await;
         response.map(|response| (key, key_usage::parse_last_use(response.response)))
     };
     let mut responses = pin!(
-        futures::stream::iter(keys)
+        futures::stream::iter(access_keys)
             .map(query_last_use)
             .buffered(QUERY_CONCURRENCY)
     );
@@ -366,7 +368,7 @@ async fn fetch_last_used_times_in_group(
 }
 
 /// Removes a user with all its access keys and IAM state.
-async fn remove(name_or_key: &str, session: &Session) -> Result<()> {
+async fn remove_user(name_or_key: &str, session: &Session) -> Result<()> {
     let metadata = session.metadata().await?;
     commit_identity_change(&metadata, |config| {
         let directory = iam_directory(config);
@@ -378,7 +380,7 @@ async fn remove(name_or_key: &str, session: &Session) -> Result<()> {
             let removed_users = keys.into_iter().map(|(access_key, _)| access_key).collect();
             Ok(IdentityChange {
                 documents,
-                removed_users,
+                removed_access_keys: removed_users,
                 ..IdentityChange::default()
             })
         };
@@ -406,7 +408,7 @@ async fn remove(name_or_key: &str, session: &Session) -> Result<()> {
         let Some(user_name) = key_holder_name.filter(name_resolves_to_key_holder) else {
             let removed_users = vec![access_key.to_owned()];
             return Ok(IdentityChange {
-                removed_users,
+                removed_access_keys: removed_users,
                 ..IdentityChange::default()
             });
         };
@@ -421,7 +423,7 @@ async fn rotate_secret(access_key: &str, secret: SecretArguments, session: &Sess
     let metadata = session.metadata().await?;
     commit_identity_change(&metadata, |config| {
         let existing_user = find_user(config, access_key)?;
-        if existing_user.root && !session.caller().is_root {
+        if existing_user.root && !session.caller_permissions().is_root {
             bail!("only root may change root's secret key; use root's own access key");
         }
         reject_deleted_key(config, access_key)?;
@@ -446,7 +448,7 @@ async fn rotate_secret(access_key: &str, secret: SecretArguments, session: &Sess
         ..find_user(&*metadata.refresh_config().await?, access_key)?.clone()
     };
     // Save before printing, since printing fails if the reader of stdout closes the pipe early.
-    let save_result = save_root_credentials(session, &user);
+    let save_result = update_root_credentials_file(session, &user);
     print_keys(session, &user);
     save_result.context(
         "the secret key was changed, but the credentials file in the cluster's directory \
@@ -456,21 +458,21 @@ async fn rotate_secret(access_key: &str, secret: SecretArguments, session: &Sess
 
 /// If `tenfour up` runs the cluster and its root credentials file holds this user's access key,
 /// writes the new secret key to that file.
-fn save_root_credentials(session: &Session, user: &User) -> Result<()> {
-    let Some(file) = session
+fn update_root_credentials_file(session: &Session, user: &User) -> Result<()> {
+    let Some(credentials_path) = session
         .local_cluster_dir()
         .map(|dir| dir.join("credentials"))
     else {
         return Ok(());
     };
-    if config::read::<Credentials>(&file)?.access_key != user.access_key {
+    if config::read::<Credentials>(&credentials_path)?.access_key != user.access_key {
         return Ok(());
     }
     let credentials = Credentials {
         access_key: user.access_key.clone(),
         secret_key: user.secret_key.clone(),
     };
-    config::write_private(&file, &credentials)
+    config::write_private(&credentials_path, &credentials)
 }
 
 fn print_keys(session: &Session, user: &User) {
@@ -486,7 +488,7 @@ fn print_keys(session: &Session, user: &User) {
 
 /// Enables or disables a user. Disabling affects all of the user's access keys. Enabling affects
 /// only the given key, since the others may have been deactivated deliberately.
-async fn set_enabled(session: &Session, access_key: &str, enabled: bool) -> Result<()> {
+async fn set_user_enabled(session: &Session, access_key: &str, enabled: bool) -> Result<()> {
     let metadata = session.metadata().await?;
     commit_identity_change(&metadata, |config| {
         if find_user(config, access_key)?.root && !enabled {
@@ -506,8 +508,10 @@ async fn set_enabled(session: &Session, access_key: &str, enabled: bool) -> Resu
                     user_to_disable.keys.contains_key(&user.access_key)
                 })
         };
-        let users = config.users.values().filter(is_affected).cloned();
-        let put_users = users.map(|user| User { enabled, ..user }).collect();
+        let affected_users = config.users.values().filter(is_affected).cloned();
+        let put_users = affected_users
+            .map(|user| User { enabled, ..user })
+            .collect();
         Ok(IdentityChange {
             put_users,
             ..IdentityChange::default()

@@ -1,4 +1,4 @@
-//! `tenfour import start`: creates the bucket, copies the source bucket's settings to it, and
+//! `tenfour import start_import`: creates the bucket, copies the source bucket's settings to it, and
 //! starts importing the objects.
 
 use crate::commands::admin::{MasterKeyArguments, create_bucket};
@@ -25,7 +25,7 @@ use tenfour_types::BucketName;
 
 const DEFAULT_CONCURRENCY: u16 = 32;
 
-/// Options of `tenfour import start`.
+/// Options of `tenfour import start_import`.
 #[derive(clap::Args, Clone, Debug)]
 pub struct StartArguments {
     /// The source: REMOTE/BUCKET, or the URL of a bucket on a remote. A remote is another object
@@ -57,27 +57,31 @@ pub(super) async fn run(session: &Session, arguments: StartArguments) -> Result<
     let master_keys = arguments.master_keys.load(session)?;
     session
         .with_gateway(Fabric::Auto, master_keys, async |gateway| {
-            start(session, gateway, &arguments).await
+            start_import(session, gateway, &arguments).await
         })
         .await
 }
 
-async fn start(session: &Session, gateway: &Gateway, arguments: &StartArguments) -> Result<()> {
-    let (name, config) = (
+async fn start_import(
+    session: &Session,
+    gateway: &Gateway,
+    arguments: &StartArguments,
+) -> Result<()> {
+    let (bucket_name, config) = (
         &arguments.bucket,
         gateway.metadata().refresh_config().await?,
     );
-    let (remote, source_bucket_name) = resolve_source(&config, &arguments.from, name)?;
+    let (remote, source_bucket_name) = resolve_source(&config, &arguments.from, bucket_name)?;
     let client = remote.connect(&Backend::keys(gateway), &config).await?;
     let source = S3Bucket {
         client: &client,
         name: &source_bucket_name,
     };
     let source_label = format!("{}/{source_bucket_name}", remote.name);
-    let existing_bucket = config.buckets.get(name);
+    let existing_bucket = config.buckets.get(bucket_name);
     if existing_bucket.is_some() && arguments.owner.is_some() {
         bail!(
-            "the bucket {name} already exists, so --owner cannot be used: it sets the owner of a \
+            "the bucket {bucket_name} already exists, so --owner cannot be used: it sets the owner of a \
              new bucket only"
         );
     }
@@ -112,7 +116,7 @@ async fn start(session: &Session, gateway: &Gateway, arguments: &StartArguments)
     if let Some(import) = &running_import {
         if import.settings.source() != source_label {
             bail!(
-                "the bucket {name} is being imported from {}; finish or cancel that import first",
+                "the bucket {bucket_name} is being imported from {}; finish or cancel that import first",
                 import.settings.source()
             );
         }
@@ -122,7 +126,7 @@ async fn start(session: &Session, gateway: &Gateway, arguments: &StartArguments)
             );
         }
         settings = ImportSettings::clone(&import.settings);
-        if import.progress().await?.copied.is_done {
+        if import.progress().await?.copy_scan.is_done {
             settings.pass = now_ms().max(settings.pass + 1);
         }
     } else {
@@ -130,37 +134,42 @@ async fn start(session: &Session, gateway: &Gateway, arguments: &StartArguments)
             .map(|bucket| config.bucket_settings(bucket.id))
             .unwrap_or_default();
         if existing_bucket.is_none() {
-            create_bucket(gateway, name, arguments.owner.as_deref()).await?;
+            create_bucket(gateway, bucket_name, arguments.owner.as_deref()).await?;
         }
-        setting_outcomes = import_settings(gateway, source, name, &existing_settings)
-            .await
-            .context("failed to copy the bucket's settings; the import has not started")?;
+        setting_outcomes =
+            copy_source_bucket_settings(gateway, source, bucket_name, &existing_settings)
+                .await
+                .context("failed to copy the bucket's settings; the import has not started")?;
     }
     settings.has_opaque_etags |= arguments.opaque_etags;
     settings.concurrency = arguments.concurrency.unwrap_or(settings.concurrency);
-    if let Some(ByteSize(rate)) = arguments.bandwidth {
-        settings.bytes_per_second = (rate > 0).then_some(rate);
+    if let Some(ByteSize(bytes_per_second)) = arguments.bandwidth {
+        settings.bytes_per_second = (bytes_per_second > 0).then_some(bytes_per_second);
     }
     let config = gateway.metadata().refresh_config().await?;
     let import = config
         .buckets
-        .get(name)
+        .get(bucket_name)
         .and_then(|bucket| gateway.import_with_settings(bucket.id, settings));
     import
-        .with_context(|| format!("cannot start the import: the bucket {name} was deleted"))?
+        .with_context(|| format!("cannot start the import: the bucket {bucket_name} was deleted"))?
         .start()
         .await?;
 
-    for SettingOutcome { name, problem } in &setting_outcomes {
+    for SettingOutcome {
+        name: bucket_name,
+        problem,
+    } in &setting_outcomes
+    {
         match problem {
-            None => outln!(session, "setting {name}: copied"),
-            Some(problem) => outln!(session, "setting {name}: NOT copied: {problem}"),
+            None => outln!(session, "setting {bucket_name}: copied"),
+            Some(problem) => outln!(session, "setting {bucket_name}: NOT copied: {problem}"),
         }
     }
     if running_import.is_some() {
         outln!(
             session,
-            "the import of {source_label} into {name} continues"
+            "the import of {source_label} into {bucket_name} continues"
         );
     } else {
         if cancelled_settings.is_some() {
@@ -180,11 +189,11 @@ async fn start(session: &Session, gateway: &Gateway, arguments: &StartArguments)
         );
         outln!(
             session,
-            "importing {source_label} into {name}; clients can use the bucket now. See `tenfour import status`"
+            "importing {source_label} into {bucket_name}; clients can use the bucket now. See `tenfour import status`"
         );
     }
     session.set_result(
-        json!({ "bucket": name.as_str(), "source": source_label, "settings": setting_outcomes }),
+        json!({ "bucket": bucket_name.as_str(), "source": source_label, "settings": setting_outcomes }),
     );
     Ok(())
 }
@@ -193,22 +202,23 @@ async fn start(session: &Session, gateway: &Gateway, arguments: &StartArguments)
 /// remotes, so it cannot make the cluster contact a new address.
 fn resolve_source(
     config: &Config,
-    from: &str,
+    source_argument: &str,
     default_bucket: &BucketName,
 ) -> Result<(Remote, String)> {
-    let mut candidates = Remote::list(config).into_iter().filter_map(|remote| {
+    let mut matching_remotes = Remote::list(config).into_iter().filter_map(|remote| {
         let path = [&remote.name, &remote.endpoint.url]
             .into_iter()
             .find_map(|prefix| {
-                from.strip_prefix(prefix.as_str())
+                source_argument
+                    .strip_prefix(prefix.as_str())
                     .filter(|path| path.is_empty() || path.starts_with('/'))
             })?;
         Some((remote, path.trim_matches('/')))
     });
-    let Some((remote, bucket)) = candidates.next() else {
+    let Some((remote, bucket)) = matching_remotes.next() else {
         bail!("--from names no configured remote: add it with `tenfour remote add`");
     };
-    if candidates.next().is_some() {
+    if matching_remotes.next().is_some() {
         bail!("several remotes have the URL given in --from: use --from REMOTE/BUCKET");
     }
     if !bucket
@@ -259,7 +269,7 @@ async fn probe_source(source: S3Bucket<'_>, destination: Option<&Bucket>) -> Res
 
 /// Copies the source bucket's settings to the bucket `name`. The settings are applied as S3
 /// requests, through a temporary S3 server on loopback.
-async fn import_settings(
+async fn copy_source_bucket_settings(
     gateway: &Gateway,
     source: S3Bucket<'_>,
     name: &BucketName,

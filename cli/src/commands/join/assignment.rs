@@ -37,22 +37,22 @@ pub struct JoinOptions {
 /// Ids that the cluster uses or has used.
 #[derive(Clone, Debug, Default)]
 pub struct UsedIds {
-    pub nodes: BTreeSet<u32>,
+    pub node_ids: BTreeSet<u32>,
     /// Ids of removed nodes, which are never reused.
-    pub removed_nodes: BTreeSet<u32>,
-    pub disks: BTreeSet<u32>,
+    pub removed_node_ids: BTreeSet<u32>,
+    pub disk_ids: BTreeSet<u32>,
     /// Addresses of the metadata replicas, by id.
-    pub replicas: BTreeMap<u64, HostPort>,
+    pub replica_addresses: BTreeMap<u64, HostPort>,
 }
 
 /// The host entry assigned to a machine.
 #[derive(Debug)]
 pub struct HostAssignment {
-    pub id: u32,
+    pub host_id: u32,
     /// The text of `cluster.toml`, including this host.
     pub text: String,
     /// The `[[host]]` section added for this host; `None` if the file already listed the host.
-    pub section: Option<String>,
+    pub added_section: Option<String>,
 }
 
 /// A permanently lost host, and its metadata replica.
@@ -69,55 +69,55 @@ impl UsedIds {
         let mut roles = host.roles();
         let has_replica = host
             .replica_id()
-            .is_some_and(|replica| self.replicas.contains_key(&replica));
-        has_replica || roles.any(|role| role == "node") && self.nodes.contains(&host.id)
+            .is_some_and(|replica| self.replica_addresses.contains_key(&replica));
+        has_replica || roles.any(|role| role == "node") && self.node_ids.contains(&host.id)
     }
 
     /// Returns whether the host's node was removed and the host has no metadata replica.
-    fn is_removed(&self, host_id: u32) -> bool {
-        self.removed_nodes.contains(&host_id) && !self.replicas.contains_key(&host_id.into())
+    fn is_host_removed(&self, host_id: u32) -> bool {
+        self.removed_node_ids.contains(&host_id)
+            && !self.replica_addresses.contains_key(&host_id.into())
     }
 
-    fn contains(&self, host_id: u32) -> bool {
+    fn is_host_id_used(&self, host_id: u32) -> bool {
         let disk_id_range = host_id * HOST_ID_LIMIT..(host_id + 1) * HOST_ID_LIMIT;
-        self.nodes.contains(&host_id)
-            || self.removed_nodes.contains(&host_id)
-            || self.replicas.contains_key(&host_id.into())
-            || self.disks.range(disk_id_range).next().is_some()
+        self.node_ids.contains(&host_id)
+            || self.removed_node_ids.contains(&host_id)
+            || self.replica_addresses.contains_key(&host_id.into())
+            || self.disk_ids.range(disk_id_range).next().is_some()
     }
 }
 
-/// Assigns the joining machine its host entry. `base_config` is the text of `cluster.toml` on a
+/// Assigns the joining machine its host entry. `base_config_text` is the text of `cluster.toml` on a
 /// metadata replica's host. `config` comes from the metadata service, and lists the hosts that have
 /// joined since that file was written.
 pub fn assign_host(
-    base_config: &str,
+    base_config_text: &str,
     config: &Config,
     used_ids: &UsedIds,
     options: &JoinOptions,
 ) -> Result<HostAssignment> {
     let mut joined_host_sections = host_sections(config);
-    joined_host_sections.retain(|id, _| !used_ids.is_removed(*id));
+    joined_host_sections.retain(|id, _| !used_ids.is_host_removed(*id));
     reject_duplicate_name(&joined_host_sections, used_ids, options)?;
-    let ids_in_base_config: BTreeSet<u32> = SharedConfig::from_table(parse_table(base_config)?)
-        .map_or_else(
+    let ids_in_base_config: BTreeSet<u32> =
+        SharedConfig::from_table(parse_table(base_config_text)?).map_or_else(
             |_| BTreeSet::new(),
             |shared_config| shared_config.host_ids().collect(),
         );
     joined_host_sections.retain(|id, _| !ids_in_base_config.contains(id));
     // If an earlier join under this name was interrupted, reuse its host id.
     let resumed_entry = joined_host_sections.iter().find(|(id, section)| {
-        !used_ids.contains(**id) && section_has_host_name(section, &options.name)
+        !used_ids.is_host_id_used(**id) && section_has_host_name(section, &options.name)
     });
     let resumed_id = resumed_entry.map(|(id, _)| *id);
     resumed_id
         .iter()
         .for_each(|id| drop(joined_host_sections.remove(id)));
-    let config_text = joined_host_sections
-        .values()
-        .fold(base_config.trim_end().to_owned() + "\n", |text, section| {
-            text + section
-        });
+    let config_text = joined_host_sections.values().fold(
+        base_config_text.trim_end().to_owned() + "\n",
+        |text, section| text + section,
+    );
     let shared_config = SharedConfig::from_table(parse_table(&config_text)?)?;
     let replaced_host = options
         .host_to_replace
@@ -140,7 +140,7 @@ pub fn assign_host(
                 host.id
             );
         }
-        if used_ids.is_removed(host.id) && host.roles().any(|role| role == "node") {
+        if used_ids.is_host_removed(host.id) && host.roles().any(|role| role == "node") {
             bail!(
                 "{} was removed from the cluster as host {}, but is still listed in cluster.toml: \
                  give this machine a different name, or remove that host from cluster.toml on the \
@@ -156,30 +156,30 @@ pub fn assign_host(
             );
         }
         return Ok(HostAssignment {
-            id: host.id,
+            host_id: host.id,
             text: config_text,
-            section: None,
+            added_section: None,
         });
     }
     let host_ids: BTreeSet<u32> = shared_config.host_ids().collect();
-    let max_id = host_ids
+    let max_host_id = host_ids
         .iter()
-        .chain(&used_ids.nodes)
+        .chain(&used_ids.node_ids)
         .filter(|id| **id < HOST_ID_LIMIT)
         .max()
         .copied()
         .unwrap_or(0);
-    let free_id = (max_id + 1..HOST_ID_LIMIT)
-        .chain(1..=max_id)
-        .find(|id| !host_ids.contains(id) && !used_ids.contains(*id));
-    let id = resumed_id
-        .or(free_id)
+    let free_host_id = (max_host_id + 1..HOST_ID_LIMIT)
+        .chain(1..=max_host_id)
+        .find(|id| !host_ids.contains(id) && !used_ids.is_host_id_used(*id));
+    let host_id = resumed_id
+        .or(free_host_id)
         .context("the cluster already has the maximum of 999 hosts")?;
-    let section = build_host_section(id, options, replaced_host.as_ref());
+    let section = build_host_section(host_id, options, replaced_host.as_ref());
     Ok(HostAssignment {
-        id,
+        host_id,
         text: config_text + &section,
-        section: Some(section),
+        added_section: Some(section),
     })
 }
 
@@ -191,7 +191,7 @@ fn reject_duplicate_name(
     options: &JoinOptions,
 ) -> Result<()> {
     let is_pending_with_same_name = |(id, section): &(&u32, &String)| {
-        !used_ids.contains(**id) && section_has_host_name(section, &options.name)
+        !used_ids.is_host_id_used(**id) && section_has_host_name(section, &options.name)
     };
     let Some((id, section)) = joined_host_sections.iter().find(is_pending_with_same_name) else {
         return Ok(());
@@ -212,18 +212,19 @@ fn parse_table(text: &str) -> Result<Table> {
 }
 
 /// Reads a string option from a `[[host]]` section.
-fn host_option(section: &str, option: &str) -> Option<String> {
-    parse_table(section)
+fn host_option(section_text: &str, option_name: &str) -> Option<String> {
+    parse_table(section_text)
         .ok()?
         .get("host")?
         .get(0)?
-        .get(option)?
+        .get(option_name)?
         .as_str()
         .map(str::to_owned)
 }
 
-fn section_has_host_name(section: &str, name: &str) -> bool {
-    host_option(section, "name").is_some_and(|section_name| section_name.eq_ignore_ascii_case(name))
+fn section_has_host_name(section_text: &str, name: &str) -> bool {
+    host_option(section_text, "name")
+        .is_some_and(|section_name| section_name.eq_ignore_ascii_case(name))
 }
 
 fn find_replaced_host(
@@ -238,10 +239,10 @@ fn find_replaced_host(
         let replica_id = name_or_id
             .parse::<u64>()
             .ok()
-            .filter(|replica| used_ids.replicas.contains_key(replica));
+            .filter(|replica| used_ids.replica_addresses.contains_key(replica));
         if replica_id.is_none() {
             let known_replicas = used_ids
-                .replicas
+                .replica_addresses
                 .iter()
                 .map(|(id, address)| format!("{id} at {address}"));
             bail!(
@@ -257,11 +258,14 @@ fn find_replaced_host(
         });
     };
     let host_replica_address = shared_config.replica_address(host);
-    let replica_at_address = used_ids.replicas.iter().find(|(_, replica_address)| {
-        replica_address
-            .to_string()
-            .eq_ignore_ascii_case(&host_replica_address)
-    });
+    let replica_at_address = used_ids
+        .replica_addresses
+        .iter()
+        .find(|(_, replica_address)| {
+            replica_address
+                .to_string()
+                .eq_ignore_ascii_case(&host_replica_address)
+        });
     let configured_replica_id = host.replica_id();
     let replica_id = configured_replica_id
         .map(|configured_replica| replica_at_address.map_or(configured_replica, |(id, _)| *id));
@@ -274,21 +278,21 @@ fn find_replaced_host(
 
 /// Builds the `[[host]]` section for `cluster.toml`.
 fn build_host_section(
-    id: u32,
+    host_id: u32,
     options: &JoinOptions,
     replaced_host: Option<&ReplacedHost>,
 ) -> String {
     let toml_string = |text: &str| Value::String(text.to_owned()).to_string();
-    let mut text = format!(
-        "\n[[host]]\nname = {}\nid = {id}\n",
+    let mut section_text = format!(
+        "\n[[host]]\nname = {}\nid = {host_id}\n",
         toml_string(&options.name)
     );
-    text += &format!("address = {}\n", toml_string(&options.address));
+    section_text += &format!("address = {}\n", toml_string(&options.address));
     if let Some(rack) = &options.rack {
-        text += &format!("rack = {}\n", toml_string(rack));
+        section_text += &format!("rack = {}\n", toml_string(rack));
     }
     if let Some(replaced_host_id) = replaced_host.and_then(|replaced| replaced.host_id) {
-        text += &format!("replaces = {replaced_host_id}\n");
+        section_text += &format!("replaces = {replaced_host_id}\n");
     }
     let is_requested = |role: &str| {
         options
@@ -303,7 +307,7 @@ fn build_host_section(
         let meta_value = replaced_replica_id.map_or("true".to_owned(), |replica| {
             format!("{{ replaces = {replica} }}")
         });
-        text += &format!("meta = {meta_value}\n");
+        section_text += &format!("meta = {meta_value}\n");
     }
     if is_requested("node") || options.roles.is_empty() {
         let disk_list = options
@@ -323,17 +327,18 @@ fn build_host_section(
             .chain(capacity_option)
             .collect::<Vec<_>>()
             .join(", ");
-        text += &if node_options.is_empty() {
+        section_text += &if node_options.is_empty() {
             "node = true\n".to_owned()
         } else {
             format!("node = {{ {node_options} }}\n")
         };
     }
-    text + if is_requested("gateway") {
-        "gateway = true\n"
-    } else {
-        ""
-    }
+    section_text
+        + if is_requested("gateway") {
+            "gateway = true\n"
+        } else {
+            ""
+        }
 }
 
 #[cfg(test)]
@@ -344,7 +349,7 @@ mod tests {
     use tenfour_daemon::joining::host_document_update;
     use tenfour_metadata_client::api::cluster::Identities;
 
-    const BASE_CONFIG: &str = "[cluster]\nid = '5f'\nkey_file = 'key'\n[meta]\nfolder = '/meta'\n\
+    const BASE_CONFIG_TEXT: &str = "[cluster]\nid = '5f'\nkey_file = 'key'\n[meta]\nfolder = '/meta'\n\
                         [node]\ndisks = ['/mnt/disk-{1...2}']\ncapacity = '1TiB'\n\
                         [[host]]\nname = 'storage-{1...3}'\nid = 1\nmeta = true\nnode = true\n";
 
@@ -352,14 +357,14 @@ mod tests {
         let replicas = [1u64, 2, 3].map(|id| (id, format!("storage-{id}:9101").parse().unwrap()));
         let (nodes, disks) = ([1, 2, 3].into(), [1001, 2001, 3001, 4009].into());
         UsedIds {
-            nodes,
-            disks,
-            replicas: replicas.into(),
+            node_ids: nodes,
+            disk_ids: disks,
+            replica_addresses: replicas.into(),
             ..UsedIds::default()
         }
     }
 
-    fn options(name: &str, roles: &[&str], host_to_replace: Option<&str>) -> JoinOptions {
+    fn join_options(name: &str, roles: &[&str], host_to_replace: Option<&str>) -> JoinOptions {
         JoinOptions {
             name: name.to_owned(),
             address: "10.0.0.9".to_owned(),
@@ -372,8 +377,10 @@ mod tests {
     fn config_with_joined_hosts(assignments: &[&HostAssignment]) -> Config {
         let mut identities = Identities::default();
         for assignment in assignments {
-            let (name, text) =
-                host_document_update(assignment.id, assignment.section.as_ref().unwrap());
+            let (name, text) = host_document_update(
+                assignment.host_id,
+                assignment.added_section.as_ref().unwrap(),
+            );
             identities.documents.insert(name, text.unwrap());
         }
         Config {
@@ -385,37 +392,40 @@ mod tests {
     #[test]
     fn each_host_gets_unused_id_and_sees_earlier_joins() {
         let first_host = assign_host(
-            BASE_CONFIG,
+            BASE_CONFIG_TEXT,
             &Config::default(),
             &initial_used_ids(),
-            &options("new-a", &[], None),
+            &join_options("new-a", &[], None),
         )
         .unwrap();
-        assert_eq!(first_host.id, 5, "id 4 is taken by a leftover disk");
+        assert_eq!(first_host.host_id, 5, "id 4 is taken by a leftover disk");
         let config = config_with_joined_hosts(&[&first_host]);
         let resumed_host = assign_host(
-            BASE_CONFIG,
+            BASE_CONFIG_TEXT,
             &config,
             &initial_used_ids(),
-            &options("new-a", &["node"], None),
+            &join_options("new-a", &["node"], None),
         )
         .unwrap();
-        assert_eq!((resumed_host.id, &resumed_host.text), (5, &first_host.text));
+        assert_eq!(
+            (resumed_host.host_id, &resumed_host.text),
+            (5, &first_host.text)
+        );
         let second_host = assign_host(
-            BASE_CONFIG,
+            BASE_CONFIG_TEXT,
             &config,
             &initial_used_ids(),
-            &options("new-b", &["node"], None),
+            &join_options("new-b", &["node"], None),
         )
         .unwrap();
         let shared_config = SharedConfig::from_table(second_host.text.parse().unwrap()).unwrap();
-        let names: Vec<_> = shared_config
+        let ids_and_names: Vec<_> = shared_config
             .hosts
             .iter()
             .skip(3)
             .map(|host| (host.id, &*host.name))
             .collect();
-        assert_eq!(names, [(5, "new-a"), (6, "new-b")]);
+        assert_eq!(ids_and_names, [(5, "new-a"), (6, "new-b")]);
         let node_config: NodeFile = shared_config
             .process_config(&shared_config.hosts[4], "node")
             .unwrap()
@@ -427,10 +437,10 @@ mod tests {
         );
         let options_with_other_address = JoinOptions {
             address: "10.0.0.8".to_owned(),
-            ..options("new-b", &["node"], None)
+            ..join_options("new-b", &["node"], None)
         };
         let duplicate_name_error = assign_host(
-            BASE_CONFIG,
+            BASE_CONFIG_TEXT,
             &config_with_joined_hosts(&[&first_host, &second_host]),
             &initial_used_ids(),
             &options_with_other_address,
@@ -446,29 +456,32 @@ mod tests {
             &second_host.text,
             &config,
             &initial_used_ids(),
-            &options("new-c", &["node"], None),
+            &join_options("new-c", &["node"], None),
         )
         .unwrap();
-        assert_eq!(third_host.id, 7, "the file already lists all earlier hosts");
+        assert_eq!(
+            third_host.host_id, 7,
+            "the file already lists all earlier hosts"
+        );
     }
 
     #[test]
     fn replacement_may_reuse_host_name() {
         let (config, roles) = (Config::default(), ["meta"]);
         let error = assign_host(
-            BASE_CONFIG,
+            BASE_CONFIG_TEXT,
             &config,
             &initial_used_ids(),
-            &options("storage-2", &roles, None),
+            &join_options("storage-2", &roles, None),
         )
         .unwrap_err();
         assert!(error.to_string().contains("pass --replace 2"), "{error}");
         for (name, replaced_name) in [("storage-2", "2"), ("other", "storage-2")] {
             let assignment = assign_host(
-                BASE_CONFIG,
+                BASE_CONFIG_TEXT,
                 &config,
                 &initial_used_ids(),
-                &options(name, &roles, Some(replaced_name)),
+                &join_options(name, &roles, Some(replaced_name)),
             )
             .unwrap();
             let shared_config = SharedConfig::from_table(assignment.text.parse().unwrap()).unwrap();
@@ -484,26 +497,26 @@ mod tests {
         }
         // Replica 2 once lost its data, and rejoined with id 4.
         let mut used_ids = initial_used_ids();
-        let address = used_ids.replicas.remove(&2).unwrap();
-        used_ids.replicas.insert(4, address);
+        let address = used_ids.replica_addresses.remove(&2).unwrap();
+        used_ids.replica_addresses.insert(4, address);
         let assignment = assign_host(
-            BASE_CONFIG,
+            BASE_CONFIG_TEXT,
             &config,
             &used_ids,
-            &options("other", &roles, Some("2")),
+            &join_options("other", &roles, Some("2")),
         )
         .unwrap();
         assert!(
             assignment
-                .section
+                .added_section
                 .unwrap()
                 .contains("meta = { replaces = 4 }")
         );
         let unknown_host_error = assign_host(
-            BASE_CONFIG,
+            BASE_CONFIG_TEXT,
             &config,
             &used_ids,
-            &options("other", &roles, Some("9")),
+            &join_options("other", &roles, Some("9")),
         )
         .unwrap_err();
         assert!(
@@ -517,31 +530,31 @@ mod tests {
     #[test]
     fn host_listed_in_cluster_toml_keeps_its_id_and_roles() {
         let (config, mut used_ids) = (Config::default(), initial_used_ids());
-        used_ids.nodes.remove(&3);
-        used_ids.replicas.remove(&3);
+        used_ids.node_ids.remove(&3);
+        used_ids.replica_addresses.remove(&3);
         let assignment = assign_host(
-            BASE_CONFIG,
+            BASE_CONFIG_TEXT,
             &config,
             &used_ids,
-            &options("storage-3", &[], None),
+            &join_options("storage-3", &[], None),
         )
         .unwrap();
-        assert_eq!((assignment.id, assignment.section), (3, None));
+        assert_eq!((assignment.host_id, assignment.added_section), (3, None));
         assert!(
             assign_host(
-                BASE_CONFIG,
+                BASE_CONFIG_TEXT,
                 &config,
                 &used_ids,
-                &options("storage-3", &["gateway"], None)
+                &join_options("storage-3", &["gateway"], None)
             )
             .is_err()
         );
-        used_ids.removed_nodes.insert(3);
+        used_ids.removed_node_ids.insert(3);
         let removed_host_error = assign_host(
-            BASE_CONFIG,
+            BASE_CONFIG_TEXT,
             &config,
             &used_ids,
-            &options("storage-3", &[], None),
+            &join_options("storage-3", &[], None),
         )
         .unwrap_err();
         assert!(
@@ -553,31 +566,31 @@ mod tests {
     #[test]
     fn removed_host_rejoins_with_new_id() {
         let first_host = assign_host(
-            BASE_CONFIG,
+            BASE_CONFIG_TEXT,
             &Config::default(),
             &initial_used_ids(),
-            &options("new-a", &[], None),
+            &join_options("new-a", &[], None),
         )
         .unwrap();
         let used_ids = UsedIds {
-            removed_nodes: [5].into(),
+            removed_node_ids: [5].into(),
             ..initial_used_ids()
         };
         let rejoined_host = assign_host(
-            BASE_CONFIG,
+            BASE_CONFIG_TEXT,
             &config_with_joined_hosts(&[&first_host]),
             &used_ids,
-            &options("new-a", &[], None),
+            &join_options("new-a", &[], None),
         )
         .unwrap();
-        assert_eq!(rejoined_host.id, 6);
+        assert_eq!(rejoined_host.host_id, 6);
         let next_host = assign_host(
-            BASE_CONFIG,
+            BASE_CONFIG_TEXT,
             &config_with_joined_hosts(&[&first_host, &rejoined_host]),
             &used_ids,
-            &options("new-b", &[], None),
+            &join_options("new-b", &[], None),
         )
         .unwrap();
-        assert_eq!(next_host.id, 7);
+        assert_eq!(next_host.host_id, 7);
     }
 }

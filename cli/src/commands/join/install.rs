@@ -10,7 +10,7 @@ use tenfour_daemon::files::{
     PathContext, copy_owner_if_root, parent_dir, write_private_text_concurrently,
 };
 use tenfour_daemon::joining::JoinBundle;
-use tenfour_daemon::mounts::{is_mount_point, require_mounted};
+use tenfour_daemon::mounts::{is_mount_point, require_disk_mounted};
 use tenfour_daemon::process::check_capacity;
 use tenfour_types::HostPort;
 
@@ -65,13 +65,14 @@ pub fn check_no_conflicts(
         (shared_config.master_key_file(), bundle.master_key.as_ref()),
     ];
     for (key_path, key) in key_files_and_keys {
-        let (Some(file), Some(key)) = (key_path, key) else {
+        let (Some(key_path), Some(key)) = (key_path, key) else {
             continue;
         };
-        if fs::read_to_string(&file).is_ok_and(|existing_key| existing_key.trim() != key.trim()) {
+        if fs::read_to_string(&key_path).is_ok_and(|existing_key| existing_key.trim() != key.trim())
+        {
             bail!(
                 "{} contains a key that differs from the cluster's: rename or remove it",
-                file.display()
+                key_path.display()
             );
         }
     }
@@ -87,7 +88,7 @@ pub fn create_disk_dirs(node_config: &NodeFile, config_dir: &Path) -> Result<()>
     let mut missing_dirs = Vec::new();
     for disk in &node_config.disks {
         let (dir, parent) = (&disk.dir, parent_dir(&disk.dir));
-        require_mounted(dir)?;
+        require_disk_mounted(dir)?;
         if let Some(capacity) = disk.capacity {
             check_capacity(dir, capacity)?;
         }
@@ -112,12 +113,12 @@ pub fn create_disk_dirs(node_config: &NodeFile, config_dir: &Path) -> Result<()>
 }
 
 /// Writes the shared configuration file, the keys, and the addresses of the metadata replicas.
-pub fn write_files(
+pub fn write_config_and_keys(
     config_dir: &Path,
     config_text: &str,
     shared_config: &SharedConfig,
     bundle: &JoinBundle,
-    replicas: &[HostPort],
+    replica_addresses: &[HostPort],
 ) -> Result<PathBuf> {
     let (cluster_section, config_path) = (
         shared_config.cluster_section()?,
@@ -127,15 +128,15 @@ pub fn write_files(
     if let (Some(key_path), Some(key)) = (shared_config.master_key_file(), &bundle.master_key) {
         write_key(&key_path, key)?;
     }
-    save_known_replicas(&config_path, &cluster_section.id, replicas)?;
+    save_known_replicas(&config_path, &cluster_section.id, replica_addresses)?;
     // Write `cluster.toml` last, since processes can start as soon as it exists.
     write_private_text_concurrently(&config_path, config_text)?;
     Ok(config_path)
 }
 
-fn write_key(file: &Path, key: &str) -> Result<()> {
-    create_config_dir(parent_dir(file))?;
-    write_private_text_concurrently(file, key)
+fn write_key(key_path: &Path, key: &str) -> Result<()> {
+    create_config_dir(parent_dir(key_path))?;
+    write_private_text_concurrently(key_path, key)
 }
 
 /// Creates the configuration directory if it does not exist. A distribution package may have

@@ -21,7 +21,7 @@ use tenfour_daemon::joining::tokens::ROLES;
 use tenfour_daemon::joining::{
     BundleRequest, JoinBundle, UPDATE_ATTEMPTS_MAX, host_document_update, try_update_documents,
 };
-use tenfour_daemon::mounts::require_mounted;
+use tenfour_daemon::mounts::require_disk_mounted;
 use tenfour_metadata_client::api::{ClusterQuery, ClusterResponse};
 use tenfour_metadata_client::{JoinToken, Metadata, MetadataConfig, request_join};
 use tenfour_rdma::ClusterKey;
@@ -133,28 +133,28 @@ pub async fn run(arguments: JoinArguments) -> Result<()> {
     if options.address.is_empty() {
         options.address = connection_local_address;
     }
-    let base_config = install::relocate_config(&bundle, &config_dir);
-    let shared_config = SharedConfig::from_table(base_config.parse()?)
+    let base_config_text = install::relocate_config(&bundle, &config_dir);
+    let shared_config = SharedConfig::from_table(base_config_text.parse()?)
         .context("the cluster's configuration file is invalid")?;
     install::create_config_dir(&config_dir)?;
     install::check_no_conflicts(&config_dir, &shared_config, &bundle)?;
 
-    let metadata = connect(
+    let metadata = connect_to_metadata(
         &shared_config.cluster_section()?,
         &bundle,
         &arguments.address,
     )
     .await?;
-    let assignment = register_host(&metadata, &base_config, &options, &config_dir).await?;
+    let assignment = register_host(&metadata, &base_config_text, &options, &config_dir).await?;
     let shared_config = SharedConfig::from_table(assignment.text.parse()?)?;
     let this_host = shared_config
         .hosts
         .iter()
-        .find(|host| host.id == assignment.id)
+        .find(|host| host.id == assignment.host_id)
         .context("this host is missing from the updated cluster configuration")?;
     let roles: Vec<&str> = this_host.roles().collect();
     let replica_addresses: Vec<HostPort> = metadata
-        .replicas()
+        .watch_replicas()
         .borrow()
         .addresses
         .values()
@@ -177,7 +177,7 @@ pub async fn run(arguments: JoinArguments) -> Result<()> {
             }
         }
     }
-    let config_path = install::write_files(
+    let config_path = install::write_config_and_keys(
         &config_dir,
         &assignment.text,
         &shared_config,
@@ -189,7 +189,7 @@ pub async fn run(arguments: JoinArguments) -> Result<()> {
         prints_json: arguments.json,
         lines: Vec::new(),
     };
-    output.print(&format!(
+    output.print_or_collect(&format!(
         "{} is host {} of the cluster and runs: {}",
         this_host.name,
         this_host.id,
@@ -199,7 +199,7 @@ pub async fn run(arguments: JoinArguments) -> Result<()> {
         .master_key_file()
         .filter(|_| needs_master_key && bundle.master_key.is_none());
     if let Some(key_file) = &missing_master_key_file {
-        output.print(&format!(
+        output.print_or_collect(&format!(
             "before starting the gateway, copy the master key file {} from another gateway's \
              host. It was not copied automatically, because none of the metadata hosts has it",
             key_file.display()
@@ -230,7 +230,7 @@ struct JoinOutput {
 }
 
 impl JoinOutput {
-    fn print(&mut self, text: &str) {
+    fn print_or_collect(&mut self, text: &str) {
         if self.prints_json {
             self.lines.extend(text.lines().map(str::to_owned));
         } else {
@@ -247,33 +247,33 @@ fn start_or_print_commands(
     roles: &[&str],
     can_use_systemd_units: bool,
 ) -> Result<()> {
-    let units: Vec<String> = roles.iter().map(|role| format!("tenfour@{role}")).collect();
+    let systemd_units: Vec<String> = roles.iter().map(|role| format!("tenfour@{role}")).collect();
     if arguments.start {
         let status = Command::new("systemctl")
             .args(["enable", "--now"])
-            .args(&units)
+            .args(&systemd_units)
             .status();
         if !status.context("failed to run systemctl")?.success() {
             bail!(
                 "some processes failed to start: see `systemctl status {}`",
-                units.join(" ")
+                systemd_units.join(" ")
             );
         }
-        output.print(&format!("started: {}", units.join(" ")));
+        output.print_or_collect(&format!("started: {}", systemd_units.join(" ")));
     } else if can_use_systemd_units {
-        output.print(&format!(
+        output.print_or_collect(&format!(
             "start this host's processes:\n  systemctl enable --now {}",
-            units.join(" ")
+            systemd_units.join(" ")
         ));
     } else {
-        output.print("start this host's processes:");
+        output.print_or_collect("start this host's processes:");
         let host_flag = arguments
             .host
             .as_ref()
             .map(|host| format!(" --host {host}"))
             .unwrap_or_default();
         roles.iter().for_each(|role| {
-            output.print(&format!(
+            output.print_or_collect(&format!(
                 "  tenfour {role} --config {}{host_flag}",
                 config_path.display()
             ));
@@ -294,12 +294,12 @@ fn print_next_steps(
         .process_config(host, "meta")
         .map(|process_config| process_config.get("replaces").cloned())
     {
-        Ok(Some(replaced_id)) => {
-            output.print(&format!(
-                "once this host's metadata replica is running, it replaces replica {replaced_id} as a voter"
+        Ok(Some(replaced_replica_id)) => {
+            output.print_or_collect(&format!(
+                "once this host's metadata replica is running, it replaces replica {replaced_replica_id} as a voter"
             ));
         }
-        Ok(None) => output.print(&format!(
+        Ok(None) => output.print_or_collect(&format!(
             "once this host's metadata replica is running, make it a voter:\n  tenfour admin replica add \
              {} --config {config_path}",
             shared_config.replica_address(host)
@@ -307,7 +307,7 @@ fn print_next_steps(
         Err(_) => {}
     }
     if host.roles().any(|role| role == "node") {
-        output.print(&format!(
+        output.print_or_collect(&format!(
             "once this host and any other new hosts are running, add their nodes:\n  tenfour admin node \
              add --config {config_path}"
         ));
@@ -352,7 +352,7 @@ async fn fetch_bundle(
 }
 
 /// Connects to the metadata service with the cluster key from the bundle.
-async fn connect(
+async fn connect_to_metadata(
     cluster_config: &ClusterSection,
     bundle: &JoinBundle,
     replica_address: &HostPort,
@@ -362,17 +362,17 @@ async fn connect(
         .metadata
         .iter()
         .filter(|address| *address != replica_address);
-    let config = MetadataConfig {
+    let metadata_config = MetadataConfig {
         cluster: cluster_config.cluster_id()?,
         cluster_key: ClusterKey::from_hex(&bundle.cluster_key)?,
-        peers: [replica_address]
+        replica_addresses: [replica_address]
             .into_iter()
             .chain(other_replicas)
             .cloned()
             .collect(),
         timeout: Duration::from_secs(10),
     };
-    Metadata::connect(config)
+    Metadata::connect(metadata_config)
         .await
         .context("failed to connect to the metadata service with the cluster key")
 }
@@ -380,7 +380,7 @@ async fn connect(
 /// Assigns a host id, validates the resulting configuration, and records the host in the cluster.
 async fn register_host(
     metadata: &Metadata,
-    base_config: &str,
+    base_config_text: &str,
     options: &JoinOptions,
     config_dir: &Path,
 ) -> Result<HostAssignment> {
@@ -391,16 +391,16 @@ async fn register_host(
         _ => bail!("unexpected response type from the metadata service"),
     };
     let used_ids = UsedIds {
-        nodes: map.nodes.keys().map(|node| node.0).collect(),
-        disks: map.disks.keys().map(|disk_id| disk_id.0).collect(),
-        replicas: metadata.replicas().borrow().addresses.clone(),
-        removed_nodes: removed_node_ids,
+        node_ids: map.nodes.keys().map(|node| node.0).collect(),
+        disk_ids: map.disks.keys().map(|disk_id| disk_id.0).collect(),
+        replica_addresses: metadata.watch_replicas().borrow().addresses.clone(),
+        removed_node_ids,
     };
     let mut conflict_count = 0;
     loop {
         let config = metadata.refresh_config().await?;
-        let assignment = assign_host(base_config, &config, &used_ids, options)?;
-        let Some(section) = &assignment.section else {
+        let assignment = assign_host(base_config_text, &config, &used_ids, options)?;
+        let Some(section) = &assignment.added_section else {
             prepare_host(&assignment, config_dir)?;
             return Ok(assignment);
         };
@@ -408,7 +408,7 @@ async fn register_host(
         if try_update_documents(
             metadata,
             &config,
-            vec![host_document_update(assignment.id, section)],
+            vec![host_document_update(assignment.host_id, section)],
         )
         .await?
         {
@@ -416,7 +416,9 @@ async fn register_host(
         }
         conflict_count += 1;
         if conflict_count == UPDATE_ATTEMPTS_MAX {
-            bail!("failed to register this host because of too many concurrent changes to users, keys or hosts: try again");
+            bail!(
+                "failed to register this host because of too many concurrent changes to users, keys or hosts: try again"
+            );
         }
     }
 }
@@ -428,14 +430,14 @@ fn prepare_host(assignment: &HostAssignment, config_dir: &Path) -> Result<()> {
     let this_host = shared_config
         .hosts
         .iter()
-        .find(|host| host.id == assignment.id)
+        .find(|host| host.id == assignment.host_id)
         .context("this host is missing from the updated cluster configuration")?;
     if this_host.roles().any(|role| role == "meta") {
         let replica_config: MetaFile = shared_config
             .process_config(this_host, "meta")?
             .try_into()
             .context("invalid metadata replica configuration")?;
-        require_mounted(&replica_config.dir)?;
+        require_disk_mounted(&replica_config.dir)?;
     }
     if !this_host.roles().any(|role| role == "node") {
         return Ok(());
@@ -469,7 +471,7 @@ mod tests {
 
     #[test]
     fn replica_port_has_a_default() {
-        for (text, address) in [
+        for (text, expected_address) in [
             ("10.0.0.1", "10.0.0.1:9101"),
             ("10.0.0.1:9", "10.0.0.1:9"),
             ("[::1]", "[::1]:9101"),
@@ -479,7 +481,7 @@ mod tests {
         ] {
             assert_eq!(
                 parse_replica_address(text).unwrap().to_string(),
-                address,
+                expected_address,
                 "{text}"
             );
         }

@@ -65,7 +65,7 @@ pub(super) fn is_list(argument: &Arg) -> bool {
 
 /// Returns the path of the command that `matches` selects, such as `admin/node/drain`, and a JSON
 /// object with the arguments that were given.
-pub(super) fn to_json(mut matches: &ArgMatches) -> Result<(String, Map<String, Value>)> {
+pub(super) fn to_api_request(mut matches: &ArgMatches) -> Result<(String, Map<String, Value>)> {
     let definitions = operation_definitions();
     let (mut command, mut command_path) = (&definitions, Vec::new());
     while let Some((name, subcommand_matches)) = matches.subcommand()
@@ -84,9 +84,9 @@ pub(super) fn to_json(mut matches: &ArgMatches) -> Result<(String, Map<String, V
             continue;
         }
         if refers_to_local_resource(argument) {
-            let option = argument.get_long().unwrap_or(id);
+            let option_name = argument.get_long().unwrap_or(id);
             bail!(
-                "--{option} cannot be used with --endpoint: the gateway uses its own configuration"
+                "--{option_name} cannot be used with --endpoint: the gateway uses its own configuration"
             );
         }
         let raw_values = matches.get_raw(id).into_iter().flatten();
@@ -124,8 +124,8 @@ pub(super) fn to_command_line(
         };
         for value in values {
             let text = match (value, argument.get_long()) {
-                (Value::Bool(is_set), Some(long)) if is_flag(argument) => {
-                    options.extend(is_set.then(|| format!("--{long}")));
+                (Value::Bool(is_set), Some(long_name)) if is_flag(argument) => {
+                    options.extend(is_set.then(|| format!("--{long_name}")));
                     continue;
                 }
                 (Value::String(text), _) if !is_flag(argument) => text.clone(),
@@ -133,7 +133,7 @@ pub(super) fn to_command_line(
                 _ => return Err(format!("The argument {name:?} has the wrong type.")),
             };
             match (argument.get_long(), &omitted_positional) {
-                (Some(long), _) => options.push(format!("--{long}={text}")),
+                (Some(long_name), _) => options.push(format!("--{long_name}={text}")),
                 (None, None) => positionals.push(text),
                 (None, Some(omitted_name)) => {
                     return Err(format!(

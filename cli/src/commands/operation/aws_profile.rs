@@ -13,7 +13,7 @@ pub(super) struct AwsCredentials {
 }
 
 pub(super) struct AwsSettings {
-    profile: String,
+    profile_name: String,
     credentials: Option<AwsCredentials>,
     pub(super) endpoint: Option<String>,
     pub(super) ca_bundle: Option<PathBuf>,
@@ -21,17 +21,17 @@ pub(super) struct AwsSettings {
 
 impl AwsSettings {
     /// Loads the settings. As in the AWS CLI, keys in the environment take precedence over a
-    /// profile's keys, unless the profile was selected with `--profile`.
+    /// profile's keys, unless the profile was selected with `--profile_name`.
     pub(super) fn load(
         profile_flag: Option<&str>,
-        environment: impl Fn(&str) -> Option<String>,
+        lookup_env_var: impl Fn(&str) -> Option<String>,
     ) -> Result<Self> {
-        let read_variable = |name: &str| environment(name).filter(|value| !value.is_empty());
-        let profile = profile_flag
+        let read_variable = |name: &str| lookup_env_var(name).filter(|value| !value.is_empty());
+        let profile_name = profile_flag
             .map(str::to_owned)
             .or_else(|| read_variable("AWS_PROFILE"));
-        let profile = profile.unwrap_or_else(|| "default".to_owned());
-        let mut options = BTreeMap::new();
+        let profile_name = profile_name.unwrap_or_else(|| "default".to_owned());
+        let mut profile_options = BTreeMap::new();
         for (path_variable, default_path) in [
             ("AWS_CONFIG_FILE", ".aws/config"),
             ("AWS_SHARED_CREDENTIALS_FILE", ".aws/credentials"),
@@ -44,7 +44,7 @@ impl AwsSettings {
                 continue;
             };
             match std::fs::read_to_string(&path) {
-                Ok(text) => options.extend(parse_profile_options(&text, &profile)),
+                Ok(text) => profile_options.extend(parse_profile_options(&text, &profile_name)),
                 Err(error) if error.kind() == ErrorKind::NotFound => {}
                 Err(error) => {
                     return Err(error)
@@ -52,7 +52,7 @@ impl AwsSettings {
                 }
             }
         }
-        let read_option = |name: &str| options.get(&name.to_lowercase()).cloned();
+        let read_option = |name: &str| profile_options.get(&name.to_lowercase()).cloned();
         let credentials_from = |lookup: &dyn Fn(&str) -> Option<String>| {
             Some(AwsCredentials {
                 access_key: lookup("AWS_ACCESS_KEY_ID")?,
@@ -73,7 +73,7 @@ impl AwsSettings {
             ca_bundle: read_variable("AWS_CA_BUNDLE")
                 .or_else(|| read_option("ca_bundle"))
                 .map(PathBuf::from),
-            profile,
+            profile_name,
         })
     }
 
@@ -83,16 +83,16 @@ impl AwsSettings {
                 "no credentials: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or put keys into \
                  the AWS profile {:?}. For a profile with a role or single sign-on, run `eval \
                  \"$(aws configure export-credentials --format env --profile NAME)\"` instead",
-                self.profile
+                self.profile_name
             );
         };
         Ok(credentials)
     }
 }
 
-/// Parses the options of `profile` from the text of an AWS config or credentials file. Skips
+/// Parses the options of `profile_name` from the text of an AWS config or credentials file. Skips
 /// service-specific options, which are indented below a line such as `s3 =`.
-fn parse_profile_options(text: &str, profile: &str) -> BTreeMap<String, String> {
+fn parse_profile_options(text: &str, profile_name: &str) -> BTreeMap<String, String> {
     let (mut options, mut is_in_profile, mut is_in_service_subsection) =
         (BTreeMap::new(), false, false);
     for line in text.trim_start_matches('\u{feff}').lines() {
@@ -101,7 +101,8 @@ fn parse_profile_options(text: &str, profile: &str) -> BTreeMap<String, String> 
             .strip_prefix('[')
             .and_then(|rest| rest.split_once(']'))
         {
-            is_in_profile = header.strip_prefix("profile ").unwrap_or(header).trim() == profile;
+            is_in_profile =
+                header.strip_prefix("profile ").unwrap_or(header).trim() == profile_name;
             is_in_service_subsection = false;
         } else if let Some((name, value)) = line.split_once('=')
             && is_in_profile
@@ -131,8 +132,8 @@ mod tests {
             ["default", "ops", "role"].map(profile_section).concat(),
         )
         .unwrap();
-        let config = "[profile ops]\nendpoint_url = http://a\ns3 =\n  endpoint_url = http://b\n[profile role]\nrole_arn = r\n";
-        std::fs::write(dir.join("config"), config).unwrap();
+        let config_text = "[profile ops]\nendpoint_url = http://a\ns3 =\n  endpoint_url = http://b\n[profile role]\nrole_arn = r\n";
+        std::fs::write(dir.join("config"), config_text).unwrap();
         let load_key_and_endpoint = |profile, variables: &[(&str, &str)]| {
             let mut variables = BTreeMap::from_iter(variables.iter().copied());
             variables.insert("HOME", home.path().to_str().unwrap());

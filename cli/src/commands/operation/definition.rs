@@ -142,7 +142,7 @@ impl Operation {
 }
 
 /// Formats an error followed by its causes. Skips a cause if the text so far already ends with it.
-pub fn error_text(error: &anyhow::Error) -> String {
+pub fn format_error_chain(error: &anyhow::Error) -> String {
     let mut text = error.to_string();
     for cause in error.chain().skip(1).map(ToString::to_string) {
         if !text.ends_with(&cause) {

@@ -4,13 +4,15 @@
 use super::arguments::{
     api_arguments, field_name, is_flag, is_list, operation_definitions, to_command_line,
 };
-use super::definition::{Operation, error_text};
-use crate::commands::session::{Access, Session};
+use super::definition::{Operation, format_error_chain};
+use crate::commands::session::{ClusterAccess, Session};
 use clap::{Arg, Command, FromArgMatches as _};
 use serde_json::{Map, Value, json};
 use std::any::TypeId;
 use std::sync::Arc;
-use tenfour_admin::commands::{Commands, InvalidCommand, Outcome, PATH_PREFIX, PreparedCommand};
+use tenfour_admin::commands::{
+    CommandOutcome, CommandRegistry, InvalidCommand, PATH_PREFIX, PreparedCommand,
+};
 use tenfour_daemon::exit::CheckFailed;
 use tenfour_daemon::process::gateway::GatewayCommandContext;
 
@@ -22,7 +24,7 @@ const SECRET_FIELDS: [&str; 2] = ["secret_key", "token"];
 /// Returns the IAM action that a command requires, or `None` if the admin API does not offer the
 /// command. Without arguments, some commands only show a setting. In that form they require only
 /// read access.
-fn required_action(command_path: &str, has_arguments: bool) -> Option<&'static str> {
+fn required_iam_action(command_path: &str, has_arguments: bool) -> Option<&'static str> {
     let words: Vec<&str> = command_path.split('/').collect();
     let ["admin", ref admin_words @ ..] = words[..] else {
         return match words[..] {
@@ -57,9 +59,9 @@ fn required_action(command_path: &str, has_arguments: bool) -> Option<&'static s
     })
 }
 
-/// Returns the `iam:` actions that a command requires in addition to its `required_action`. They
+/// Returns the `iam:` actions that a command requires in addition to its `required_iam_action`. They
 /// prevent a caller who has only `tenfour:*` from taking over another user's account.
-fn additional_actions(command_path: &str) -> &'static [&'static str] {
+fn additional_iam_actions(command_path: &str) -> &'static [&'static str] {
     match command_path.strip_prefix("admin/user/") {
         None => &[],
         Some("list") => &["iam:ListUsers", "iam:ListAccessKeys"],
@@ -73,31 +75,32 @@ fn additional_actions(command_path: &str) -> &'static [&'static str] {
 
 /// Returns the commands that have no subcommands, each with its path, such as `admin/node/drain`.
 fn leaf_commands(command: &Command) -> Vec<(String, &Command)> {
-    let mut commands = Vec::new();
+    let mut leaves = Vec::new();
     for child in command.get_subcommands() {
         let name = child.get_name();
         let descendants = leaf_commands(child).into_iter();
-        commands.extend(descendants.map(|(subpath, leaf)| (format!("{name}/{subpath}"), leaf)));
-        commands.extend((!child.has_subcommands()).then(|| (name.to_owned(), child)));
+        leaves.extend(descendants.map(|(subpath, leaf)| (format!("{name}/{subpath}"), leaf)));
+        leaves.extend((!child.has_subcommands()).then(|| (name.to_owned(), child)));
     }
-    commands
+    leaves
 }
 
 /// Parses an admin API call. Returns the operation and the IAM action that it requires.
 fn parse_call(
-    name: &str,
+    command_path: &str,
     fields: &Map<String, Value>,
 ) -> Result<(Operation, &'static str), InvalidCommand> {
-    let action = required_action(name, !fields.is_empty()).ok_or(InvalidCommand::Unknown)?;
+    let action =
+        required_iam_action(command_path, !fields.is_empty()).ok_or(InvalidCommand::Unknown)?;
     let definitions = operation_definitions();
-    let command = name
+    let command = command_path
         .split('/')
         .try_fold(&definitions, Command::find_subcommand);
     let argument_words = to_command_line(command.ok_or(InvalidCommand::Unknown)?, fields)
-        .map_err(InvalidCommand::Arguments)?;
+        .map_err(InvalidCommand::InvalidArguments)?;
     let command_words = ["tenfour"]
         .into_iter()
-        .chain(name.split('/'))
+        .chain(command_path.split('/'))
         .map(str::to_owned);
     let operation = definitions
         .try_get_matches_from(command_words.chain(argument_words))
@@ -105,7 +108,9 @@ fn parse_call(
         .map_err(|error| {
             let text = error.to_string();
             let first_paragraph = text.split("\n\n").next().unwrap_or_default();
-            InvalidCommand::Arguments(first_paragraph.trim_start_matches("error: ").to_owned())
+            InvalidCommand::InvalidArguments(
+                first_paragraph.trim_start_matches("error: ").to_owned(),
+            )
         })?;
     Ok((operation, action))
 }
@@ -122,32 +127,34 @@ impl std::fmt::Debug for GatewayCommands {
 }
 
 /// Returns the admin API's implementation of the commands. It runs them inside the gateway that
-/// `host` describes.
-pub fn hosted_commands(host: GatewayCommandContext) -> Arc<dyn Commands> {
-    Arc::new(GatewayCommands(Arc::new(host)))
+/// `gateway_context` describes.
+pub fn hosted_commands(gateway_context: GatewayCommandContext) -> Arc<dyn CommandRegistry> {
+    Arc::new(GatewayCommands(Arc::new(gateway_context)))
 }
 
-impl Commands for GatewayCommands {
+impl CommandRegistry for GatewayCommands {
     fn prepare(
         &self,
-        name: &str,
+        command_path: &str,
         fields: &Map<String, Value>,
     ) -> Result<PreparedCommand, InvalidCommand> {
-        let ((operation, action), host) = (parse_call(name, fields)?, self.0.clone());
+        let ((operation, action), gateway_context) =
+            (parse_call(command_path, fields)?, self.0.clone());
         let mut audited_arguments = fields.clone();
         audited_arguments.retain(|field, _| !SECRET_FIELDS.contains(&field.as_str()));
         Ok(PreparedCommand {
             action,
-            additional_actions: additional_actions(name),
+            additional_actions: additional_iam_actions(command_path),
             audited_arguments,
             start: Box::new(move |caller, sink| {
                 Box::pin(async move {
-                    let session = Session::new(Access::Gateway(host, caller), sink);
+                    let session =
+                        Session::new(ClusterAccess::Gateway(gateway_context, caller), sink);
                     match operation.execute(&session).await {
-                        Ok(()) => Outcome::Succeeded,
-                        Err(error) if error.is::<CheckFailed>() => Outcome::CheckFailed,
-                        Err(error) => Outcome::Failed {
-                            message: error_text(&error),
+                        Ok(()) => CommandOutcome::Succeeded,
+                        Err(error) if error.is::<CheckFailed>() => CommandOutcome::CheckFailed,
+                        Err(error) => CommandOutcome::Failed {
+                            message: format_error_chain(&error),
                         },
                     }
                 })
@@ -162,17 +169,17 @@ impl Commands for GatewayCommands {
 
 /// Returns the OpenAPI path items of the commands that the admin API offers.
 pub fn openapi_paths() -> Map<String, Value> {
-    let to_path_item = |(name, command): (String, &Command)| {
+    let to_path_item = |(command_path, command): (String, &Command)| {
         let properties: Map<_, _> = api_arguments(command)
             .map(|argument| (field_name(argument), argument_schema(argument)))
             .collect();
         let required_arguments =
             api_arguments(command).filter(|argument| argument.is_required_set());
         let required_fields: Vec<_> = required_arguments.map(field_name).collect();
-        let mut operation = json!({
-            "operationId": name.replace(['/', '-'], "_"),
+        let mut openapi_operation = json!({
+            "operationId": command_path.replace(['/', '-'], "_"),
             "summary": command.get_about().map(ToString::to_string),
-            "x-iam-action": required_action(&name, true)?,
+            "x-iam-action": required_iam_action(&command_path, true)?,
             "requestBody": { "content": { "application/json": { "schema": {
                 "type": "object", "properties": properties, "required": required_fields, "additionalProperties": false,
             } } } },
@@ -181,13 +188,18 @@ pub fn openapi_paths() -> Map<String, Value> {
                 "default": { "$ref": "#/components/responses/Error" },
             },
         });
-        if required_action(&name, false) != required_action(&name, true) {
-            operation["x-iam-action-without-arguments"] = json!(required_action(&name, false));
+        if required_iam_action(&command_path, false) != required_iam_action(&command_path, true) {
+            openapi_operation["x-iam-action-without-arguments"] =
+                json!(required_iam_action(&command_path, false));
         }
-        if !additional_actions(&name).is_empty() {
-            operation["x-iam-additional-actions"] = json!(additional_actions(&name));
+        if !additional_iam_actions(&command_path).is_empty() {
+            openapi_operation["x-iam-additional-actions"] =
+                json!(additional_iam_actions(&command_path));
         }
-        Some((format!("{PATH_PREFIX}{name}"), json!({ "post": operation })))
+        Some((
+            format!("{PATH_PREFIX}{command_path}"),
+            json!({ "post": openapi_operation }),
+        ))
     };
     leaf_commands(&operation_definitions())
         .into_iter()
@@ -232,13 +244,13 @@ fn argument_schema(argument: &Arg) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::operation::arguments::to_json;
+    use crate::commands::operation::arguments::to_api_request;
 
     fn parse_json_call(
-        name: &str,
+        command_path: &str,
         fields: &Value,
     ) -> Result<(Operation, &'static str), InvalidCommand> {
-        parse_call(name, fields.as_object().unwrap())
+        parse_call(command_path, fields.as_object().unwrap())
     }
 
     #[test]
@@ -268,7 +280,7 @@ mod tests {
         ] {
             let matches = operation_definitions()
                 .get_matches_from(["tenfour"].into_iter().chain(line.split(' ')));
-            let (name, fields) = to_json(&matches).unwrap();
+            let (name, fields) = to_api_request(&matches).unwrap();
             let expected = Operation::from_arg_matches(&matches).unwrap();
             assert_eq!(
                 format!("{:?}", parse_call(&name, &fields).unwrap().0),
@@ -290,7 +302,7 @@ mod tests {
             assert!(
                 matches!(
                     parse_json_call(name, &fields),
-                    Err(InvalidCommand::Arguments(_))
+                    Err(InvalidCommand::InvalidArguments(_))
                 ),
                 "{name} {fields}"
             );

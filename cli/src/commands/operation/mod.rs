@@ -9,24 +9,24 @@ mod hosted;
 mod remote;
 mod terminal;
 
-pub use definition::{Operation, error_text};
+pub use definition::{Operation, format_error_chain};
 pub use hosted::{hosted_commands, openapi_paths};
 
 use super::check;
-use super::session::{Access, Session};
+use super::session::{ClusterAccess, Session};
 use anyhow::{Context, Result, bail};
 use aws_profile::AwsSettings;
 use clap::ArgMatches;
 use definition::ConnectionArguments;
 use remote::AdminApiCall;
 use std::sync::Arc;
-use tenfour_admin::commands::Event;
+use tenfour_admin::commands::CommandEvent;
 use tenfour_daemon::connect::ClusterLocation;
 use tenfour_daemon::exit::CheckFailed;
 use tenfour_types::Scaled;
 use terminal::Terminal;
 
-enum Runner {
+enum OperationRunner {
     Local(Session),
     Remote(Box<AdminApiCall>),
 }
@@ -45,8 +45,8 @@ pub async fn run(operation: Operation, matches: &ArgMatches) -> Result<()> {
         // print the error there even if the cluster was unreachable.
         Err(error) if operation.is_health_check() && !error.is::<CheckFailed>() => {
             let (line, json_result) = check::format_outcome(&Err(error));
-            terminal.show(Event::Output(line));
-            terminal.show(Event::Result(json_result));
+            terminal.show_event(CommandEvent::Output(line));
+            terminal.show_event(CommandEvent::Result(json_result));
             Err(CheckFailed.into())
         }
         result => result,
@@ -58,14 +58,14 @@ async fn run_once_or_repeatedly(
     matches: &ArgMatches,
     terminal: &Arc<Terminal>,
 ) -> Result<()> {
-    let runner = match select_cluster(operation)? {
-        ClusterRoute::Endpoint(endpoint, settings) => {
-            Runner::Remote(Box::new(AdminApiCall::new(&endpoint, &settings, matches)?))
-        }
+    let runner = match select_cluster_route(operation)? {
+        ClusterRoute::Endpoint(endpoint, aws_settings) => OperationRunner::Remote(Box::new(
+            AdminApiCall::new(&endpoint, &aws_settings, matches)?,
+        )),
         ClusterRoute::Direct(cluster) => {
             let terminal = terminal.clone();
-            let sink = Box::new(move |event| terminal.show(event));
-            Runner::Local(Session::new(Access::Direct(cluster), sink))
+            let event_sink = Box::new(move |event| terminal.show_event(event));
+            OperationRunner::Local(Session::new(ClusterAccess::Direct(cluster), event_sink))
         }
     };
     let pause = operation.pause_between_runs();
@@ -74,13 +74,14 @@ async fn run_once_or_repeatedly(
             terminal.clear_before_next_output();
         }
         match &runner {
-            Runner::Local(session) => operation.clone().execute(session).await?,
-            Runner::Remote(command) if operation.is_health_check() => {
+            OperationRunner::Local(session) => operation.clone().execute(session).await?,
+            OperationRunner::Remote(api_call) if operation.is_health_check() => {
                 let max_wait = check::REMOTE_CHECK_TIMEOUT.scaled();
-                let result = tokio::time::timeout(max_wait, command.run(terminal)).await;
+                let result =
+                    tokio::time::timeout(max_wait, api_call.send_and_show_output(terminal)).await;
                 result.context("timed out waiting for the gateway to run the health check")??;
             }
-            Runner::Remote(command) => command.run(terminal).await?,
+            OperationRunner::Remote(api_call) => api_call.send_and_show_output(terminal).await?,
         }
         let Some(pause) = pause else { return Ok(()) };
         tokio::time::sleep(pause).await;
@@ -95,7 +96,7 @@ enum ClusterRoute {
 /// Selects how to reach the cluster. In order of precedence: command-line options, a cluster
 /// configured on this machine, and an endpoint in the AWS settings. The AWS endpoint comes last
 /// because it may be meant only for S3 clients.
-fn select_cluster(operation: &Operation) -> Result<ClusterRoute> {
+fn select_cluster_route(operation: &Operation) -> Result<ClusterRoute> {
     let ConnectionArguments {
         cluster,
         endpoint,
@@ -118,12 +119,14 @@ fn select_cluster(operation: &Operation) -> Result<ClusterRoute> {
     if let Some(cluster) = cluster.find().filter(|_| !has_admin_api_option) {
         return Ok(ClusterRoute::Direct(cluster));
     }
-    let mut settings = AwsSettings::load(profile.as_deref(), |name| std::env::var(name).ok())?;
-    settings.ca_bundle = ca_bundle.clone().or(settings.ca_bundle);
-    match endpoint.clone().or(settings.endpoint.take()) {
-        Some(endpoint) => Ok(ClusterRoute::Endpoint(endpoint, settings)),
+    let mut aws_settings = AwsSettings::load(profile.as_deref(), |name| std::env::var(name).ok())?;
+    aws_settings.ca_bundle = ca_bundle.clone().or(aws_settings.ca_bundle);
+    match endpoint.clone().or(aws_settings.endpoint.take()) {
+        Some(endpoint) => Ok(ClusterRoute::Endpoint(endpoint, aws_settings)),
         None if has_admin_api_option => {
-            bail!("no gateway endpoint is configured: pass --endpoint URL, or set `endpoint_url` in the profile")
+            bail!(
+                "no gateway endpoint is configured: pass --endpoint URL, or set `endpoint_url` in the profile"
+            )
         }
         None => match cluster.resolve() {
             Ok(cluster) => Ok(ClusterRoute::Direct(cluster)),

@@ -1,12 +1,12 @@
 //! Runs a command through a gateway's admin API.
 
-use super::arguments::to_json;
+use super::arguments::to_api_request;
 use super::aws_profile::AwsSettings;
 use super::terminal::{Terminal, replace_control_characters};
 use anyhow::{Context, Result, anyhow, bail};
 use clap::ArgMatches;
 use serde_json::Value;
-use tenfour_admin::commands::{EVENT_STREAM_MEDIA_TYPE, Event, Outcome, PATH_PREFIX};
+use tenfour_admin::commands::{CommandEvent, CommandOutcome, EVENT_STREAM_MEDIA_TYPE, PATH_PREFIX};
 use tenfour_client::ClientError;
 use tenfour_client::admin::AdminClient;
 use tenfour_daemon::exit::CheckFailed;
@@ -15,58 +15,62 @@ const CONNECTION_LOST_MESSAGE: &str = "the connection to the gateway closed befo
 
 pub(super) struct AdminApiCall {
     client: AdminClient,
-    endpoint: String,
+    endpoint_url: String,
     path: String,
     body: String,
 }
 
 impl AdminApiCall {
     pub(super) fn new(
-        endpoint: &str,
+        endpoint_url: &str,
         settings: &AwsSettings,
         matches: &ArgMatches,
     ) -> Result<Self> {
-        let (name, fields) = to_json(matches)?;
+        let (command_path, fields) = to_api_request(matches)?;
         let credentials = settings.credentials()?;
         let client = AdminClient::new(
-            endpoint,
+            endpoint_url,
             (&credentials.access_key, &credentials.secret_key),
             credentials.session_token.as_deref(),
             settings.ca_bundle.as_deref(),
         )?;
         Ok(Self {
             client,
-            endpoint: endpoint.to_owned(),
-            path: format!("{PATH_PREFIX}{name}"),
+            endpoint_url: endpoint_url.to_owned(),
+            path: format!("{PATH_PREFIX}{command_path}"),
             body: Value::Object(fields).to_string(),
         })
     }
 
-    pub(super) async fn run(&self, terminal: &Terminal) -> Result<()> {
+    pub(super) async fn send_and_show_output(&self, terminal: &Terminal) -> Result<()> {
         let response = self
             .client
             .post(&self.path, self.body.clone(), EVENT_STREAM_MEDIA_TYPE)
             .await;
-        let mut lines = response.map_err(|error| self.to_readable_error(error))?;
-        while let Some(line) = lines.next_line().await.context(CONNECTION_LOST_MESSAGE)? {
+        let mut event_lines = response.map_err(|error| self.to_readable_error(error))?;
+        while let Some(line) = event_lines
+            .next_line()
+            .await
+            .context(CONNECTION_LOST_MESSAGE)?
+        {
             if line.is_empty() {
                 continue;
             }
             match serde_json::from_slice(&line)
-                .with_context(|| format!("{} is not a tenfour gateway", self.endpoint))?
+                .with_context(|| format!("{} is not a tenfour gateway", self.endpoint_url))?
             {
-                Event::End(outcome) => {
+                CommandEvent::End(outcome) => {
                     // Read the response to its end, so that the gateway does not log it as aborted.
-                    drop(lines.next_line().await);
+                    drop(event_lines.next_line().await);
                     return match outcome {
-                        Outcome::Succeeded => Ok(()),
-                        Outcome::CheckFailed => Err(CheckFailed.into()),
-                        Outcome::Failed { message } => {
+                        CommandOutcome::Succeeded => Ok(()),
+                        CommandOutcome::CheckFailed => Err(CheckFailed.into()),
+                        CommandOutcome::Failed { message } => {
                             Err(anyhow!(replace_control_characters(&message)))
                         }
                     };
                 }
-                event => terminal.show(event),
+                event => terminal.show_event(event),
             }
         }
         bail!(CONNECTION_LOST_MESSAGE)
@@ -77,7 +81,7 @@ impl AdminApiCall {
             return error.into();
         };
         let (endpoint, body) = (
-            &self.endpoint,
+            &self.endpoint_url,
             serde_json::from_str::<Value>(&text).unwrap_or_default(),
         );
         let message = match (body["code"].as_str(), body["message"].as_str()) {

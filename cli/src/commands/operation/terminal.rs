@@ -5,8 +5,8 @@ use indicatif::ProgressBar;
 use std::io::{IsTerminal, stdout};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};
-use tenfour_admin::commands::Event;
-use tenfour_daemon::log::notice;
+use tenfour_admin::commands::CommandEvent;
+use tenfour_daemon::log::report_info;
 
 /// Clears the screen and scrollback, and moves the cursor to the top left.
 const CLEAR_SCREEN: &str = "\x1b[2J\x1b[3J\x1b[H";
@@ -22,10 +22,10 @@ pub(super) struct Terminal {
 }
 
 impl Terminal {
-    pub(super) fn new(prints_json: bool, is_stream: bool) -> Self {
+    pub(super) fn new(prints_json: bool, prints_json_lines: bool) -> Self {
         Self {
             prints_json,
-            prints_json_lines: is_stream,
+            prints_json_lines,
             is_screen_stale: AtomicBool::new(false),
             spinner: Mutex::new(None),
         }
@@ -48,29 +48,29 @@ impl Terminal {
         }
     }
 
-    pub(super) fn show(&self, event: Event) {
-        if !matches!(event, Event::Progress(_)) {
+    pub(super) fn show_event(&self, event: CommandEvent) {
+        if !matches!(event, CommandEvent::Progress(_)) {
             self.clear_progress();
         }
         match event {
-            Event::Progress(text) => {
+            CommandEvent::Progress(text) => {
                 let mut spinner = self.spinner.lock().unwrap_or_else(PoisonError::into_inner);
                 spinner
                     .get_or_insert_with(ProgressBar::new_spinner)
                     .set_message(replace_control_characters(&text));
             }
-            Event::Output(text) if !self.prints_json => {
+            CommandEvent::Output(text) if !self.prints_json => {
                 if self.is_screen_stale.swap(false, Ordering::Relaxed) {
                     print!("{CLEAR_SCREEN}");
                 }
                 println!("{}", replace_control_characters(&text));
             }
-            Event::Result(result) if self.prints_json && self.prints_json_lines => {
+            CommandEvent::Result(result) if self.prints_json && self.prints_json_lines => {
                 println!("{result}");
             }
-            Event::Result(result) if self.prints_json => println!("{result:#}"),
-            Event::Notice(text) => notice(&replace_control_characters(&text)),
-            Event::Output(_) | Event::Result(_) | Event::End(_) => {}
+            CommandEvent::Result(result) if self.prints_json => println!("{result:#}"),
+            CommandEvent::Notice(text) => report_info(&replace_control_characters(&text)),
+            CommandEvent::Output(_) | CommandEvent::Result(_) | CommandEvent::End(_) => {}
         }
     }
 }

@@ -7,10 +7,10 @@ use tenfour_metadata_client::api::{ClusterQuery, ClusterResponse};
 use tenfour_metadata_client::{Metadata, MetadataError};
 
 /// First disk id of the range that the cluster assigns automatically.
-const FIRST_AUTO_ASSIGNED_ID: u32 = 1_000_000;
+const FIRST_AUTOMATIC_DISK_ID: u32 = 1_000_000;
 /// First disk id of the range for disks that are listed in a shared `cluster.toml`. Their ids are
 /// derived from the host id and the directory name.
-const FIRST_DIR_DERIVED_ID: u32 = 1000;
+const FIRST_DERIVED_DISK_ID: u32 = 1000;
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct UsedIds {
@@ -52,8 +52,8 @@ impl UsedIds {
             .then(|| self.nodes.last().map_or(1, |max_id| max_id + 1))
     }
 
-    /// Returns an unused disk id: one more than the highest used id below `FIRST_DIR_DERIVED_ID`.
-    /// If that range is exhausted, uses the highest id below `FIRST_AUTO_ASSIGNED_ID` instead.
+    /// Returns an unused disk id: one more than the highest used id below `FIRST_DERIVED_DISK_ID`.
+    /// If that range is exhausted, uses the highest id below `FIRST_AUTOMATIC_DISK_ID` instead.
     /// Returns `None` if both ranges are exhausted, or if the removed ids are unknown.
     fn next_disk_id(&self) -> Option<u32> {
         let id_after_highest_used_below = |limit| {
@@ -62,11 +62,11 @@ impl UsedIds {
                 .next_back()
                 .map_or(1, |max_id| max_id + 1)
         };
-        let next_id = match id_after_highest_used_below(FIRST_DIR_DERIVED_ID) {
-            FIRST_DIR_DERIVED_ID => id_after_highest_used_below(FIRST_AUTO_ASSIGNED_ID),
+        let next_id = match id_after_highest_used_below(FIRST_DERIVED_DISK_ID) {
+            FIRST_DERIVED_DISK_ID => id_after_highest_used_below(FIRST_AUTOMATIC_DISK_ID),
             next_id => next_id,
         };
-        (self.includes_removed_ids && next_id < FIRST_AUTO_ASSIGNED_ID).then_some(next_id)
+        (self.includes_removed_ids && next_id < FIRST_AUTOMATIC_DISK_ID).then_some(next_id)
     }
 
     /// Formats the next free ids. Returns `None` if there is no free disk id, or during an upgrade,

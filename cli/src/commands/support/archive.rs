@@ -6,12 +6,12 @@ use std::fs::File;
 use std::io::{self, Write};
 use tenfour_daemon::tar::{BLOCK_BYTES, header};
 
-pub(super) struct Archive {
+pub(super) struct TarGzWriter {
     encoder: GzEncoder<File>,
     mtime: u64,
 }
 
-impl Archive {
+impl TarGzWriter {
     /// `file` must be empty. `mtime` is the members' modification time, in seconds since the Unix
     /// epoch.
     pub(super) fn new(file: File, mtime: u64) -> Self {
@@ -21,12 +21,12 @@ impl Archive {
         }
     }
 
-    pub(super) fn add(&mut self, name: &str, bytes: &[u8]) -> io::Result<()> {
+    pub(super) fn append_file(&mut self, name: &str, bytes: &[u8]) -> io::Result<()> {
         self.encoder
             .write_all(&header(name, bytes.len(), self.mtime)?)?;
         self.encoder.write_all(bytes)?;
-        let padding = bytes.len().next_multiple_of(BLOCK_BYTES) - bytes.len();
-        self.encoder.write_all(&[0; BLOCK_BYTES][..padding])
+        let padding_bytes = bytes.len().next_multiple_of(BLOCK_BYTES) - bytes.len();
+        self.encoder.write_all(&[0; BLOCK_BYTES][..padding_bytes])
     }
 
     /// Writes the end-of-archive marker, syncs the file, and returns its size in bytes.
@@ -47,16 +47,16 @@ mod tests {
     fn tar_extracts_archive() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a.tar.gz");
-        let mut archive = Archive::new(File::create(&path).unwrap(), 1_700_000_000);
+        let mut archive = TarGzWriter::new(File::create(&path).unwrap(), 1_700_000_000);
         let long_content = vec![b'x'; 70_000];
         for (name, bytes) in [
             ("empty", &b""[..]),
             ("logs/one.log", b"one\n"),
             ("long", &long_content),
         ] {
-            archive.add(name, bytes).unwrap();
+            archive.append_file(name, bytes).unwrap();
         }
-        assert!(archive.add(&"n".repeat(101), b"").is_err());
+        assert!(archive.append_file(&"n".repeat(101), b"").is_err());
         assert_eq!(archive.finish().unwrap(), path.metadata().unwrap().len());
         let status = Command::new("tar")
             .arg("-xzf")

@@ -38,7 +38,7 @@ pub(super) fn read_kernel_state() -> String {
 }
 
 /// Measures the CPU usage of each thread of tenfour's processes.
-pub(super) async fn measure_thread_cpu() -> Result<String> {
+pub(super) async fn measure_thread_cpu_usage() -> Result<String> {
     let ticks_before = read_thread_ticks();
     sleep(SAMPLE_DURATION).await;
     let ticks_after = read_thread_ticks();
@@ -71,15 +71,15 @@ pub(super) async fn measure_thread_cpu() -> Result<String> {
 /// Returns the CPU time of each thread, in clock ticks.
 fn read_thread_ticks() -> BTreeMap<ThreadIdentity, u64> {
     let mut ticks_by_thread = BTreeMap::new();
-    for pid in numeric_entries(Path::new("/proc")) {
+    for pid in numeric_dir_entries(Path::new("/proc")) {
         let dir = Path::new("/proc").join(pid.to_string());
         let Some(role) = process_role(&dir) else {
             continue;
         };
-        for thread_id in numeric_entries(&dir.join("task")) {
+        for thread_id in numeric_dir_entries(&dir.join("task")) {
             let stat =
                 fs::read_to_string(dir.join("task").join(thread_id.to_string()).join("stat"));
-            if let Some((name, ticks)) = stat.ok().as_deref().and_then(parse_stat) {
+            if let Some((name, ticks)) = stat.ok().as_deref().and_then(parse_proc_stat) {
                 ticks_by_thread.insert((pid, thread_id, role.clone(), name), ticks);
             }
         }
@@ -87,7 +87,7 @@ fn read_thread_ticks() -> BTreeMap<ThreadIdentity, u64> {
     ticks_by_thread
 }
 
-fn numeric_entries(dir: &Path) -> Vec<u32> {
+fn numeric_dir_entries(dir: &Path) -> Vec<u32> {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     entries
         .filter_map(|entry| entry.file_name().to_str()?.parse().ok())
@@ -109,14 +109,14 @@ fn process_role(process_dir: &Path) -> Option<String> {
 
 /// Parses a `/proc` `stat` file into the thread name and the sum of user and system ticks. The name
 /// is in parentheses, and may itself contain parentheses.
-fn parse_stat(text: &str) -> Option<(String, u64)> {
+fn parse_proc_stat(text: &str) -> Option<(String, u64)> {
     let (pid_and_name, other_fields) = text.rsplit_once(") ")?;
     let (_, name) = pid_and_name.split_once('(')?;
-    let mut ticks = other_fields
+    let mut tick_fields = other_fields
         .split(' ')
         .skip(11)
         .map_while(|field| field.parse::<u64>().ok());
-    Some((name.to_owned(), ticks.next()? + ticks.next()?))
+    Some((name.to_owned(), tick_fields.next()? + tick_fields.next()?))
 }
 
 #[cfg(test)]
@@ -126,10 +126,10 @@ mod tests {
     #[test]
     fn thread_name_may_contain_parentheses() {
         let text = "42 (read-t1) (x)) S 1 42 42 0 -1 4194560 10 0 0 0 7 5 0 0 20 0 1 0 99 1 2 3";
-        assert_eq!(parse_stat(text), Some(("read-t1) (x)".to_owned(), 12)));
-        assert_eq!(parse_stat("42 (x"), None);
+        assert_eq!(parse_proc_stat(text), Some(("read-t1) (x)".to_owned(), 12)));
+        assert_eq!(parse_proc_stat("42 (x"), None);
         let own_stat = fs::read_to_string("/proc/self/stat").unwrap();
-        assert!(parse_stat(&own_stat).is_some(), "{own_stat}");
+        assert!(parse_proc_stat(&own_stat).is_some(), "{own_stat}");
         assert!(read_kernel_state().contains("MemTotal"));
     }
 }

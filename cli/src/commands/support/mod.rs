@@ -9,7 +9,7 @@ mod host;
 mod redacted;
 
 use anyhow::{Context, Result, bail};
-use archive::Archive;
+use archive::TarGzWriter;
 use serde_json::{Value, json};
 use std::fs::{self, File};
 use std::io::{Read, Seek, SeekFrom};
@@ -21,7 +21,7 @@ use tenfour_daemon::config;
 use tenfour_daemon::connect::{ClusterLocation, ClusterOptions};
 use tenfour_daemon::exporter::scrape_once;
 use tenfour_daemon::files::PathContext;
-use tenfour_daemon::log::notice;
+use tenfour_daemon::log::report_info;
 use tenfour_report::units::{ByteSize, now_ms};
 use tenfour_types::Scaled;
 use tokio::process::Command;
@@ -52,8 +52,8 @@ pub struct SupportArguments {
 
 /// The collected files, and the reason why each missing file could not be collected.
 #[derive(Default)]
-struct Bundle {
-    members: Vec<BundleFile>,
+struct SupportBundle {
+    files: Vec<BundleFile>,
     missing_reasons: Vec<String>,
 }
 
@@ -63,14 +63,14 @@ struct BundleFile {
     bytes: Vec<u8>,
 }
 
-impl Bundle {
-    fn add(
+impl SupportBundle {
+    fn add_file(
         &mut self,
         name: impl Into<String>,
         description: &'static str,
         bytes: impl Into<Vec<u8>>,
     ) {
-        self.members.push(BundleFile {
+        self.files.push(BundleFile {
             name: name.into(),
             description,
             bytes: bytes.into(),
@@ -84,34 +84,34 @@ impl Bundle {
         text_result: Result<String>,
     ) {
         match text_result {
-            Ok(text) => self.add(name, description, text),
+            Ok(text) => self.add_file(name, description, text),
             Err(error) => self.missing_reasons.push(format!("{name}: {error:#}")),
         }
     }
 
     fn as_json(&self, path: &Path, archive_bytes: u64) -> Value {
-        let member_json = |member: &BundleFile| json!({ "name": member.name, "bytes": member.bytes.len(), "description": member.description });
+        let member_json = |file: &BundleFile| json!({ "name": file.name, "bytes": file.bytes.len(), "description": file.description });
         json!({
             "path": path.to_string_lossy(), "bytes": archive_bytes,
-            "files": self.members.iter().map(member_json).collect::<Vec<_>>(), "missing": self.missing_reasons,
+            "files": self.files.iter().map(member_json).collect::<Vec<_>>(), "missing": self.missing_reasons,
         })
     }
 
     /// Returns the table of contents: one line per collected file, then one per missing file.
     fn table_of_contents(&self) -> String {
-        let format_line = |member: &BundleFile| {
+        let format_line = |file: &BundleFile| {
             format!(
                 "{:<40} {:>9}  {}\n",
-                member.name,
-                ByteSize(member.bytes.len() as u64).to_string(),
-                member.description
+                file.name,
+                ByteSize(file.bytes.len() as u64).to_string(),
+                file.description
             )
         };
         let missing_lines = self
             .missing_reasons
             .iter()
             .map(|reason| format!("missing: {reason}\n"));
-        self.members
+        self.files
             .iter()
             .map(format_line)
             .chain(missing_lines)
@@ -147,18 +147,20 @@ pub async fn run(
     let file = open_result.with_context(|| format!("failed to create {}", path.display()))?;
     let bundle = collect_bundle(&cluster).await;
     let table_of_contents = bundle.table_of_contents();
-    let mut archive = Archive::new(file, now_ms() / 1000);
+    let mut archive = TarGzWriter::new(file, now_ms() / 1000);
     archive
-        .add(CONTENTS_FILE, table_of_contents.as_bytes())
+        .append_file(CONTENTS_FILE, table_of_contents.as_bytes())
         .with_path(&path)?;
-    for member in &bundle.members {
-        archive.add(&member.name, &member.bytes).with_path(&path)?;
+    for bundle_file in &bundle.files {
+        archive
+            .append_file(&bundle_file.name, &bundle_file.bytes)
+            .with_path(&path)?;
     }
     let archive_bytes = archive.finish().with_path(&path)?;
     if json {
         println!("{:#}", bundle.as_json(&path, archive_bytes));
     }
-    notice(&format!(
+    report_info(&format!(
         "{table_of_contents}\n{} ({}) is readable only by you. It contains no keys, passwords or object \
          data. It does contain host names, addresses and paths and, in debug logs, bucket and \
          object names: review it before sharing it.",
@@ -168,9 +170,9 @@ pub async fn run(
     Ok(())
 }
 
-async fn collect_bundle(cluster: &ClusterLocation) -> Bundle {
-    let mut bundle = Bundle::default();
-    bundle.add(
+async fn collect_bundle(cluster: &ClusterLocation) -> SupportBundle {
+    let mut bundle = SupportBundle::default();
+    bundle.add_file(
         "version.txt",
         "the version of this program",
         concat!(env!("CARGO_PKG_VERSION"), "\n"),
@@ -198,9 +200,9 @@ async fn collect_bundle(cluster: &ClusterLocation) -> Bundle {
     bundle.add_or_record_missing(
         "threads.txt",
         "CPU usage per thread of this host's processes",
-        host::measure_thread_cpu().await,
+        host::measure_thread_cpu_usage().await,
     );
-    bundle.add(
+    bundle.add_file(
         "host.txt",
         "memory, load, disks and pressure of this host",
         host::read_kernel_state(),
@@ -257,7 +259,7 @@ async fn run_and_capture_output(mut command: Command) -> Result<String> {
 /// Adds the configuration files. With `--config`, these are all TOML files in that file's
 /// directory. Otherwise they are the files of the `tenfour up` cluster and of each of its
 /// processes.
-fn add_configuration(bundle: &mut Bundle, cluster: &ClusterLocation) {
+fn add_configuration(bundle: &mut SupportBundle, cluster: &ClusterLocation) {
     let toml_files_in = |dir: &Path| {
         let entries = fs::read_dir(dir)
             .into_iter()
@@ -271,7 +273,7 @@ fn add_configuration(bundle: &mut Bundle, cluster: &ClusterLocation) {
             })
             .collect::<Vec<_>>()
     };
-    let mut files = match &cluster.config {
+    let mut config_paths = match &cluster.config {
         Some(file) => toml_files_in(
             file.parent()
                 .filter(|dir| !dir.as_os_str().is_empty())
@@ -288,8 +290,8 @@ fn add_configuration(bundle: &mut Bundle, cluster: &ClusterLocation) {
                 .collect()
         }
     };
-    files.sort();
-    for path in files {
+    config_paths.sort();
+    for path in config_paths {
         let process_name = path
             .parent()
             .and_then(Path::file_name)
@@ -301,24 +303,24 @@ fn add_configuration(bundle: &mut Bundle, cluster: &ClusterLocation) {
             .into_owned();
         let redacted_text =
             config::read_table(&path).map(|table| redacted::redact_table(table).to_string());
-        let member_name = format!("configuration/{}.toml", base_name.trim_end_matches(".toml"));
-        bundle.add_or_record_missing(&member_name, "secrets removed", redacted_text);
+        let name_in_bundle = format!("configuration/{}.toml", base_name.trim_end_matches(".toml"));
+        bundle.add_or_record_missing(&name_in_bundle, "secrets removed", redacted_text);
     }
 }
 
-fn add_logs(bundle: &mut Bundle, dir: &Path) {
+fn add_logs(bundle: &mut SupportBundle, dir: &Path) {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
-    let mut logs: Vec<_> = entries
+    let mut logs_with_mtimes: Vec<_> = entries
         .filter_map(|entry| Some((entry.metadata().ok()?.modified().ok()?, entry.path())))
         .collect();
-    logs.sort_by_key(|(modified_time, _)| std::cmp::Reverse(*modified_time));
-    for (_, path) in logs.into_iter().take(LOGS_MAX) {
+    logs_with_mtimes.sort_by_key(|(modified_time, _)| std::cmp::Reverse(*modified_time));
+    for (_, path) in logs_with_mtimes.into_iter().take(LOGS_MAX) {
         let name = format!(
             "logs/{}",
             path.file_name().unwrap_or_default().to_string_lossy()
         );
         match read_tail(&path) {
-            Ok(bytes) => bundle.add(name, "last 8 MiB", bytes),
+            Ok(bytes) => bundle.add_file(name, "last 8 MiB", bytes),
             Err(error) => bundle.missing_reasons.push(format!("{name}: {error:#}")),
         }
     }
@@ -364,11 +366,11 @@ mod tests {
             data: data_dir.to_owned(),
             config: None,
         };
-        let mut bundle = Bundle::default();
+        let mut bundle = SupportBundle::default();
         add_configuration(&mut bundle, &cluster);
         add_logs(&mut bundle, &data_dir.join("logs"));
         let names: Vec<_> = bundle
-            .members
+            .files
             .iter()
             .map(|member| member.name.as_str())
             .collect();
@@ -381,7 +383,7 @@ mod tests {
             ]
         );
         let all_text = bundle
-            .members
+            .files
             .iter()
             .map(|member| String::from_utf8_lossy(&member.bytes))
             .collect::<String>();

@@ -18,15 +18,17 @@ pub(super) fn redact_table(table: Table) -> Table {
         .collect()
 }
 
-fn redact_value(name: &str, value: Value) -> Value {
-    let is_secret =
-        SECRET_OPTION_WORDS.iter().any(|word| name.contains(word)) && !name.ends_with("_file");
+fn redact_value(option_name: &str, value: Value) -> Value {
+    let is_secret = SECRET_OPTION_WORDS
+        .iter()
+        .any(|word| option_name.contains(word))
+        && !option_name.ends_with("_file");
     match value {
         Value::Table(table) => Value::Table(redact_table(table)),
         Value::Array(values) => Value::Array(
             values
                 .into_iter()
-                .map(|value| redact_value(name, value))
+                .map(|value| redact_value(option_name, value))
                 .collect(),
         ),
         Value::String(text) if is_secret && !is_size(&text) => {

@@ -9,11 +9,11 @@ mod render;
 
 use crate::commands::session::Session;
 use anyhow::{Result, bail};
-use rates::{Rates, Sample};
+use rates::{MetricsSample, Rates};
 use std::time::Duration;
 
 use tenfour_metadata_client::Metadata;
-use tenfour_report::cluster_status;
+use tenfour_report::fetch_cluster_status;
 use tenfour_report::units::Period;
 use tokio::time::{Instant, sleep};
 
@@ -54,26 +54,26 @@ pub async fn run(session: &Session, TopArguments { interval, .. }: TopArguments)
     let earlier_sample = take_sample(&metadata, session).await?;
     sleep(interval.0).await;
     let mut rates = Rates::between(&earlier_sample, &take_sample(&metadata, session).await?);
-    if !session.caller().may_read_audit_log {
+    if !session.caller_permissions().may_read_audit_log {
         rates.slowest_requests.clear();
     }
-    render::print(session, &rates);
+    render::print_rates(session, &rates);
     session.set_result(serde_json::to_value(&rates)?);
     Ok(())
 }
 
-async fn take_sample(metadata: &Metadata, session: &Session) -> Result<Sample> {
-    let status = cluster_status(metadata).await?;
+async fn take_sample(metadata: &Metadata, session: &Session) -> Result<MetricsSample> {
+    let status = fetch_cluster_status(metadata).await?;
     let disk_metrics = status.disk_metrics.into_iter().flat_map(|(node, disks)| {
         disks
             .into_iter()
             .map(move |disk| ((node, disk.disk), disk))
             .collect::<Vec<_>>()
     });
-    let gateways = session.request_metrics().await;
-    Ok(Sample {
+    let requests_by_gateway = session.request_metrics().await;
+    Ok(MetricsSample {
         taken_at: Instant::now(),
-        gateways,
+        requests_by_gateway,
         disks: disk_metrics.collect(),
         replicas: metadata.metrics().await,
     })

@@ -16,9 +16,9 @@ const SLOW_FACTOR: f64 = 4.0;
 const SLOW_MARGIN_SECONDS: f64 = 0.01;
 
 /// A cluster's metrics at one point in time.
-pub(super) struct Sample {
+pub(super) struct MetricsSample {
     pub(super) taken_at: Instant,
-    pub(super) gateways: BTreeMap<String, RequestMetrics>,
+    pub(super) requests_by_gateway: BTreeMap<String, RequestMetrics>,
     pub(super) disks: BTreeMap<(NodeId, DiskId), DiskMetrics>,
     pub(super) replicas: BTreeMap<u64, ReplicaMetrics>,
 }
@@ -87,14 +87,14 @@ pub(super) struct ReplicaRate {
 }
 
 impl Rates {
-    pub(super) fn between(earlier_sample: &Sample, later_sample: &Sample) -> Self {
+    pub(super) fn between(earlier_sample: &MetricsSample, later_sample: &MetricsSample) -> Self {
         let interval_seconds = later_sample
             .taken_at
             .duration_since(earlier_sample.taken_at)
             .as_secs_f64()
             .max(0.001);
         let requests = later_sample
-            .gateways
+            .requests_by_gateway
             .values()
             .flat_map(|metrics| metrics.slowest.iter().cloned());
         let mut slowest_requests: Vec<_> = requests.collect();
@@ -102,7 +102,7 @@ impl Rates {
         slowest_requests.truncate(SLOWEST_REQUESTS_MAX);
         Self {
             seconds: interval_seconds,
-            gateways: later_sample.gateways.keys().cloned().collect(),
+            gateways: later_sample.requests_by_gateway.keys().cloned().collect(),
             operations: operation_rates(earlier_sample, later_sample, interval_seconds),
             slowest_requests,
             disks: disk_rates(earlier_sample, later_sample, interval_seconds),
@@ -112,38 +112,40 @@ impl Rates {
 }
 
 fn operation_rates(
-    earlier_sample: &Sample,
-    later_sample: &Sample,
+    earlier_sample: &MetricsSample,
+    later_sample: &MetricsSample,
     interval_seconds: f64,
 ) -> Vec<OperationRate> {
     let mut deltas_by_operation = BTreeMap::<String, OperationMetrics>::new();
-    for (gateway, metrics) in &later_sample.gateways {
+    for (gateway, metrics) in &later_sample.requests_by_gateway {
         // Skip gateways that are missing from the earlier sample, since they have no baseline.
-        let Some(previous_metrics) = earlier_sample.gateways.get(gateway) else {
+        let Some(previous_metrics) = earlier_sample.requests_by_gateway.get(gateway) else {
             continue;
         };
         let mut previous_by_operation = previous_metrics.by_operation();
         for (operation, current) in metrics.by_operation() {
             let previous = previous_by_operation.remove(&operation).unwrap_or_default();
-            let total = deltas_by_operation.entry(operation).or_default();
-            total.times.add(&current.times.since(&previous.times));
-            total
+            let summed_deltas = deltas_by_operation.entry(operation).or_default();
+            summed_deltas
+                .times
+                .merge(&current.times.since(&previous.times));
+            summed_deltas
                 .first_byte
-                .add(&current.first_byte.since(&previous.first_byte));
-            total.errors += counter_delta(previous.errors, current.errors);
-            total.received += counter_delta(previous.received, current.received);
-            total.sent += counter_delta(previous.sent, current.sent);
+                .merge(&current.first_byte.since(&previous.first_byte));
+            summed_deltas.errors += counter_delta(previous.errors, current.errors);
+            summed_deltas.received += counter_delta(previous.received, current.received);
+            summed_deltas.sent += counter_delta(previous.sent, current.sent);
         }
     }
-    let to_rate = |(operation, total): (String, OperationMetrics)| OperationRate {
+    let to_rate = |(operation, summed_deltas): (String, OperationMetrics)| OperationRate {
         operation,
-        per_second: total.times.count() as f64 / interval_seconds,
-        errors_per_second: total.errors as f64 / interval_seconds,
-        first_byte_p50_seconds: total.first_byte.quantile(0.5),
-        first_byte_p99_seconds: total.first_byte.quantile(0.99),
-        p99_seconds: total.times.quantile(0.99),
-        received_bytes_per_second: total.received as f64 / interval_seconds,
-        sent_bytes_per_second: total.sent as f64 / interval_seconds,
+        per_second: summed_deltas.times.count() as f64 / interval_seconds,
+        errors_per_second: summed_deltas.errors as f64 / interval_seconds,
+        first_byte_p50_seconds: summed_deltas.first_byte.quantile_seconds(0.5),
+        first_byte_p99_seconds: summed_deltas.first_byte.quantile_seconds(0.99),
+        p99_seconds: summed_deltas.times.quantile_seconds(0.99),
+        received_bytes_per_second: summed_deltas.received as f64 / interval_seconds,
+        sent_bytes_per_second: summed_deltas.sent as f64 / interval_seconds,
     };
     let mut rates: Vec<_> = deltas_by_operation
         .into_iter()
@@ -164,8 +166,8 @@ fn counter_delta(before: u64, after: u64) -> u64 {
 /// the mean since the process started.
 fn mean_latency(before: Option<&HistogramSnapshot>, after: &HistogramSnapshot) -> Option<f64> {
     before
-        .and_then(|before| after.since(before).mean())
-        .or_else(|| after.mean())
+        .and_then(|before| after.since(before).mean_seconds())
+        .or_else(|| after.mean_seconds())
 }
 
 fn operations_per_second(
@@ -177,11 +179,11 @@ fn operations_per_second(
 }
 
 fn disk_rates(
-    earlier_sample: &Sample,
-    later_sample: &Sample,
+    earlier_sample: &MetricsSample,
+    later_sample: &MetricsSample,
     interval_seconds: f64,
 ) -> Vec<DiskRate> {
-    let to_rate = |(key, disk): (&(NodeId, DiskId), &DiskMetrics)| {
+    let to_rate = |(key, disk_metrics): (&(NodeId, DiskId), &DiskMetrics)| {
         let previous = earlier_sample.disks.get(key);
         let (previous_writes, previous_flushes, previous_reads) = (
             previous.map(|previous| &previous.writes),
@@ -193,16 +195,20 @@ fn disk_rates(
             disk: key.1.0,
             writes_per_second: operations_per_second(
                 previous_writes,
-                &disk.writes,
+                &disk_metrics.writes,
                 interval_seconds,
             ),
-            reads_per_second: operations_per_second(previous_reads, &disk.reads, interval_seconds),
-            write_seconds: mean_latency(previous_writes, &disk.writes),
-            flush_seconds: mean_latency(previous_flushes, &disk.flushes),
-            read_seconds: mean_latency(previous_reads, &disk.reads),
-            busy_seconds: disk.busy_ms as f64 / 1e3,
-            waiting: disk.waiting,
-            errors: disk.errors,
+            reads_per_second: operations_per_second(
+                previous_reads,
+                &disk_metrics.reads,
+                interval_seconds,
+            ),
+            write_seconds: mean_latency(previous_writes, &disk_metrics.writes),
+            flush_seconds: mean_latency(previous_flushes, &disk_metrics.flushes),
+            read_seconds: mean_latency(previous_reads, &disk_metrics.reads),
+            busy_seconds: disk_metrics.busy_ms as f64 / 1e3,
+            waiting: disk_metrics.waiting,
+            errors: disk_metrics.errors,
             is_slow: false,
         }
     };
@@ -224,8 +230,8 @@ fn disk_rates(
 }
 
 fn replica_rates(
-    earlier_sample: &Sample,
-    later_sample: &Sample,
+    earlier_sample: &MetricsSample,
+    later_sample: &MetricsSample,
     interval_seconds: f64,
 ) -> Vec<ReplicaRate> {
     let merge_commit_latencies = |metrics: &ReplicaMetrics| {
@@ -233,14 +239,14 @@ fn replica_rates(
         metrics
             .commits
             .iter()
-            .for_each(|(_, latencies)| merged_latencies.add(latencies));
+            .for_each(|(_, latencies)| merged_latencies.merge(latencies));
         merged_latencies
     };
-    let to_rate = |(id, metrics): (&u64, &ReplicaMetrics)| {
-        let previous = earlier_sample.replicas.get(id);
+    let to_rate = |(replica_id, metrics): (&u64, &ReplicaMetrics)| {
+        let previous = earlier_sample.replicas.get(replica_id);
         let previous_flushes = previous.map(|previous| &previous.flushes);
         ReplicaRate {
-            replica: *id,
+            replica: *replica_id,
             flushes_per_second: operations_per_second(
                 previous_flushes,
                 &metrics.flushes,
@@ -265,9 +271,12 @@ fn replica_rates(
 }
 
 /// Returns the latency above which a disk or replica counts as slow.
-fn slow_threshold(latencies: &[f64]) -> f64 {
-    let median = latencies.get(latencies.len() / 2).copied().unwrap_or(0.0);
-    if latencies.len() < 2 {
+fn slow_threshold(descending_latencies: &[f64]) -> f64 {
+    let median = descending_latencies
+        .get(descending_latencies.len() / 2)
+        .copied()
+        .unwrap_or(0.0);
+    if descending_latencies.len() < 2 {
         f64::INFINITY
     } else {
         (median * SLOW_FACTOR).max(median + SLOW_MARGIN_SECONDS)
@@ -291,7 +300,7 @@ mod tests {
         seconds_since_start: u64,
         start: Instant,
         flushes_by_node: &[(u32, HistogramSnapshot)],
-    ) -> Sample {
+    ) -> MetricsSample {
         let disk_metrics = |(id, flushes): &(u32, HistogramSnapshot)| {
             let disk_id = DiskId(*id * 10);
             (
@@ -303,9 +312,9 @@ mod tests {
                 },
             )
         };
-        Sample {
+        MetricsSample {
             taken_at: start + Duration::from_secs(seconds_since_start),
-            gateways: BTreeMap::new(),
+            requests_by_gateway: BTreeMap::new(),
             disks: flushes_by_node.iter().map(disk_metrics).collect(),
             replicas: BTreeMap::new(),
         }
@@ -317,7 +326,7 @@ mod tests {
         let earlier_flushes: Vec<_> = (1..=14).map(|id| (id, histogram_of(100, 3))).collect();
         let mut later_flushes: Vec<_> = (1..=14).map(|id| (id, histogram_of(110, 3))).collect();
         later_flushes[6].1 = histogram_of(100, 3);
-        later_flushes[6].1.add(&histogram_of(5, 200));
+        later_flushes[6].1.merge(&histogram_of(5, 200));
         let rates = Rates::between(
             &sample_with_flushes(0, start, &earlier_flushes),
             &sample_with_flushes(5, start, &later_flushes),
@@ -379,11 +388,11 @@ mod tests {
             bucket: None,
         };
         let sample_at = |seconds_since_start| {
-            let gateways = ["a", "b"]
+            let requests_by_gateway = ["a", "b"]
                 .map(|name| (name.to_owned(), request_counters.metrics()))
                 .into();
-            Sample {
-                gateways,
+            MetricsSample {
+                requests_by_gateway,
                 ..sample_with_flushes(seconds_since_start, start, &[])
             }
         };

@@ -10,7 +10,7 @@ const SHOWN_DISKS_MAX: usize = 10;
 /// Paths are truncated to this many characters.
 const PATH_CHARS_MAX: usize = 60;
 
-pub(super) fn print(session: &Session, rates: &Rates) {
+pub(super) fn print_rates(session: &Session, rates: &Rates) {
     match rates.gateways.as_slice() {
         [] => outln!(
             session,
@@ -25,7 +25,7 @@ pub(super) fn print(session: &Session, rates: &Rates) {
         ),
     }
     if !rates.operations.is_empty() {
-        session.table(
+        session.print_table(
             &[
                 "operation",
                 "requests/s",
@@ -45,7 +45,7 @@ pub(super) fn print(session: &Session, rates: &Rates) {
     }
     if !rates.slowest_requests.is_empty() {
         outln!(session, "\nslowest requests of the last two minutes");
-        session.table(
+        session.print_table(
             &[
                 "ms",
                 "first byte ms",
@@ -62,7 +62,7 @@ pub(super) fn print(session: &Session, rates: &Rates) {
         );
     }
     outln!(session, "\n{}", slow_disk_summary(&rates.disks));
-    session.table(
+    session.print_table(
         &[
             "disk", "node", "writes/s", "write ms", "flush ms", "reads/s", "read ms", "busy ms",
             "waiting", "errors",
@@ -75,7 +75,7 @@ pub(super) fn print(session: &Session, rates: &Rates) {
             .collect::<Vec<_>>(),
     );
     outln!(session, "\nmetadata replicas");
-    session.table(
+    session.print_table(
         &["replica", "flushes/s", "flush ms", "commit ms", ""],
         &rates.replicas.iter().map(replica_row).collect::<Vec<_>>(),
     );
@@ -89,12 +89,12 @@ fn slow_disk_summary(disks: &[DiskRate]) -> String {
             disks.len()
         ),
         slow_disks => {
-            let names = slow_disks
+            let slow_disk_names = slow_disks
                 .iter()
                 .map(|disk| format!("t{} of n{}", disk.disk, disk.node));
             format!(
                 "SLOW compared with the others: {}",
-                names.collect::<Vec<_>>().join(", ")
+                slow_disk_names.collect::<Vec<_>>().join(", ")
             )
         }
     }

@@ -40,24 +40,24 @@ fn unmounted_disk_is_reported_before_and_after_rebuild() {
         let output = Command::new(tenfour_binary())
             .args(arguments)
             .arg("--data")
-            .arg(&cluster.dir)
+            .arg(&cluster.data_dir)
             .output();
         String::from_utf8_lossy(&output.expect("failed to run the command").stdout).into_owned()
     };
     // `tenfour up` gives each node only one disk. To get a node with five disks, configure a second
     // node here and drain node 1 onto it.
-    let disk_dir = |id: u32| temp_dir.path().join(format!("disk-{id}"));
-    let mut node_config: NodeFile = config::read(&cluster.dir.join("node-01/config.toml"))
+    let disk_dir = |disk_id: u32| temp_dir.path().join(format!("disk-{disk_id}"));
+    let mut node_config: NodeFile = config::read(&cluster.data_dir.join("node-01/config.toml"))
         .expect("failed to read the node's configuration file");
     (node_config.id, node_config.listen) = (
         2,
         vec![format!("127.0.0.1:{}", crate::common::first_free_port(1))],
     );
     node_config.disks = (21..=25)
-        .map(|id| disk_section(id, &disk_dir(id), 256 << 20))
+        .map(|disk_id| disk_section(disk_id, &disk_dir(disk_id), 256 << 20))
         .collect();
-    (21..=25).for_each(|id| {
-        std::fs::create_dir(disk_dir(id)).expect("failed to create the disk's mount point");
+    (21..=25).for_each(|disk_id| {
+        std::fs::create_dir(disk_dir(disk_id)).expect("failed to create the disk's mount point");
     });
     let node_config_path = temp_dir.path().join("node.toml");
     config::write_private(&node_config_path, &node_config)
@@ -88,7 +88,7 @@ fn unmounted_disk_is_reported_before_and_after_rebuild() {
         retry_until_success(async || client.put("object", body).await).await;
     });
 
-    let (_exporter, address) = cluster.start_exporter();
+    let (_exporter, exporter_address) = cluster.start_exporter();
     let assert_all_outputs_report =
         |expected_state: &str,
          expected_health_metric: u8,
@@ -123,7 +123,7 @@ fn unmounted_disk_is_reported_before_and_after_rebuild() {
                 format!("tenfour_disks_that_may_be_lost {tolerated_disk_losses}.0"),
             ];
             wait_for_output_containing(&[&expected_metrics[0], &expected_metrics[1]], || {
-                http_get(&address, "/metrics")
+                http_get(&exporter_address, "/metrics")
             });
             status
         };
@@ -143,7 +143,7 @@ fn unmounted_disk_is_reported_before_and_after_rebuild() {
     // Mark the disk as lost now, instead of waiting ten minutes for the node to do so.
     block_on(async {
         let metadata = connect(
-            &read_local_cluster_section(&cluster.dir)
+            &read_local_cluster_section(&cluster.data_dir)
                 .expect("failed to read the cluster's configuration"),
         )
         .await

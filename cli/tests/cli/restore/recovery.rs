@@ -12,34 +12,34 @@ use std::process::{Command, Output, Stdio};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 use tenfour_client::S3;
-use tenfour_node::store::read_topology_in;
+use tenfour_node::store::read_topology_from_dir;
 use tenfour_types::ClusterId;
 
 const CLUSTER_ID: ClusterId = ClusterId([0x7d; 16]);
 /// `timeout_scale` of all processes.
 const TIMEOUT_SCALE: &str = "1.0";
 
-fn wait_until(description: &str, condition: impl Fn() -> bool) {
+fn wait_until(awaited_state: &str, condition: impl Fn() -> bool) {
     let started_at = Instant::now();
     while !condition() {
         assert!(
             started_at.elapsed() < Duration::from_secs(120),
-            "timed out waiting until {description}"
+            "timed out waiting until {awaited_state}"
         );
         sleep(Duration::from_millis(100));
     }
 }
 
-fn readiness_probe_address(role: &str, host: u32) -> String {
+fn readiness_probe_address(role: &str, host_id: u32) -> String {
     format!(
-        "127.79.0.{host}:{}",
+        "127.79.0.{host_id}:{}",
         if role == "meta" { 9102 } else { 9202 }
     )
 }
 
 /// Returns the HTTP status of `/-/ready`, or `None` if the process is not listening.
-fn readiness_status(role: &str, host: u32) -> Option<u16> {
-    let address = readiness_probe_address(role, host);
+fn readiness_status(role: &str, host_id: u32) -> Option<u16> {
+    let address = readiness_probe_address(role, host_id);
     TcpStream::connect(&address).ok()?;
     http_get(&address, "/-/ready")
         .split(' ')
@@ -48,49 +48,51 @@ fn readiness_status(role: &str, host: u32) -> Option<u16> {
         .ok()
 }
 
-fn wait_until_ready(role: &str, host: u32) {
-    wait_until(&format!("{role} {host} is ready"), || {
-        readiness_status(role, host) == Some(200)
+fn wait_until_ready(role: &str, host_id: u32) {
+    wait_until(&format!("{role} {host_id} is ready"), || {
+        readiness_status(role, host_id) == Some(200)
     });
 }
 
 impl ThreeHostCluster {
     /// Returns a host's configuration directory. Hosts 1 to 3 share the test directory. Each host
     /// that joined later has its own subdirectory.
-    fn config_dir(&self, host: u32) -> PathBuf {
-        if host <= 3 {
+    fn config_dir(&self, host_id: u32) -> PathBuf {
+        if host_id <= 3 {
             self.test_dir.path().to_owned()
         } else {
-            self.test_dir.path().join(format!("etc-{host}"))
+            self.test_dir.path().join(format!("etc-{host_id}"))
         }
     }
 
-    fn start_with_readiness_probe(&self, role: &str, host: u32) -> ChildGuard {
+    fn start_with_readiness_probe(&self, role: &str, host_id: u32) -> ChildGuard {
         let mut command = Command::new(tenfour_binary());
         command
             .args([role, "--config"])
-            .arg(self.config_dir(host).join("cluster.toml"))
+            .arg(self.config_dir(host_id).join("cluster.toml"))
             .stdin(Stdio::null());
         command.env(
             format!("TENFOUR__{}__READY_LISTEN", role.to_uppercase()),
-            readiness_probe_address(role, host),
+            readiness_probe_address(role, host_id),
         );
         command.env("TENFOUR__META__REPLACE_LOST", "true");
-        self.spawn(command, role, host, TIMEOUT_SCALE)
+        self.spawn_with_log_file(command, role, host_id, TIMEOUT_SCALE)
     }
 
-    fn start_and_wait_until_ready(&self, role: &str, hosts: &[u32]) -> Vec<ChildGuard> {
-        let processes = hosts
+    fn start_and_wait_until_ready(&self, role: &str, host_ids: &[u32]) -> Vec<ChildGuard> {
+        let processes = host_ids
             .iter()
             .map(|host| self.start_with_readiness_probe(role, *host))
             .collect();
-        hosts.iter().for_each(|host| wait_until_ready(role, *host));
+        host_ids
+            .iter()
+            .for_each(|host| wait_until_ready(role, *host));
         processes
     }
 
-    fn run_join_command(&self, host: u32, options: &[&str]) -> Output {
+    fn run_join_command(&self, host_id: u32, options: &[&str]) -> Output {
         let token_output = self
-            .command(&["admin", "token", "create", "--roles", "meta,node"])
+            .tenfour_command(&["admin", "token", "create", "--roles", "meta,node"])
             .output()
             .expect("failed to run the command");
         let mut command = Command::new(tenfour_binary());
@@ -98,13 +100,13 @@ impl ThreeHostCluster {
             "join",
             "127.79.0.1",
             "--host",
-            &format!("host-{host}"),
+            &format!("host-{host_id}"),
             "--address",
-            &format!("127.79.0.{host}"),
+            &format!("127.79.0.{host_id}"),
         ]);
         command
             .arg("--into")
-            .arg(self.config_dir(host))
+            .arg(self.config_dir(host_id))
             .args(options);
         command
             .env(
@@ -116,7 +118,7 @@ impl ThreeHostCluster {
     }
 
     fn run_admin_expecting_success(&self, arguments: &[&str]) -> String {
-        let (succeeded, text) = self.admin(arguments);
+        let (succeeded, text) = self.try_run_admin(arguments);
         assert!(succeeded, "{arguments:?}: {text}");
         text
     }
@@ -125,8 +127,8 @@ impl ThreeHostCluster {
     /// gateway and a client for that bucket.
     fn start_gateway_with_bucket(&self) -> (ChildGuard, S3) {
         self.run_admin_expecting_success(&["lay-groups"]);
-        let gateway = self.start("gateway", 3, TIMEOUT_SCALE);
-        self.wait_for("gateway", 3, "tenfour: ready");
+        let gateway = self.start_process("gateway", 3, TIMEOUT_SCALE);
+        self.wait_for_log_text("gateway", 3, "tenfour: ready");
         let client = S3::new(
             "http://127.79.0.3:9000",
             "us-east-1",
@@ -166,7 +168,7 @@ fn restore_discovers_hosts_missing_from_config_file() {
     wait_until(
         "the topology saved on the first disk lists all five nodes",
         || {
-            read_topology_in(&first_disk_dir, CLUSTER_ID)
+            read_topology_from_dir(&first_disk_dir, CLUSTER_ID)
                 .is_some_and(|topology| topology.nodes.len() == 5)
         },
     );
@@ -198,7 +200,7 @@ fn restore_discovers_hosts_missing_from_config_file() {
     wait_until("the topology saved on every disk lists replica 7", || {
         let mut topologies = disk_dirs
             .iter()
-            .map(|disk| read_topology_in(disk, CLUSTER_ID));
+            .map(|disk_dir| read_topology_from_dir(disk_dir, CLUSTER_ID));
         topologies.all(|topology| {
             topology.is_some_and(|topology| {
                 topology.nodes.len() == 5 && topology.replicas.keys().eq(&[1, 3, 7])
@@ -218,7 +220,7 @@ fn restore_discovers_hosts_missing_from_config_file() {
     let (disk_paths, output_dir) = (
         disk_dirs
             .iter()
-            .map(|disk| disk.display().to_string())
+            .map(|disk_dir| disk_dir.display().to_string())
             .collect::<Vec<_>>(),
         root_dir.join("built"),
     );
@@ -241,13 +243,13 @@ fn restore_discovers_hosts_missing_from_config_file() {
     );
 
     let _nodes = [1, 2, 3, 4, 5].map(|host| hosts.start_with_readiness_probe("node", host));
-    (1..=5).for_each(|host| hosts.wait_for("node", host, "only the metadata backups"));
+    (1..=5).for_each(|host| hosts.wait_for_log_text("node", host, "only the metadata backups"));
     assert_eq!(
         readiness_status("node", 1),
         Some(503),
         "a node that serves only backups should not report ready"
     );
-    let (succeeded, text) = hosts.admin(&restore_args);
+    let (succeeded, text) = hosts.try_run_admin(&restore_args);
     assert!(
         !succeeded && text.contains("replica 7 is responding"),
         "{text}"
@@ -274,7 +276,7 @@ fn restore_discovers_hosts_missing_from_config_file() {
     replicas.extend(hosts.start_and_wait_until_ready("meta", &[6]));
     wait_until("every metadata group has three voters", || {
         let status_output = hosts
-            .command(&["status"])
+            .tenfour_command(&["status"])
             .output()
             .expect("failed to run the command");
         let text = output_text(&status_output);
@@ -284,8 +286,8 @@ fn restore_discovers_hosts_missing_from_config_file() {
             == 3
             && !text.contains("no response")
     });
-    let _gateway = hosts.start("gateway", 3, TIMEOUT_SCALE);
-    hosts.wait_for("gateway", 3, "tenfour: ready");
+    let _gateway = hosts.start_process("gateway", 3, TIMEOUT_SCALE);
+    hosts.wait_for_log_text("gateway", 3, "tenfour: ready");
     assert_eq!(
         block_on(retry_until_success(async || client
             .get_bytes("old", None)

@@ -6,7 +6,7 @@
 //! (`PyCapsule`). This module holds and reads that capsule, but never marks it as consumed. The
 //! capsule's own destructor therefore releases the array.
 
-use super::OwnerRef;
+use super::AnyThreadPyRef;
 use pyo3::exceptions::{PyBufferError, PyTypeError};
 use pyo3::ffi;
 use pyo3::prelude::{Bound, PyAny, PyAnyMethods, PyDictMethods, PyResult};
@@ -26,7 +26,7 @@ const DEFAULT_STREAM: u64 = 1;
 
 /// Mirrors `DLTensor` in `dlpack.h`.
 #[repr(C)]
-struct Tensor {
+struct DlTensor {
     data: u64,
     device_type: i32,
     _device_id: i32,
@@ -41,13 +41,13 @@ struct Tensor {
 
 /// Mirrors `DLManagedTensorVersioned` in `dlpack.h`.
 #[repr(C)]
-struct VersionedTensor {
+struct DlVersionedTensor {
     major_version: u32,
     _minor_version: u32,
     _context: u64,
     _deleter: u64,
     flags: u64,
-    tensor: Tensor,
+    tensor: DlTensor,
 }
 
 /// A CUDA array's memory, with the Python object that keeps it alive.
@@ -56,7 +56,7 @@ pub struct CudaArray {
     bytes: usize,
     is_writable: bool,
     producer_stream: Option<u64>,
-    _owner: OwnerRef,
+    _owner: AnyThreadPyRef,
 }
 
 // SAFETY: the memory is valid while the array lives, and `_owner` is the array or a capsule that
@@ -118,14 +118,14 @@ impl CudaArray {
                 is_capsule.then(|| ffi::PyCapsule_GetPointer(object.as_ptr(), name.as_ptr()))
             }
         };
-        let (tensor, is_writable) = if let Some(contents) = capsule_pointer(CAPSULE_NAME) {
-            // SAFETY: a capsule named `dltensor` holds a structure that starts with a `Tensor`, and
+        let (tensor, is_writable) = if let Some(tensor_ptr) = capsule_pointer(CAPSULE_NAME) {
+            // SAFETY: a capsule named `dltensor` holds a structure that starts with a `DlTensor`, and
             // that lives as long as the capsule.
-            (unsafe { &*contents.cast::<Tensor>() }, true)
-        } else if let Some(contents) = capsule_pointer(VERSIONED_CAPSULE_NAME) {
-            // SAFETY: a capsule named `dltensor_versioned` holds a `VersionedTensor` that lives as
+            (unsafe { &*tensor_ptr.cast::<DlTensor>() }, true)
+        } else if let Some(versioned_tensor_ptr) = capsule_pointer(VERSIONED_CAPSULE_NAME) {
+            // SAFETY: a capsule named `dltensor_versioned` holds a `DlVersionedTensor` that lives as
             // long as the capsule.
-            let versioned_tensor = unsafe { &*contents.cast::<VersionedTensor>() };
+            let versioned_tensor = unsafe { &*versioned_tensor_ptr.cast::<DlVersionedTensor>() };
             if versioned_tensor.major_version != 1 {
                 return Err(PyBufferError::new_err(format!(
                     "unsupported DLPack version {}",
@@ -145,10 +145,10 @@ impl CudaArray {
             ));
         }
         let dimension_count = usize::try_from(tensor.dimension_count).unwrap_or(0);
-        let read_per_dimension_values = |array: *const i64| {
+        let read_per_dimension_values = |values_ptr: *const i64| {
             // SAFETY: the array has one element per dimension.
             (0..dimension_count)
-                .map(|index| unsafe { *array.add(index) })
+                .map(|index| unsafe { *values_ptr.add(index) })
                 .collect::<Vec<i64>>()
         };
         let shape = read_per_dimension_values(tensor.shape);
@@ -157,10 +157,11 @@ impl CudaArray {
         let element_bits = usize::from(tensor.bits) * usize::from(tensor.lanes);
         Ok(Some(Self {
             address: tensor.data + tensor.byte_offset,
-            bytes: (element_count(&shape, strides.as_deref(), 1)? * element_bits).div_ceil(8),
+            bytes: (contiguous_element_count(&shape, strides.as_deref(), 1)? * element_bits)
+                .div_ceil(8),
             is_writable,
             producer_stream: Some(DEFAULT_STREAM),
-            _owner: OwnerRef(Some(object.clone().unbind())),
+            _owner: AnyThreadPyRef(Some(object.clone().unbind())),
         }))
     }
 
@@ -202,14 +203,15 @@ impl CudaArray {
             .transpose()?;
         Ok(Self {
             address,
-            bytes: element_count(&shape, strides.as_deref(), element_bytes as i64)? * element_bytes,
+            bytes: contiguous_element_count(&shape, strides.as_deref(), element_bytes as i64)?
+                * element_bytes,
             is_writable: !is_read_only,
             producer_stream: if has_stream_field {
                 stream
             } else {
                 Some(DEFAULT_STREAM)
             },
-            _owner: OwnerRef(Some(object.clone().unbind())),
+            _owner: AnyThreadPyRef(Some(object.clone().unbind())),
         })
     }
 }
@@ -232,7 +234,11 @@ fn export_dlpack<'py>(object: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny>>
 
 /// Returns the number of elements. Fails unless the array is contiguous in C or Fortran order.
 /// `element_stride` is the size of one element in the unit of `strides` (elements or bytes).
-fn element_count(shape: &[i64], strides: Option<&[i64]>, element_stride: i64) -> PyResult<usize> {
+fn contiguous_element_count(
+    shape: &[i64],
+    strides: Option<&[i64]>,
+    element_stride: i64,
+) -> PyResult<usize> {
     let count = shape
         .iter()
         .try_fold(1_i64, |count, length| count.checked_mul(*length));

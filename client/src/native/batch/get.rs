@@ -6,7 +6,9 @@ use super::{
 };
 use crate::native::config::GetOptions;
 use crate::native::error::{Error, Failure, unexpected_response};
-use crate::native::link::{Event, GRANT_BYTES_MAX, GRANT_TTL, Link, RequestGrants, UnsentRequest};
+use crate::native::link::{
+    GRANT_BYTES_MAX, GRANT_TTL, Link, RequestEvent, RequestGrants, UnsentRequest,
+};
 use crate::native::objects::{object_request, verify_read};
 use crate::native::results::{Got, Served};
 use crate::native::retry::{RetrySafety, RetryState};
@@ -40,7 +42,7 @@ struct BatchReader<'a> {
     /// offset.
     filled_bytes: usize,
     /// Indexes into `items` of the items that must be read with one GET each.
-    individual_indexes: Vec<usize>,
+    single_get_indexes: Vec<usize>,
     /// The results so far. An item without a final result holds the error of its last attempt.
     output: GotMany,
 }
@@ -70,7 +72,7 @@ impl Client {
             items,
             buffer: Some(destination),
             filled_bytes: 0,
-            individual_indexes: Vec::new(),
+            single_get_indexes: Vec::new(),
             output: GotMany {
                 items: vec![Err(Error::Broken); items.len()],
                 missing_bytes: 0,
@@ -96,7 +98,7 @@ impl Client {
         item: &GetItem,
         (mut buffer_bytes, max_bytes): (usize, usize),
     ) -> Result<Result<(Buffer, Got), u64>, Error> {
-        let options = item.options();
+        let options = item.to_get_options();
         let mut lookups_left = SIZE_LOOKUPS_MAX;
         loop {
             // The caller may hold the whole pool, so waiting for pool memory could deadlock. Fall
@@ -105,7 +107,9 @@ impl Client {
             let buffer =
                 buffer.unwrap_or_else(|| self.adopt_bytes(vec![0; buffer_bytes.max(1)].into()));
             match self.get_object(bucket, &item.key, buffer, &options).await {
-                (buffer, Ok(got)) => return Ok(Ok((buffer.ok_or(Error::Broken)?, got))),
+                (buffer, Ok(read_output)) => {
+                    return Ok(Ok((buffer.ok_or(Error::Broken)?, read_output)));
+                }
                 (_, Err(error)) if error.code() == Some("InvalidRequest") && lookups_left > 0 => {
                     lookups_left -= 1;
                 }
@@ -122,7 +126,7 @@ impl Client {
 }
 
 impl GetItem {
-    fn options(&self) -> GetOptions {
+    fn to_get_options(&self) -> GetOptions {
         GetOptions {
             range: self.range,
             ..GetOptions::default()
@@ -145,7 +149,7 @@ impl BatchReader<'_> {
         // with its own request, which reports the invalid key.
         let (mut pending_indexes, overlong_key_indexes): (Vec<usize>, _) =
             (0..self.items.len()).partition(|index| self.items[*index].key.len() <= KEY_BYTES_MAX);
-        self.individual_indexes = overlong_key_indexes;
+        self.single_get_indexes = overlong_key_indexes;
         let mut has_item_results = false;
         while !pending_indexes.is_empty() {
             let failure = match self.attempt_batch(&mut pending_indexes).await {
@@ -170,7 +174,7 @@ impl BatchReader<'_> {
         &mut self,
         pending_indexes: &mut Vec<usize>,
     ) -> Result<Option<Failure>, Failure> {
-        let response = match self.client.route().await? {
+        let response = match self.client.choose_route().await? {
             Route::Rdma(link) if self.client.supports_batches(&link).await? => self
                 .send_get_many(&link, pending_indexes)
                 .await?
@@ -178,10 +182,10 @@ impl BatchReader<'_> {
             _ => None,
         };
         let Some((link, results)) = response else {
-            self.individual_indexes.append(pending_indexes);
+            self.single_get_indexes.append(pending_indexes);
             return Ok(None);
         };
-        let (start, mut retryable_failure) = (self.filled_bytes, None);
+        let (batch_start_offset, mut retryable_failure) = (self.filled_bytes, None);
         let mut oversized_items = Vec::new();
         for (index, item_result) in std::mem::take(pending_indexes).into_iter().zip(results) {
             let ItemResult {
@@ -190,7 +194,7 @@ impl BatchReader<'_> {
             } = item_result;
             let result = match result {
                 Ok(response) => {
-                    let offset = start.saturating_add(offset_or_size as usize);
+                    let offset = batch_start_offset.saturating_add(offset_or_size as usize);
                     self.verify_and_compact(&link, index, offset, response)
                         .await
                 }
@@ -208,17 +212,23 @@ impl BatchReader<'_> {
                 failure.error
             });
         }
-        let (is_caller_memory, bytes) = (self.buffer_is_caller_memory(), self.filled_bytes - start);
-        self.client
-            .record_transfer(is_caller_memory, &self.output.served, bytes);
-        for (index, bytes) in oversized_items {
+        let (is_caller_memory, received_bytes) = (
+            self.buffer_is_caller_memory(),
+            self.filled_bytes - batch_start_offset,
+        );
+        self.client.record_transfer_if_copied(
+            is_caller_memory,
+            &self.output.served,
+            received_bytes,
+        );
+        for (index, received_bytes) in oversized_items {
             // The gateway had no space for the item, but a separate GET may still fit. One request
             // can use at most `GRANT_BYTES_MAX` of the buffer, and items that failed verification
             // leave their space unused.
-            if bytes <= self.free_bytes() as u64 {
-                self.individual_indexes.push(index);
+            if received_bytes <= self.free_bytes() as u64 {
+                self.single_get_indexes.push(index);
             } else {
-                self.reject_oversized(index, bytes);
+                self.reject_oversized(index, received_bytes);
             }
         }
         Ok(retryable_failure)
@@ -237,13 +247,15 @@ impl BatchReader<'_> {
     ) -> Result<Option<Vec<ItemResult>>, Failure> {
         let granted_bytes = self.free_bytes().min(GRANT_BYTES_MAX);
         let range = self.filled_bytes..self.filled_bytes + granted_bytes;
-        let lost_buffer_error = Error::Buffer("the destination buffer could not be reclaimed after the connection to the gateway broke");
+        let lost_buffer_error = Error::Buffer(
+            "the destination buffer could not be reclaimed after the connection to the gateway broke",
+        );
         let buffer = self.buffer.take().ok_or(lost_buffer_error)?;
         let grant = match link.core.connection.grant_write(buffer, range, GRANT_TTL) {
             Ok(grant) => grant,
-            Err(rejection) => {
-                self.buffer = Some(rejection.buffer);
-                return match rejection.error {
+            Err(grant_failure) => {
+                self.buffer = Some(grant_failure.buffer);
+                return match grant_failure.error {
                     GrantError::NoResources if self.buffer_is_caller_memory() => Ok(None),
                     error => Err(error.into()),
                 };
@@ -260,12 +272,12 @@ impl BatchReader<'_> {
         let mut call = match link.register_call(grants).await {
             Ok(call) => call,
             Err(UnsentRequest { failure, grants }) => {
-                self.buffer = grants.into_buffer().await;
+                self.buffer = grants.revoke_into_buffer().await;
                 return Err(failure);
             }
         };
         if let Err(failure) = call.send(object_request(self.bucket, "", operation)).await {
-            self.buffer = call.reclaim_grants().await.into_buffer().await;
+            self.buffer = call.reclaim_grants().await.revoke_into_buffer().await;
             return Err(failure);
         }
         let messages = split_into_messages(indexes.iter().map(|index| ReadItem {
@@ -273,7 +285,10 @@ impl BatchReader<'_> {
             range: self.items[*index].range,
         }));
         for items in messages {
-            let message = ToGateway::ReadItems { id: call.id, items };
+            let message = ToGateway::ReadItems {
+                id: call.request_id,
+                items,
+            };
             // A failed send means that the connection is broken. The loop below then receives
             // `Event::Broken`, which returns the buffer.
             if call.send_followup(&message).await.is_err() {
@@ -284,18 +299,18 @@ impl BatchReader<'_> {
         let response_timeout = self.client.response_timeout(granted_bytes);
         let reply = loop {
             match call.next_event(response_timeout).await {
-                Event::ItemResults(next_results) if results.len() < indexes.len() => {
+                RequestEvent::ItemResults(next_results) if results.len() < indexes.len() => {
                     results.extend(next_results);
                 }
-                Event::Reply(reply) => break reply,
-                Event::Broken(grants) => {
-                    self.buffer = grants.into_buffer().await;
+                RequestEvent::Reply(reply) => break reply,
+                RequestEvent::Broken(grants) => {
+                    self.buffer = grants.revoke_into_buffer().await;
                     return Err(Failure::connection_broken(false));
                 }
                 _ => {}
             }
         };
-        self.buffer = reply.grants.into_buffer().await;
+        self.buffer = reply.grants.revoke_into_buffer().await;
         self.output.served = Served {
             carrier: link.transport_name().to_owned(),
             fabric: reply.node_transport,
@@ -312,7 +327,7 @@ impl BatchReader<'_> {
     async fn verify_and_compact(
         &mut self,
         link: &Link,
-        index: usize,
+        item_index: usize,
         offset: usize,
         response: Response,
     ) -> Result<GotItem, Failure> {
@@ -322,44 +337,44 @@ impl BatchReader<'_> {
             data.ok_or_else(unexpected_response)?,
             self.output.served.clone(),
         );
-        let got = verify_read(response, data, served, link.digest_kind).await?;
-        let got = got.check_range(&self.items[index].options())?;
+        let read_output = verify_read(response, data, served, link.digest_kind).await?;
+        let read_output = read_output.check_range(&self.items[item_index].to_get_options())?;
         if offset > self.filled_bytes
             && let Some(buffer) = self.buffer.as_mut()
         {
-            buffer.copy_within(offset..offset + got.bytes, self.filled_bytes);
+            buffer.copy_within(offset..offset + read_output.bytes, self.filled_bytes);
         }
-        Ok(self.record_item(got))
+        Ok(self.advance_past_item(read_output))
     }
 
     /// Advances `filled_bytes` past an item whose data is already at that offset, and returns the
     /// item's result.
-    fn record_item(&mut self, got: Got) -> GotItem {
+    fn advance_past_item(&mut self, read_output: Got) -> GotItem {
         let offset = self.filled_bytes;
-        self.filled_bytes += got.bytes;
+        self.filled_bytes += read_output.bytes;
         GotItem {
-            object: got.object,
-            range: got.range,
+            object: read_output.object,
+            range: read_output.range,
             offset,
-            bytes: got.bytes,
+            bytes: read_output.bytes,
         }
     }
 
-    fn reject_oversized(&mut self, index: usize, bytes: u64) {
-        self.output.missing_bytes = self.output.missing_bytes.saturating_add(bytes);
-        self.output.items[index] = Err(Error::Refused(Refusal {
+    fn reject_oversized(&mut self, item_index: usize, item_bytes: u64) {
+        self.output.missing_bytes = self.output.missing_bytes.saturating_add(item_bytes);
+        self.output.items[item_index] = Err(Error::Refused(Refusal {
             code: BUFFER_TOO_SMALL.to_owned(),
-            message: buffer_too_small_message(bytes),
+            message: buffer_too_small_message(item_bytes),
             retry: Retry::Never,
         }));
     }
 
-    /// Reads the items in `individual_indexes` with one GET each, and copies them into the buffer.
+    /// Reads the items in `single_get_indexes` with one GET each, and copies them into the buffer.
     /// Items larger than `GUESSED_ITEM_BYTES` are read one at a time, which bounds the memory for
     /// temporary buffers.
     async fn read_individually(&mut self) -> Result<(), Error> {
         let (client, bucket, items) = (self.client, self.bucket, self.items);
-        let (outage, guessed_bytes) = (
+        let (outage_latch, guessed_bytes) = (
             &OutageLatch::default(),
             GUESSED_ITEM_BYTES.min(self.free_bytes()),
         );
@@ -369,37 +384,40 @@ impl BatchReader<'_> {
                 &items[index],
                 (guessed_bytes, guessed_bytes),
             ));
-            (index, outage.run_unless_tripped(read).await)
+            (index, outage_latch.run_unless_tripped(read).await)
         };
-        let mut reads = futures::stream::iter(std::mem::take(&mut self.individual_indexes))
+        let mut reads = futures::stream::iter(std::mem::take(&mut self.single_get_indexes))
             .map(start_read)
             .buffered(INDIVIDUAL_REQUESTS_IN_FLIGHT_MAX);
         while let Some((index, mut result)) = reads.next().await {
             let free_bytes = self.free_bytes();
-            if let Ok(Err(bytes)) = result
-                && bytes <= free_bytes as u64
+            if let Ok(Err(item_bytes)) = result
+                && item_bytes <= free_bytes as u64
             {
-                let read =
-                    client.get_single_item(bucket, &items[index], (bytes as usize, free_bytes));
-                result = outage.run_unless_tripped(Box::pin(read)).await;
+                let read = client.get_single_item(
+                    bucket,
+                    &items[index],
+                    (item_bytes as usize, free_bytes),
+                );
+                result = outage_latch.run_unless_tripped(Box::pin(read)).await;
             }
             match result {
-                Ok(Ok((data, got))) if got.bytes <= free_bytes => {
+                Ok(Ok((data, read_output))) if read_output.bytes <= free_bytes => {
                     let (offset, buffer) = (self.filled_bytes, self.buffer.as_mut());
-                    buffer.ok_or(Error::Broken)?[offset..offset + got.bytes]
-                        .copy_from_slice(&data[..got.bytes]);
+                    buffer.ok_or(Error::Broken)?[offset..offset + read_output.bytes]
+                        .copy_from_slice(&data[..read_output.bytes]);
                     if self.buffer_is_caller_memory() {
-                        client.inner.record_copy(got.bytes);
+                        client.inner.record_copy(read_output.bytes);
                     }
-                    self.output.served = got.served.clone();
-                    self.output.items[index] = Ok(self.record_item(got));
+                    self.output.served = read_output.served.clone();
+                    self.output.items[index] = Ok(self.advance_past_item(read_output));
                 }
-                Ok(Ok((_, got))) => self.reject_oversized(index, got.bytes as u64),
-                Ok(Err(bytes)) => self.reject_oversized(index, bytes),
+                Ok(Ok((_, read_output))) => self.reject_oversized(index, read_output.bytes as u64),
+                Ok(Err(item_bytes)) => self.reject_oversized(index, item_bytes),
                 Err(error) => self.output.items[index] = Err(error),
             }
         }
-        match outage.0.get() {
+        match outage_latch.0.get() {
             Some(error) if self.output.items.iter().all(Result::is_err) => Err(error.clone()),
             _ => Ok(()),
         }

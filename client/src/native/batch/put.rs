@@ -4,7 +4,7 @@
 use super::{INDIVIDUAL_REQUESTS_IN_FLIGHT_MAX, OutageLatch, PutItem, check_item_count};
 use crate::native::config::PutDestination;
 use crate::native::error::{Error, Failure, unexpected_response};
-use crate::native::link::{Event, Link, RequestGrants};
+use crate::native::link::{Link, RequestEvent, RequestGrants};
 use crate::native::objects::object_request;
 use crate::native::put::PutCall;
 use crate::native::results::{Served, Stored};
@@ -26,7 +26,8 @@ const BATCHED_OBJECT_BYTES_MAX: usize = 256 << 10;
 /// request. They must fit in `ITEM_MESSAGES_MAX` messages. `split_into_messages` fills messages
 /// only to half their capacity on average in the worst case, so the limit is about half of the
 /// total capacity.
-const REQUEST_ITEM_BYTES_MAX: usize = (ITEM_MESSAGES_MAX / 2 - 1) * ITEM_BYTES_PER_MESSAGE_MAX;
+const REQUEST_DESCRIPTOR_BYTES_MAX: usize =
+    (ITEM_MESSAGES_MAX / 2 - 1) * ITEM_BYTES_PER_MESSAGE_MAX;
 /// Maximum number of `PutMany` requests in flight for one call.
 const PUT_MANY_IN_FLIGHT_MAX: usize = 4;
 
@@ -35,8 +36,8 @@ type AttemptResult = Result<Stored, Failure>;
 /// The items of one `PutMany` request.
 #[derive(Default)]
 struct RequestItems {
-    indexes: Vec<usize>,
-    items: Vec<WriteItem>,
+    item_indexes: Vec<usize>,
+    descriptors: Vec<WriteItem>,
     body_bytes: usize,
     descriptor_bytes: usize,
 }
@@ -65,9 +66,10 @@ impl Client {
         if let Some(link) = self.with_retries(&mut retry_state, find_batch_link).await? {
             let link = &link;
             let requests = plan_requests(link, bucket, items).await;
-            let send = |request: RequestItems| self.put_as_batch(link, bucket, items, request);
+            let send_request =
+                |request: RequestItems| self.put_as_batch(link, bucket, items, request);
             let mut responses = futures::stream::iter(requests)
-                .map(send)
+                .map(send_request)
                 .buffer_unordered(PUT_MANY_IN_FLIGHT_MAX);
             while let Some(results) = responses.next().await {
                 for (index, result) in results {
@@ -75,13 +77,17 @@ impl Client {
                 }
             }
         }
-        let outage = &OutageLatch::default();
+        let outage_latch = &OutageLatch::default();
         let finish_item = |(index, batch_result): (usize, Option<AttemptResult>)| async move {
             let result = match batch_result.transpose() {
                 Ok(Some(stored)) => Ok(stored),
                 failed_or_unsent => {
-                    let put =
-                        self.put_single_item(bucket, &items[index], failed_or_unsent.err(), outage);
+                    let put = self.put_single_item(
+                        bucket,
+                        &items[index],
+                        failed_or_unsent.err(),
+                        outage_latch,
+                    );
                     Box::pin(put).await
                 }
             };
@@ -104,7 +110,7 @@ impl Client {
         bucket: &str,
         item: &PutItem,
         batch_failure: Option<Failure>,
-        outage: &OutageLatch,
+        outage_latch: &OutageLatch,
     ) -> Result<Stored, Error> {
         let mut retry_state = self.new_put_retry_state(&item.options);
         let mut may_have_applied = false;
@@ -112,8 +118,8 @@ impl Client {
             may_have_applied = failure.may_have_applied;
             retry_state.wait_for_retry(failure).await?;
         }
-        let put = self.put(&mut retry_state, item.call(bucket), &item.body);
-        match outage.run_unless_tripped(put).await {
+        let put = self.put(&mut retry_state, item.to_put_call(bucket), &item.body);
+        match outage_latch.run_unless_tripped(put).await {
             Ok((stored, _)) => Ok(stored),
             Err(_) if may_have_applied => Err(Error::OutcomeUnknown),
             Err(error) => Err(error),
@@ -139,7 +145,7 @@ impl Client {
             return Vec::new();
         };
         let mut offset = 0;
-        for index in &request.indexes {
+        for index in &request.item_indexes {
             let body = &items[*index].body;
             bodies[offset..offset + body.len()].copy_from_slice(body);
             offset += body.len();
@@ -148,28 +154,34 @@ impl Client {
             }
         }
         let bodies = (offset > 0).then_some(bodies);
-        let results = self.send_items(link, bucket, request.items, bodies).await;
-        let results = results.unwrap_or_else(|failure| vec![Err(failure); request.indexes.len()]);
-        request.indexes.into_iter().zip(results).collect()
+        let results = self
+            .send_put_many(link, bucket, request.descriptors, bodies)
+            .await;
+        let results =
+            results.unwrap_or_else(|failure| vec![Err(failure); request.item_indexes.len()]);
+        request.item_indexes.into_iter().zip(results).collect()
     }
 
-    async fn send_items(
+    async fn send_put_many(
         &self,
         link: &Arc<Link>,
         bucket: &str,
-        items: Vec<WriteItem>,
+        descriptors: Vec<WriteItem>,
         mut bodies: Option<Buffer>,
     ) -> Result<Vec<AttemptResult>, Failure> {
-        let count = items.len();
+        let item_count = descriptors.len();
         let operation = Operation::PutMany {
-            count: count as u32,
+            count: item_count as u32,
         };
         let mut call = link.register_call(RequestGrants::default()).await?;
         call.send(object_request(bucket, "", operation)).await?;
         // The gateway stores nothing until it has all descriptors and all bodies. So if the
         // connection breaks before the bodies are sent, no object has changed.
-        for items in split_into_messages(items) {
-            let message = ToGateway::WriteItems { id: call.id, items };
+        for descriptors in split_into_messages(descriptors) {
+            let message = ToGateway::WriteItems {
+                id: call.request_id,
+                items: descriptors,
+            };
             let send_result = call.send_followup(&message).await;
             send_result.map_err(|_| Failure::connection_broken(bodies.is_none()))?;
         }
@@ -177,26 +189,30 @@ impl Client {
             may_have_applied: true,
             ..unexpected_response()
         };
-        let mut results = Vec::with_capacity(count);
+        let mut results = Vec::with_capacity(item_count);
         let reply = loop {
             match call
                 .next_event(self.response_timeout(PUT_MANY_BYTES_MAX))
                 .await
             {
-                Event::ChunkDestination(chunk, remote) => {
+                RequestEvent::ChunkDestination(chunk_index, remote_buffer) => {
                     let bodies = bodies.take().ok_or_else(protocol_failure)?;
-                    let write_result = call.write_chunk(bodies.freeze(), remote, chunk).await;
+                    let write_result = call
+                        .write_chunk(bodies.freeze(), remote_buffer, chunk_index)
+                        .await;
                     write_result.map_err(|_| Failure::connection_broken(true))?;
                 }
-                Event::ItemResults(next_results) if results.len() < count => {
+                RequestEvent::ItemResults(next_results) if results.len() < item_count => {
                     results.extend(next_results);
                 }
-                Event::Reply(reply) => break reply,
-                Event::Broken(_) => return Err(Failure::connection_broken(bodies.is_none())),
+                RequestEvent::Reply(reply) => break reply,
+                RequestEvent::Broken(_) => {
+                    return Err(Failure::connection_broken(bodies.is_none()));
+                }
                 _ => return Err(protocol_failure()),
             }
         };
-        if reply.result? != Response::BatchDone || results.len() != count {
+        if reply.result? != Response::BatchDone || results.len() != item_count {
             return Err(protocol_failure());
         }
         let served = Served {
@@ -216,7 +232,7 @@ impl Client {
 }
 
 impl PutItem {
-    fn call<'a>(&'a self, bucket: &'a str) -> PutCall<'a> {
+    fn to_put_call<'a>(&'a self, bucket: &'a str) -> PutCall<'a> {
         PutCall {
             object_or_part: PutDestination::Object,
             bucket,
@@ -237,28 +253,30 @@ async fn plan_requests(link: &Link, bucket: &str, items: &[PutItem]) -> Vec<Requ
         }
         let options = &item.options;
         let digest = link.digest_kind.digest(&item.body).await;
-        let write_item = WriteItem {
+        let descriptor = WriteItem {
             key: item.key.clone(),
             headers: options.headers.clone(),
             precondition: options.precondition.clone(),
-            content: item
-                .call(bucket)
-                .content(body_bytes, digest, TransferMode::Inline),
+            content: item.to_put_call(bucket).build_content(
+                body_bytes,
+                digest,
+                TransferMode::Inline,
+            ),
         };
-        let item_bytes = encoded_bytes(&write_item);
-        if item_bytes > ITEM_BYTES_PER_MESSAGE_MAX {
+        let descriptor_bytes = encoded_bytes(&descriptor);
+        if descriptor_bytes > ITEM_BYTES_PER_MESSAGE_MAX {
             continue;
         }
         if request.body_bytes + body_bytes > PUT_MANY_BYTES_MAX
-            || request.descriptor_bytes + item_bytes > REQUEST_ITEM_BYTES_MAX
+            || request.descriptor_bytes + descriptor_bytes > REQUEST_DESCRIPTOR_BYTES_MAX
         {
             requests.push(std::mem::take(&mut request));
         }
-        request.indexes.push(index);
-        request.items.push(write_item);
+        request.item_indexes.push(index);
+        request.descriptors.push(descriptor);
         request.body_bytes += body_bytes;
-        request.descriptor_bytes += item_bytes;
+        request.descriptor_bytes += descriptor_bytes;
     }
-    requests.extend((!request.items.is_empty()).then_some(request));
+    requests.extend((!request.descriptors.is_empty()).then_some(request));
     requests
 }

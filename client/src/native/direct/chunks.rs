@@ -17,7 +17,7 @@ use tenfour_types::direct::{Chunk, ChunkGrant};
 struct GrantedChunk {
     grant: Grant,
     /// `None` if the chunk is granted to the gateway.
-    node: Option<NodeId>,
+    node_id: Option<NodeId>,
 }
 
 pub(super) struct ChunkedBuffer {
@@ -27,7 +27,7 @@ pub(super) struct ChunkedBuffer {
     /// The chunks that are currently granted, keyed by their offset within `range`.
     granted_chunks: BTreeMap<u64, GrantedChunk>,
     verified_bytes: usize,
-    highest_verified_offset: u64,
+    verified_end_offset: u64,
 }
 
 impl ChunkedBuffer {
@@ -37,7 +37,7 @@ impl ChunkedBuffer {
             range,
             granted_chunks: BTreeMap::new(),
             verified_bytes: 0,
-            highest_verified_offset: 0,
+            verified_end_offset: 0,
         }
     }
 
@@ -47,36 +47,45 @@ impl ChunkedBuffer {
     pub(super) async fn grant(
         &mut self,
         chunk: Chunk,
-        link: &Link,
-        nodes: &NodeLinks,
+        gateway_link: &Link,
+        node_links: &NodeLinks,
     ) -> Result<ChunkGrant, Failure> {
-        let mut part = match self.granted_chunks.remove(&chunk.offset) {
+        let mut chunk_buffer = match self.granted_chunks.remove(&chunk.offset) {
             Some(granted_chunk) => granted_chunk.grant.seal().await.into_buffer(),
             None => self
                 .take_buffer_for_chunk(chunk)
                 .ok_or_else(unexpected_response)?,
         };
-        let whole_part = 0..part.len();
-        if let Some(node_link) = chunk.node.and_then(|node| nodes.get(node)) {
+        let full_range = 0..chunk_buffer.len();
+        if let Some(node_link) = chunk.node.and_then(|node| node_links.get(node)) {
             let connection = &node_link.connection;
-            match connection.grant_write(part, whole_part.clone(), GRANT_TTL) {
+            match connection.grant_write(chunk_buffer, full_range.clone(), GRANT_TTL) {
                 Ok(grant) => {
-                    let (connection, remote, node) = (node_link.id, grant.remote(), chunk.node);
+                    let (connection_id, remote, node_id) =
+                        (node_link.connection_id, grant.remote(), chunk.node);
                     self.granted_chunks
-                        .insert(chunk.offset, GrantedChunk { grant, node });
-                    return Ok(ChunkGrant::Node { connection, remote });
+                        .insert(chunk.offset, GrantedChunk { grant, node_id });
+                    return Ok(ChunkGrant::Node {
+                        connection_id,
+                        remote,
+                    });
                 }
-                Err(rejection) => part = rejection.buffer,
+                Err(rejection) => chunk_buffer = rejection.buffer,
             }
         }
-        let grant = link
+        let grant = gateway_link
             .core
             .connection
-            .grant_write(part, whole_part, GRANT_TTL);
+            .grant_write(chunk_buffer, full_range, GRANT_TTL);
         let grant = grant.map_err(|rejection| rejection.error)?;
         let remote = grant.remote();
-        self.granted_chunks
-            .insert(chunk.offset, GrantedChunk { grant, node: None });
+        self.granted_chunks.insert(
+            chunk.offset,
+            GrantedChunk {
+                grant,
+                node_id: None,
+            },
+        );
         Ok(ChunkGrant::Gateway(remote))
     }
 
@@ -89,25 +98,29 @@ impl ChunkedBuffer {
 
     /// Revokes the grants of consecutive chunks starting at `offset`, one per digest, and verifies
     /// their bytes.
-    pub(super) async fn verify(
+    pub(super) async fn revoke_and_verify(
         &mut self,
         mut offset: u64,
         digests: Vec<[u8; 32]>,
-        link: &Link,
-        nodes: &NodeLinks,
+        gateway_link: &Link,
+        node_links: &NodeLinks,
     ) -> Result<(), Failure> {
         for digest in digests {
             let granted_chunk = self.granted_chunks.remove(&offset);
-            let GrantedChunk { grant, node } = granted_chunk.ok_or_else(unexpected_response)?;
+            let GrantedChunk {
+                grant,
+                node_id: node,
+            } = granted_chunk.ok_or_else(unexpected_response)?;
             let data = grant.seal().await;
-            if link.digest_kind.digest(&data).await != digest {
+            if gateway_link.digest_kind.digest(&data).await != digest {
                 // Avoid this node for a while, so that the retry gets its chunks from the gateway.
-                node.into_iter().for_each(|node| nodes.back_off(node));
+                node.into_iter()
+                    .for_each(|node| node_links.disconnect_and_back_off(node));
                 return Err(Failure::not_applied(Error::Corrupt));
             }
             offset += data.len() as u64;
             self.verified_bytes += data.len();
-            self.highest_verified_offset = self.highest_verified_offset.max(offset);
+            self.verified_end_offset = self.verified_end_offset.max(offset);
         }
         Ok(())
     }
@@ -115,13 +128,14 @@ impl ChunkedBuffer {
     /// Returns the length of the verified data, or `None` unless that data is contiguous from
     /// offset 0.
     pub(super) fn verified_prefix_len(&self) -> Option<usize> {
-        (self.verified_bytes as u64 == self.highest_verified_offset).then_some(self.verified_bytes)
+        (self.verified_bytes as u64 == self.verified_end_offset).then_some(self.verified_bytes)
     }
 
     /// Starts revoking the nodes' grants by dropping them. The gateway's grants stay valid, because
     /// revoking a grant that is in use would fail every call on the gateway connection.
     pub(super) fn revoke_node_grants(&mut self) {
-        self.granted_chunks.retain(|_, chunk| chunk.node.is_none());
+        self.granted_chunks
+            .retain(|_, chunk| chunk.node_id.is_none());
     }
 
     /// Revokes all grants, waits until nothing can write to the buffer any more, and returns it.

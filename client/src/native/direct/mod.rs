@@ -14,7 +14,7 @@
 mod chunks;
 
 use super::error::{Error, Failure, unexpected_response};
-use super::link::{Call, Event, Link, Reply, RequestGrants, UnsentRequest};
+use super::link::{Call, Link, Reply, RequestEvent, RequestGrants, UnsentRequest};
 use super::node_links::NodeLinks;
 use super::results::Served;
 use chunks::ChunkedBuffer;
@@ -30,15 +30,15 @@ use tenfour_types::native::{Request, Response, ToGateway};
 pub(super) struct ReadResponse {
     pub(super) response: Response,
     pub(super) served: Served,
-    pub(super) verifier: Verifier,
+    pub(super) verifier: ReadVerifier,
 }
 
 /// The final check of a read's data. After a direct read, the chunks are already verified, so it
 /// holds their total length and checks only that. Otherwise it holds `None`, and checks all the
 /// data against the response's digest.
-pub(super) struct Verifier(Option<usize>);
+pub(super) struct ReadVerifier(Option<usize>);
 
-impl Verifier {
+impl ReadVerifier {
     /// Verifies `data`, the bytes that the response reports as read. `digest` is the response's
     /// digest.
     pub(super) async fn verify(
@@ -71,45 +71,46 @@ pub(super) async fn read(
     let mut call = match link.register_call(grants).await {
         Ok(call) => call,
         Err(UnsentRequest { failure, grants }) => {
-            return (grants.into_buffer().await, Err(failure));
+            return (grants.revoke_into_buffer().await, Err(failure));
         }
     };
-    let nodes = link.core.node_links.as_ref();
-    let nodes = nodes.filter(|nodes| nodes.should_request_direct_read(range.len()));
-    let message = match nodes {
+    let node_links = link.core.node_links.as_ref();
+    let node_links =
+        node_links.filter(|node_links| node_links.should_request_direct_read(range.len()));
+    let message = match node_links {
         Some(_) => ToGateway::DirectRequest {
-            id: call.id,
+            id: call.request_id,
             request,
         },
         None => call.build_message(request),
     };
     if let Err(failure) = call.send_message(&message).await {
-        let buffer = call.reclaim_grants().await.into_buffer().await;
+        let buffer = call.reclaim_grants().await.revoke_into_buffer().await;
         return (buffer, Err(failure));
     }
-    let Some(nodes) = nodes else {
+    let Some(node_links) = node_links else {
         let reply = call.wait_for_reply(response_timeout).await;
         return finish_read(link, reply, None).await;
     };
     let direct_read = DirectRead {
         call,
         link: link.clone(),
-        nodes: nodes.clone(),
+        node_links: node_links.clone(),
         range,
         response_timeout,
-        buffer: None,
+        chunked_buffer: None,
         is_gateway_awaiting_grants: false,
         failure: None,
     };
     let mut guard = CancelOnDrop(Some(Box::new(direct_read)));
     let reply = match &mut guard.0 {
-        Some(direct_read) => Box::pin(direct_read.run()).await,
+        Some(direct_read) => Box::pin(direct_read.receive_until_reply()).await,
         None => Err(RequestGrants::default()),
     };
     let (chunked_buffer, failure) = guard
         .0
         .take()
-        .map_or((None, None), |read| (read.buffer, read.failure));
+        .map_or((None, None), |read| (read.chunked_buffer, read.failure));
     let (buffer, result) = finish_read(link, reply, chunked_buffer).await;
     (buffer, failure.map_or(result, Err))
 }
@@ -132,7 +133,7 @@ async fn finish_read(
             let result = reply.result.map(|response| ReadResponse {
                 response,
                 served,
-                verifier: Verifier(verified_bytes),
+                verifier: ReadVerifier(verified_bytes),
             });
             (reply.grants, result.map_err(Failure::from))
         }
@@ -140,7 +141,7 @@ async fn finish_read(
     };
     let buffer = match chunked_buffer {
         Some(chunked_buffer) => chunked_buffer.into_buffer().await,
-        None => grants.into_buffer().await,
+        None => grants.revoke_into_buffer().await,
     };
     match buffer {
         Some(buffer) => (Some(buffer), result),
@@ -152,12 +153,12 @@ async fn finish_read(
 struct DirectRead {
     call: Call,
     link: Arc<Link>,
-    nodes: Arc<NodeLinks>,
+    node_links: Arc<NodeLinks>,
     range: Range<usize>,
     response_timeout: Duration,
     /// The destination, split into chunks. `None` until the gateway first assigns chunks to nodes,
     /// which makes this a direct read.
-    buffer: Option<ChunkedBuffer>,
+    chunked_buffer: Option<ChunkedBuffer>,
     /// Whether the gateway has sent an `Assign` message, and is still waiting for the client's
     /// `Grants` reply.
     is_gateway_awaiting_grants: bool,
@@ -169,7 +170,7 @@ struct DirectRead {
 impl DirectRead {
     /// Handles the gateway's messages until its final response. If the connection dies first,
     /// returns the request's grants as the error.
-    async fn run(&mut self) -> Result<Reply, RequestGrants> {
+    async fn receive_until_reply(&mut self) -> Result<Reply, RequestGrants> {
         loop {
             if self.is_gateway_awaiting_grants {
                 // The read has failed, so the last `Assign` was left without a reply. Reply with an
@@ -177,10 +178,12 @@ impl DirectRead {
                 self.send_grants(Vec::new()).await;
             }
             let result = match self.call.next_event(self.response_timeout).await {
-                Event::Reply(reply) => return Ok(*reply),
-                Event::Broken(grants) => return Err(grants),
-                Event::Assigned(chunks) => self.on_assigned(chunks).await,
-                Event::Delivered(offset, digests) => self.on_delivered(offset, digests).await,
+                RequestEvent::Reply(reply) => return Ok(*reply),
+                RequestEvent::Broken(grants) => return Err(grants),
+                RequestEvent::Assigned(chunks) => self.on_assigned(chunks).await,
+                RequestEvent::Delivered(offset, digests) => {
+                    self.on_delivered(offset, digests).await
+                }
                 _ => Ok(()),
             };
             self.failure = self.failure.take().or(result.err());
@@ -194,17 +197,17 @@ impl DirectRead {
         }
         if let Some(grant) = self.call.take_write_grant() {
             let buffer = grant.seal().await.into_buffer();
-            self.buffer = Some(ChunkedBuffer::new(buffer, self.range.clone()));
+            self.chunked_buffer = Some(ChunkedBuffer::new(buffer, self.range.clone()));
         }
         // If there is no buffer, the request has already ended. The next event reports why.
-        let Some(buffer) = &mut self.buffer else {
+        let Some(buffer) = &mut self.chunked_buffer else {
             return Ok(());
         };
         let node_ids = chunks.iter().filter_map(|chunk| chunk.node).collect();
-        self.nodes.connect(node_ids).await;
+        self.node_links.connect(node_ids).await;
         let mut grants = Vec::with_capacity(chunks.len());
         for chunk in chunks {
-            grants.push(buffer.grant(chunk, &self.link, &self.nodes).await?);
+            grants.push(buffer.grant(chunk, &self.link, &self.node_links).await?);
         }
         self.send_grants(grants).await;
         Ok(())
@@ -214,14 +217,17 @@ impl DirectRead {
         if self.failure.is_some() {
             return Ok(());
         }
-        let buffer = self.buffer.as_mut().ok_or_else(unexpected_response)?;
+        let buffer = self
+            .chunked_buffer
+            .as_mut()
+            .ok_or_else(unexpected_response)?;
         buffer
-            .verify(offset, digests, &self.link, &self.nodes)
+            .revoke_and_verify(offset, digests, &self.link, &self.node_links)
             .await
     }
 
     async fn send_grants(&mut self, grants: Vec<ChunkGrant>) {
-        let id = self.call.id;
+        let id = self.call.request_id;
         // Ignore a send error: the next event reports the broken connection.
         let _ = self
             .call
@@ -239,12 +245,12 @@ impl Drop for CancelOnDrop {
         let Some(mut read) = self.0.take() else {
             return;
         };
-        if let Some(buffer) = &mut read.buffer {
+        if let Some(buffer) = &mut read.chunked_buffer {
             buffer.revoke_node_grants();
         }
         read.failure = Some(Failure::connection_broken(false));
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
-            runtime.spawn(async move { drop(read.run().await) });
+            runtime.spawn(async move { drop(read.receive_until_reply().await) });
         }
     }
 }

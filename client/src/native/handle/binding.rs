@@ -2,7 +2,7 @@
 //! version, which keeps it readable, or the handle is unpinned and reads with conditional GETs.
 
 use crate::native::error::{Error, Failure, unexpected_response};
-use crate::native::link::{Event, Link, RequestGrants};
+use crate::native::link::{Link, RequestEvent, RequestGrants};
 use crate::native::objects::object_request;
 use crate::native::retry::{RetrySafety, RetryState};
 use crate::native::versions::{is_selector_unsupported_error, translate_unsupported_error};
@@ -38,7 +38,7 @@ pub(super) struct SessionPin {
     pub(super) link: Arc<Link>,
     pub(super) handle_id: u64,
     /// The bucket name with a `VersionSelector` suffix that names this handle.
-    resource: String,
+    bucket_with_selector: String,
     key: String,
     pub(super) is_closed: AtomicBool,
     close_timeout: Duration,
@@ -59,66 +59,79 @@ impl Binding {
     pub(super) async fn open(
         client: &Client,
         (bucket, key): (&str, &str),
-        version: Option<&str>,
+        version_id: Option<&str>,
         conditions: Conditions,
     ) -> Result<(Self, ObjectInfo), Error> {
         let options = &GetOptions {
             conditions,
             ..GetOptions::default()
         };
-        let resource = version
+        let bucket_with_selector = version_id
             .map_or(VersionSelector::None, VersionSelector::Id)
             .append_to(bucket);
-        let resource = &*resource;
+        let bucket_with_selector = &*bucket_with_selector;
         let attempt_once = |route| async move {
             let (head, is_http) = match route {
-                Route::Http(http) => (http.head(resource, key, options).await?, true),
+                Route::Http(http) => (http.head(bucket_with_selector, key, options).await?, true),
                 Route::Rdma(link) => {
-                    let open_resource = VersionSelector::Open(version).append_to(bucket);
-                    let request =
-                        object_request(&open_resource, key, Operation::Head(options.into()));
+                    let bucket_with_open_selector =
+                        VersionSelector::Open(version_id).append_to(bucket);
+                    let request = object_request(
+                        &bucket_with_open_selector,
+                        key,
+                        Operation::Head(options.into()),
+                    );
                     // Open in a separate task. If the call is cancelled, the task still receives
                     // the handle and closes it.
-                    let pin = SessionPin::open(client.clone(), link.clone(), request);
-                    match tokio::spawn(pin).await.map_err(|_| Error::Broken)? {
+                    let open_future = SessionPin::open(client.clone(), link.clone(), request);
+                    match tokio::spawn(open_future).await.map_err(|_| Error::Broken)? {
                         Err(failure)
-                            if is_selector_unsupported_error(&open_resource, &failure.error) => {}
-                        result => return result.map(|(pin, object)| (Self::Pinned(pin), object)),
+                            if is_selector_unsupported_error(
+                                &bucket_with_open_selector,
+                                &failure.error,
+                            ) => {}
+                        result => {
+                            return result
+                                .map(|(open_future, object)| (Self::Pinned(open_future), object));
+                        }
                     }
-                    let head = client.head_over_rdma(&link, resource, key, options);
+                    let head = client.head_over_rdma(&link, bucket_with_selector, key, options);
                     (head.await?, false)
                 }
             };
-            let resource = resource.to_owned();
+            let bucket_with_selector = bucket_with_selector.to_owned();
             Ok((
                 Self::Unpinned {
-                    bucket_with_selector: resource,
+                    bucket_with_selector,
                     is_http,
                 },
                 head.object,
             ))
         };
-        let mut attempts = RetryState::new(client, RetrySafety::ReadOnly);
-        let result = client.with_retries(&mut attempts, attempt_once).await;
-        result.map_err(|error| translate_unsupported_error(resource, error))
+        let mut retry_state = RetryState::new(client, RetrySafety::ReadOnly);
+        let result = client.with_retries(&mut retry_state, attempt_once).await;
+        result.map_err(|error| translate_unsupported_error(bucket_with_selector, error))
     }
 
     /// Returns the bucket name, followed by any selector that a GET needs to read the opened
     /// version.
-    pub(super) fn resource(&self) -> &str {
+    pub(super) fn bucket_with_selector(&self) -> &str {
         match self {
-            Self::Pinned(SessionPin { resource, .. })
-            | Self::Unpinned {
-                bucket_with_selector: resource,
+            Self::Pinned(SessionPin {
+                bucket_with_selector,
                 ..
-            } => resource,
+            })
+            | Self::Unpinned {
+                bucket_with_selector,
+                ..
+            } => bucket_with_selector,
         }
     }
 
     pub(super) async fn route<'a>(&self, client: &'a Client) -> Result<Route<'a>, Failure> {
         match self {
             Self::Pinned(pin) => Ok(Route::Rdma(pin.link.clone())),
-            Self::Unpinned { .. } => client.route().await,
+            Self::Unpinned { .. } => client.choose_route().await,
         }
     }
 
@@ -128,7 +141,7 @@ impl Binding {
         match self {
             Self::Pinned(pin) => !pin.link.is_usable(),
             Self::Unpinned { is_http, .. } => {
-                *is_http && matches!(client.route().await, Ok(Route::Rdma(_)))
+                *is_http && matches!(client.choose_route().await, Ok(Route::Rdma(_)))
             }
         }
     }
@@ -140,7 +153,9 @@ impl SessionPin {
         link: Arc<Link>,
         request: Request,
     ) -> Result<(Self, ObjectInfo), Failure> {
-        let bucket = VersionSelector::split(&request.bucket).0.to_owned();
+        let bucket = VersionSelector::split_bucket_field(&request.bucket)
+            .0
+            .to_owned();
         let key = request.key.clone();
         let (response, _) = client.send_simple_request(&link, request, false).await?;
         Self::from_response(&client, link, (&bucket, key), response)
@@ -153,7 +168,7 @@ impl SessionPin {
         bucket: String,
         keys: Vec<String>,
     ) -> Result<Option<Vec<OpenedItem>>, Failure> {
-        let Route::Rdma(link) = client.route().await? else {
+        let Route::Rdma(link) = client.choose_route().await? else {
             return Ok(None);
         };
         // A key that exceeds the maximum length might not fit in a batch message.
@@ -169,11 +184,15 @@ impl SessionPin {
             key: key.clone(),
             range: Range::All,
         }));
-        let resource = VersionSelector::Open(None).append_to(&bucket);
+        let bucket_with_selector = VersionSelector::Open(None).append_to(&bucket);
         let mut call = link.register_call(RequestGrants::default()).await?;
-        call.send(object_request(&resource, "", operation)).await?;
+        call.send(object_request(&bucket_with_selector, "", operation))
+            .await?;
         for items in messages {
-            let message = ToGateway::ReadItems { id: call.id, items };
+            let message = ToGateway::ReadItems {
+                id: call.request_id,
+                items,
+            };
             // A failed send means that the connection is broken. The loop below then receives
             // `Event::Broken`.
             if call.send_followup(&message).await.is_err() {
@@ -183,15 +202,15 @@ impl SessionPin {
         let (mut keys, mut results) = (keys.into_iter(), Vec::new());
         let reply = loop {
             match call.next_event(client.response_timeout(0)).await {
-                Event::ItemResults(items) => {
+                RequestEvent::ItemResults(items) => {
                     for (item, key) in items.into_iter().zip(&mut keys) {
                         results.push(item.result.map_err(Failure::from).and_then(|response| {
                             Self::from_response(&client, link.clone(), (&bucket, key), response)
                         }));
                     }
                 }
-                Event::Reply(reply) => break reply,
-                Event::Broken(_) => return Err(Failure::connection_broken(false)),
+                RequestEvent::Reply(reply) => break reply,
+                RequestEvent::Broken(_) => return Err(Failure::connection_broken(false)),
                 _ => {}
             }
         };
@@ -210,11 +229,11 @@ impl SessionPin {
         let Response::Opened { handle, object } = response else {
             return Err(unexpected_response());
         };
-        let resource = VersionSelector::Handle(handle).append_to(bucket);
+        let bucket_with_selector = VersionSelector::Handle(handle).append_to(bucket);
         let pin = Self {
             link,
             handle_id: handle,
-            resource,
+            bucket_with_selector,
             key,
             is_closed: AtomicBool::new(false),
             close_timeout: client.config().answer_deadline,
@@ -230,7 +249,11 @@ impl SessionPin {
         timeout: Duration,
     ) -> impl Future<Output = Result<Response, Failure>> + Send + use<> {
         let link = self.link.clone();
-        let request = object_request(&self.resource, &self.key, Operation::Handle(operation));
+        let request = object_request(
+            &self.bucket_with_selector,
+            &self.key,
+            Operation::Handle(operation),
+        );
         async move {
             let mut call = link.register_call(RequestGrants::default()).await?;
             call.send(request).await?;
@@ -251,10 +274,14 @@ impl SessionPin {
         if self.is_closed.swap(true, Ordering::Relaxed) {
             return None;
         }
-        self.link.core.state().loaded_copies.remove(&self.handle_id);
-        let response = self.send(HandleOperation::Close, self.close_timeout);
+        self.link
+            .core
+            .lock_state()
+            .loaded_copies
+            .remove(&self.handle_id);
+        let close_request = self.send(HandleOperation::Close, self.close_timeout);
         Some(self.runtime.spawn(async move {
-            if let Err(Failure { error, .. }) = response.await {
+            if let Err(Failure { error, .. }) = close_request.await {
                 tracing::debug!(%error, "failed to close an object handle; the gateway will release it when the session ends");
             }
         }))

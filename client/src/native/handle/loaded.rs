@@ -15,7 +15,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tenfour_rdma::{Connection, Provider, Remote};
 use tenfour_types::native::block_table::{BlockChecksumKind, BlockChecksumTable};
-use tenfour_types::native::handles::{BYTES_PER_READ_GRANT, CopyAccess, ONE_SIDED_UNAVAILABLE};
+use tenfour_types::native::handles::{
+    BYTES_PER_READ_GRANT, LoadedObjectAccess, ONE_SIDED_UNAVAILABLE,
+};
 use tenfour_types::native::{HandleOperation, Response};
 use tokio::sync::oneshot;
 
@@ -27,7 +29,7 @@ const READS_IN_FLIGHT_MAX: usize = 4;
 const COPY_CHUNK_BYTES: usize = 32 << 10;
 
 pub(super) struct LoadedCopy {
-    table: BlockChecksumTable<Bytes>,
+    checksum_table: BlockChecksumTable<Bytes>,
     access_path: Source,
     is_withdrawn: Arc<AtomicBool>,
 }
@@ -63,7 +65,7 @@ impl LoadedCopy {
         // not be missed.
         let is_withdrawn = Arc::new(AtomicBool::new(false));
         {
-            let mut state = link.core.state();
+            let mut state = link.core.lock_state();
             if state.is_dead || pin.is_closed.load(Ordering::Relaxed) {
                 return Err(Error::Broken);
             }
@@ -79,8 +81,8 @@ impl LoadedCopy {
             return Err(unexpected_response().into());
         };
         let (size, table_bytes) = (size as usize, kind.table_bytes(size as usize));
-        let (source, entries) = match access {
-            CopyAccess::Mapped { token, bytes } => {
+        let (access_path, table_entries) = match access {
+            LoadedObjectAccess::Mapped { token, bytes } => {
                 let mapping = connection.map_export(token, bytes as usize).await;
                 let mut data = mapping.map_err(unavailable_error)?;
                 if kind != BlockChecksumKind::Crc64 || data.len() < size + table_bytes {
@@ -89,9 +91,9 @@ impl LoadedCopy {
                 let entries = data.split_off(size).slice(..table_bytes);
                 (Source::Mapped(data), entries)
             }
-            CopyAccess::Granted {
+            LoadedObjectAccess::Granted {
                 data,
-                table,
+                table_grants: table,
                 table_digest,
             } => {
                 let mut entries = Vec::with_capacity(table_bytes);
@@ -112,13 +114,13 @@ impl LoadedCopy {
             }
         };
         Ok(Self {
-            table: BlockChecksumTable {
+            checksum_table: BlockChecksumTable {
                 kind,
                 seed,
                 size,
-                entries,
+                entries: table_entries,
             },
-            access_path: source,
+            access_path,
             is_withdrawn,
         })
     }
@@ -150,16 +152,18 @@ impl LoadedCopy {
     pub(super) fn copy_mapped(&self, offset: u64, destination: &mut [u8]) -> Option<bool> {
         let data = self.mapping()?;
         let range = offset as usize..offset as usize + destination.len();
-        let blocks = self.table.align_to_blocks(range.clone());
-        let mut check = self.table.start_crc_check(blocks.clone())?;
-        check.update(&data[blocks.start..range.start]);
+        let block_aligned_range = self.checksum_table.align_to_blocks(range.clone());
+        let mut crc_check = self
+            .checksum_table
+            .start_crc_check(block_aligned_range.clone())?;
+        crc_check.update(&data[block_aligned_range.start..range.start]);
         let source_chunks = data[range.clone()].chunks(COPY_CHUNK_BYTES);
         for (chunk, source) in destination.chunks_mut(COPY_CHUNK_BYTES).zip(source_chunks) {
             chunk.copy_from_slice(source);
-            check.update(chunk);
+            crc_check.update(chunk);
         }
-        check.update(&data[range.end..blocks.end]);
-        Some(self.stop_using_if_invalid(check.matches()))
+        crc_check.update(&data[range.end..block_aligned_range.end]);
+        Some(self.stop_using_if_invalid(crc_check.matches()))
     }
 
     /// Returns `range` of the mapping, and whether it matches its checksums. The range must lie
@@ -167,8 +171,10 @@ impl LoadedCopy {
     pub(super) fn view(&self, range: Range<u64>) -> Option<(Bytes, bool)> {
         let data = self.mapping()?;
         let range = range.start as usize..range.end as usize;
-        let blocks = self.table.align_to_blocks(range.clone());
-        let is_valid = self.table.verify(blocks.start, &data[blocks]);
+        let block_aligned_range = self.checksum_table.align_to_blocks(range.clone());
+        let is_valid = self
+            .checksum_table
+            .verify(block_aligned_range.start, &data[block_aligned_range]);
         Some((data.slice(range), self.stop_using_if_invalid(is_valid)))
     }
 
@@ -179,9 +185,10 @@ impl LoadedCopy {
             return None;
         };
         let range = offset as usize..offset as usize + destination.len();
-        let (blocks, mut is_valid) = (self.table.align_to_blocks(range.clone()), true);
+        let (block_aligned_range, mut is_valid) =
+            (self.checksum_table.align_to_blocks(range.clone()), true);
         let verify_and_copy = |position: usize, chunk: &[u8]| {
-            is_valid &= self.table.verify(position, chunk);
+            is_valid &= self.checksum_table.verify(position, chunk);
             let start = position.max(range.start);
             let end = (position + chunk.len()).min(range.end);
             destination[start - range.start..end - range.start]
@@ -191,7 +198,7 @@ impl LoadedCopy {
         rdma_read_granted_range(
             connection_and_withdrawn_flag,
             grants,
-            blocks,
+            block_aligned_range,
             verify_and_copy,
         )
         .await?;

@@ -40,8 +40,8 @@ impl Client {
         key: &str,
         options: &OpenOptions,
     ) -> Result<ObjectHandle, Error> {
-        let version = options.version.as_deref();
-        let opened = Binding::open(self, (bucket, key), version, Conditions::default()).await?;
+        let version_id = options.version.as_deref();
+        let opened = Binding::open(self, (bucket, key), version_id, Conditions::default()).await?;
         Ok(self.finish_opening((bucket, key), opened, options).await)
     }
 
@@ -65,7 +65,7 @@ impl Client {
                 load_requested: AtomicBool::new(false),
                 gateway_copy: RwLock::default(),
                 reload_at: RwLock::default(),
-                checksum_mismatches: AtomicU64::new(0),
+                checksum_mismatch_count: AtomicU64::new(0),
             }),
         };
         if options.one_sided {
@@ -90,16 +90,16 @@ impl Client {
         for batch_keys in keys.chunks(BATCH_ITEMS_MAX) {
             // Open in a separate task. If the call is cancelled, the task still receives the handles
             // and closes them.
-            let batch =
+            let open_future =
                 SessionPin::open_batch(self.clone(), bucket.to_owned(), batch_keys.to_vec());
             // If the batch fails as a whole, each key is opened individually below, which retries
             // or reports the error.
-            let items = match tokio::spawn(batch).await {
+            let batch_results = match tokio::spawn(open_future).await {
                 Ok(Ok(Some(items))) => items,
                 _ => Vec::new(),
             };
             results.extend(
-                self.finish_opening_batch(bucket, batch_keys, items, options)
+                self.finish_opening_batch(bucket, batch_keys, batch_results, options)
                     .await,
             );
         }
@@ -112,17 +112,19 @@ impl Client {
         &self,
         bucket: &str,
         keys: &[String],
-        items: Vec<OpenedItem>,
+        batch_results: Vec<OpenedItem>,
         options: &OpenOptions,
     ) -> Vec<Result<ObjectHandle, Error>> {
         let mut results = vec![Err(Error::Broken); keys.len()];
-        let (mut tasks, mut items, mut next_index) = (JoinSet::new(), items.into_iter(), 0);
+        let (mut tasks, mut batch_results, mut next_index) =
+            (JoinSet::new(), batch_results.into_iter(), 0);
         loop {
             while tasks.len() < CONCURRENT_OPENS && next_index < keys.len() {
                 let (client, options, index) = (self.clone(), options.clone(), next_index);
-                let (bucket, key, item) = (bucket.to_owned(), keys[index].clone(), items.next());
+                let (bucket, key, batch_result) =
+                    (bucket.to_owned(), keys[index].clone(), batch_results.next());
                 tasks.spawn(async move {
-                    let result = match item {
+                    let result = match batch_result {
                         Some(Ok((pin, object))) => {
                             let opened = (Binding::Pinned(pin), object);
                             Ok(client
@@ -215,12 +217,12 @@ impl ObjectHandle {
             return Ok(());
         }
         replace_locked(&inner.gateway_copy, None);
-        let object = (self.bucket(), self.key());
-        let open = |version| {
+        let bucket_and_key = (self.bucket(), self.key());
+        let open = |version_id| {
             Binding::open(
                 &inner.client,
-                object,
-                version,
+                bucket_and_key,
+                version_id,
                 self.same_version_conditions(),
             )
         };
@@ -229,9 +231,9 @@ impl ObjectHandle {
         let mut result = open(inner.options.version.as_deref()).await;
         if result.as_ref().is_err_and(is_version_gone)
             && inner.options.version.is_none()
-            && let Some(version) = inner.object.version_id()
+            && let Some(version_id) = inner.object.version_id()
         {
-            result = open(Some(version)).await;
+            result = open(Some(version_id)).await;
             if result.as_ref().is_err_and(is_access_denied) {
                 let message = format!(
                     "Cannot reopen {}: the opened version is no longer current, and opening it by \
@@ -242,9 +244,8 @@ impl ObjectHandle {
             }
         }
         let (binding, _) = result.map_err(|error| self.explain_reopen_error(error))?;
-        let stored_binding = inner.binding.write();
-        if let Some(current_binding) = &mut *stored_binding.unwrap_or_else(PoisonError::into_inner)
-        {
+        let binding_guard = inner.binding.write();
+        if let Some(current_binding) = &mut *binding_guard.unwrap_or_else(PoisonError::into_inner) {
             *current_binding = Arc::new(binding);
         }
         if inner.load_requested.load(Ordering::Relaxed) {

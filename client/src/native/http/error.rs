@@ -16,16 +16,16 @@ pub(super) fn classify_http_error(error: ClientError, is_mutation: bool) -> Fail
             let reported_code = element_text(&text, "Code");
             let has_s3_error_code = reported_code.is_some();
             let message = element_text(&text, "Message").unwrap_or_else(|| status.to_string());
-            let mut s3_error = rejection_from_code(
+            let mut rejection = rejection_from_code(
                 reported_code.unwrap_or_else(|| code_for_status(status).to_owned()),
                 message,
             );
             // A 503 from a gateway means that the request had no effect. A 503 from a proxy may
             // mean that the proxy lost its connection to the gateway mid-request.
             if status == StatusCode::SERVICE_UNAVAILABLE && !has_s3_error_code {
-                s3_error.retry = Retry::OutcomeUnknown;
+                rejection.retry = Retry::OutcomeUnknown;
             }
-            s3_error.into()
+            rejection.into()
         }
         ClientError::Unreachable(_) => Failure::connection_broken(false),
         ClientError::Connection(_) | ClientError::TimedOut => {
@@ -86,9 +86,9 @@ mod tests {
             let failure = classify_http_error(error, true);
             (failure.may_have_applied, failure.error.is_retryable())
         };
-        let classify_status = |code: u16| {
+        let classify_status = |status_code: u16| {
             classify_error(ClientError::Status {
-                status: StatusCode::from_u16(code).unwrap(),
+                status: StatusCode::from_u16(status_code).unwrap(),
                 text: String::new(),
             })
         };

@@ -116,25 +116,27 @@ pub(super) fn read_request_headers(options: &GetOptions) -> Result<HeaderList, F
         modified_since,
         unmodified_since,
     } = &options.conditions;
-    let format_tag = |tag: &Tag| match tag {
+    let format_etag_condition = |etag_condition: &Tag| match etag_condition {
         Tag::Any => "*".to_owned(),
         Tag::OneOf(etags) => quote_etags(etags),
     };
     // The gateway ignores a `Range` header with a position above `i64::MAX`.
-    let clamp = |position: u64| position.min(i64::MAX.unsigned_abs());
+    let clamp_to_i64 = |position: u64| position.min(i64::MAX.unsigned_abs());
     let range = match options.range {
         Range::All | Range::Part(_) => None,
-        Range::From(start, None) => Some(format!("bytes={}-", clamp(start))),
-        Range::From(start, Some(end)) if start < end => {
-            Some(format!("bytes={}-{}", clamp(start), clamp(end - 1)))
-        }
+        Range::From(start, None) => Some(format!("bytes={}-", clamp_to_i64(start))),
+        Range::From(start, Some(end)) if start < end => Some(format!(
+            "bytes={}-{}",
+            clamp_to_i64(start),
+            clamp_to_i64(end - 1)
+        )),
         Range::From(..) => {
             return Err(local_rejection(
                 "InvalidArgument",
                 "The range is empty or ends before it starts.",
             ));
         }
-        Range::Last(bytes) => Some(format!("bytes=-{bytes}")),
+        Range::Last(suffix_len) => Some(format!("bytes=-{suffix_len}")),
     };
     let if_range = options.if_range.map(|condition| match condition {
         IfRange::Is(etag) => format!("\"{etag}\""),
@@ -143,8 +145,11 @@ pub(super) fn read_request_headers(options: &GetOptions) -> Result<HeaderList, F
     let headers = [
         (CHECKSUM_MODE_HEADER, Some("ENABLED".to_owned())),
         ("range", range),
-        ("if-match", if_match.as_ref().map(format_tag)),
-        ("if-none-match", if_none_match.as_ref().map(format_tag)),
+        ("if-match", if_match.as_ref().map(format_etag_condition)),
+        (
+            "if-none-match",
+            if_none_match.as_ref().map(format_etag_condition),
+        ),
         ("if-modified-since", modified_since.map(format_http_date)),
         (
             "if-unmodified-since",
@@ -264,14 +269,14 @@ pub(super) fn etag_from_headers(headers: &HeaderMap) -> Option<ETag> {
 /// Parses an ETag, with or without quotes.
 pub fn parse_etag(text: &str) -> Option<ETag> {
     let text = text.trim_matches('"');
-    let (digits, part_count) = match text.split_once('-') {
+    let (hex_digits, part_count) = match text.split_once('-') {
         Some((digits, parts)) => (digits, Some(parts.parse().ok()?)),
         None => (text, None),
     };
-    if digits.len() != 32 || !digits.bytes().all(|digit| digit.is_ascii_hexdigit()) {
+    if hex_digits.len() != 32 || !hex_digits.bytes().all(|digit| digit.is_ascii_hexdigit()) {
         return None;
     }
-    let md5_value = u128::from_str_radix(digits, 16).ok()?;
+    let md5_value = u128::from_str_radix(hex_digits, 16).ok()?;
     Some(ETag {
         md5: md5_value.to_be_bytes(),
         parts: part_count,
@@ -309,11 +314,13 @@ const MONTHS: [&str; 12] = [
 ];
 
 /// Formats Unix seconds as an HTTP date.
-fn format_http_date(seconds: i64) -> String {
-    let (days_since_epoch, second_of_day) =
-        (seconds.div_euclid(86_400), seconds.rem_euclid(86_400));
-    let date = tenfour_types::native::login::format_date(days_since_epoch);
-    let date_field = |range: std::ops::Range<usize>| date.get(range).unwrap_or_default();
+fn format_http_date(unix_seconds: i64) -> String {
+    let (days_since_epoch, second_of_day) = (
+        unix_seconds.div_euclid(86_400),
+        unix_seconds.rem_euclid(86_400),
+    );
+    let yyyymmdd = tenfour_types::native::login::format_date(days_since_epoch);
+    let date_field = |range: std::ops::Range<usize>| yyyymmdd.get(range).unwrap_or_default();
     let month = date_field(4..6)
         .parse::<usize>()
         .ok()
@@ -350,8 +357,8 @@ pub(super) fn parse_iso_date_ms(text: &str) -> Option<u64> {
     to_unix_ms(&date.replace('-', ""), time.trim_end_matches('Z'))
 }
 
-fn to_unix_ms(yyyymmdd: &str, time: &str) -> Option<u64> {
-    let (hms, fraction) = time.split_once('.').unwrap_or((time, "0"));
+fn to_unix_ms(yyyymmdd: &str, time_of_day: &str) -> Option<u64> {
+    let (hms, fraction) = time_of_day.split_once('.').unwrap_or((time_of_day, "0"));
     let mut fields = hms.split(':').map(|field| field.parse::<u64>().ok());
     let (hour, minute, second) = (fields.next()??, fields.next()??, fields.next()??);
     let ms: u64 = format!("{fraction:0<3}").get(..3)?.parse().ok()?;
@@ -409,9 +416,9 @@ mod tests {
     #[test]
     fn requests_that_http_cannot_express_are_rejected() {
         let error_code = |failure: Failure| failure.error.code().unwrap_or_default().to_owned();
-        for (first, end) in [(0, 0), (5, 5), (5, 2)] {
+        for (start, end) in [(0, 0), (5, 5), (5, 2)] {
             let options = GetOptions {
-                range: Range::From(first, Some(end)),
+                range: Range::From(start, Some(end)),
                 ..GetOptions::default()
             };
             assert_eq!(

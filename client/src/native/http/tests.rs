@@ -60,7 +60,7 @@ async fn client_for_url(url: &str) -> Client {
     Client::connect(config).await.unwrap()
 }
 
-async fn put(client: &Client, size: usize) -> Result<(), Error> {
+async fn put_object_of_size(client: &Client, size: usize) -> Result<(), Error> {
     let body = client.buffer(size).await.unwrap().freeze();
     client
         .put_object("bucket", "key", &body, &PutOptions::default())
@@ -68,7 +68,7 @@ async fn put(client: &Client, size: usize) -> Result<(), Error> {
         .map(drop)
 }
 
-async fn head(client: &Client) -> Result<(), Error> {
+async fn head_test_object(client: &Client) -> Result<(), Error> {
     client
         .head_object("bucket", "key", &GetOptions::default())
         .await
@@ -79,26 +79,26 @@ async fn head(client: &Client) -> Result<(), Error> {
 async fn response_timeout_grows_with_transfer_size() {
     let slow_client = mock_server_client(OK_RESPONSE, 3 * RESPONSE_TIMEOUT).await;
     let start_time = Instant::now();
-    put(&slow_client, 1 << 20).await.unwrap();
+    put_object_of_size(&slow_client, 1 << 20).await.unwrap();
     assert!(start_time.elapsed() > 2 * RESPONSE_TIMEOUT);
-    let small_put_result = put(&slow_client, 100).await;
+    let small_put_result = put_object_of_size(&slow_client, 100).await;
     assert!(
         matches!(small_put_result, Err(Error::OutcomeUnknown)),
         "{small_put_result:?}"
     );
-    let head_result = head(&slow_client).await;
+    let head_result = head_test_object(&slow_client).await;
     assert!(matches!(head_result, Err(Error::Broken)), "{head_result:?}");
 }
 
 #[tokio::test]
-async fn unresponsive_native_endpoint_does_not_block_http_fallback() {
+async fn unresponsive_rdma_endpoint_does_not_block_http_fallback() {
     let silent_listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let mut client = mock_server_client(OK_RESPONSE, Duration::ZERO).await;
     let config = &mut Arc::get_mut(&mut client.inner).unwrap().config;
     config.endpoints = vec![Endpoint::Tcp(silent_listener.local_addr().unwrap())];
     config.connect_deadline = Duration::from_secs(3600);
     for _ in 0..3 {
-        timeout(Duration::from_secs(60), put(&client, 100))
+        timeout(Duration::from_secs(60), put_object_of_size(&client, 100))
             .await
             .expect("the PUT completes over HTTP")
             .unwrap();
@@ -115,15 +115,15 @@ async fn failure_to_connect_is_reported_as_having_no_effect() {
         .unwrap();
     let unreachable_client = client_for_url(&format!("http://{address}")).await;
     for result in [
-        put(&unreachable_client, 100).await,
-        head(&unreachable_client).await,
+        put_object_of_size(&unreachable_client, 100).await,
+        head_test_object(&unreachable_client).await,
     ] {
         assert!(matches!(result, Err(Error::Broken)), "{result:?}");
     }
 }
 
 #[tokio::test]
-async fn call_to_never_reached_address_gives_up_after_connect_timeout() {
+async fn call_gives_up_after_connect_timeout_if_server_never_responded() {
     let address = TcpListener::bind("127.0.0.1:0")
         .await
         .unwrap()
@@ -133,17 +133,18 @@ async fn call_to_never_reached_address_gives_up_after_connect_timeout() {
     let config = &mut Arc::get_mut(&mut unreachable_client.inner).unwrap().config;
     (config.retry.patience, config.connect_deadline) =
         (Duration::from_secs(24 * 3600), Duration::ZERO);
-    let head_result = timeout(Duration::from_secs(60), head(&unreachable_client))
-        .await
-        .expect(
-            "a HEAD to an address that never responded should give up after the connect timeout",
-        );
+    let head_result = timeout(
+        Duration::from_secs(60),
+        head_test_object(&unreachable_client),
+    )
+    .await
+    .expect("a HEAD to an address that never responded should give up after the connect timeout");
     assert!(
         matches!(head_result, Err(Error::Broken)) && !unreachable_client.has_reached_server(),
         "{head_result:?}"
     );
     let failing_client = mock_server_client(BAD_GATEWAY_RESPONSE, Duration::ZERO).await;
-    head(&failing_client).await.unwrap_err();
+    head_test_object(&failing_client).await.unwrap_err();
     assert!(failing_client.has_reached_server());
 }
 
@@ -154,7 +155,7 @@ async fn proxy_failure_leaves_outcome_unknown_only_for_writes() {
         (UPSTREAM_LOST_RESPONSE, "ServiceUnavailable"),
     ] {
         let failing_client = mock_server_client(response, Duration::ZERO).await;
-        let put_result = put(&failing_client, 100).await;
+        let put_result = put_object_of_size(&failing_client, 100).await;
         assert!(
             matches!(put_result, Err(Error::OutcomeUnknown)),
             "{put_result:?}"
@@ -166,7 +167,7 @@ async fn proxy_failure_leaves_outcome_unknown_only_for_writes() {
             matches!(delete_result, Err(Error::OutcomeUnknown)),
             "{delete_result:?}"
         );
-        let head_error = head(&failing_client).await.unwrap_err();
+        let head_error = head_test_object(&failing_client).await.unwrap_err();
         assert_eq!(
             (head_error.code(), head_error.is_retryable()),
             (Some(code), true)
@@ -186,8 +187,8 @@ async fn head_retries_without_checksums_when_access_is_denied() {
         }
     };
     let client = mock_server_client_with_handler(respond, Duration::ZERO).await;
-    head(&client).await.unwrap();
-    let error = head(&mock_server_client(FORBIDDEN_RESPONSE, Duration::ZERO).await)
+    head_test_object(&client).await.unwrap();
+    let error = head_test_object(&mock_server_client(FORBIDDEN_RESPONSE, Duration::ZERO).await)
         .await
         .unwrap_err();
     assert_eq!(error.code(), Some("AccessDenied"));

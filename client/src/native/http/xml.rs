@@ -14,13 +14,13 @@ fn url_decoded_text(xml: &str, name: &str) -> Option<String> {
 /// Parses a ListBuckets response.
 pub(super) fn parse_buckets(xml: &str) -> Option<Vec<Bucket>> {
     check_root(xml, "ListAllMyBucketsResult").ok()?;
-    let parse_bucket = |entry| {
-        let created_ms = element_text(entry, "CreationDate")
+    let parse_bucket = |bucket_xml| {
+        let created_ms = element_text(bucket_xml, "CreationDate")
             .as_deref()
             .and_then(parse_iso_date_ms)
             .unwrap_or(0);
         Some(Bucket {
-            name: element_text(entry, "Name")?,
+            name: element_text(bucket_xml, "Name")?,
             created_ms,
         })
     };
@@ -33,31 +33,31 @@ pub(super) fn parse_buckets(xml: &str) -> Option<Vec<Bucket>> {
 /// are therefore sorted again: by key, then the latest version first, then by date, newest first.
 pub(super) fn parse_versions(xml: &str) -> Option<(Vec<VersionEntry>, Option<String>)> {
     let mut entries = Vec::new();
-    for (element_name, is_marker) in [("Version", false), ("DeleteMarker", true)] {
-        for entry in elements(xml, element_name) {
+    for (element_name, is_delete_marker) in [("Version", false), ("DeleteMarker", true)] {
+        for entry_xml in elements(xml, element_name) {
             entries.push(VersionEntry::Version {
-                key: url_decoded_text(entry, "Key")?,
-                version: element_text(entry, "VersionId")?,
-                is_latest: element_text(entry, "IsLatest")? == "true",
-                is_marker,
-                size: element_text(entry, "Size").map_or(Some(0), |size| size.parse().ok())?,
-                etag: match element_text(entry, "ETag") {
+                key: url_decoded_text(entry_xml, "Key")?,
+                version: element_text(entry_xml, "VersionId")?,
+                is_latest: element_text(entry_xml, "IsLatest")? == "true",
+                is_marker: is_delete_marker,
+                size: element_text(entry_xml, "Size").map_or(Some(0), |size| size.parse().ok())?,
+                etag: match element_text(entry_xml, "ETag") {
                     Some(etag) => parse_etag(&etag)?,
                     None => ETag {
                         md5: [0; 16],
                         parts: None,
                     },
                 },
-                modified_ms: element_text(entry, "LastModified")
+                modified_ms: element_text(entry_xml, "LastModified")
                     .as_deref()
                     .and_then(parse_iso_date_ms)
                     .unwrap_or(0),
             });
         }
     }
-    for prefix in elements(xml, "CommonPrefixes") {
+    for prefix_xml in elements(xml, "CommonPrefixes") {
         entries.push(VersionEntry::CommonPrefix(url_decoded_text(
-            prefix, "Prefix",
+            prefix_xml, "Prefix",
         )?));
     }
     let sort_key = |entry: &VersionEntry| match entry {

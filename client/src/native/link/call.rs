@@ -4,7 +4,7 @@
 //! Invariant: dropping a request that was never sent removes it from the link's pending requests,
 //! and releases its grants (the gateway's remote access to client memory).
 
-use super::{Event, Link, Reply, RequestGrants, SlotGuard};
+use super::{Link, Reply, RequestEvent, RequestGrants, SlotGuard};
 use crate::native::error::{Error, Failure};
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,8 +18,8 @@ use tokio::time::timeout;
 /// but does not cancel the request.
 pub(in crate::native) struct Call {
     pub(super) link: Arc<Link>,
-    pub(in crate::native) id: u32,
-    pub(super) events: mpsc::UnboundedReceiver<Event>,
+    pub(in crate::native) request_id: u32,
+    pub(super) event_rx: mpsc::UnboundedReceiver<RequestEvent>,
     pub(super) is_sent: bool,
 }
 
@@ -33,12 +33,12 @@ impl Call {
             .filter(|_| request.takes_customer_key())
         {
             Some(key) => ToGateway::RequestWithKey {
-                id: self.id,
+                id: self.request_id,
                 request,
                 key: key.clone(),
             },
             None => ToGateway::Request {
-                id: self.id,
+                id: self.request_id,
                 request,
             },
         }
@@ -66,12 +66,15 @@ impl Call {
     /// which the client is given write access in advance.
     pub(in crate::native) async fn send_in_slot(
         &mut self,
-        staging: Buffer,
-        slot: SlotGuard<'_>,
+        staging_buffer: Buffer,
+        slot_guard: SlotGuard<'_>,
         message: &[u8],
-        content: &[u8],
+        object_data: &[u8],
     ) -> Result<(), Failure> {
-        let result = self.link.write_slot(staging, slot, message, content).await;
+        let result = self
+            .link
+            .write_slot(staging_buffer, slot_guard, message, object_data)
+            .await;
         result.map_err(|error| self.to_send_failure(error))?;
         self.is_sent = true;
         Ok(())
@@ -79,15 +82,20 @@ impl Call {
 
     /// Takes back the grants of a request that was not sent.
     pub(in crate::native) async fn reclaim_grants(mut self) -> RequestGrants {
-        let pending = self.link.core.state().pending_by_id.remove(&self.id);
+        let pending = self
+            .link
+            .core
+            .lock_state()
+            .pending_by_id
+            .remove(&self.request_id);
         match pending {
             Some(pending) => pending.grants,
             // The receive task has already removed the pending request, and will return its grants
             // in an event.
             None => loop {
-                match self.events.recv().await {
-                    Some(Event::Reply(reply)) => break reply.grants,
-                    Some(Event::Broken(grants)) => break grants,
+                match self.event_rx.recv().await {
+                    Some(RequestEvent::Reply(reply)) => break reply.grants,
+                    Some(RequestEvent::Broken(grants)) => break grants,
                     Some(_) => {}
                     None => break RequestGrants::default(),
                 }
@@ -98,10 +106,10 @@ impl Call {
     /// Takes the write grant out of a pending request. Call this once the gateway has switched to a
     /// direct read: storage nodes then write the data, so the gateway will not use the grant.
     pub(in crate::native) fn take_write_grant(&self) -> Option<Grant> {
-        let mut state = self.link.core.state();
+        let mut state = self.link.core.lock_state();
         state
             .pending_by_id
-            .get_mut(&self.id)?
+            .get_mut(&self.request_id)?
             .grants
             .write_grant
             .take()
@@ -128,8 +136,8 @@ impl Call {
                 source,
                 remote_region,
                 &ToGateway::Written {
-                    id: self.id,
-                    chunk: chunk_index,
+                    id: self.request_id,
+                    chunk_number: chunk_index,
                 },
             )
             .await
@@ -137,16 +145,19 @@ impl Call {
 
     /// Waits for the request's next event. On a timeout, closes the connection, because that is the
     /// only reliable way to stop the gateway from using the request's grants.
-    pub(in crate::native) async fn next_event(&mut self, response_timeout: Duration) -> Event {
-        match timeout(response_timeout.scaled(), self.events.recv()).await {
+    pub(in crate::native) async fn next_event(
+        &mut self,
+        response_timeout: Duration,
+    ) -> RequestEvent {
+        match timeout(response_timeout.scaled(), self.event_rx.recv()).await {
             Ok(Some(event)) => event,
-            Ok(None) => Event::Broken(RequestGrants::default()),
+            Ok(None) => RequestEvent::Broken(RequestGrants::default()),
             Err(_) => {
                 self.link.core.connection.close().await;
-                self.events
+                self.event_rx
                     .recv()
                     .await
-                    .unwrap_or(Event::Broken(RequestGrants::default()))
+                    .unwrap_or(RequestEvent::Broken(RequestGrants::default()))
             }
         }
     }
@@ -158,8 +169,8 @@ impl Call {
     ) -> Result<Reply, RequestGrants> {
         loop {
             match self.next_event(response_timeout).await {
-                Event::Reply(reply) => return Ok(*reply),
-                Event::Broken(grants) => return Err(grants),
+                RequestEvent::Reply(reply) => return Ok(*reply),
+                RequestEvent::Broken(grants) => return Err(grants),
                 // This request expects no intermediate events; ignore them, and keep waiting for
                 // the response.
                 _ => {}
@@ -183,7 +194,12 @@ impl Call {
 impl Drop for Call {
     fn drop(&mut self) {
         if !self.is_sent {
-            let pending_request = self.link.core.state().pending_by_id.remove(&self.id);
+            let pending_request = self
+                .link
+                .core
+                .lock_state()
+                .pending_by_id
+                .remove(&self.request_id);
             // Dropping the grants deregisters memory, which is slow, so do it outside the lock.
             drop(pending_request);
         }

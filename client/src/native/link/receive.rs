@@ -1,6 +1,6 @@
 //! Dispatches a gateway's messages to the pending requests.
 
-use super::{Event, LinkCore, LinkState, PendingRequest, Reply, open_frame};
+use super::{LinkCore, LinkState, PendingRequest, Reply, RequestEvent, verify_and_decode_frame};
 use crate::native::error::Error;
 use std::sync::Arc;
 use tenfour_rdma::Received;
@@ -8,8 +8,8 @@ use tenfour_types::native::{FrameVerifier, Refusal, Response, SHUTTING_DOWN_MESS
 use tokio::time::Instant;
 
 /// Receives messages until the connection ends, then fails all pending requests.
-pub(super) async fn run(core: Arc<LinkCore>, mut opener: FrameVerifier) {
-    let error = receive_until_error(&core, &mut opener).await;
+pub(super) async fn run_receive_loop(core: Arc<LinkCore>, mut frame_verifier: FrameVerifier) {
+    let error = receive_until_error(&core, &mut frame_verifier).await;
     if let Error::Untrusted(reason) = error {
         tracing::warn!(
             connection = core.connection.id(),
@@ -17,18 +17,28 @@ pub(super) async fn run(core: Arc<LinkCore>, mut opener: FrameVerifier) {
             "closing the connection to a gateway that violated the protocol"
         );
     }
-    core.state().is_dead = true;
-    core.state().loaded_copies.clear();
-    core.node_links.iter().for_each(|nodes| nodes.close());
+    core.lock_state().is_dead = true;
+    core.lock_state().loaded_copies.clear();
+    core.node_links
+        .iter()
+        .for_each(|node_links| node_links.close());
     core.connection.close().await;
-    let pending_requests = std::mem::take(&mut core.state().pending_by_id);
-    for (_, PendingRequest { events, grants, .. }) in pending_requests {
+    let pending_requests = std::mem::take(&mut core.lock_state().pending_by_id);
+    for (
+        _,
+        PendingRequest {
+            event_tx: events,
+            grants,
+            ..
+        },
+    ) in pending_requests
+    {
         // If the caller is gone, the grants are dropped with the event.
-        drop(events.send(Event::Broken(grants)));
+        drop(events.send(RequestEvent::Broken(grants)));
     }
 }
 
-async fn receive_until_error(core: &LinkCore, opener: &mut FrameVerifier) -> Error {
+async fn receive_until_error(core: &LinkCore, frame_verifier: &mut FrameVerifier) -> Error {
     loop {
         let frame = match core.connection.recv().await {
             Ok(Received::Message(frame)) => frame,
@@ -37,7 +47,7 @@ async fn receive_until_error(core: &LinkCore, opener: &mut FrameVerifier) -> Err
             }
             Err(_) => return Error::Broken,
         };
-        let message = match open_frame(opener, &frame) {
+        let message = match verify_and_decode_frame(frame_verifier, &frame) {
             Ok(message) => message,
             Err(error) => return error,
         };
@@ -46,40 +56,52 @@ async fn receive_until_error(core: &LinkCore, opener: &mut FrameVerifier) -> Err
                 return Error::Untrusted("it sent a second welcome message");
             }
             ToClient::Closing(rejection) => return Error::Refused(rejection),
-            ToClient::WriteHere { id, chunk, remote } => {
-                deliver_event(core, id, Event::ChunkDestination(chunk, remote));
+            ToClient::WriteHere {
+                id,
+                chunk_number: chunk,
+                remote,
+            } => {
+                deliver_event(core, id, RequestEvent::ChunkDestination(chunk, remote));
             }
-            ToClient::Entries { id, entries } => deliver_event(core, id, Event::Entries(entries)),
-            ToClient::Versions { id, entries } => deliver_event(core, id, Event::Versions(entries)),
-            ToClient::Withdrawn { handles } => {
-                let mut state = core.state();
-                for handle in handles {
-                    state.loaded_copies.remove(&handle);
+            ToClient::Entries { id, entries } => {
+                deliver_event(core, id, RequestEvent::Entries(entries));
+            }
+            ToClient::Versions { id, entries } => {
+                deliver_event(core, id, RequestEvent::Versions(entries));
+            }
+            ToClient::Withdrawn {
+                handle_ids: handles,
+            } => {
+                let mut state = core.lock_state();
+                for handle_id in handles {
+                    state.loaded_copies.remove(&handle_id);
                 }
             }
             ToClient::ItemResults { id, results } => {
-                let is_unavailable = results.iter().all(|item| is_unavailable(&item.result));
-                record_availability(&mut core.state(), is_unavailable);
-                deliver_event(core, id, Event::ItemResults(results));
+                let are_all_unavailable = results.iter().all(|item| is_unavailable(&item.result));
+                record_availability(&mut core.lock_state(), are_all_unavailable);
+                deliver_event(core, id, RequestEvent::ItemResults(results));
             }
             ToClient::NodeEndpoints { node, endpoints } => {
-                if let Some(nodes) = &core.node_links {
-                    nodes.set_endpoints(node, endpoints);
+                if let Some(node_links) = &core.node_links {
+                    node_links.set_endpoints(node, endpoints);
                 }
             }
-            ToClient::Assign { id, chunks } => deliver_event(core, id, Event::Assigned(chunks)),
+            ToClient::Assign { id, chunks } => {
+                deliver_event(core, id, RequestEvent::Assigned(chunks));
+            }
             ToClient::Delivered {
                 id,
                 offset,
                 digests,
-            } => deliver_event(core, id, Event::Delivered(offset, digests)),
+            } => deliver_event(core, id, RequestEvent::Delivered(offset, digests)),
             ToClient::Reply {
                 id,
                 slot,
                 fabric,
                 result,
             } => {
-                let mut state = core.state();
+                let mut state = core.lock_state();
                 state.free_slots.extend(slot);
                 state.is_stopping |=
                     matches!(&result, Err(rejection) if rejection.message == SHUTTING_DOWN_MESSAGE);
@@ -88,13 +110,17 @@ async fn receive_until_error(core: &LinkCore, opener: &mut FrameVerifier) -> Err
                 if !matches!(result, Ok(Response::BatchDone)) {
                     record_availability(&mut state, is_unavailable(&result));
                 }
-                let Some(PendingRequest { events, grants, .. }) = state.pending_by_id.remove(&id)
+                let Some(PendingRequest {
+                    event_tx: events,
+                    grants,
+                    ..
+                }) = state.pending_by_id.remove(&id)
                 else {
                     return Error::Untrusted("it responded to an unknown request");
                 };
                 drop(state);
                 // If the caller is gone, the grants are dropped with the event.
-                drop(events.send(Event::Reply(Box::new(Reply {
+                drop(events.send(RequestEvent::Reply(Box::new(Reply {
                     node_transport: fabric,
                     result,
                     grants,
@@ -114,8 +140,8 @@ fn record_availability(state: &mut LinkState, is_unavailable: bool) {
 }
 
 /// Delivers an event to a request; drops it if the request is unknown or abandoned.
-fn deliver_event(core: &LinkCore, request_id: u32, event: Event) {
-    if let Some(pending) = core.state().pending_by_id.get(&request_id) {
-        drop(pending.events.send(event));
+fn deliver_event(core: &LinkCore, request_id: u32, event: RequestEvent) {
+    if let Some(pending) = core.lock_state().pending_by_id.get(&request_id) {
+        drop(pending.event_tx.send(event));
     }
 }

@@ -30,9 +30,15 @@ impl Fixture {
     }
 
     async fn with_config(mut config: ClientConfig) -> Self {
-        let key = ClusterKey::from_bytes(PUBLIC_HANDSHAKE_KEY);
+        let handshake_key = ClusterKey::from_bytes(PUBLIC_HANDSHAKE_KEY);
         let open_domain = |name: &str| {
-            Domain::open(DomainConfig::new(Provider::Tcp, name, key.clone(), 1 << 20)).unwrap()
+            Domain::open(DomainConfig::new(
+                Provider::Tcp,
+                name,
+                handshake_key.clone(),
+                1 << 20,
+            ))
+            .unwrap()
         };
         let (gateway_domain, client_domain) = (open_domain("gateway"), open_domain("client"));
         let mut listener = gateway_domain
@@ -49,7 +55,7 @@ impl Fixture {
                 .await
                 .unwrap()
         };
-        let (connection, gateway_connection) = tokio::join!(
+        let (client_connection, gateway_connection) = tokio::join!(
             client_domain.connect(&endpoint, ConnectOptions::default()),
             accept_future
         );
@@ -71,7 +77,7 @@ impl Fixture {
             transport: "tcp".to_owned(),
         };
         let link = Link::start(
-            connection.unwrap(),
+            client_connection.unwrap(),
             (FrameSigner::new([1; 32]), FrameVerifier::new([2; 32])),
             welcome,
             None,
@@ -116,11 +122,11 @@ impl Fixture {
     }
 
     /// Receives the next request at the mock gateway, and returns its id and operation.
-    async fn next_request(&self, opener: &mut FrameVerifier) -> (u32, Operation) {
+    async fn next_request(&self, frame_verifier: &mut FrameVerifier) -> (u32, Operation) {
         let Ok(Received::Message(frame)) = self.gateway_connection.recv().await else {
             panic!("expected a message from the client")
         };
-        match request::decode(opener.open(&frame).unwrap().0).unwrap() {
+        match request::decode(frame_verifier.open(&frame).unwrap().0).unwrap() {
             ToGateway::Request {
                 id,
                 request: Request { operation, .. },
@@ -131,7 +137,7 @@ impl Fixture {
 
     async fn reply(
         &self,
-        sealer: &mut FrameSigner,
+        frame_signer: &mut FrameSigner,
         request_id: u32,
         result: Result<Response, Refusal>,
     ) {
@@ -142,14 +148,14 @@ impl Fixture {
             result,
         };
         self.gateway_connection
-            .send(seal_frame(sealer, &reply.to_bytes()).unwrap())
+            .send(build_signed_frame(frame_signer, &reply.to_bytes()).unwrap())
             .await
             .unwrap();
-        sealer.advance();
+        frame_signer.advance_sequence();
     }
 
     fn pending_request_and_free_slot_counts(&self) -> (usize, usize) {
-        let state = self.link.core.state();
+        let state = self.link.core.lock_state();
         (state.pending_by_id.len(), state.free_slots.len())
     }
 
@@ -176,7 +182,7 @@ async fn has_no_incoming_connection(listener: &TcpListener) -> bool {
 #[tokio::test]
 async fn get_keeps_its_buffer_when_connection_closes_before_send() {
     let fixture = Fixture::new().await;
-    let send_lock = fixture.link.sealer.lock().await;
+    let send_lock = fixture.link.frame_signer.lock().await;
     let (client, destination) = (
         fixture.client.clone(),
         fixture.client.buffer(4096).await.unwrap(),
@@ -231,7 +237,7 @@ async fn cancelled_small_put_releases_its_slot() {
     let fixture = Fixture::new().await;
     let body = fixture.client.buffer(100).await.unwrap().freeze();
     let options = PutOptions::default();
-    let send_lock = fixture.link.sealer.lock().await;
+    let send_lock = fixture.link.frame_signer.lock().await;
     for _ in 0..3 {
         let mut put_future = Box::pin(fixture.client.put_object("bucket", "key", &body, &options));
         assert!(
@@ -275,9 +281,9 @@ async fn connection_is_replaced_before_session_expiry() {
         .endpoints
         .push(Endpoint::Tcp(other_listener.local_addr().unwrap()));
     let accept_and_close = async { drop(listener.accept().await.unwrap()) };
-    fixture.client.inner.shared_link().replacement_time = Some(tokio::time::Instant::now());
+    fixture.client.inner.lock_shared_link().replacement_time = Some(tokio::time::Instant::now());
     let (route, ()) = timeout(TIMEOUT, async {
-        tokio::join!(fixture.client.route(), accept_and_close)
+        tokio::join!(fixture.client.choose_route(), accept_and_close)
     })
     .await
     .expect("the client did not try to open a replacement connection");
@@ -291,16 +297,19 @@ async fn connection_is_replaced_before_session_expiry() {
 #[tokio::test]
 async fn reconnects_on_gateway_shutdown_but_not_on_request_error() {
     let (listener, fixture) = Fixture::with_listener().await;
-    let (mut opener, mut sealer) = (FrameVerifier::new([1; 32]), FrameSigner::new([2; 32]));
+    let (mut frame_verifier, mut frame_signer) =
+        (FrameVerifier::new([1; 32]), FrameSigner::new([2; 32]));
     let options = GetOptions::default();
     let mut reject_next = async |message: &str| {
-        let (id, _) = fixture.next_request(&mut opener).await;
+        let (request_id, _) = fixture.next_request(&mut frame_verifier).await;
         let error = Refusal {
             code: "ServiceUnavailable".to_owned(),
             message: message.to_owned(),
             retry: Retry::Later,
         };
-        fixture.reply(&mut sealer, id, Err(error)).await;
+        fixture
+            .reply(&mut frame_signer, request_id, Err(error))
+            .await;
     };
     let reject_both_attempts = async {
         reject_next("Too few nodes can be reached.").await;
@@ -344,7 +353,7 @@ async fn fails_over_from_unavailable_gateway() {
         .push(Endpoint::Tcp(other_listener.local_addr().unwrap()));
     let options = GetOptions::default();
     let mock_gateway = async {
-        let (id, _) = fixture.next_request(&mut FrameVerifier::new([1; 32])).await;
+        let (request_id, _) = fixture.next_request(&mut FrameVerifier::new([1; 32])).await;
         let (code, message) = (
             "ServiceUnavailable".to_owned(),
             "The metadata cannot be reached.".to_owned(),
@@ -356,9 +365,9 @@ async fn fails_over_from_unavailable_gateway() {
         };
         // Pretend that the gateway has been failing for a while.
         let failing_since = tokio::time::Instant::now().checked_sub(TIMEOUT);
-        fixture.link.core.state().unavailable_since = failing_since;
+        fixture.link.core.lock_state().unavailable_since = failing_since;
         fixture
-            .reply(&mut FrameSigner::new([2; 32]), id, Err(error))
+            .reply(&mut FrameSigner::new([2; 32]), request_id, Err(error))
             .await;
         drop(other_listener.accept().await.unwrap());
     };
@@ -406,16 +415,17 @@ async fn response_timeout_grows_with_transfer_size() {
 #[tokio::test]
 async fn oversized_get_is_split_into_ranges() {
     let fixture = Fixture::new().await;
-    let bytes: Vec<u8> = (0..2500).map(|index| (index % 251) as u8).collect();
+    let object_data: Vec<u8> = (0..2500).map(|index| (index % 251) as u8).collect();
     let etag = ETag {
         md5: [3; 16],
         parts: None,
     };
     let mock_gateway = async {
-        let (mut opener, mut sealer) = (FrameVerifier::new([1; 32]), FrameSigner::new([2; 32]));
-        let mut ranges = Vec::new();
+        let (mut frame_verifier, mut frame_signer) =
+            (FrameVerifier::new([1; 32]), FrameSigner::new([2; 32]));
+        let mut requested_ranges = Vec::new();
         for _ in 0..4 {
-            let (id, operation) = fixture.next_request(&mut opener).await;
+            let (request_id, operation) = fixture.next_request(&mut frame_verifier).await;
             let object = ObjectInfo {
                 size: 2500,
                 etag,
@@ -436,7 +446,7 @@ async fn oversized_get_is_split_into_ranges() {
                     let Range::From(start, Some(end)) = read.range else {
                         panic!("{read:?}")
                     };
-                    let range_bytes = &bytes[start as usize..end as usize];
+                    let range_bytes = &object_data[start as usize..end as usize];
                     let mut source = fixture
                         .gateway_domain
                         .pool()
@@ -448,7 +458,7 @@ async fn oversized_get_is_split_into_ranges() {
                         .write(source.freeze(), destination, None)
                         .await
                         .unwrap();
-                    ranges.push((start, end, destination.bytes));
+                    requested_ranges.push((start, end, destination.bytes));
                     Response::Read {
                         object,
                         range: (start, end),
@@ -457,9 +467,11 @@ async fn oversized_get_is_split_into_ranges() {
                 }
                 other => panic!("{other:?}"),
             };
-            fixture.reply(&mut sealer, id, Ok(response)).await;
+            fixture
+                .reply(&mut frame_signer, request_id, Ok(response))
+                .await;
         }
-        ranges
+        requested_ranges
     };
     let (destination, options) = (
         fixture.client.buffer(3000).await.unwrap(),
@@ -472,7 +484,7 @@ async fn oversized_get_is_split_into_ranges() {
         &options,
         1000,
     );
-    let ((buffer, result), ranges) =
+    let ((buffer, result), requested_ranges) =
         timeout(TIMEOUT, async { tokio::join!(read_future, mock_gateway) })
             .await
             .unwrap();
@@ -480,9 +492,9 @@ async fn oversized_get_is_split_into_ranges() {
         result.map(|result| (result.range, result.bytes)).ok(),
         Some(((0, 2500), 2500))
     );
-    assert!(buffer.unwrap()[..2500] == bytes);
+    assert!(buffer.unwrap()[..2500] == object_data);
     assert_eq!(
-        ranges,
+        requested_ranges,
         [(0, 1000, 1000), (1000, 2000, 1000), (2000, 2500, 500)]
     );
 }

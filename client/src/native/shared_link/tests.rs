@@ -44,7 +44,7 @@ async fn disconnected_client(endpoints: Vec<Endpoint>) -> Client {
     let mut client = Client::connect(http_config).await.unwrap();
     let inner = Arc::get_mut(&mut client.inner).unwrap();
     (inner.config, inner.http) = (test_config(endpoints), None);
-    inner.shared_link().has_connected = true;
+    inner.lock_shared_link().has_connected = true;
     client
 }
 

@@ -8,8 +8,8 @@
 use super::{Layout, LocalClusterOptions, create_socket_dir, node_name};
 use crate::config::{self, Credentials, MetaFile, Plan};
 use crate::files::PathContext;
-use crate::log::notice;
-use crate::process::meta::bootstrap_markers;
+use crate::log::report_info;
+use crate::process::meta::bootstrap_marker_paths;
 use anyhow::{Context, Result, bail};
 use std::fs::{self, File};
 use std::io::ErrorKind;
@@ -35,7 +35,7 @@ impl Layout {
     /// when no node holds data, so that a cluster whose directories were emptied can bootstrap
     /// again. A replica that still has its data recreates the markers.
     pub(super) fn remove_bootstrap_markers(&self, replica_name: &str, dir: &Path) -> Result<()> {
-        for marker in bootstrap_markers(&self.config_file(replica_name), dir) {
+        for marker in bootstrap_marker_paths(&self.config_file(replica_name), dir) {
             match fs::remove_file(&marker) {
                 Err(error) if error.kind() != ErrorKind::NotFound => {
                     return Err(error)
@@ -112,7 +112,7 @@ pub(super) fn check_options_match_cluster(
         Some(requested_credentials)
             if requested_credentials.secret_key != stored_credentials.secret_key =>
         {
-            notice(&format!(
+            report_info(&format!(
                 "TENFOUR_SECRET_KEY is out of date: the root user's current secret key is in \
                  {dir}/credentials"
             ));

@@ -17,23 +17,23 @@ const POLYNOMIAL: u64 = 0x82f6_3b78 << 32 | 1 << 31;
 
 /// Returns `value · x^power` modulo the polynomial. `power` may be negative.
 const fn multiply_by_x_power(mut value: u64, power: i32) -> u64 {
-    let mut step = 0;
-    while step < power {
+    let mut applied_power = 0;
+    while applied_power < power {
         value >>= 1;
         value ^= if value >> 31 & 1 == 1 { POLYNOMIAL } else { 0 };
-        step += 1;
+        applied_power += 1;
     }
-    while step > power {
+    while applied_power > power {
         value = (value ^ if value >> 63 == 1 { POLYNOMIAL } else { 0 }) << 1;
-        step -= 1;
+        applied_power -= 1;
     }
     value
 }
 
-const fn fold_constants(bits: i32) -> [i64; 2] {
+const fn fold_constants(distance_bits: i32) -> [i64; 2] {
     [
-        multiply_by_x_power(1 << 63, bits + 64 - 1).cast_signed(),
-        multiply_by_x_power(1 << 63, bits - 1).cast_signed(),
+        multiply_by_x_power(1 << 63, distance_bits + 64 - 1).cast_signed(),
+        multiply_by_x_power(1 << 63, distance_bits - 1).cast_signed(),
     ]
 }
 
@@ -65,9 +65,9 @@ impl Checksum<V> for FoldedCrc32c {
     }
 
     #[inline(always)]
-    unsafe fn fold(self, state: __m512i, next: V) -> __m512i {
+    unsafe fn fold(self, state: __m512i, input: V) -> __m512i {
         // SAFETY: the CPU supports the instruction set.
-        unsafe { fold_step(state, self.fold_constants, next.0) }
+        unsafe { fold_step(state, self.fold_constants, input.0) }
     }
 
     #[inline(always)]
@@ -122,19 +122,19 @@ impl Crc32cEncoder {
         &self,
         data: &[&[u8]; DATA_SHARDS],
         parity: &mut [&mut [u8]; PARITY_SHARDS],
-        block: std::ops::Range<usize>,
+        block_range: std::ops::Range<usize>,
         non_temporal: bool,
     ) -> [u64; TOTAL_SHARDS] {
-        check_block(&block, common_length(data, parity));
-        let inputs = data.map(<[u8]>::as_ptr);
-        let (outputs, is_aligned) = output_pointers::<V>(parity);
-        // SAFETY: `self` proves CPU support; `block` is within all slices; `&mut` rules out
+        check_block(&block_range, common_length(data, parity));
+        let data_pointers = data.map(<[u8]>::as_ptr);
+        let (parity_pointers, is_aligned) = output_pointers::<V>(parity);
+        // SAFETY: `self` proves CPU support; `block_range` is within all slices; `&mut` rules out
         // overlap.
         unsafe {
             if non_temporal && is_aligned {
-                with_checksums::encode::<true>(&inputs, &outputs, block)
+                with_checksums::encode::<true>(&data_pointers, &parity_pointers, block_range)
             } else {
-                with_checksums::encode::<false>(&inputs, &outputs, block)
+                with_checksums::encode::<false>(&data_pointers, &parity_pointers, block_range)
             }
         }
     }
@@ -155,16 +155,16 @@ mod tests {
         let Some(encoder) = Crc32cEncoder::detect() else {
             return;
         };
-        for cache_lines in [1, 2, 3, 61, 256] {
-            let data: [Vec<u8>; 10] = std::array::from_fn(|shard| {
-                (0..cache_lines * 64)
-                    .map(|i: usize| (i.wrapping_mul(shard * 2 + 77) >> 3) as u8)
+        for cache_line_count in [1, 2, 3, 61, 256] {
+            let data: [Vec<u8>; 10] = std::array::from_fn(|shard_index| {
+                (0..cache_line_count * 64)
+                    .map(|i: usize| (i.wrapping_mul(shard_index * 2 + 77) >> 3) as u8)
                     .collect()
             });
             let data = data.each_ref().map(|shard| &shard[..]);
-            let mut parity: [Vec<u8>; 4] = std::array::from_fn(|_| vec![0; cache_lines * 64]);
+            let mut parity: [Vec<u8>; 4] = std::array::from_fn(|_| vec![0; cache_line_count * 64]);
             let mut outputs = parity.each_mut().map(|shard| &mut shard[..]);
-            let crcs = encoder.encode_block(&data, &mut outputs, 0..cache_lines * 64, false);
+            let crcs = encoder.encode_block(&data, &mut outputs, 0..cache_line_count * 64, false);
             let shards = data
                 .into_iter()
                 .chain(parity.iter().map(|shard| &shard[..]));
@@ -172,7 +172,7 @@ mod tests {
                 shards.map(|shard| crc_fast::checksum(crc_fast::CrcAlgorithm::Crc32Iscsi, shard));
             assert!(
                 expected.eq(crcs),
-                "CRC mismatch for shards of {cache_lines} cache lines"
+                "CRC mismatch for shards of {cache_line_count} cache lines"
             );
         }
     }

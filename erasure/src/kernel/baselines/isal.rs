@@ -125,7 +125,7 @@ impl IsaL {
             "the matrix must have one row per output"
         );
         let shard_bytes = c_int::try_from(common_length(sources, outputs)).unwrap_or_default();
-        let mut inputs = sources.map(|source| source.as_ptr().cast_mut());
+        let mut source_pointers = sources.map(|source| source.as_ptr().cast_mut());
         let mut output_pointers: Vec<*mut u8> = outputs
             .iter_mut()
             .map(|output| output.as_mut_ptr())
@@ -138,7 +138,7 @@ impl IsaL {
                 DATA_SHARDS as c_int,
                 tables.rows as c_int,
                 tables.bytes.as_mut_ptr(),
-                inputs.as_mut_ptr(),
+                source_pointers.as_mut_ptr(),
                 output_pointers.as_mut_ptr(),
             );
         }

@@ -21,8 +21,8 @@ pub(crate) struct Pages {
 
 impl Pages {
     /// Maps `usable_bytes` of zeroed memory, aligned to 2 MiB.
-    pub(crate) fn new(bytes: usize) -> io::Result<Self> {
-        let mapping_bytes = bytes.next_multiple_of(HUGE_PAGE_BYTES) + HUGE_PAGE_BYTES;
+    pub(crate) fn new(usable_bytes: usize) -> io::Result<Self> {
+        let mapping_bytes = usable_bytes.next_multiple_of(HUGE_PAGE_BYTES) + HUGE_PAGE_BYTES;
         let protection = ProtFlags::READ | ProtFlags::WRITE;
         // SAFETY: the operating system chooses the address, so the new mapping replaces no existing
         // one.
@@ -42,7 +42,7 @@ impl Pages {
             mapping,
             mapping_bytes,
             start_offset: mapping.align_offset(HUGE_PAGE_BYTES),
-            usable_bytes: bytes,
+            usable_bytes,
         })
     }
 }

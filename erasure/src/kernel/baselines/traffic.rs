@@ -52,34 +52,66 @@ impl TrafficGenerator {
         non_temporal: bool,
     ) {
         let shard_bytes = common_length(sources, outputs);
-        let inputs = sources.map(<[u8]>::as_ptr);
+        let source_pointers = sources.map(<[u8]>::as_ptr);
         let (output_pointers, is_aligned) = output_pointers::<gfni512::V>(outputs);
         // SAFETY: `self` proves CPU support; all slices are `shard_bytes` long; `&mut` rules out overlap.
         unsafe {
             match (self, outputs.len(), non_temporal && is_aligned) {
                 (Self::Bits256(_), 1, false) => {
-                    generate_traffic_256::<1, false>(&inputs, &output_pointers, shard_bytes);
+                    generate_traffic_256::<1, false>(
+                        &source_pointers,
+                        &output_pointers,
+                        shard_bytes,
+                    );
                 }
                 (Self::Bits256(_), 1, true) => {
-                    generate_traffic_256::<1, true>(&inputs, &output_pointers, shard_bytes);
+                    generate_traffic_256::<1, true>(
+                        &source_pointers,
+                        &output_pointers,
+                        shard_bytes,
+                    );
                 }
                 (Self::Bits256(_), 4, false) => {
-                    generate_traffic_256::<4, false>(&inputs, &output_pointers, shard_bytes);
+                    generate_traffic_256::<4, false>(
+                        &source_pointers,
+                        &output_pointers,
+                        shard_bytes,
+                    );
                 }
                 (Self::Bits256(_), 4, true) => {
-                    generate_traffic_256::<4, true>(&inputs, &output_pointers, shard_bytes);
+                    generate_traffic_256::<4, true>(
+                        &source_pointers,
+                        &output_pointers,
+                        shard_bytes,
+                    );
                 }
                 (Self::Bits512(_), 1, false) => {
-                    generate_traffic_512::<1, false>(&inputs, &output_pointers, shard_bytes);
+                    generate_traffic_512::<1, false>(
+                        &source_pointers,
+                        &output_pointers,
+                        shard_bytes,
+                    );
                 }
                 (Self::Bits512(_), 1, true) => {
-                    generate_traffic_512::<1, true>(&inputs, &output_pointers, shard_bytes);
+                    generate_traffic_512::<1, true>(
+                        &source_pointers,
+                        &output_pointers,
+                        shard_bytes,
+                    );
                 }
                 (Self::Bits512(_), 4, false) => {
-                    generate_traffic_512::<4, false>(&inputs, &output_pointers, shard_bytes);
+                    generate_traffic_512::<4, false>(
+                        &source_pointers,
+                        &output_pointers,
+                        shard_bytes,
+                    );
                 }
                 (Self::Bits512(_), 4, true) => {
-                    generate_traffic_512::<4, true>(&inputs, &output_pointers, shard_bytes);
+                    generate_traffic_512::<4, true>(
+                        &source_pointers,
+                        &output_pointers,
+                        shard_bytes,
+                    );
                 }
                 (_, output_count, _) => panic!("expected 1 or 4 outputs, got {output_count}"),
             }
@@ -129,12 +161,12 @@ fn keep_alive_512(value: __m512i) {
 /// apply.
 #[target_feature(enable = "avx2")]
 unsafe fn generate_traffic_256<const OUTPUT_COUNT: usize, const STREAM: bool>(
-    inputs: &[*const u8; DATA_SHARDS],
+    sources: &[*const u8; DATA_SHARDS],
     outputs: &[*mut u8; PARITY_SHARDS],
-    bytes: usize,
+    shard_bytes: usize,
 ) {
     // SAFETY: guaranteed by the caller.
-    unsafe { generate_traffic::<avx2::V, OUTPUT_COUNT, STREAM>(inputs, outputs, bytes) };
+    unsafe { generate_traffic::<avx2::V, OUTPUT_COUNT, STREAM>(sources, outputs, shard_bytes) };
 }
 
 /// # Safety
@@ -142,12 +174,12 @@ unsafe fn generate_traffic_256<const OUTPUT_COUNT: usize, const STREAM: bool>(
 /// apply.
 #[target_feature(enable = "avx512f")]
 unsafe fn generate_traffic_512<const OUTPUT_COUNT: usize, const STREAM: bool>(
-    inputs: &[*const u8; DATA_SHARDS],
+    sources: &[*const u8; DATA_SHARDS],
     outputs: &[*mut u8; PARITY_SHARDS],
-    bytes: usize,
+    shard_bytes: usize,
 ) {
     // SAFETY: guaranteed by the caller.
-    unsafe { generate_traffic::<gfni512::V, OUTPUT_COUNT, STREAM>(inputs, outputs, bytes) };
+    unsafe { generate_traffic::<gfni512::V, OUTPUT_COUNT, STREAM>(sources, outputs, shard_bytes) };
 }
 
 /// # Safety
@@ -155,20 +187,20 @@ unsafe fn generate_traffic_512<const OUTPUT_COUNT: usize, const STREAM: bool>(
 /// [`crate::kernel::generic::encode`] also apply.
 #[inline(always)]
 unsafe fn generate_traffic<V: KeepAlive, const OUTPUT_COUNT: usize, const STREAM: bool>(
-    inputs: &[*const u8; DATA_SHARDS],
+    sources: &[*const u8; DATA_SHARDS],
     outputs: &[*mut u8; PARITY_SHARDS],
-    bytes: usize,
+    shard_bytes: usize,
 ) {
-    // SAFETY: guaranteed by the caller. `bytes` is a multiple of the vector size, so no access goes
+    // SAFETY: guaranteed by the caller. `shard_bytes` is a multiple of the vector size, so no access goes
     // past it.
     unsafe {
         let mut offset = 0;
-        while offset < bytes {
-            let values = load_all::<V>(inputs, offset);
-            let mut index = 0;
-            while index < DATA_SHARDS {
-                values[index].keep_alive();
-                index += 1;
+        while offset < shard_bytes {
+            let values = load_all::<V>(sources, offset);
+            let mut source_index = 0;
+            while source_index < DATA_SHARDS {
+                values[source_index].keep_alive();
+                source_index += 1;
             }
             store_all::<V, OUTPUT_COUNT, STREAM>(&[values[0]; OUTPUT_COUNT], outputs, offset);
             offset += V::BYTES;

@@ -53,8 +53,8 @@ impl Words for WordVector {
     unsafe fn add_f(self, b: Self, c: Self, d: Self) -> Self {
         // SAFETY: the CPU supports the instruction set.
         unsafe {
-            let masked = _mm256_and_si256(_mm256_xor_si256(c.0, d.0), b.0);
-            self.add(Self(_mm256_xor_si256(masked, d.0)))
+            let b_and_c_xor_d = _mm256_and_si256(_mm256_xor_si256(c.0, d.0), b.0);
+            self.add(Self(_mm256_xor_si256(b_and_c_xor_d, d.0)))
         }
     }
 
@@ -92,12 +92,14 @@ impl Words for WordVector {
         // SAFETY: the CPU supports the instruction set and 64 bytes of each input are readable.
         unsafe {
             let mut words = [Self::splat(0); BLOCK_WORDS];
-            let mut half = 0;
-            while half < 2 {
-                let mut rows = [_mm256_loadu_si256(inputs[0].add(offset + half * 32).cast()); 8];
+            let mut block_half_index = 0;
+            while block_half_index < 2 {
+                let mut rows =
+                    [_mm256_loadu_si256(inputs[0].add(offset + block_half_index * 32).cast()); 8];
                 let mut lane = 1;
                 while lane < 8 {
-                    rows[lane] = _mm256_loadu_si256(inputs[lane].add(offset + half * 32).cast());
+                    rows[lane] =
+                        _mm256_loadu_si256(inputs[lane].add(offset + block_half_index * 32).cast());
                     lane += 1;
                 }
                 // After this loop, half `q` of `columns[4*g + w]` holds word `4*q + w` of lanes
@@ -121,14 +123,16 @@ impl Words for WordVector {
                     columns[first_lane + 3] = _mm256_unpackhi_epi64(high_ab, high_cd);
                     first_lane += 4;
                 }
-                let mut word = 0;
-                while word < 4 {
-                    let [a, b] = [columns[word], columns[word + 4]];
-                    words[half * 8 + word] = Self(_mm256_permute2x128_si256::<0x20>(a, b));
-                    words[half * 8 + word + 4] = Self(_mm256_permute2x128_si256::<0x31>(a, b));
-                    word += 1;
+                let mut word_index = 0;
+                while word_index < 4 {
+                    let [a, b] = [columns[word_index], columns[word_index + 4]];
+                    words[block_half_index * 8 + word_index] =
+                        Self(_mm256_permute2x128_si256::<0x20>(a, b));
+                    words[block_half_index * 8 + word_index + 4] =
+                        Self(_mm256_permute2x128_si256::<0x31>(a, b));
+                    word_index += 1;
                 }
-                half += 1;
+                block_half_index += 1;
             }
             words
         }

@@ -111,10 +111,10 @@ impl Words for WordVector {
                 first_lane += 4;
             }
             let mut words = [Self(columns[0]); 16];
-            let mut word = 0;
-            while word < 4 {
-                let [a, b] = [columns[word], columns[word + 4]];
-                let [c, d] = [columns[word + 8], columns[word + 12]];
+            let mut word_index = 0;
+            while word_index < 4 {
+                let [a, b] = [columns[word_index], columns[word_index + 4]];
+                let [c, d] = [columns[word_index + 8], columns[word_index + 12]];
                 let [ab_01, ab_23] = [
                     _mm512_shuffle_i32x4::<0x44>(a, b),
                     _mm512_shuffle_i32x4::<0xee>(a, b),
@@ -123,11 +123,11 @@ impl Words for WordVector {
                     _mm512_shuffle_i32x4::<0x44>(c, d),
                     _mm512_shuffle_i32x4::<0xee>(c, d),
                 ];
-                words[word] = Self(_mm512_shuffle_i32x4::<0x88>(ab_01, cd_01));
-                words[word + 4] = Self(_mm512_shuffle_i32x4::<0xdd>(ab_01, cd_01));
-                words[word + 8] = Self(_mm512_shuffle_i32x4::<0x88>(ab_23, cd_23));
-                words[word + 12] = Self(_mm512_shuffle_i32x4::<0xdd>(ab_23, cd_23));
-                word += 1;
+                words[word_index] = Self(_mm512_shuffle_i32x4::<0x88>(ab_01, cd_01));
+                words[word_index + 4] = Self(_mm512_shuffle_i32x4::<0xdd>(ab_01, cd_01));
+                words[word_index + 8] = Self(_mm512_shuffle_i32x4::<0x88>(ab_23, cd_23));
+                words[word_index + 12] = Self(_mm512_shuffle_i32x4::<0xdd>(ab_23, cd_23));
+                word_index += 1;
             }
             words
         }

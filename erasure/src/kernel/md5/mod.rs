@@ -50,7 +50,7 @@ pub(crate) trait Kernel: Send + Sync + Debug {
     /// Runs the compression function over each input, and updates the corresponding MD5 state.
     /// Panics unless there is one state per input and at most one input per lane. Also panics
     /// unless all inputs have the same length, a multiple of 64 bytes.
-    fn advance(&self, chains: &mut [Chain], inputs: &[&[u8]]);
+    fn advance(&self, stream_states: &mut [Chain], inputs: &[&[u8]]);
 }
 
 /// The sine-derived constants (RFC 1321, 3.4).
@@ -243,10 +243,10 @@ impl<W: Words> Words for Pair<W> {
             )
         };
         let mut words = [Self(lower_words[0], upper_words[0]); BLOCK_WORDS];
-        let mut word = 1;
-        while word < BLOCK_WORDS {
-            words[word] = Self(lower_words[word], upper_words[word]);
-            word += 1;
+        let mut word_index = 1;
+        while word_index < BLOCK_WORDS {
+            words[word_index] = Self(lower_words[word_index], upper_words[word_index]);
+            word_index += 1;
         }
         words
     }
@@ -295,17 +295,17 @@ macro_rules! md5_round {
 }
 
 /// Returns the index of the message word that a step of MD5's round 1 uses.
-const fn round_1_word(step: usize) -> usize {
-    step % 16
+const fn round_1_word_index(step_index: usize) -> usize {
+    step_index % 16
 }
-const fn round_2_word(step: usize) -> usize {
-    (5 * step + 1) % 16
+const fn round_2_word_index(step_index: usize) -> usize {
+    (5 * step_index + 1) % 16
 }
-const fn round_3_word(step: usize) -> usize {
-    (3 * step + 5) % 16
+const fn round_3_word_index(step_index: usize) -> usize {
+    (3 * step_index + 5) % 16
 }
-const fn round_4_word(step: usize) -> usize {
-    (7 * step) % 16
+const fn round_4_word_index(step_index: usize) -> usize {
+    (7 * step_index) % 16
 }
 
 /// Compresses `block_count` blocks of each input into the corresponding MD5 state in `stream_states`.
@@ -322,7 +322,7 @@ unsafe fn advance<W: Words>(
     // SAFETY: guaranteed by the caller. The loop reads only the first `block_count` blocks of each
     // input.
     unsafe {
-        let mut chain = [
+        let mut state = [
             W::gather_state(stream_states, 0),
             W::gather_state(stream_states, 1),
             W::gather_state(stream_states, 2),
@@ -330,21 +330,21 @@ unsafe fn advance<W: Words>(
         ];
         let mut block_index = 0;
         while block_index < block_count {
-            let words = W::load_block(inputs, block_index * BLOCK_BYTES);
-            let state_before_block = chain;
-            md5_round!(add_f, chain, words, 0, round_1_word, 0: 7, 3: 12, 2: 17, 1: 22);
-            md5_round!(add_g, chain, words, 16, round_2_word, 0: 5, 3: 9, 2: 14, 1: 20);
-            md5_round!(add_h, chain, words, 32, round_3_word, 0: 4, 3: 11, 2: 16, 1: 23);
-            md5_round!(add_i, chain, words, 48, round_4_word, 0: 6, 3: 10, 2: 15, 1: 21);
-            chain = [
-                chain[0].add(state_before_block[0]),
-                chain[1].add(state_before_block[1]),
-                chain[2].add(state_before_block[2]),
-                chain[3].add(state_before_block[3]),
+            let message_words = W::load_block(inputs, block_index * BLOCK_BYTES);
+            let state_before_block = state;
+            md5_round!(add_f, state, message_words, 0, round_1_word_index, 0: 7, 3: 12, 2: 17, 1: 22);
+            md5_round!(add_g, state, message_words, 16, round_2_word_index, 0: 5, 3: 9, 2: 14, 1: 20);
+            md5_round!(add_h, state, message_words, 32, round_3_word_index, 0: 4, 3: 11, 2: 16, 1: 23);
+            md5_round!(add_i, state, message_words, 48, round_4_word_index, 0: 6, 3: 10, 2: 15, 1: 21);
+            state = [
+                state[0].add(state_before_block[0]),
+                state[1].add(state_before_block[1]),
+                state[2].add(state_before_block[2]),
+                state[3].add(state_before_block[3]),
             ];
             block_index += 1;
         }
-        let [a, b, c, d] = chain;
+        let [a, b, c, d] = state;
         a.scatter_state(stream_states, 0);
         b.scatter_state(stream_states, 1);
         c.scatter_state(stream_states, 2);
@@ -370,7 +370,7 @@ fn advance_padded_lanes(
     lane_count: usize,
     stream_states: &mut [Chain],
     inputs: &[&[u8]],
-    advance: impl FnOnce(&mut [Chain; LANES_MAX], &[*const u8; LANES_MAX], usize),
+    compress_lanes: impl FnOnce(&mut [Chain; LANES_MAX], &[*const u8; LANES_MAX], usize),
 ) {
     let Some(first_input) = inputs.first() else {
         return;
@@ -403,7 +403,7 @@ fn advance_padded_lanes(
         *lane_state = *stream_state;
         *pointer = input.as_ptr();
     }
-    advance(
+    compress_lanes(
         &mut lane_states,
         &input_pointers,
         first_input.len() / BLOCK_BYTES,

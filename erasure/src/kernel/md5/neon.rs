@@ -81,12 +81,12 @@ impl Words for WordVector {
         // loads need no alignment.
         unsafe {
             let mut words = [Self::splat(0); BLOCK_WORDS];
-            let mut word = 0;
-            while word < BLOCK_WORDS {
+            let mut word_index = 0;
+            while word_index < BLOCK_WORDS {
                 let mut rows = [vdupq_n_u32(0); 4];
                 let mut lane = 0;
                 while lane < 4 {
-                    rows[lane] = vld1q_u32(inputs[lane].add(offset + 4 * word).cast());
+                    rows[lane] = vld1q_u32(inputs[lane].add(offset + 4 * word_index).cast());
                     lane += 1;
                 }
                 let [a, b, c, d] = rows;
@@ -96,34 +96,34 @@ impl Words for WordVector {
                 );
                 let [first, third] = transpose_pairs(even_words);
                 let [second, fourth] = transpose_pairs(odd_words);
-                (words[word], words[word + 1]) = (first, second);
-                (words[word + 2], words[word + 3]) = (third, fourth);
-                word += 4;
+                (words[word_index], words[word_index + 1]) = (first, second);
+                (words[word_index + 2], words[word_index + 3]) = (third, fourth);
+                word_index += 4;
             }
             words
         }
     }
 
     #[inline(always)]
-    unsafe fn gather_state(chains: &[Chain; LANES_MAX], word: usize) -> Self {
+    unsafe fn gather_state(stream_states: &[Chain; LANES_MAX], state_word_index: usize) -> Self {
         let words = [
-            chains[0][word],
-            chains[1][word],
-            chains[2][word],
-            chains[3][word],
+            stream_states[0][state_word_index],
+            stream_states[1][state_word_index],
+            stream_states[2][state_word_index],
+            stream_states[3][state_word_index],
         ];
         // SAFETY: the CPU supports the instruction set and the array is 16 bytes.
         Self(unsafe { vld1q_u32(words.as_ptr()) })
     }
 
     #[inline(always)]
-    unsafe fn scatter_state(self, chains: &mut [Chain; LANES_MAX], word: usize) {
+    unsafe fn scatter_state(self, stream_states: &mut [Chain; LANES_MAX], state_word_index: usize) {
         let mut words = [0; 4];
         // SAFETY: the CPU supports the instruction set and the array is 16 bytes.
         unsafe { vst1q_u32(words.as_mut_ptr(), self.0) };
         let mut lane = 0;
         while lane < 4 {
-            chains[lane][word] = words[lane];
+            stream_states[lane][state_word_index] = words[lane];
             lane += 1;
         }
     }

@@ -121,10 +121,10 @@ impl<const N: usize> Words for Lanes<N> {
                     .cast::<[u32; BLOCK_WORDS]>()
                     .read_unaligned()
             };
-            let mut word = 0;
-            while word < BLOCK_WORDS {
-                words[word].0[lane] = u32::from_le(block[word]);
-                word += 1;
+            let mut word_index = 0;
+            while word_index < BLOCK_WORDS {
+                words[word_index].0[lane] = u32::from_le(block[word_index]);
+                word_index += 1;
             }
             lane += 1;
         }

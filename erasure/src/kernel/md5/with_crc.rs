@@ -30,7 +30,7 @@ pub(super) unsafe fn compress_and_fold_crc(
     let fold_constant_vector = _mm_set_epi64x(FOLD_CONSTANTS[1], FOLD_CONSTANTS[0]);
     // To continue the previous CRC, XOR its complement into the first 8 bytes of the input. The
     // complement undoes that CRC's final inversion.
-    let (mut crc_state, mut initial_crc) = (
+    let (mut crc_state, mut first_chunk_xor) = (
         _mm_setzero_si128(),
         _mm_set_epi64x(0, (!previous_crc).cast_signed()),
     );
@@ -44,9 +44,9 @@ pub(super) unsafe fn compress_and_fold_crc(
             let high_product = _mm_clmulepi64_si128::<0x11>(crc_state, fold_constant_vector);
             crc_state = _mm_xor_si128(
                 _mm_xor_si128(low_product, high_product),
-                _mm_xor_si128(data, initial_crc),
+                _mm_xor_si128(data, first_chunk_xor),
             );
-            initial_crc = _mm_setzero_si128();
+            first_chunk_xor = _mm_setzero_si128();
         }
     }
     *md5_state = lane_states[0];

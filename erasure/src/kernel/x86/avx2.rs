@@ -37,29 +37,30 @@ impl Vector for V {
 
     #[inline(always)]
     unsafe fn factor(constant: u8) -> [__m256i; 2] {
-        let [low, high] = &NIBBLE_TABLES[usize::from(constant)];
+        let [low_nibble_table, high_nibble_table] = &NIBBLE_TABLES[usize::from(constant)];
         // SAFETY: the CPU supports the instruction set; the tables are 16 bytes.
         unsafe {
-            let low = _mm_loadu_si128(low.as_ptr().cast::<__m128i>());
-            let high = _mm_loadu_si128(high.as_ptr().cast::<__m128i>());
+            let low_nibble_table = _mm_loadu_si128(low_nibble_table.as_ptr().cast::<__m128i>());
+            let high_nibble_table = _mm_loadu_si128(high_nibble_table.as_ptr().cast::<__m128i>());
             [
-                _mm256_broadcastsi128_si256(low),
-                _mm256_broadcastsi128_si256(high),
+                _mm256_broadcastsi128_si256(low_nibble_table),
+                _mm256_broadcastsi128_si256(high_nibble_table),
             ]
         }
     }
 
     #[inline(always)]
-    unsafe fn multiply(self, [low, high]: [__m256i; 2]) -> Self {
+    unsafe fn multiply(self, [low_nibble_table, high_nibble_table]: [__m256i; 2]) -> Self {
         // SAFETY: the CPU supports the instruction set.
         unsafe {
             let nibble_mask = _mm256_set1_epi8(15);
-            let low = _mm256_shuffle_epi8(low, _mm256_and_si256(self.0, nibble_mask));
-            let high = _mm256_shuffle_epi8(
-                high,
+            let low_nibble_table =
+                _mm256_shuffle_epi8(low_nibble_table, _mm256_and_si256(self.0, nibble_mask));
+            let high_nibble_table = _mm256_shuffle_epi8(
+                high_nibble_table,
                 _mm256_and_si256(_mm256_srli_epi64::<4>(self.0), nibble_mask),
             );
-            Self(_mm256_xor_si256(low, high))
+            Self(_mm256_xor_si256(low_nibble_table, high_nibble_table))
         }
     }
 

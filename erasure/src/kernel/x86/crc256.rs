@@ -45,9 +45,9 @@ impl<V: Register256> Checksum<V> for Folded {
     }
 
     #[inline(always)]
-    unsafe fn fold(self, state: __m256i, next: V) -> __m256i {
+    unsafe fn fold(self, state: __m256i, input: V) -> __m256i {
         // SAFETY: the CPU supports the instruction set.
-        unsafe { fold_step(state, self.fold_constants, next.register()) }
+        unsafe { fold_step(state, self.fold_constants, input.register()) }
     }
 
     #[inline(always)]

@@ -41,9 +41,9 @@ impl<V: Register512> Checksum<V> for Folded {
     }
 
     #[inline(always)]
-    unsafe fn fold(self, state: __m512i, next: V) -> __m512i {
+    unsafe fn fold(self, state: __m512i, input: V) -> __m512i {
         // SAFETY: the CPU supports the instruction set.
-        unsafe { fold_step(state, self.fold_constants, next.register()) }
+        unsafe { fold_step(state, self.fold_constants, input.register()) }
     }
 
     #[inline(always)]

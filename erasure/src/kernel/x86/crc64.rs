@@ -19,18 +19,18 @@ const POLYNOMIAL: u64 = 0x9a6c_9329_ac4b_c9b5;
 /// Returns `value · x^power` modulo the polynomial. `power` may be negative. Bit 63 is the
 /// coefficient of `x^0`.
 const fn multiply_by_x_power(mut value: u64, power: i32) -> u64 {
-    let mut step = 0;
-    while step < power {
+    let mut applied_power = 0;
+    while applied_power < power {
         value = (value >> 1) ^ if value & 1 == 1 { POLYNOMIAL } else { 0 };
-        step += 1;
+        applied_power += 1;
     }
-    while step > power {
+    while applied_power > power {
         value = if value >> 63 == 1 {
             (value ^ POLYNOMIAL) << 1 | 1
         } else {
             value << 1
         };
-        step -= 1;
+        applied_power -= 1;
     }
     value
 }
@@ -38,11 +38,11 @@ const fn multiply_by_x_power(mut value: u64, power: i32) -> u64 {
 const REFLECTED_ONE: u64 = 1 << 63;
 
 /// Returns one factor for each half of a 128-bit lane. Multiplying by them shifts the lane past
-/// `bits` further message bits, modulo the polynomial.
-pub(in crate::kernel) const fn fold_constants(bits: i32) -> [i64; 2] {
+/// `distance_bits` further message bits, modulo the polynomial.
+pub(in crate::kernel) const fn fold_constants(distance_bits: i32) -> [i64; 2] {
     [
-        multiply_by_x_power(REFLECTED_ONE, bits + 64 - 1).cast_signed(),
-        multiply_by_x_power(REFLECTED_ONE, bits - 1).cast_signed(),
+        multiply_by_x_power(REFLECTED_ONE, distance_bits + 64 - 1).cast_signed(),
+        multiply_by_x_power(REFLECTED_ONE, distance_bits - 1).cast_signed(),
     ]
 }
 
@@ -61,13 +61,13 @@ const fn barrett_quotient() -> u64 {
     // itself.
     let mut remainder = POLYNOMIAL;
     let mut quotient = 0;
-    let mut bit = 0;
-    while bit < 64 {
+    let mut bit_index = 0;
+    while bit_index < 64 {
         if remainder & 1 == 1 {
-            quotient |= 1 << bit;
+            quotient |= 1 << bit_index;
         }
         remainder = multiply_by_x_power(remainder, 1);
-        bit += 1;
+        bit_index += 1;
     }
     quotient
 }
@@ -82,14 +82,14 @@ pub(in crate::kernel) unsafe fn reduce_to_crc(folded_state: __m128i) -> u64 {
     // SAFETY: guaranteed by the caller; every x86-64 processor has SSE2.
     unsafe {
         let [first_half, second_half] = split_halves(folded_state);
-        let [carry, low] = carryless_multiply(
+        let [overflow_terms, low_terms] = carryless_multiply(
             first_half,
             const { multiply_by_x_power(REFLECTED_ONE, 2 * 64 - 1) },
         );
-        let high = carry ^ second_half;
-        let quotient = high ^ (carryless_multiply(high, BARRETT_QUOTIENT)[0] << 1);
+        let high_terms = overflow_terms ^ second_half;
+        let quotient = high_terms ^ (carryless_multiply(high_terms, BARRETT_QUOTIENT)[0] << 1);
         let [product_low, product_high] = carryless_multiply(quotient, POLYNOMIAL);
-        !(low ^ (product_high << 1 | product_low >> 63))
+        !(low_terms ^ (product_high << 1 | product_low >> 63))
     }
 }
 

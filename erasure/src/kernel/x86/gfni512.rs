@@ -107,12 +107,12 @@ mod tests {
         else {
             return;
         };
-        for cache_lines in [1, 2, 3, 61, 256] {
-            let data: [Vec<u8>; 10] = std::array::from_fn(|shard| {
-                (0..cache_lines * 64)
+        for cache_line_count in [1, 2, 3, 61, 256] {
+            let data: [Vec<u8>; 10] = std::array::from_fn(|shard_index| {
+                (0..cache_line_count * 64)
                     .map(|i| {
                         ((i + 7_usize)
-                            .wrapping_mul(shard + 3)
+                            .wrapping_mul(shard_index + 3)
                             .wrapping_mul(2_654_435_761)
                             >> 9) as u8
                     })
@@ -120,18 +120,19 @@ mod tests {
             });
             let data = data.each_ref().map(|shard| &shard[..]);
             for has_carryless_multiply in [false, has_carryless_multiply] {
-                let mut parity: [Vec<u8>; 4] = std::array::from_fn(|_| vec![0; cache_lines * 64]);
+                let mut parity: [Vec<u8>; 4] =
+                    std::array::from_fn(|_| vec![0; cache_line_count * 64]);
                 let mut outputs = parity.each_mut().map(|shard| &mut shard[..]);
                 let checksums = Gfni512 {
                     has_carryless_multiply,
                 }
-                .encode_block(&data, &mut outputs, 0..cache_lines * 64, true);
+                .encode_block(&data, &mut outputs, 0..cache_line_count * 64, true);
                 let shards = data
                     .into_iter()
                     .chain(parity.iter().map(|shard| &shard[..]));
                 assert!(
                     shards.map(crc64).eq(checksums),
-                    "CRC mismatch for shards of {cache_lines} cache lines (VPCLMULQDQ: {has_carryless_multiply})"
+                    "CRC mismatch for shards of {cache_line_count} cache lines (VPCLMULQDQ: {has_carryless_multiply})"
                 );
             }
         }

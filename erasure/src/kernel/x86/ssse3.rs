@@ -30,27 +30,28 @@ impl Vector for V {
 
     #[inline(always)]
     unsafe fn factor(constant: u8) -> [__m128i; 2] {
-        let [low, high] = &NIBBLE_TABLES[usize::from(constant)];
+        let [low_nibble_table, high_nibble_table] = &NIBBLE_TABLES[usize::from(constant)];
         // SAFETY: the CPU supports the instruction set; the tables are 16 bytes.
         unsafe {
             [
-                _mm_loadu_si128(low.as_ptr().cast()),
-                _mm_loadu_si128(high.as_ptr().cast()),
+                _mm_loadu_si128(low_nibble_table.as_ptr().cast()),
+                _mm_loadu_si128(high_nibble_table.as_ptr().cast()),
             ]
         }
     }
 
     #[inline(always)]
-    unsafe fn multiply(self, [low, high]: [__m128i; 2]) -> Self {
+    unsafe fn multiply(self, [low_nibble_table, high_nibble_table]: [__m128i; 2]) -> Self {
         // SAFETY: the CPU supports the instruction set.
         unsafe {
             let nibble_mask = _mm_set1_epi8(15);
-            let low = _mm_shuffle_epi8(low, _mm_and_si128(self.0, nibble_mask));
-            let high = _mm_shuffle_epi8(
-                high,
+            let low_nibble_table =
+                _mm_shuffle_epi8(low_nibble_table, _mm_and_si128(self.0, nibble_mask));
+            let high_nibble_table = _mm_shuffle_epi8(
+                high_nibble_table,
                 _mm_and_si128(_mm_srli_epi64::<4>(self.0), nibble_mask),
             );
-            Self(_mm_xor_si128(low, high))
+            Self(_mm_xor_si128(low_nibble_table, high_nibble_table))
         }
     }
 

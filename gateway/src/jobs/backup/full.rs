@@ -12,7 +12,7 @@ use tokio::task::JoinSet;
 pub(super) struct FullBackupTask {
     task: JoinSet<Result<BackupInfo, BackupError>>,
     /// 0 until the number is allocated.
-    number: Arc<AtomicU64>,
+    backup_number: Arc<AtomicU64>,
     /// Whether the backup runs at the low background rate. True if incremental backups were
     /// possible when the backup started.
     is_throttled: bool,
@@ -25,11 +25,11 @@ impl FullBackupTask {
     where
         F: Future<Output = Result<BackupInfo, BackupError>> + Send + 'static,
     {
-        let (mut task, number) = (JoinSet::new(), Arc::<AtomicU64>::default());
-        task.spawn(run_backup(Arc::clone(&number)));
+        let (mut task, backup_number) = (JoinSet::new(), Arc::<AtomicU64>::default());
+        task.spawn(run_backup(Arc::clone(&backup_number)));
         Self {
             task,
-            number,
+            backup_number,
             is_throttled,
         }
     }
@@ -41,7 +41,7 @@ impl FullBackupTask {
     /// If the backup has finished, returns its number and its error, if any.
     pub(super) fn try_join(&mut self) -> Option<(u64, Option<BackupError>)> {
         let result = self.task.try_join_next()?;
-        Some((self.number(), result.ok().and_then(Result::err)))
+        Some((self.backup_number(), result.ok().and_then(Result::err)))
     }
 
     /// Cancels a throttled backup if incremental backups have become impossible, for example after
@@ -54,11 +54,11 @@ impl FullBackupTask {
         can_take_incremental: bool,
     ) -> Option<u64> {
         let is_blocking = self.is_throttled && !can_take_incremental && self.is_running();
-        is_blocking.then(|| std::mem::take(self).number())
+        is_blocking.then(|| std::mem::take(self).backup_number())
     }
 
-    fn number(&self) -> u64 {
-        self.number.load(Ordering::Relaxed)
+    fn backup_number(&self) -> u64 {
+        self.backup_number.load(Ordering::Relaxed)
     }
 }
 

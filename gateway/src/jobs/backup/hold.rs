@@ -28,9 +28,9 @@ use tenfour_types::{ConfigVersion, LeaseId, MetaGroupId};
 /// This gateway's view of the backup lease.
 #[derive(Default)]
 pub(super) struct BackupHold {
-    lease: Option<LeaseId>,
+    lease_id: Option<LeaseId>,
     /// Number of the backup to which the watermark was last advanced.
-    advanced_to_backup: u64,
+    watermark_backup_number: u64,
 }
 
 impl BackupHold {
@@ -40,18 +40,18 @@ impl BackupHold {
         gateway: &Gateway,
         newest_backup: &BackupInfo,
     ) -> Result<(), MetadataError> {
-        let Some(lease) = self.find_live_lease(gateway).await? else {
+        let Some(lease_id) = self.find_and_renew_lease(gateway).await? else {
             return Ok(());
         };
-        if self.advanced_to_backup != newest_backup.number {
-            let group_positions = newest_backup
-                .applied
+        if self.watermark_backup_number != newest_backup.number {
+            let group_log_indexes = newest_backup
+                .applied_indexes
                 .iter()
                 .filter(|(group, _)| *group != MetaGroupId(0));
-            for (group, applied_index) in group_positions {
-                release_data_replaced_before(gateway, lease, *group, *applied_index).await?;
+            for (group, applied_index) in group_log_indexes {
+                release_data_replaced_before(gateway, lease_id, *group, *applied_index).await?;
             }
-            self.advanced_to_backup = newest_backup.number;
+            self.watermark_backup_number = newest_backup.number;
         }
         Ok(())
     }
@@ -59,12 +59,12 @@ impl BackupHold {
     /// Ends the lease, which releases all data held for the backup. Returns whether there was a
     /// lease.
     pub(super) async fn release(&mut self, gateway: &Gateway) -> Result<bool, MetadataError> {
-        let Some(lease) = self.find_live_lease(gateway).await? else {
+        let Some(lease_id) = self.find_and_renew_lease(gateway).await? else {
             return Ok(false);
         };
         let result = gateway
             .metadata()
-            .cluster_command(ClusterCommand::EndLease { lease })
+            .cluster_command(ClusterCommand::EndLease { lease: lease_id })
             .await?;
         *self = Self::default();
         result
@@ -72,20 +72,20 @@ impl BackupHold {
             .map_err(|error| MetadataError::Rejected(error.to_string()))
     }
 
-    async fn find_live_lease(
+    async fn find_and_renew_lease(
         &mut self,
         gateway: &Gateway,
     ) -> Result<Option<LeaseId>, MetadataError> {
-        if let Some(lease) = self.lease
-            && check_and_renew_lease(gateway, lease).await?
+        if let Some(lease_id) = self.lease_id
+            && check_and_renew_lease(gateway, lease_id).await?
         {
-            return Ok(Some(lease));
+            return Ok(Some(lease_id));
         }
         *self = Self {
-            lease: find_backup_lease(gateway).await?,
-            advanced_to_backup: 0,
+            lease_id: find_backup_lease(gateway).await?,
+            watermark_backup_number: 0,
         };
-        Ok(self.lease)
+        Ok(self.lease_id)
     }
 }
 
@@ -96,8 +96,8 @@ impl BackupHold {
 /// second ends the first. Some data that the earlier backup references may then be garbage
 /// collected. The next backup is not affected.
 pub(super) async fn acquire(gateway: &Gateway) -> Result<(), MetadataError> {
-    if let Some(lease) = find_backup_lease(gateway).await?
-        && check_and_renew_lease(gateway, lease).await?
+    if let Some(lease_id) = find_backup_lease(gateway).await?
+        && check_and_renew_lease(gateway, lease_id).await?
     {
         return Ok(());
     }
@@ -113,10 +113,13 @@ pub(super) async fn acquire(gateway: &Gateway) -> Result<(), MetadataError> {
 }
 
 /// Returns whether the lease is alive. The query also renews the lease.
-async fn check_and_renew_lease(gateway: &Gateway, lease: LeaseId) -> Result<bool, MetadataError> {
+async fn check_and_renew_lease(
+    gateway: &Gateway,
+    lease_id: LeaseId,
+) -> Result<bool, MetadataError> {
     let response = gateway
         .metadata()
-        .cluster_query(ClusterQuery::LeaseAlive { lease })
+        .cluster_query(ClusterQuery::LeaseAlive { lease: lease_id })
         .await?;
     Ok(response == ClusterResponse::LeaseAlive(true))
 }
@@ -138,23 +141,26 @@ async fn find_backup_lease(gateway: &Gateway) -> Result<Option<LeaseId>, Metadat
 /// Repeated and delayed commands are harmless.
 async fn release_data_replaced_before(
     gateway: &Gateway,
-    lease: LeaseId,
-    group: MetaGroupId,
+    lease_id: LeaseId,
+    group_id: MetaGroupId,
     reads_below: u64,
 ) -> Result<(), MetadataError> {
-    let ticket = gateway.lease().allocate_command();
+    let command_ticket = gateway.lease().allocate_command();
     let watermark = Watermark {
         reads_below,
         ..Watermark::default()
     };
-    let command = IndexCommand::Watermark { lease, watermark };
+    let command = IndexCommand::AdvanceWatermark {
+        lease: lease_id,
+        watermark,
+    };
     let envelope = Envelope {
-        id: ticket.id(),
+        id: command_ticket.id(),
         config: ConfigVersion(u64::MAX),
         command,
     };
-    let reply = gateway.metadata().commit(group, envelope).await;
-    ticket.mark_decided();
+    let reply = gateway.metadata().commit(group_id, envelope).await;
+    command_ticket.mark_decided();
     reply?
         .map(drop)
         .map_err(|error| MetadataError::Rejected(error.to_string()))

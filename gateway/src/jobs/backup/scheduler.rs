@@ -13,7 +13,7 @@ use super::series::{SeriesStatus, load_lost_disks};
 use crate::gateway::Gateway;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
-use tenfour_metadata_client::api::{BackupSeries, Backups};
+use tenfour_metadata_client::api::{BackupCatalog, BackupSeries};
 use tenfour_ops::now_ms;
 use tenfour_types::Scaled;
 use tokio::task::JoinHandle;
@@ -53,15 +53,19 @@ impl Gateway {
     /// Starts a task that takes a metadata backup about every `backup_interval`. With a zero interval, the
     /// task only manages the data held for manual backups. Each backup stays restorable for at
     /// least `retention`, unless that would require keeping too many full backups.
-    pub fn schedule_backups(&self, interval: Duration, retention: Duration) -> BackupScheduler {
-        let is_enabled = !interval.is_zero();
+    pub fn schedule_backups(
+        &self,
+        backup_interval: Duration,
+        retention: Duration,
+    ) -> BackupScheduler {
+        let is_enabled = !backup_interval.is_zero();
         let scheduler = SchedulerTask {
             gateway: self.clone(),
             is_enabled,
             retention,
             observed_backups: ObservedBackups::new(
                 if is_enabled {
-                    interval
+                    backup_interval
                 } else {
                     MANUAL_BACKUP_HOLD_DURATION / HOLD_MAX_INTERVALS
                 }
@@ -133,9 +137,9 @@ impl SchedulerTask {
                 }
             };
             self.observed_backups
-                .observe(&series.state.backups, Instant::now());
+                .observe_backups(&series.backup_series.backups, Instant::now());
             self.observed_backups
-                .observe_full_backups(&series.state, Instant::now());
+                .observe_full_backups(&series.backup_series, Instant::now());
             self.update_backup_hold(&series).await;
             if !self.is_enabled {
                 continue;
@@ -144,13 +148,16 @@ impl SchedulerTask {
                 self.take_due_backups(&series).await;
             } else if self
                 .observed_backups
-                .is_backup_due(&series.state.backups, Instant::now())
+                .is_backup_due(&series.backup_series.backups, Instant::now())
             {
                 let result = self
                     .gateway
                     .back_up_full(&series, None, &AtomicU64::default())
                     .await;
-                self.handle_backup_result(series.state.backups.last_started + 1, result.err());
+                self.handle_backup_result(
+                    series.backup_series.backups.last_started_number + 1,
+                    result.err(),
+                );
             }
         }
     }
@@ -158,10 +165,10 @@ impl SchedulerTask {
     /// Takes an incremental backup if one is due, and starts a full backup in the background if one
     /// is needed.
     async fn take_due_backups(&mut self, series: &SeriesStatus) {
-        while let Some((backup_number, failure)) = self.full_backup.try_join() {
-            self.handle_backup_result(backup_number, failure);
+        while let Some((backup_number, backup_error)) = self.full_backup.try_join() {
+            self.handle_backup_result(backup_number, backup_error);
         }
-        let backups = &series.state.backups;
+        let backups = &series.backup_series.backups;
         let (newest_number, can_take_incremental) = (
             backups.newest().map(|backup| backup.number),
             self.can_take_incremental(series),
@@ -172,7 +179,9 @@ impl SchedulerTask {
                 // The newest backup is not a usable base, so a full backup is needed, unless
                 // another gateway has taken a newer backup in the meantime.
                 Ok(None) => self.unusable_base_number = newest_number,
-                Err(error) => self.handle_backup_result(backups.last_started + 1, Some(error)),
+                Err(error) => {
+                    self.handle_backup_result(backups.last_started_number + 1, Some(error));
+                }
             }
             return;
         }
@@ -224,8 +233,8 @@ impl SchedulerTask {
         base_number.is_some() && self.unusable_base_number != base_number
     }
 
-    fn handle_backup_result(&mut self, backup_number: u64, failure: Option<BackupError>) {
-        let Some(error) = failure else { return };
+    fn handle_backup_result(&mut self, backup_number: u64, backup_error: Option<BackupError>) {
+        let Some(error) = backup_error else { return };
         // A rejection means that another gateway won the race, so no backoff is needed.
         if !matches!(error, BackupError::Rejected(_)) {
             self.observed_backups
@@ -238,7 +247,7 @@ impl SchedulerTask {
     /// than `HOLD_MAX_INTERVALS` intervals. Failed attempts also leave a hold behind. If no backup
     /// has ever completed, that hold is released after the same period.
     async fn update_backup_hold(&mut self, series: &SeriesStatus) {
-        let (now, backups) = (Instant::now(), &series.state.backups);
+        let (now, backups) = (Instant::now(), &series.backup_series.backups);
         let is_newest_recent = self.observed_backups.is_newest_backup_recent(now);
         let is_in_progress = self.observed_backups.is_backup_in_progress(backups, now)
             || self.observed_backups.is_full_backup_in_progress(
@@ -294,10 +303,10 @@ impl SchedulerTask {
 }
 
 impl ObservedBackups {
-    fn new(interval: Duration, now: Instant) -> Self {
+    fn new(backup_interval: Duration, now: Instant) -> Self {
         let (last_started, newest_complete, last_full_started) = ((0, now), (0, now), (0, now));
         Self {
-            backup_interval: interval,
+            backup_interval,
             last_started,
             newest_complete,
             last_full_started,
@@ -321,9 +330,9 @@ impl ObservedBackups {
         self.backoff = (backoff, now + backoff);
     }
 
-    fn observe(&mut self, backups: &Backups, now: Instant) {
-        if self.last_started.0 != backups.last_started {
-            self.last_started = (backups.last_started, now);
+    fn observe_backups(&mut self, backups: &BackupCatalog, now: Instant) {
+        if self.last_started.0 != backups.last_started_number {
+            self.last_started = (backups.last_started_number, now);
         }
         let newest_number = backups
             .newest()
@@ -335,8 +344,8 @@ impl ObservedBackups {
     }
 
     fn observe_full_backups(&mut self, backup_series: &BackupSeries, now: Instant) {
-        if self.last_full_started.0 != backup_series.full.last_started {
-            self.last_full_started = (backup_series.full.last_started, now);
+        if self.last_full_started.0 != backup_series.full_backups.last_started_number {
+            self.last_full_started = (backup_series.full_backups.last_started_number, now);
             self.full_backup_attempts += 1;
         }
         if !backup_series.is_full_in_progress() {
@@ -360,7 +369,7 @@ impl ObservedBackups {
             self.backup_interval + series.full_backup_timeout(can_take_incremental).scaled();
         let is_within_timeout = now - self.last_full_started.1
             < timeout * self.full_backup_attempts.clamp(1, TIMEOUT_FACTOR_MAX);
-        series.state.is_full_in_progress()
+        series.backup_series.is_full_in_progress()
             && self.last_full_started.0 != self.last_failed_number
             && is_within_timeout
     }
@@ -372,20 +381,20 @@ impl ObservedBackups {
 
     /// Whether some gateway appears to be taking a backup. The timeout scales with the size of the
     /// last backup.
-    fn is_backup_in_progress(&self, backups: &Backups, now: Instant) -> bool {
-        let bytes = backups.newest().map_or(0, |backup| backup.bytes);
-        let timeout =
-            self.backup_interval + Duration::from_secs(bytes / EXPECTED_BACKUP_RATE_MIN).scaled();
+    fn is_backup_in_progress(&self, backups: &BackupCatalog, now: Instant) -> bool {
+        let newest_backup_bytes = backups.newest().map_or(0, |backup| backup.bytes);
+        let timeout = self.backup_interval
+            + Duration::from_secs(newest_backup_bytes / EXPECTED_BACKUP_RATE_MIN).scaled();
         // Ignore an unfinished full backup: it is slow, and does not block incremental ones.
-        let is_unfinished = backups.last_started > backups.highest_number()
-            && backups.last_started != self.last_full_started.0;
+        let is_unfinished = backups.last_started_number > backups.highest_number()
+            && backups.last_started_number != self.last_full_started.0;
         is_unfinished
-            && backups.last_started != self.last_failed_number
+            && backups.last_started_number != self.last_failed_number
             && now - self.last_started.1 < timeout
     }
 
     /// Whether the next backup is due.
-    fn is_backup_due(&self, backups: &Backups, now: Instant) -> bool {
+    fn is_backup_due(&self, backups: &BackupCatalog, now: Instant) -> bool {
         if self.is_backup_in_progress(backups, now) || !self.is_backoff_over(now) {
             return false;
         }
@@ -403,15 +412,15 @@ mod tests {
 
     const INTERVAL: Duration = Duration::from_secs(600);
 
-    fn backups_with(last_started: u64, bytes: u64) -> Backups {
+    fn backups_with(last_started: u64, bytes: u64) -> BackupCatalog {
         let newest_backup = BackupInfo {
             number: 4,
             taken_ms: 1,
             bytes,
-            applied: Vec::new(),
+            applied_indexes: Vec::new(),
         };
-        Backups {
-            last_started,
+        BackupCatalog {
+            last_started_number: last_started,
             retained: vec![newest_backup],
         }
     }
@@ -424,7 +433,7 @@ mod tests {
                 backups_with(5, bytes),
                 ObservedBackups::new(INTERVAL, start_time),
             );
-            observed_backups.observe(&backups, start_time);
+            observed_backups.observe_backups(&backups, start_time);
             assert!(!observed_backups.is_backup_due(&backups, start_time));
             assert!(
                 !observed_backups
@@ -444,12 +453,12 @@ mod tests {
         let mut backup_series = BackupSeries::default();
         for attempt in 1..=3 {
             (
-                backup_series.backups.last_started,
-                backup_series.full.last_started,
+                backup_series.backups.last_started_number,
+                backup_series.full_backups.last_started_number,
             ) = (attempt, attempt);
             observed_backups.observe_full_backups(&backup_series, start_time);
             let series = SeriesStatus {
-                state: backup_series.clone(),
+                backup_series: backup_series.clone(),
                 supports_increments: true,
                 retention: Duration::ZERO,
             };
@@ -473,7 +482,7 @@ mod tests {
         let mut observed_backups = ObservedBackups::new(INTERVAL, now);
         for (number, minutes) in (5..).zip([1, 2, 4, 8, 10, 10]) {
             let backups = backups_with(number, 1 << 20);
-            observed_backups.observe(&backups, now);
+            observed_backups.observe_backups(&backups, now);
             assert!(
                 !observed_backups.is_backup_due(&backups, now),
                 "no backup is due while another gateway may be taking one"
@@ -486,7 +495,7 @@ mod tests {
             now += backoff;
             assert!(observed_backups.is_backup_due(&backups, now));
         }
-        observed_backups.observe(&backups_with(11, 1 << 20), now);
+        observed_backups.observe_backups(&backups_with(11, 1 << 20), now);
         assert!(
             !observed_backups.is_backup_due(&backups_with(11, 1 << 20), now),
             "another gateway is taking a backup"

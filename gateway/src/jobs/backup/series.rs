@@ -27,7 +27,7 @@ const INCREMENTS_SIZE_DIVISOR: u64 = 2;
 const INCREMENTS_BYTES_MIN: u64 = 64 << 20;
 /// A throttled full backup is paced to take this long, but never runs slower than
 /// `FULL_BACKUP_RATE_MIN`.
-const FULL_TARGET_DURATION: Duration = Duration::from_hours(3);
+const FULL_BACKUP_TARGET_DURATION: Duration = Duration::from_hours(3);
 /// Minimum rate of a full backup, in bytes per second.
 const FULL_BACKUP_RATE_MIN: u64 = 8 << 20;
 /// Rate of a full backup, in bytes per second, when no increment can be taken until it completes.
@@ -35,7 +35,7 @@ const URGENT_FULL_BACKUP_RATE: u64 = 64 << 20;
 
 /// The metadata service's list of backups, and the settings needed to plan the next one.
 pub(super) struct SeriesStatus {
-    pub(super) state: BackupSeries,
+    pub(super) backup_series: BackupSeries,
     /// Whether incremental backups are supported (cluster feature level 3 and later).
     pub(super) supports_increments: bool,
     /// How long a backup stays restorable, unless the limit on the number of backups removes it
@@ -54,7 +54,7 @@ impl SeriesStatus {
                 ..BackupSeries::default()
             };
             return Ok(Self {
-                state: backup_series,
+                backup_series,
                 supports_increments: false,
                 retention,
             });
@@ -65,7 +65,7 @@ impl SeriesStatus {
             .await?
         {
             ClusterResponse::BackupSeries(backup_series) => Ok(Self {
-                state: backup_series,
+                backup_series,
                 supports_increments: true,
                 retention,
             }),
@@ -79,12 +79,12 @@ impl SeriesStatus {
     /// in each metadata group other than group 0.
     pub(super) fn increment_base(&self) -> Option<(&BackupInfo, GroupLogIndexes)> {
         let newest_backup = self
-            .state
+            .backup_series
             .backups
             .newest()
-            .filter(|_| self.state.full.series != 0)?;
+            .filter(|_| self.backup_series.full_backups.series_id != 0)?;
         Some((newest_backup, backup_log_indexes(newest_backup)))
-            .filter(|(_, positions)| !positions.is_empty())
+            .filter(|(_, log_indexes)| !log_indexes.is_empty())
     }
 
     /// Whether a full backup is needed, because the increments are too many or too large, or
@@ -95,7 +95,7 @@ impl SeriesStatus {
             return true;
         };
         let increments = self
-            .state
+            .backup_series
             .backups
             .retained
             .iter()
@@ -111,25 +111,25 @@ impl SeriesStatus {
     }
 
     fn newest_full_backup(&self) -> Option<&FullBackup> {
-        self.state.full.retained.last()
+        self.backup_series.full_backups.retained.last()
     }
 
     /// Returns the rate limit of a full backup in bytes per second, which depends on whether
     /// increments continue meanwhile.
-    pub(super) fn full_backup_rate_limit(&self, can_take_incremental: bool) -> u64 {
+    pub(super) fn full_backup_rate_limit(&self, can_take_increment: bool) -> u64 {
         match self.newest_full_backup() {
-            Some(full_backup) if can_take_incremental => {
-                (full_backup.bytes / FULL_TARGET_DURATION.as_secs()).max(FULL_BACKUP_RATE_MIN)
-            }
+            Some(full_backup) if can_take_increment => (full_backup.bytes
+                / FULL_BACKUP_TARGET_DURATION.as_secs())
+            .max(FULL_BACKUP_RATE_MIN),
             _ => URGENT_FULL_BACKUP_RATE,
         }
     }
 
     /// Returns the time allowed for another gateway's full backup. Before the first full backup of
     /// a series, the size is estimated from the largest existing backup.
-    pub(super) fn full_backup_timeout(&self, can_take_incremental: bool) -> Duration {
+    pub(super) fn full_backup_timeout(&self, can_take_increment: bool) -> Duration {
         let largest_backup_bytes = || {
-            self.state
+            self.backup_series
                 .backups
                 .retained
                 .iter()
@@ -140,7 +140,7 @@ impl SeriesStatus {
         let bytes = self
             .newest_full_backup()
             .map_or_else(largest_backup_bytes, |full_backup| full_backup.bytes);
-        Duration::from_secs(2 * bytes / self.full_backup_rate_limit(can_take_incremental))
+        Duration::from_secs(2 * bytes / self.full_backup_rate_limit(can_take_increment))
     }
 }
 
@@ -171,18 +171,18 @@ pub(super) async fn load_lost_disks(gateway: &Gateway) -> Result<Vec<DiskId>, Me
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tenfour_metadata_client::api::Backups;
+    use tenfour_metadata_client::api::BackupCatalog;
     use tenfour_metadata_client::api::backup::FullBackups;
     use tenfour_types::MetaGroupId;
 
     /// Builds a series with one full backup and increments of the given sizes.
     fn test_series(full_bytes: u64, increment_sizes: &[u64]) -> SeriesStatus {
-        let applied = vec![(MetaGroupId(0), 3), (MetaGroupId(1), 30)];
+        let log_indexes = vec![(MetaGroupId(0), 3), (MetaGroupId(1), 30)];
         let to_backup_info = |(number, bytes)| BackupInfo {
             number,
             taken_ms: 1,
             bytes,
-            applied: applied.clone(),
+            applied_indexes: log_indexes.clone(),
         };
         let backup_infos = (1..)
             .zip(
@@ -194,26 +194,26 @@ mod tests {
             .collect();
         let full_backup = FullBackup {
             number: 1,
-            started_after: 0,
+            started_after_number: 0,
             taken_ms: 1,
             bytes: full_bytes,
             lost_disks: vec![DiskId(4)],
         };
         let full_backups = FullBackups {
-            last_started: 1,
-            started_after: 0,
-            series: 7,
+            last_started_number: 1,
+            started_after_number: 0,
+            series_id: 7,
             retained: vec![full_backup],
         };
         let backup_series = BackupSeries {
-            backups: Backups {
-                last_started: 9,
+            backups: BackupCatalog {
+                last_started_number: 9,
                 retained: backup_infos,
             },
-            full: full_backups,
+            full_backups,
         };
         SeriesStatus {
-            state: backup_series,
+            backup_series,
             supports_increments: true,
             retention: Duration::ZERO,
         }
@@ -235,9 +235,9 @@ mod tests {
     #[test]
     fn increment_builds_on_newest_backup_of_same_series() {
         let mut series = test_series(60 << 30, &[9]);
-        let (newest_backup, positions) = series.increment_base().unwrap();
+        let (newest_backup, log_indexes) = series.increment_base().unwrap();
         assert_eq!(
-            (newest_backup.number, positions),
+            (newest_backup.number, log_indexes),
             (2, GroupLogIndexes::from([(MetaGroupId(1), 30)]))
         );
         assert_eq!(
@@ -247,12 +247,12 @@ mod tests {
             ),
             (FULL_BACKUP_RATE_MIN, 4)
         );
-        series.state.full.series = 0;
+        series.backup_series.full_backups.series_id = 0;
         assert!(
             series.increment_base().is_none() && series.full_backup_timeout(false).as_secs() < 3600
         );
         let timeout = series.full_backup_timeout(false);
-        series.state.full.retained.clear();
+        series.backup_series.full_backups.retained.clear();
         assert_eq!(
             series.full_backup_timeout(false),
             timeout,

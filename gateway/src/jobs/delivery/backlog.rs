@@ -118,9 +118,9 @@ impl BacklogState {
 mod tests {
     use super::*;
 
-    fn backlog(delivered_below: u64) -> EventBacklog {
+    fn test_backlog(delivered_below: u64) -> EventBacklog {
         EventBacklog {
-            pending: 9,
+            pending_count: 9,
             delivered_below,
             ..EventBacklog::default()
         }
@@ -130,7 +130,7 @@ mod tests {
     fn next_gateway_takes_over_only_while_backlog_is_stalled() {
         let start_time = Instant::now();
         let time_at = |seconds| start_time + Duration::from_secs(seconds);
-        let mut state = BacklogState::new(&backlog(5), start_time);
+        let mut state = BacklogState::new(&test_backlog(5), start_time);
         assert_eq!(
             [0, 1].map(|rank| state.next_action(rank, true, time_at(1))),
             [BacklogAction::Deliver, BacklogAction::Wait]
@@ -142,13 +142,13 @@ mod tests {
         state.is_attempt_running = true;
         assert_eq!(state.next_action(1, true, time_at(61)), BacklogAction::Wait);
         state.record_attempt(9, false, time_at(62));
-        state.observe_progress(&backlog(9), time_at(62));
+        state.observe_progress(&test_backlog(9), time_at(62));
         assert_eq!(
             state.next_action(1, true, time_at(62)),
             BacklogAction::Deliver,
             "the gateway that took over continues"
         );
-        state.observe_progress(&backlog(12), time_at(63));
+        state.observe_progress(&test_backlog(12), time_at(63));
         assert_eq!(
             state.next_action(1, true, time_at(63)),
             BacklogAction::Wait,
@@ -159,7 +159,7 @@ mod tests {
     #[test]
     fn failing_target_is_retried_with_backoff() {
         let mut now = Instant::now();
-        let mut state = BacklogState::new(&backlog(5), now);
+        let mut state = BacklogState::new(&test_backlog(5), now);
         for seconds in [1, 2, 4, 8, 16, 32, 60, 60] {
             state.record_attempt(5, true, now);
             assert_eq!(
@@ -179,7 +179,7 @@ mod tests {
     #[test]
     fn events_for_unknown_target_are_kept_for_an_hour() {
         let start_time = Instant::now();
-        let state = BacklogState::new(&backlog(5), start_time);
+        let state = BacklogState::new(&test_backlog(5), start_time);
         assert_eq!(
             state.next_action(0, false, start_time + Duration::from_secs(3600)),
             BacklogAction::Wait

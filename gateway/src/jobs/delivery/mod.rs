@@ -26,8 +26,10 @@ use tenfour_metadata_client::api::{
     ClusterQuery, ClusterResponse, Envelope, IndexCommand, IndexQuery, IndexResponse,
 };
 use tenfour_metadata_client::{Metadata, MetadataError};
-use tenfour_ops::counters::Counters;
-use tenfour_ops::notification::{DOCUMENT_NAME, NotificationRules, Rule, parse_arn};
+use tenfour_ops::counters::GatewayCounters;
+use tenfour_ops::notification::{
+    DOCUMENT_NAME, NotificationRule, NotificationRules, parse_event_target_arn,
+};
 use tenfour_outbound::events::{EventTargets, SendError};
 use tenfour_types::{CommandId, ConfigVersion, LeaseId, MetaGroupId, Scaled as _};
 use tokio::task::{JoinHandle, JoinSet};
@@ -52,9 +54,9 @@ const EVENTS_PER_PAGE: u32 = 500;
 const LANE_COUNT: usize = 16;
 
 /// Handle to the background delivery task, which stops when this is dropped.
-pub struct EventDelivery(JoinHandle<()>);
+pub struct EventDeliveryHandle(JoinHandle<()>);
 
-impl Drop for EventDelivery {
+impl Drop for EventDeliveryHandle {
     fn drop(&mut self) {
         self.0.abort();
     }
@@ -62,14 +64,14 @@ impl Drop for EventDelivery {
 
 impl Gateway {
     /// Starts delivering events, in cooperation with the cluster's other gateways.
-    pub fn deliver_events(&self) -> EventDelivery {
-        let delivery = DeliveryTask {
+    pub fn start_event_delivery(&self) -> EventDeliveryHandle {
+        let task = DeliveryTask {
             gateway: self.clone(),
             backlogs: HashMap::new(),
             page_deliveries: JoinSet::new(),
             live_gateways: (None, Vec::new()),
         };
-        EventDelivery(tokio::spawn(delivery.run()))
+        EventDeliveryHandle(tokio::spawn(task.run()))
     }
 }
 
@@ -110,7 +112,7 @@ impl DeliveryTask {
                     IDLE_POLL_INTERVAL
                 }
                 .scaled();
-            if let Err(error) = self.poll().await {
+            if let Err(error) = self.poll_outboxes().await {
                 tracing::debug!(%error, "failed to read the event backlogs");
             }
             while Instant::now() < next_poll_at {
@@ -135,8 +137,8 @@ impl DeliveryTask {
     }
 
     /// Records the result of a page. Returns whether the next page can be delivered immediately.
-    fn record_outcome(&mut self, job_result: Option<(BacklogId, PageOutcome)>) -> bool {
-        let Some((backlog_id, outcome)) = job_result else {
+    fn record_outcome(&mut self, task_result: Option<(BacklogId, PageOutcome)>) -> bool {
+        let Some((backlog_id, outcome)) = task_result else {
             // A page delivery task panicked. Its backlog is unknown, so reset the state of all
             // backlogs.
             self.backlogs.clear();
@@ -151,7 +153,7 @@ impl DeliveryTask {
         has_more
     }
 
-    async fn poll(&mut self) -> Result<(), MetadataError> {
+    async fn poll_outboxes(&mut self) -> Result<(), MetadataError> {
         let metadata = self.gateway.metadata().clone();
         let page_queries = metadata.index_groups().into_iter().map(async |group| {
             let page = read_event_page(&metadata, group, "", 0).await?;
@@ -163,9 +165,10 @@ impl DeliveryTask {
                 Ok((group, backlogs)) => {
                     let non_empty_backlogs = backlogs
                         .into_iter()
-                        .filter(|(_, backlog)| backlog.pending > 0);
+                        .filter(|(_, backlog)| backlog.pending_count > 0);
                     pending_backlogs.extend(
-                        non_empty_backlogs.map(|(target, backlog)| ((group, target), backlog)),
+                        non_empty_backlogs
+                            .map(|(event_target, backlog)| ((group, event_target), backlog)),
                     );
                 }
                 Err(error) => last_error = Some(error),
@@ -200,13 +203,13 @@ impl DeliveryTask {
             .await?
         {
             let is_alive = |lease: &LeaseId| {
-                let heartbeat_age_ms = status.holders_silent_ms.get(lease).copied();
+                let heartbeat_age_ms = status.holder_silence_ms.get(lease).copied();
                 heartbeat_age_ms.is_none_or(|heartbeat_age_ms| {
                     Duration::from_millis(heartbeat_age_ms) < LIVENESS_TIMEOUT.scaled()
                 })
             };
             let live_gateways = status
-                .gateways()
+                .gateway_leases()
                 .filter(|(_, name)| !name.ends_with(super::COMMAND_GATEWAY_SUFFIX))
                 .map(|(lease, _)| lease)
                 .filter(is_alive)
@@ -232,8 +235,8 @@ impl DeliveryTask {
         );
         let is_target_configured = self.gateway.shared.event_targets.contains(&backlog_id.1);
         let action = state.next_action(own_rank, is_target_configured, now);
-        let is_abandoned =
-            action == BacklogAction::Discard && !has_rule_for(&self.gateway, &backlog_id.1);
+        let is_abandoned = action == BacklogAction::Discard
+            && !has_notification_rule_for(&self.gateway, &backlog_id.1);
         if action != BacklogAction::Deliver && !is_abandoned {
             return;
         }
@@ -250,10 +253,10 @@ impl DeliveryTask {
                 event_target: &backlog_id.1,
             };
             let outcome = if is_abandoned {
-                worker.discard(&backlog).await
+                worker.discard_page(&backlog).await
             } else {
                 worker
-                    .deliver(&backlog, delivered_out_of_order, rejections)
+                    .deliver_page(&backlog, delivered_out_of_order, rejections)
                     .await
             };
             let outcome = outcome.unwrap_or_else(|error| {
@@ -279,36 +282,38 @@ impl DeliveryTask {
 /// is the primary.
 fn rendezvous_rank(
     live_gateways: &[LeaseId],
-    own_lease: LeaseId,
-    (group, target): &BacklogId,
+    own_lease_id: LeaseId,
+    (group, event_target): &BacklogId,
 ) -> u32 {
     let rendezvous_hash =
-        |lease: LeaseId| xxh3_64(format!("{} {} {target}", lease.0, group.0).as_bytes());
+        |lease: LeaseId| xxh3_64(format!("{} {} {event_target}", lease.0, group.0).as_bytes());
     let higher_ranked_gateways = live_gateways.iter().filter(|lease| {
-        **lease != own_lease && rendezvous_hash(**lease) < rendezvous_hash(own_lease)
+        **lease != own_lease_id && rendezvous_hash(**lease) < rendezvous_hash(own_lease_id)
     });
     u32::try_from(higher_ranked_gateways.count()).unwrap_or(u32::MAX)
 }
 
 /// Whether any bucket has a notification rule for this event target.
-fn has_rule_for(gateway: &Gateway, target: &str) -> bool {
+fn has_notification_rule_for(gateway: &Gateway, event_target: &str) -> bool {
     let config = gateway.metadata().config();
-    let matches_target = |rule: &Rule| parse_arn(&rule.arn).is_some_and(|(name, _)| name == target);
+    let matches_target = |rule: &NotificationRule| {
+        parse_event_target_arn(&rule.arn).is_some_and(|(name, _)| name == event_target)
+    };
     let buckets = config.buckets_with_document(DOCUMENT_NAME);
     let mut bucket_rules = buckets
         .keys()
-        .filter_map(|bucket_id| NotificationRules::for_bucket(config.settings.get(bucket_id)?));
+        .filter_map(|bucket_id| NotificationRules::from_settings(config.settings.get(bucket_id)?));
     bucket_rules.any(|rules| rules.0.iter().any(matches_target))
 }
 
 async fn read_event_page(
     metadata: &Metadata,
     group: MetaGroupId,
-    target: &str,
+    event_target: &str,
     limit: u32,
 ) -> Result<EventPage, MetadataError> {
     let query = IndexQuery::Events {
-        target: target.to_owned(),
+        notification_target: event_target.to_owned(),
         limit,
     };
     match metadata.query(group, query).await?.response {
@@ -330,15 +335,15 @@ struct PageWorker<'a> {
 /// Results for the events of one lane.
 #[derive(Default)]
 struct LaneOutcome {
-    accepted_events: Vec<u64>,
-    rejected_events: Vec<u64>,
+    accepted_event_numbers: Vec<u64>,
+    rejected_event_numbers: Vec<u64>,
     /// Errors by event sequence number: one for each rejected event, and one for the event that
     /// stopped the lane.
     errors: Vec<(u64, SendError)>,
 }
 
 impl PageWorker<'_> {
-    async fn deliver(
+    async fn deliver_page(
         &self,
         backlog: &EventBacklog,
         mut delivered_out_of_order: BTreeSet<u64>,
@@ -362,24 +367,28 @@ impl PageWorker<'_> {
                 .into_iter()
                 .for_each(|lane| lane.push(event));
         }
-        let lane_outcomes =
-            join_all(lanes.into_iter().map(|lane| self.send(lane, &rejections))).await;
+        let lane_outcomes = join_all(
+            lanes
+                .into_iter()
+                .map(|lane| self.send_lane(lane, &rejections)),
+        )
+        .await;
         let any_accepted = lane_outcomes
             .iter()
-            .any(|lane| !lane.accepted_events.is_empty());
-        let rejected_events: Vec<u64> = lane_outcomes
+            .any(|lane| !lane.accepted_event_numbers.is_empty());
+        let rejected_event_numbers: Vec<u64> = lane_outcomes
             .iter()
-            .flat_map(|lane| &lane.rejected_events)
+            .flat_map(|lane| &lane.rejected_event_numbers)
             .copied()
             .collect();
-        let newly_dropped_events =
-            rejections.record(&rejected_events, any_accepted, Instant::now());
+        let newly_dropped_numbers =
+            rejections.record_attempt(&rejected_event_numbers, any_accepted, Instant::now());
         let mut errors = BTreeMap::new();
         for lane in lane_outcomes {
-            delivered_out_of_order.extend(lane.accepted_events);
+            delivered_out_of_order.extend(lane.accepted_event_numbers);
             errors.extend(lane.errors);
         }
-        for event_number in newly_dropped_events {
+        for event_number in newly_dropped_numbers {
             if let Some(error) = errors.remove(&event_number) {
                 tracing::warn!(
                     target = self.event_target,
@@ -424,25 +433,28 @@ impl PageWorker<'_> {
     /// Sends a lane's events in order, and stops at the first failure. The exception is an event
     /// that the target has kept rejecting for a long time (see [`RejectedEvents::is_overdue`]): the
     /// lane continues past it.
-    async fn send(&self, events: Vec<&Event>, rejections: &RejectedEvents) -> LaneOutcome {
-        let (targets, counters): (&EventTargets, &Arc<Counters>) = (
+    async fn send_lane(&self, events: Vec<&Event>, rejections: &RejectedEvents) -> LaneOutcome {
+        let (targets, counters): (&EventTargets, &Arc<GatewayCounters>) = (
             &self.gateway.shared.event_targets,
             &self.gateway.shared.counters,
         );
         let mut outcome = LaneOutcome::default();
         for event in events {
-            let key = format!("{}/{}", event.notification.bucket, event.key.as_str());
+            let bucket_and_key = format!("{}/{}", event.notification.bucket, event.key.as_str());
             let message = record::format_message(event, targets.region());
-            let Err(error) = targets.send(self.event_target, &key, message).await else {
+            let Err(error) = targets
+                .send(self.event_target, &bucket_and_key, message)
+                .await
+            else {
                 counters.events_delivered.fetch_add(1, Ordering::Relaxed);
-                outcome.accepted_events.push(event.number);
+                outcome.accepted_event_numbers.push(event.number);
                 continue;
             };
             counters.events_failed.fetch_add(1, Ordering::Relaxed);
             let is_rejected = error.is_rejection();
             outcome.errors.push((event.number, error));
             if is_rejected {
-                outcome.rejected_events.push(event.number);
+                outcome.rejected_event_numbers.push(event.number);
             }
             if !is_rejected || !rejections.is_overdue(event.number, Instant::now()) {
                 break;
@@ -452,7 +464,7 @@ impl PageWorker<'_> {
     }
 
     /// Drops a page of events whose event target is no longer configured.
-    async fn discard(&self, backlog: &EventBacklog) -> Result<PageOutcome, MetadataError> {
+    async fn discard_page(&self, backlog: &EventBacklog) -> Result<PageOutcome, MetadataError> {
         let EventPage { events, .. } = read_event_page(
             self.gateway.metadata(),
             self.group,
@@ -489,13 +501,13 @@ impl PageWorker<'_> {
         &self,
         delivered_below: u64,
         error_message: String,
-        dropped_events: Vec<u64>,
+        dropped_event_numbers: Vec<u64>,
     ) -> Result<(), MetadataError> {
         let command = IndexCommand::RemoveEvents {
             notification_target: self.event_target.to_owned(),
-            below: delivered_below,
+            below_event_number: delivered_below,
             error: error_message,
-            dropped: dropped_events,
+            dropped_event_numbers,
         };
         let command_id = CommandId {
             lease: LeaseId(0),

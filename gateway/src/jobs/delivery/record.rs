@@ -10,13 +10,13 @@ use tenfour_ops::notification;
 /// Builds the message for one event. For events on the same key, the message's `sequencer` field
 /// increases lexicographically over time.
 pub(super) fn format_message(event: &Event, region: &str) -> Bytes {
-    let event_details = &event.notification;
-    let event_name = notification::event_name(event_details.kind).trim_start_matches("s3:");
+    let details = &event.notification;
+    let event_name = notification::event_name(details.kind).trim_start_matches("s3:");
     let mut object = Map::new();
     object.insert("key".into(), encode_key(event.key.as_str()).into());
     if let Some(etag) = event
         .etag
-        .filter(|_| version_exists_after_event(event_details.kind))
+        .filter(|_| version_exists_after_event(details.kind))
     {
         object.insert("size".into(), event.size.into());
         object.insert("eTag".into(), etag.to_string().into());
@@ -27,27 +27,27 @@ pub(super) fn format_message(event: &Event, region: &str) -> Bytes {
     object.insert("sequencer".into(), format!("{:016X}", event.number).into());
     // The AWS SDKs' event parsers require `sourceIPAddress` to be either an IP address or
     // `s3.amazonaws.com`, which S3 uses for its own actions.
-    let source_address = match event_details.kind {
+    let source_address = match details.kind {
         EventKind::Expired | EventKind::ExpiredMarkerCreated => "s3.amazonaws.com",
-        _ if event_details.address.is_empty() => "0.0.0.0",
-        _ => event_details.address.as_str(),
+        _ if details.address.is_empty() => "0.0.0.0",
+        _ => details.address.as_str(),
     };
     let record = json!({
-        "eventVersion": event_version(event_details.kind),
+        "eventVersion": event_version(details.kind),
         "eventSource": "aws:s3",
         "awsRegion": region,
-        "eventTime": iso_date(event_details.timestamp_ms),
+        "eventTime": iso_date(details.timestamp_ms),
         "eventName": event_name,
-        "userIdentity": { "principalId": event_details.user },
+        "userIdentity": { "principalId": details.user },
         "requestParameters": { "sourceIPAddress": source_address },
-        "responseElements": { "x-amz-request-id": event_details.request_id, "x-amz-id-2": event_details.request_id },
+        "responseElements": { "x-amz-request-id": details.request_id, "x-amz-id-2": details.request_id },
         "s3": {
             "s3SchemaVersion": "1.0",
-            "configurationId": event_details.rule,
+            "configurationId": details.rule_id,
             "bucket": {
-                "name": event_details.bucket,
-                "ownerIdentity": { "principalId": event_details.owner },
-                "arn": format!("arn:aws:s3:::{}", event_details.bucket),
+                "name": details.bucket,
+                "ownerIdentity": { "principalId": details.owner },
+                "arn": format!("arn:aws:s3:::{}", details.bucket),
             },
             "object": Value::Object(object),
         },
@@ -103,8 +103,8 @@ mod tests {
             timestamp_ms: 1_700_000_000_123,
             bucket: "photos".into(),
             owner: "alice".into(),
-            rule: "all".into(),
-            target: "audit".into(),
+            rule_id: "all".into(),
+            target_name: "audit".into(),
         };
         let event = Event {
             number: 258,

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 
 /// An event is dropped only after this many rejections, spanning at least
 /// `REJECTED_DURATION_BEFORE_DROP`.
-const ATTEMPTS_BEFORE_DROP: u32 = 5;
+const REJECTIONS_BEFORE_DROP: u32 = 5;
 const REJECTED_DURATION_BEFORE_DROP: Duration = Duration::from_secs(60);
 
 /// The rejected events of one backlog (the queue of undelivered events for one event target).
@@ -26,11 +26,11 @@ pub(super) struct RejectedEvents {
     /// Events that were rejected but not dropped, by sequence number.
     histories: BTreeMap<u64, RejectionHistory>,
     /// Sequence numbers of the dropped events that are still in the backlog.
-    dropped_events: BTreeSet<u64>,
+    dropped_numbers: BTreeSet<u64>,
 }
 
 struct RejectionHistory {
-    attempts: u32,
+    rejection_count: u32,
     first_rejected_at: Instant,
     /// Whether the target has accepted another event since the first rejection.
     target_accepts_others: bool,
@@ -38,12 +38,12 @@ struct RejectionHistory {
 
 impl RejectedEvents {
     /// Whether the event's next rejection would reach both thresholds for dropping it:
-    /// `ATTEMPTS_BEFORE_DROP` and `REJECTED_DURATION_BEFORE_DROP`. Later events may then be sent
+    /// `REJECTIONS_BEFORE_DROP` and `REJECTED_DURATION_BEFORE_DROP`. Later events may then be sent
     /// ahead of it.
     pub(super) fn is_overdue(&self, event_number: u64, now: Instant) -> bool {
-        let is_overdue = |rejection: &RejectionHistory| {
-            rejection.attempts + 1 >= ATTEMPTS_BEFORE_DROP
-                && now.duration_since(rejection.first_rejected_at)
+        let is_overdue = |history: &RejectionHistory| {
+            history.rejection_count + 1 >= REJECTIONS_BEFORE_DROP
+                && now.duration_since(history.first_rejected_at)
                     >= REJECTED_DURATION_BEFORE_DROP.scaled()
         };
         self.histories.get(&event_number).is_some_and(is_overdue)
@@ -51,13 +51,13 @@ impl RejectedEvents {
 
     /// Records which events the target rejected in a delivery attempt, and whether it accepted any
     /// others. Returns the sequence numbers of the events to drop.
-    pub(super) fn record(
+    pub(super) fn record_attempt(
         &mut self,
-        rejected_events: &[u64],
+        rejected_numbers: &[u64],
         any_accepted: bool,
         now: Instant,
     ) -> Vec<u64> {
-        let overdue_events: Vec<u64> = rejected_events
+        let overdue_numbers: Vec<u64> = rejected_numbers
             .iter()
             .copied()
             .filter(|number| self.is_overdue(*number, now))
@@ -67,43 +67,43 @@ impl RejectedEvents {
         // started to reject everything.
         self.histories
             .values_mut()
-            .for_each(|rejection| rejection.target_accepts_others |= any_accepted);
-        for number in rejected_events {
-            let first_rejection = RejectionHistory {
-                attempts: 0,
+            .for_each(|history| history.target_accepts_others |= any_accepted);
+        for number in rejected_numbers {
+            let new_history = RejectionHistory {
+                rejection_count: 0,
                 first_rejected_at: now,
                 target_accepts_others: false,
             };
             self.histories
                 .entry(*number)
-                .or_insert(first_rejection)
-                .attempts += 1;
+                .or_insert(new_history)
+                .rejection_count += 1;
         }
         let target_accepted_other_events = |number: &u64| {
             self.histories
                 .get(number)
-                .is_some_and(|rejection| rejection.target_accepts_others)
+                .is_some_and(|history| history.target_accepts_others)
         };
-        let events_to_drop: Vec<u64> = overdue_events
+        let numbers_to_drop: Vec<u64> = overdue_numbers
             .into_iter()
             .filter(target_accepted_other_events)
             .collect();
-        for number in &events_to_drop {
+        for number in &numbers_to_drop {
             self.histories.remove(number);
         }
-        self.dropped_events.extend(&events_to_drop);
-        events_to_drop
+        self.dropped_numbers.extend(&numbers_to_drop);
+        numbers_to_drop
     }
 
     /// Returns the dropped events with numbers below `end_number`.
     pub(super) fn dropped_below(&self, end_number: u64) -> Vec<u64> {
-        self.dropped_events.range(..end_number).copied().collect()
+        self.dropped_numbers.range(..end_number).copied().collect()
     }
 
     /// Forgets all events with numbers below `end_number`.
     pub(super) fn trim_below(&mut self, end_number: u64) {
         self.histories = self.histories.split_off(&end_number);
-        self.dropped_events = self.dropped_events.split_off(&end_number);
+        self.dropped_numbers = self.dropped_numbers.split_off(&end_number);
     }
 }
 
@@ -118,10 +118,14 @@ mod tests {
         let mut rejections = RejectedEvents::default();
         for seconds in [0, 1, 3, 7, 15, 31, 59] {
             assert!(!rejections.is_overdue(7, time_at(seconds)), "{seconds}");
-            assert!(rejections.record(&[7], true, time_at(seconds)).is_empty());
+            assert!(
+                rejections
+                    .record_attempt(&[7], true, time_at(seconds))
+                    .is_empty()
+            );
         }
         assert!(rejections.is_overdue(7, time_at(60)) && !rejections.is_overdue(8, time_at(60)));
-        assert_eq!(rejections.record(&[7, 8], false, time_at(60)), [7]);
+        assert_eq!(rejections.record_attempt(&[7, 8], false, time_at(60)), [7]);
         assert_eq!(
             (rejections.dropped_below(7), rejections.dropped_below(8)),
             (vec![], vec![7])
@@ -137,7 +141,7 @@ mod tests {
         for hour in 0..30 {
             assert!(
                 rejections
-                    .record(&[7], false, start_time + Duration::from_secs(3600 * hour))
+                    .record_attempt(&[7], false, start_time + Duration::from_secs(3600 * hour))
                     .is_empty()
             );
         }
@@ -147,7 +151,7 @@ mod tests {
             "later events must be tried ahead of the rejected one"
         );
         assert_eq!(
-            rejections.record(&[7], true, now),
+            rejections.record_attempt(&[7], true, now),
             [7],
             "the event is dropped once a later one is accepted"
         );
@@ -157,11 +161,11 @@ mod tests {
     fn acceptance_before_first_rejection_is_ignored() {
         let start_time = Instant::now();
         let mut rejections = RejectedEvents::default();
-        assert!(rejections.record(&[7], true, start_time).is_empty());
+        assert!(rejections.record_attempt(&[7], true, start_time).is_empty());
         for hour in 1..30 {
             assert!(
                 rejections
-                    .record(
+                    .record_attempt(
                         &[7, 8],
                         false,
                         start_time + Duration::from_secs(3600 * hour)
@@ -177,10 +181,10 @@ mod tests {
         let mut rejections = RejectedEvents::default();
         for minute in 0..4 {
             let now = start_time + Duration::from_secs(60 * minute);
-            assert!(rejections.record(&[7], true, now).is_empty());
+            assert!(rejections.record_attempt(&[7], true, now).is_empty());
         }
         assert_eq!(
-            rejections.record(&[7], true, start_time + Duration::from_secs(240)),
+            rejections.record_attempt(&[7], true, start_time + Duration::from_secs(240)),
             [7]
         );
     }

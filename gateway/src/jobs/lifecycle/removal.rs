@@ -11,8 +11,8 @@ use tenfour_metadata_client::api::index::{
     DeleteConditions, EventKind, EventNotification, IndexSuccess, NewVersion,
 };
 use tenfour_metadata_client::api::{Bucket, Config, IndexCommand, Precondition, UploadView};
-use tenfour_ops::counters::Counters;
-use tenfour_ops::lifecycle::{DOCUMENT_NAME, ExpiredEntry, Lifecycle};
+use tenfour_ops::counters::GatewayCounters;
+use tenfour_ops::lifecycle::{DOCUMENT_NAME, ExpiredEntry, LifecycleConfig};
 use tenfour_ops::transfer::{AccessError, Authorize, AuthorizedBucket};
 use tenfour_types::bugs::{Bug, is_planted};
 use tenfour_types::{Attributes, ObjectKey, VersionRef};
@@ -23,7 +23,7 @@ use tenfour_types::{Attributes, ObjectKey, VersionRef};
 pub(super) struct BucketWithRules {
     pub(super) bucket: Bucket,
     pub(super) settings: Arc<BucketSettings>,
-    pub(super) rules: Arc<Lifecycle>,
+    pub(super) rules: Arc<LifecycleConfig>,
 }
 
 impl Authorize for BucketWithRules {
@@ -46,12 +46,12 @@ impl Authorize for BucketWithRules {
 }
 
 /// An expired version or upload.
-pub(super) enum Removal {
+pub(super) enum ExpiredItem {
     Version(ExpiredEntry),
     Upload(UploadView),
 }
 
-impl Removal {
+impl ExpiredItem {
     fn key(&self) -> &str {
         match self {
             Self::Version(
@@ -64,18 +64,20 @@ impl Removal {
     }
 
     /// Returns the counter for this kind of removal.
-    fn counter<'a>(&self, counters: &'a Counters) -> &'a AtomicU64 {
+    fn counter<'a>(&self, counters: &'a GatewayCounters) -> &'a AtomicU64 {
         match self {
-            Self::Version(ExpiredEntry::Object(_)) => &counters.lifecycle_objects,
-            Self::Version(ExpiredEntry::Version(_)) => &counters.lifecycle_versions,
-            Self::Version(ExpiredEntry::LoneDeleteMarker(_)) => &counters.lifecycle_markers,
-            Self::Upload(_) => &counters.lifecycle_uploads,
+            Self::Version(ExpiredEntry::Object(_)) => &counters.lifecycle_expired_objects,
+            Self::Version(ExpiredEntry::Version(_)) => &counters.lifecycle_expired_versions,
+            Self::Version(ExpiredEntry::LoneDeleteMarker(_)) => {
+                &counters.lifecycle_removed_delete_markers
+            }
+            Self::Upload(_) => &counters.lifecycle_aborted_uploads,
         }
     }
 
     fn to_command(
         &self,
-        rules: &Lifecycle,
+        rules: &LifecycleConfig,
         bucket: &AuthorizedBucket,
         key: ObjectKey,
         now_ms: u64,
@@ -126,7 +128,7 @@ impl Removal {
         } else {
             EventKind::Expired
         };
-        let notification = bucket.notification(event_kind, &key, now_ms);
+        let notification = bucket.notification_for_change(event_kind, &key, now_ms);
         let marker_params = NewVersion {
             versioning: bucket.settings.versioning,
             nonce: rand::random(),
@@ -135,7 +137,7 @@ impl Removal {
                 kind: EventKind::Expired,
                 ..notification
             }),
-            is_retained_by_default: false,
+            has_default_retention: false,
         };
         IndexCommand::DeleteVersion {
             bucket: bucket.id,
@@ -156,22 +158,28 @@ impl Removal {
 impl LifecycleScanner {
     /// Commits the removal of a version or upload. Returns false if it had changed or could not be
     /// removed.
-    pub(super) async fn remove(
+    pub(super) async fn remove_expired(
         &self,
-        bucket_rules: &BucketWithRules,
-        removal: Removal,
+        bucket_with_rules: &BucketWithRules,
+        expired_item: ExpiredItem,
         now_ms: u64,
     ) -> Result<bool, ScanError> {
-        let Ok(key) = ObjectKey::new(removal.key()) else {
+        let Ok(key) = ObjectKey::new(expired_item.key()) else {
             return Ok(false);
         };
         let make_command = |bucket: &AuthorizedBucket, _| {
-            removal.to_command(&bucket_rules.rules, bucket, key.clone(), now_ms)
+            expired_item.to_command(&bucket_with_rules.rules, bucket, key.clone(), now_ms)
         };
-        match self.gateway.commit(bucket_rules, &key, make_command).await {
-            Ok(IndexSuccess::VersionDeleted { id: None, .. }) => Ok(false),
+        match self
+            .gateway
+            .commit(bucket_with_rules, &key, make_command)
+            .await
+        {
+            Ok(IndexSuccess::VersionDeleted {
+                version_id: None, ..
+            }) => Ok(false),
             Ok(_) => {
-                tenfour_ops::counters::increment(removal.counter(self.gateway.counters()));
+                tenfour_ops::counters::increment(expired_item.counter(self.gateway.counters()));
                 Ok(true)
             }
             // The version or upload was replaced or is locked, or its bucket is being deleted.

@@ -3,7 +3,7 @@
 //! After each page, the scan pauses for a multiple of the time that the page took. The scan
 //! therefore slows down when the group is busy.
 
-use super::removal::{BucketWithRules, Removal};
+use super::removal::{BucketWithRules, ExpiredItem};
 use super::{LifecycleScanner, ScanError};
 use crate::jobs::assignment::unexpected_response;
 use futures::{StreamExt as _, TryStreamExt as _};
@@ -52,14 +52,14 @@ impl<'a> DailyScan<'a> {
         scanner: &'a LifecycleScanner,
         group: MetaGroupId,
         is_assigned: bool,
-        now_ms: u64,
+        cluster_now_ms: u64,
         progress: LifecycleScanProgress,
     ) -> Self {
         Self {
             scanner,
             group,
             is_assigned,
-            cluster_now_ms: now_ms,
+            cluster_now_ms,
             progress,
             last_checkpoint_at: Instant::now(),
         }
@@ -67,46 +67,50 @@ impl<'a> DailyScan<'a> {
 
     /// Runs the scan to completion, or until an error occurs.
     pub(super) async fn run(mut self) -> Result<(), ScanError> {
-        while let Some(bucket_rules) = self.scanner.next_bucket_with_rules(self.progress.bucket) {
-            match self.scan_bucket(&bucket_rules).await {
-                Ok(()) => self.start_bucket(BucketId(bucket_rules.bucket.id.0.saturating_add(1))),
+        while let Some(bucket_with_rules) =
+            self.scanner.next_bucket_with_rules(self.progress.bucket)
+        {
+            match self.scan_bucket(&bucket_with_rules).await {
+                Ok(()) => {
+                    self.move_to_bucket(BucketId(bucket_with_rules.bucket.id.0.saturating_add(1)));
+                }
                 // Continue from the current position with the new rules.
                 Err(ScanError::RulesChanged) => {}
                 Err(error) => {
-                    self.checkpoint().await?;
+                    self.save_progress().await?;
                     return Err(error);
                 }
             }
         }
         self.progress.is_done = true;
-        self.checkpoint().await
+        self.save_progress().await
     }
 
-    fn start_bucket(&mut self, bucket_id: BucketId) {
+    fn move_to_bucket(&mut self, bucket_id: BucketId) {
         (self.progress.bucket, self.progress.after) = (bucket_id, None);
     }
 
-    async fn scan_bucket(&mut self, bucket_rules: &BucketWithRules) -> Result<(), ScanError> {
-        if self.progress.bucket != bucket_rules.bucket.id {
-            self.start_bucket(bucket_rules.bucket.id);
+    async fn scan_bucket(&mut self, bucket_with_rules: &BucketWithRules) -> Result<(), ScanError> {
+        if self.progress.bucket != bucket_with_rules.bucket.id {
+            self.move_to_bucket(bucket_with_rules.bucket.id);
         }
         if self.progress.after.is_none() {
-            for prefix in bucket_rules.rules.prefixes(Rule::aborts_uploads) {
-                self.scan_uploads(bucket_rules, &prefix).await?;
+            for prefix in bucket_with_rules.rules.prefixes(Rule::aborts_uploads) {
+                self.scan_uploads(bucket_with_rules, &prefix).await?;
             }
         }
-        for prefix in bucket_rules
+        for prefix in bucket_with_rules
             .rules
             .prefixes(Rule::expires_objects_or_versions)
         {
             match self.progress.after.as_ref().map(ObjectKey::as_str) {
                 Some(resume_key) if resume_key.starts_with(&prefix) => {
-                    let marker = (resume_key.to_owned(), None);
-                    self.scan_versions(bucket_rules, &prefix, Some(marker))
+                    let list_marker = (resume_key.to_owned(), None);
+                    self.scan_versions(bucket_with_rules, &prefix, Some(list_marker))
                         .await?;
                 }
                 Some(resume_key) if resume_key > prefix.as_str() => {}
-                _ => self.scan_versions(bucket_rules, &prefix, None).await?,
+                _ => self.scan_versions(bucket_with_rules, &prefix, None).await?,
             }
         }
         Ok(())
@@ -114,21 +118,21 @@ impl<'a> DailyScan<'a> {
 
     async fn scan_versions(
         &mut self,
-        bucket_rules: &BucketWithRules,
+        bucket_with_rules: &BucketWithRules,
         prefix: &str,
-        mut marker: Option<(String, Option<VersionRef>)>,
+        mut list_marker: Option<(String, Option<VersionRef>)>,
     ) -> Result<(), ScanError> {
         let mut expiry_scan = ExpiryScan::default();
         loop {
             let request = VersionsRequest {
-                bucket: bucket_rules.bucket.id,
+                bucket: bucket_with_rules.bucket.id,
                 prefix: prefix.to_owned(),
                 delimiter: None,
-                after: marker.take(),
+                after: list_marker.take(),
                 limit: LIST_KEYS_MAX as u32,
                 with_tags: true,
             };
-            let (response, elapsed) = self.timed_query(IndexQuery::Versions(request)).await?;
+            let (response, query_time) = self.timed_query(IndexQuery::Versions(request)).await?;
             let IndexResponse::Versions(VersionPage {
                 entries,
                 is_truncated,
@@ -143,13 +147,13 @@ impl<'a> DailyScan<'a> {
             let (mut row_count, mut expired_versions, mut last_complete_key) =
                 (0, Vec::new(), None);
             for entry in entries {
-                if let Some((key, _)) = marker.take().filter(|(key, _)| *key != entry.key) {
+                if let Some((key, _)) = list_marker.take().filter(|(key, _)| *key != entry.key) {
                     last_complete_key = Some(key);
                 }
-                marker = Some((entry.key.clone(), Some(VersionRef::Id(entry.attributes.id))));
+                list_marker = Some((entry.key.clone(), Some(VersionRef::Id(entry.attributes.id))));
                 expired_versions.extend(expiry_scan.process_entry(
                     entry,
-                    &bucket_rules.rules,
+                    &bucket_with_rules.rules,
                     (self.cluster_now_ms, self.scanner.day_length),
                 ));
                 row_count += 1;
@@ -160,16 +164,16 @@ impl<'a> DailyScan<'a> {
             let removals = expired_versions
                 .into_iter()
                 .flatten()
-                .map(Removal::Version)
+                .map(ExpiredItem::Version)
                 .collect();
-            self.remove_and_pause(bucket_rules, removals, row_count, elapsed)
+            self.remove_and_pause(bucket_with_rules, removals, row_count, query_time)
                 .await?;
             // Record progress only up to the last key whose versions were all scanned. The page's
             // last key may have more versions on the next page.
             if let Some(key) = last_complete_key.and_then(|key| ObjectKey::new(&key).ok()) {
                 self.progress.after = Some(key);
             }
-            if !is_truncated || marker.is_none() {
+            if !is_truncated || list_marker.is_none() {
                 return Ok(());
             }
             self.checkpoint_if_due().await?;
@@ -178,18 +182,18 @@ impl<'a> DailyScan<'a> {
 
     async fn scan_uploads(
         &mut self,
-        bucket_rules: &BucketWithRules,
+        bucket_with_rules: &BucketWithRules,
         prefix: &str,
     ) -> Result<(), ScanError> {
-        let mut marker: Option<(String, Option<UploadId>)> = None;
+        let mut list_marker: Option<(String, Option<UploadId>)> = None;
         loop {
             let limit = LIST_KEYS_MAX as u32;
-            let (bucket, prefix) = (bucket_rules.bucket.id, prefix.to_owned());
-            let (response, elapsed) = self
+            let (bucket_id, prefix) = (bucket_with_rules.bucket.id, prefix.to_owned());
+            let (response, query_time) = self
                 .timed_query(IndexQuery::Uploads {
-                    bucket,
+                    bucket: bucket_id,
                     prefix,
-                    after: marker,
+                    after: list_marker,
                     limit,
                 })
                 .await?;
@@ -197,7 +201,7 @@ impl<'a> DailyScan<'a> {
                 return Err(unexpected_response().into());
             };
             let is_page_full = uploads.len() == LIST_KEYS_MAX;
-            marker = uploads
+            list_marker = uploads
                 .last()
                 .map(|last_upload| (last_upload.key.clone(), Some(last_upload.upload)));
             let (row_count, day_length, now_ms) = (
@@ -206,18 +210,19 @@ impl<'a> DailyScan<'a> {
                 self.cluster_now_ms,
             );
             let is_expired = |upload: &UploadView| {
-                let expiry =
-                    bucket_rules
-                        .rules
-                        .upload_expiry(&upload.key, upload.created_ms, day_length);
+                let expiry = bucket_with_rules.rules.upload_expiry(
+                    &upload.key,
+                    upload.created_ms,
+                    day_length,
+                );
                 expiry.is_some_and(|expiry| expiry.expires_at_ms <= now_ms)
             };
             let removals = uploads
                 .into_iter()
                 .filter(is_expired)
-                .map(Removal::Upload)
+                .map(ExpiredItem::Upload)
                 .collect();
-            self.remove_and_pause(bucket_rules, removals, row_count, elapsed)
+            self.remove_and_pause(bucket_with_rules, removals, row_count, query_time)
                 .await?;
             if !is_page_full {
                 return Ok(());
@@ -242,20 +247,20 @@ impl<'a> DailyScan<'a> {
     /// then pauses.
     async fn remove_and_pause(
         &mut self,
-        bucket_rules: &BucketWithRules,
-        removals: Vec<Removal>,
+        bucket_with_rules: &BucketWithRules,
+        removals: Vec<ExpiredItem>,
         row_count: u64,
         query_time: Duration,
     ) -> Result<(), ScanError> {
         let (started_at, scanner, now_ms) = (Instant::now(), self.scanner, self.cluster_now_ms);
         let has_removals = !removals.is_empty();
         let removals_future = futures::stream::iter(removals)
-            .map(|removal| scanner.remove(bucket_rules, removal, now_ms))
+            .map(|removal| scanner.remove_expired(bucket_with_rules, removal, now_ms))
             .buffer_unordered(CONCURRENT_REMOVALS_MAX)
             .try_fold(0, async |count, was_removed| {
                 Ok(count + u64::from(was_removed))
             });
-        self.progress.removed += removals_future.await?;
+        self.progress.removed_count += removals_future.await?;
         self.progress.rows += row_count;
         scanner
             .gateway
@@ -284,8 +289,8 @@ impl<'a> DailyScan<'a> {
         {
             return Ok(());
         }
-        self.checkpoint().await?;
-        self.cluster_now_ms = self.scanner.cluster_time(self.group).await?;
+        self.save_progress().await?;
+        self.cluster_now_ms = self.scanner.read_cluster_time_ms(self.group).await?;
         if self.is_assigned && !self.scanner.gateway.is_assigned(self.group).await? {
             Err(ScanError::TakenOver)
         } else {
@@ -293,12 +298,12 @@ impl<'a> DailyScan<'a> {
         }
     }
 
-    async fn checkpoint(&mut self) -> Result<(), ScanError> {
+    async fn save_progress(&mut self) -> Result<(), ScanError> {
         let command_id = CommandId {
             lease: LeaseId(0),
             sequence: 0,
         };
-        let command = IndexCommand::RecordLifecycle(self.progress.clone());
+        let command = IndexCommand::RecordLifecycleProgress(self.progress.clone());
         let envelope = Envelope {
             id: command_id,
             config: ConfigVersion(u64::MAX),

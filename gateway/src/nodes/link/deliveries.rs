@@ -5,7 +5,7 @@
 //! client. A stalled client must neither make a node look slow nor use up the connection's request
 //! limit.
 
-use super::{Link, NodeError, ResponseLatency, Waiter};
+use super::{Link, NodeError, ResponseLatency, ResponseRecipient};
 use crate::nodes::Inbox;
 use crate::nodes::outstanding::RequestKind;
 use bytes::Bytes;
@@ -48,33 +48,35 @@ impl PendingDelivery {
 impl Link {
     /// Asks the node which transports it can use to reach clients. Sends the request once per
     /// connection. The cluster's feature level must be at least `DIRECT_READS_LEVEL`.
-    pub(crate) fn request_client_access(&self) {
-        if !self
-            .has_requested_client_access
-            .swap(true, Ordering::Relaxed)
-        {
-            let make_message = |request| ToNode::ClientAccess { request };
-            let result = self.send_request(RequestKind::Node, Waiter::ClientAccess, make_message);
-            self.has_requested_client_access
+    pub(crate) fn query_direct_read_support(&self) {
+        if !self.has_queried_direct_reads.swap(true, Ordering::Relaxed) {
+            let make_message = |request_id| ToNode::ClientAccess { request_id };
+            let result = self.send_request(
+                RequestKind::Node,
+                ResponseRecipient::DirectReadSupport,
+                make_message,
+            );
+            self.has_queried_direct_reads
                 .store(result.is_ok(), Ordering::Relaxed);
         }
     }
 
-    pub(super) fn record_client_access(&self, mut access: DirectReadSupport) {
-        access
+    pub(super) fn record_direct_read_support(&self, mut support: DirectReadSupport) {
+        support
             .endpoints
-            .retain(|text| is_reachable_by_clients(text));
-        self.client_access.send_replace(Some(Arc::new(access)));
+            .retain(|endpoint| is_reachable_by_clients(endpoint));
+        self.direct_read_support
+            .send_replace(Some(Arc::new(support)));
     }
 
-    /// Waits until `deadline` for the response to `request_client_access`.
-    pub(crate) async fn wait_for_client_access(
+    /// Waits until `deadline` for the response to `query_direct_read_support`.
+    pub(crate) async fn await_direct_read_support(
         &self,
         deadline: Instant,
     ) -> Option<Arc<DirectReadSupport>> {
-        let mut receiver = self.client_access.subscribe();
-        let access = timeout_at(deadline, receiver.wait_for(Option::is_some)).await;
-        access.ok()?.ok()?.clone()
+        let mut receiver = self.direct_read_support.subscribe();
+        let support = timeout_at(deadline, receiver.wait_for(Option::is_some)).await;
+        support.ok()?.ok()?.clone()
     }
 
     /// Sends a message to which the node responds with `Delivered`, and returns its request id.
@@ -85,21 +87,21 @@ impl Link {
         tag: usize,
     ) -> Result<u32, NodeError> {
         let request_id = {
-            let mut state = self.state.lock();
-            state.check_not_closed()?;
-            if state.deliveries.len() >= DELIVERIES_MAX {
+            let mut request_table = self.request_table.lock();
+            request_table.check_not_closed()?;
+            if request_table.deliveries_by_id.len() >= DELIVERIES_MAX {
                 return Err(NodeError::Busy);
             }
             let sent_at = Instant::now();
-            state.last_used_at = sent_at.into_std();
-            state.last_request_id = state.last_request_id.wrapping_add(1);
-            let (request_id, inbox) = (state.last_request_id, inbox.clone());
+            request_table.last_used_at = sent_at.into_std();
+            request_table.last_request_id = request_table.last_request_id.wrapping_add(1);
+            let (request_id, inbox) = (request_table.last_request_id, inbox.clone());
             let delivery = PendingDelivery {
                 inbox,
                 tag,
                 sent_at,
             };
-            state.deliveries.insert(request_id, delivery);
+            request_table.deliveries_by_id.insert(request_id, delivery);
             request_id
         };
         let message = Bytes::from(make_message(request_id).to_bytes());
@@ -109,7 +111,14 @@ impl Link {
         );
         // If the pending delivery is no longer in the table, the connection has just failed and the
         // error is already in the inbox. Return `Ok` then, so that the error is not reported twice.
-        if !is_posted && self.state.lock().deliveries.remove(&request_id).is_some() {
+        if !is_posted
+            && self
+                .request_table
+                .lock()
+                .deliveries_by_id
+                .remove(&request_id)
+                .is_some()
+        {
             return Err(NodeError::Busy);
         }
         Ok(request_id)
@@ -120,7 +129,12 @@ impl Link {
         request_id: u32,
         result: Result<[u8; 32], DeliveryError>,
     ) -> ResponseLatency {
-        let Some(delivery) = self.state.lock().deliveries.remove(&request_id) else {
+        let Some(delivery) = self
+            .request_table
+            .lock()
+            .deliveries_by_id
+            .remove(&request_id)
+        else {
             return ResponseLatency::Other;
         };
         let latency = match result {

@@ -1,7 +1,7 @@
 //! Tests reads from storage nodes that stay connected, but report overload or never respond. Those
 //! nodes are mocks, which count the shard fetch requests that they receive.
 
-use crate::support::harness::{Cluster, assert_reads_back, cluster_key, pattern, put};
+use crate::support::harness::{Cluster, assert_reads_back, cluster_key, pseudo_random_bytes, put};
 use bytes::Bytes;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -24,7 +24,7 @@ enum FetchBehaviour {
 
 /// A mock that listens on a stopped node's socket.
 struct MockNode {
-    task: JoinHandle<()>,
+    accept_task: JoinHandle<()>,
     socket: PathBuf,
     fetch_count: Arc<AtomicUsize>,
 }
@@ -38,18 +38,21 @@ impl MockNode {
             1 << 20,
         ))
         .unwrap();
-        let socket = cluster.socket_path(node_id);
+        let socket_path = cluster.socket_path(node_id);
         // The previous listener may not have removed its socket yet.
-        let _ = std::fs::remove_file(&socket);
-        let mut listener = domain.listen(&Endpoint::Shm(socket.clone())).await.unwrap();
+        let _ = std::fs::remove_file(&socket_path);
+        let mut listener = domain
+            .listen(&Endpoint::Shm(socket_path.clone()))
+            .await
+            .unwrap();
         let fetch_count = Arc::<AtomicUsize>::default();
         let task_fetch_count = Arc::clone(&fetch_count);
-        let task = tokio::spawn(async move {
-            let (_domain, mut connections) = (domain, JoinSet::new());
+        let accept_task = tokio::spawn(async move {
+            let (_domain, mut connection_tasks) = (domain, JoinSet::new());
             while let Ok(incoming) = listener.accept().await {
-                let hello = incoming.private_data().to_vec();
-                if let Ok(connection) = incoming.accept(hello).await {
-                    connections.spawn(serve_mock_connection(
+                let handshake_data = incoming.private_data().to_vec();
+                if let Ok(connection) = incoming.accept(handshake_data).await {
+                    connection_tasks.spawn(serve_mock_connection(
                         connection,
                         behaviour,
                         Arc::clone(&task_fetch_count),
@@ -58,8 +61,8 @@ impl MockNode {
             }
         });
         Self {
-            task,
-            socket,
+            accept_task,
+            socket: socket_path,
             fetch_count,
         }
     }
@@ -69,8 +72,8 @@ impl MockNode {
     }
 
     async fn stop(self) {
-        self.task.abort();
-        let _ = self.task.await;
+        self.accept_task.abort();
+        let _ = self.accept_task.await;
         // The listener may already have removed the socket.
         let _ = std::fs::remove_file(self.socket);
     }
@@ -106,23 +109,41 @@ async fn serve_mock_connection(
             continue;
         };
         match ToNode::from_bytes(&message).unwrap() {
-            ToNode::Status { request } => {
+            ToNode::Status {
+                request_id: request,
+            } => {
                 send_message(
                     &connection,
                     FromNode::Status {
-                        request,
+                        request_id: request,
                         disks: Vec::new(),
                     },
                 )
                 .await;
             }
-            ToNode::Fetch { request, .. }
-            | ToNode::FetchAtEpoch { request, .. }
-            | ToNode::FetchUnverified { request, .. } => {
+            ToNode::Fetch {
+                request_id: request,
+                ..
+            }
+            | ToNode::FetchAtEpoch {
+                request_id: request,
+                ..
+            }
+            | ToNode::FetchUnverified {
+                request_id: request,
+                ..
+            } => {
                 fetch_count.fetch_add(1, Ordering::Relaxed);
                 if behaviour == FetchBehaviour::Busy {
                     let result = Err(ShardError::Overloaded);
-                    send_message(&connection, FromNode::Fetched { request, result }).await;
+                    send_message(
+                        &connection,
+                        FromNode::Fetched {
+                            request_id: request,
+                            result,
+                        },
+                    )
+                    .await;
                 }
             }
             _ => {}
@@ -132,24 +153,24 @@ async fn serve_mock_connection(
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn busy_nodes_are_retried_with_backoff_while_waiting_for_late_shards() {
-    let backoff = Duration::from_millis(320).scaled();
+    let backoff_interval = Duration::from_millis(320).scaled();
     let mut cluster = Cluster::start(14, 1).await;
     let mut config = cluster.gateway_config();
     // Use a long timeout, so that even on a slow machine the read does not time out while it waits
     // for the silent nodes.
     config.read_timeout = Duration::from_secs(300);
-    let gateway = cluster.gateway_with(config).await;
-    let body = pattern(1, 10 << 20);
+    let gateway = cluster.start_gateway_with(config).await;
+    let body = pseudo_random_bytes(1, 10 << 20);
     put(&gateway, "object", body.clone()).await.unwrap();
     let (mut busy_nodes, mut silent_nodes) = (Vec::new(), Vec::new());
     for node_id in 0..8 {
         cluster.stop_node(node_id).await;
-        let (behaviour, mocks) = if node_id < 4 {
+        let (behaviour, mock_nodes) = if node_id < 4 {
             (FetchBehaviour::Busy, &mut busy_nodes)
         } else {
             (FetchBehaviour::Silent, &mut silent_nodes)
         };
-        mocks.push(MockNode::start(&cluster, node_id, behaviour).await);
+        mock_nodes.push(MockNode::start(&cluster, node_id, behaviour).await);
     }
     while gateway.responsive_node_count() < 14 {
         sleep(Duration::from_millis(20)).await;
@@ -166,7 +187,7 @@ async fn busy_nodes_are_retried_with_backoff_while_waiting_for_late_shards() {
         sleep(Duration::from_millis(10)).await;
     }
     let max_fetch_count = busy_nodes.iter().map(MockNode::fetch_count).max().unwrap();
-    let elapsed_backoff_intervals = started_at.elapsed().as_millis() / backoff.as_millis();
+    let elapsed_backoff_intervals = started_at.elapsed().as_millis() / backoff_interval.as_millis();
     assert!(
         max_fetch_count as u128 <= elapsed_backoff_intervals + 5,
         "a busy node was retried too often: {max_fetch_count} fetches in {elapsed_backoff_intervals} backoff intervals"

@@ -2,7 +2,7 @@
 //! key.
 
 use crate::support::harness::{
-    Cluster, Root, assert_reads_back, object_destination, pattern, put, read,
+    AllowAll, Cluster, assert_reads_back, object_destination, pseudo_random_bytes, put, read,
 };
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,7 +14,7 @@ use tenfour_types::ObjectKey;
 
 async fn start_caching_gateway(cluster: &Cluster) -> Gateway {
     cluster
-        .gateway_with(GatewayConfig {
+        .start_gateway_with(GatewayConfig {
             cache_bytes: 16 << 20,
             ..cluster.gateway_config()
         })
@@ -40,7 +40,7 @@ async fn replaced_version_is_never_served_from_cache() {
         } else {
             &second_gateway
         };
-        let body = pattern(seed, 5000);
+        let body = pseudo_random_bytes(seed, 5000);
         put(writing_gateway, "hot", body.clone()).await.unwrap();
         let hits_before = (cache_hits(&first_gateway), cache_hits(&second_gateway));
         for _ in 0..4 {
@@ -65,7 +65,7 @@ async fn replaced_version_is_never_served_from_cache() {
         precondition: Precondition::None,
     };
     second_gateway
-        .commit(&Root, &key, make_delete_command)
+        .commit(&AllowAll, &key, make_delete_command)
         .await
         .unwrap();
     assert!(matches!(
@@ -78,16 +78,20 @@ async fn replaced_version_is_never_served_from_cache() {
 async fn cache_hit_works_with_all_nodes_down_and_reports_cache_as_transport() {
     let mut cluster = Cluster::start(14, 1).await;
     let gateway = start_caching_gateway(&cluster).await;
-    let sizes = [1, 4096, 100_000, 1 << 20];
-    for size in sizes {
-        put(&gateway, &size.to_string(), pattern(size as u64, size))
-            .await
-            .unwrap();
+    let object_sizes = [1, 4096, 100_000, 1 << 20];
+    for size in object_sizes {
+        put(
+            &gateway,
+            &size.to_string(),
+            pseudo_random_bytes(size as u64, size),
+        )
+        .await
+        .unwrap();
     }
-    let large_body = pattern(9, 12 << 20);
+    let large_body = pseudo_random_bytes(9, 12 << 20);
     gateway
         .put(
-            &Root,
+            &AllowAll,
             object_destination("large"),
             &mut crate::support::harness::Body::new(large_body.clone()),
         )
@@ -98,8 +102,13 @@ async fn cache_hit_works_with_all_nodes_down_and_reports_cache_as_transport() {
     let requested_range =
         ReadRange::From(boundary_range.start as u64, Some(boundary_range.end as u64));
     for _ in 0..2 {
-        for size in sizes {
-            assert_reads_back(&gateway, &size.to_string(), &pattern(size as u64, size)).await;
+        for size in object_sizes {
+            assert_reads_back(
+                &gateway,
+                &size.to_string(),
+                &pseudo_random_bytes(size as u64, size),
+            )
+            .await;
         }
         assert!(
             read(&gateway, "large", requested_range).await.unwrap()
@@ -107,16 +116,16 @@ async fn cache_hit_works_with_all_nodes_down_and_reports_cache_as_transport() {
         );
     }
     assert_eq!(cache_hits(&gateway), 0);
-    for id in 0..14 {
-        cluster.stop_node(id).await;
+    for node_id in 0..14 {
+        cluster.stop_node(node_id).await;
     }
-    for size in sizes {
-        let (key, body) = (size.to_string(), pattern(size as u64, size));
+    for size in object_sizes {
+        let (key, body) = (size.to_string(), pseudo_random_bytes(size as u64, size));
         assert_reads_back(&gateway, &key, &body).await;
-        let tail = read(&gateway, &key, ReadRange::Suffix(1000)).await.unwrap();
-        assert!(tail == body[size.saturating_sub(1000)..]);
+        let last_bytes = read(&gateway, &key, ReadRange::Suffix(1000)).await.unwrap();
+        assert!(last_bytes == body[size.saturating_sub(1000)..]);
         let open_object = gateway
-            .get(&Root, &ObjectKey::new(&key).unwrap(), ReadRange::All)
+            .get(&AllowAll, &ObjectKey::new(&key).unwrap(), ReadRange::All)
             .await
             .unwrap();
         assert_eq!(open_object.transports.to_string(), "cache");
@@ -132,8 +141,8 @@ async fn partly_cached_object_is_read_from_both_cache_and_nodes() {
         cache_bytes: 64 << 20,
         ..cluster.gateway_config()
     };
-    let gateway = cluster.gateway_with(config).await;
-    let body = pattern(3, (33 << 20) + 77);
+    let gateway = cluster.start_gateway_with(config).await;
+    let body = pseudo_random_bytes(3, (33 << 20) + 77);
     put(&gateway, "weights", body.clone()).await.unwrap();
     let assert_range_reads_back = async |start: usize, end: usize| {
         let range = ReadRange::From(start as u64, Some(end as u64));
@@ -153,8 +162,8 @@ async fn partly_cached_object_is_read_from_both_cache_and_nodes() {
         "the read should hit the four cache pages that lie entirely within the cached range"
     );
     assert_range_reads_back(0, body.len()).await;
-    for id in 0..14 {
-        cluster.stop_node(id).await;
+    for node_id in 0..14 {
+        cluster.stop_node(node_id).await;
     }
     assert_range_reads_back(0, body.len()).await;
     assert_range_reads_back(999_999, 22_222_222).await;
@@ -164,17 +173,20 @@ async fn partly_cached_object_is_read_from_both_cache_and_nodes() {
 async fn concurrent_readers_share_work_and_never_see_old_version() {
     const READER_COUNT: usize = 200;
     let cluster = Cluster::start(14, 1).await;
-    let gateway = cluster.gateway().await;
+    let gateway = cluster.start_gateway().await;
     let initial_free_bytes = gateway.free_bytes();
-    put(&gateway, "hot", pattern(0, 40_000)).await.unwrap();
+    put(&gateway, "hot", pseudo_random_bytes(0, 40_000))
+        .await
+        .unwrap();
     let acknowledged_version = Arc::new(AtomicU64::new(0));
-    let readers = (0..READER_COUNT).map(|_| {
+    let reader_tasks = (0..READER_COUNT).map(|_| {
         let (gateway, acknowledged_version) = (gateway.clone(), acknowledged_version.clone());
         tokio::spawn(async move {
             for _ in 0..10 {
                 let min_version = acknowledged_version.load(Ordering::SeqCst);
                 let data = read(&gateway, "hot", ReadRange::All).await.unwrap();
-                let version = (min_version..100).find(|version| data == pattern(*version, 40_000));
+                let version = (min_version..100)
+                    .find(|version| data == pseudo_random_bytes(*version, 40_000));
                 assert!(
                     version.is_some(),
                     "read data older than version {min_version}, or mixed from several versions"
@@ -182,22 +194,22 @@ async fn concurrent_readers_share_work_and_never_see_old_version() {
             }
         })
     });
-    let readers: Vec<_> = readers.collect();
+    let reader_tasks: Vec<_> = reader_tasks.collect();
     for version in 1..10 {
-        put(&gateway, "hot", pattern(version, 40_000))
+        put(&gateway, "hot", pseudo_random_bytes(version, 40_000))
             .await
             .unwrap();
         acknowledged_version.store(version, Ordering::SeqCst);
     }
-    for reader in readers {
-        reader.await.unwrap();
+    for reader_task in reader_tasks {
+        reader_task.await.unwrap();
     }
     let counters = gateway.counters();
-    let shared_counts = [&counters.shared_lookups, &counters.shared_reads]
-        .map(|count| count.load(Ordering::Relaxed));
+    let shared_lookups_and_reads = [&counters.coalesced_lookups, &counters.coalesced_reads]
+        .map(|counter| counter.load(Ordering::Relaxed));
     assert!(
-        shared_counts.iter().all(|count| *count > 0),
-        "expected some shared lookups and shared reads, but counted {shared_counts:?} in {} GETs",
+        shared_lookups_and_reads.iter().all(|count| *count > 0),
+        "expected some shared lookups and shared reads, but counted {shared_lookups_and_reads:?} in {} GETs",
         10 * READER_COUNT
     );
     // Shard fetches that are still outstanding hold gateway buffers until the nodes respond.

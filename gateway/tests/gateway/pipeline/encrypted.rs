@@ -1,7 +1,7 @@
 //! Tests encrypted objects in the PUT and GET pipelines: data round-trips, and nodes never see the
 //! plaintext.
 
-use crate::support::harness::{Body, Cluster, Root, pattern, put, round_trip};
+use crate::support::harness::{AllowAll, Body, Cluster, pseudo_random_bytes, put, round_trip};
 use futures::future::join_all;
 use std::ops::Range;
 use std::sync::Mutex;
@@ -58,49 +58,50 @@ impl Source for BodyToEncrypt {
 /// A multipart upload whose parts are all encrypted with the same data key.
 struct EncryptedUpload {
     gateway: Gateway,
-    key: ObjectKey,
-    id: UploadId,
+    object_key: ObjectKey,
+    upload_id: UploadId,
     data_key: DataKey,
 }
 
 impl EncryptedUpload {
-    async fn create(gateway: &Gateway, key: &str, data_key: &DataKey) -> Self {
-        let key = ObjectKey::new(key).unwrap();
+    async fn create(gateway: &Gateway, object_key: &str, data_key: &DataKey) -> Self {
+        let object_key = ObjectKey::new(object_key).unwrap();
         let upload_id = Mutex::new(None);
-        let make_create_command = |bucket: &AuthorizedBucket, id: CommandId| {
-            *upload_id.lock().unwrap() = Some(UploadId(id));
-            let (bucket, key, headers) = (bucket.id, key.clone(), Headers::default());
+        let make_create_command = |bucket: &AuthorizedBucket, command_id: CommandId| {
+            *upload_id.lock().unwrap() = Some(UploadId(command_id));
+            let (bucket_id, object_key, headers) =
+                (bucket.id, object_key.clone(), Headers::default());
             IndexCommand::CreateUpload {
-                bucket,
-                key,
+                bucket: bucket_id,
+                key: object_key,
                 headers,
                 checksum: None,
                 created_ms: 1,
             }
         };
         gateway
-            .commit(&Root, &key, make_create_command)
+            .commit(&AllowAll, &object_key, make_create_command)
             .await
             .unwrap();
         let id = upload_id.lock().unwrap().take().unwrap();
         Self {
             gateway: gateway.clone(),
-            key,
-            id,
+            object_key,
+            upload_id: id,
             data_key: data_key.clone(),
         }
     }
 
     async fn upload_part(&self, part_number: u32, body: Body) -> Result<PutResult, WriteError> {
         let destination = WriteDestination::Part {
-            key: self.key.clone(),
-            upload: self.id,
+            key: self.object_key.clone(),
+            upload: self.upload_id,
             number: part_number,
         };
         let pool_addresses = self.gateway.pool().address_range();
         self.gateway
             .put(
-                &Root,
+                &AllowAll,
                 destination,
                 &mut BodyToEncrypt(body, self.data_key.clone(), pool_addresses),
             )
@@ -119,10 +120,10 @@ impl EncryptedUpload {
             encryption: Some(Box::new(encryption)),
             ..Attributes::default()
         };
-        let upload_id = self.id;
-        let make_complete_command = |bucket: &AuthorizedBucket, id: CommandId| {
+        let upload_id = self.upload_id;
+        let make_complete_command = |bucket: &AuthorizedBucket, command_id: CommandId| {
             let manifest = Manifest {
-                version: id,
+                version: command_id,
                 size: parts.iter().map(|part| part.bytes).sum(),
                 etag: ETag {
                     md5: [2; 16],
@@ -137,11 +138,12 @@ impl EncryptedUpload {
                 },
             };
             let new_version = bucket
-                .new_version_params(&self.key, attributes.clone(), 1)
+                .new_version_params(&self.object_key, attributes.clone(), 1)
                 .unwrap();
-            let (bucket, key, precondition) = (bucket.id, self.key.clone(), Precondition::None);
+            let (bucket_id, key, precondition) =
+                (bucket.id, self.object_key.clone(), Precondition::None);
             IndexCommand::CompleteVersionedUpload {
-                bucket,
+                bucket: bucket_id,
                 key,
                 upload: upload_id,
                 precondition,
@@ -150,19 +152,24 @@ impl EncryptedUpload {
             }
         };
         self.gateway
-            .commit(&Root, &self.key, make_complete_command)
+            .commit(&AllowAll, &self.object_key, make_complete_command)
             .await
             .unwrap();
     }
 }
 
-/// Stores an encrypted multipart object with one part for each of `bodies`.
-async fn store_encrypted(gateway: &Gateway, key: &str, data_key: &DataKey, bodies: &[Vec<u8>]) {
+/// Stores an encrypted multipart object with one part for each of `part_bodies`.
+async fn store_encrypted(
+    gateway: &Gateway,
+    key: &str,
+    data_key: &DataKey,
+    part_bodies: &[Vec<u8>],
+) {
     let upload = EncryptedUpload::create(gateway, key, data_key).await;
     let mut parts = Vec::new();
-    for (number, body) in (1..).zip(bodies) {
+    for (part_number, body) in (1..).zip(part_bodies) {
         let put_result = upload
-            .upload_part(number, Body::new(body.clone()))
+            .upload_part(part_number, Body::new(body.clone()))
             .await
             .unwrap();
         assert_eq!(
@@ -171,7 +178,7 @@ async fn store_encrypted(gateway: &Gateway, key: &str, data_key: &DataKey, bodie
             "{key}"
         );
         parts.push(PartRef {
-            number,
+            number: part_number,
             version: put_result.version,
             bytes: body.len() as u64,
         });
@@ -179,17 +186,17 @@ async fn store_encrypted(gateway: &Gateway, key: &str, data_key: &DataKey, bodie
     upload.complete(parts).await;
 }
 
-async fn read(
+async fn read_decrypted(
     gateway: &Gateway,
     key: &str,
     data_key: Option<&DataKey>,
     range: ReadRange,
 ) -> Result<Vec<u8>, ReadError> {
     let mut object = gateway
-        .get(&Root, &ObjectKey::new(key).unwrap(), range)
+        .get(&AllowAll, &ObjectKey::new(key).unwrap(), range)
         .await?;
     if let Some(data_key) = data_key {
-        object.body.unlock(data_key.clone());
+        object.body.set_data_key(data_key.clone());
     }
     let mut data = Vec::new();
     while let Some(bytes) = object.body.next().await {
@@ -200,20 +207,20 @@ async fn read(
 }
 
 async fn assert_reads_back(gateway: &Gateway, key: &str, data_key: &DataKey, body: &[u8]) {
-    let actual = read(gateway, key, Some(data_key), ReadRange::All).await;
-    let actual = actual.unwrap_or_else(|error| panic!("{key}: {error}"));
+    let read_result = read_decrypted(gateway, key, Some(data_key), ReadRange::All).await;
+    let read_result = read_result.unwrap_or_else(|error| panic!("{key}: {error}"));
     assert!(
-        actual == body,
+        read_result == body,
         "{key}: the data read back differs from the data stored ({} bytes stored, {} bytes read)",
         body.len(),
-        actual.len()
+        read_result.len()
     );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn all_sizes_and_boundary_ranges_read_back() {
     let mut cluster = Cluster::start(14, 1).await;
-    let gateway = cluster.gateway().await;
+    let gateway = cluster.start_gateway().await;
     let data_key = DataKey::random();
     let sizes_around = |boundary: usize| [boundary - 1, boundary, boundary + 1];
     let sizes = [
@@ -232,7 +239,7 @@ async fn all_sizes_and_boundary_ranges_read_back() {
             &gateway,
             &size.to_string(),
             &data_key,
-            &[pattern(*size as u64, *size)],
+            &[pseudo_random_bytes(*size as u64, *size)],
         )
         .await;
     }
@@ -256,7 +263,7 @@ async fn all_sizes_and_boundary_ranges_read_back() {
     // The second pass runs with four nodes down, so that shards must be reconstructed.
     for is_degraded in [false, true] {
         for size in &sizes {
-            let (key, body) = (size.to_string(), pattern(*size as u64, *size));
+            let (key, body) = (size.to_string(), pseudo_random_bytes(*size as u64, *size));
             assert_reads_back(&gateway, &key, &data_key, &body).await;
             let boundaries = [
                 0,
@@ -278,8 +285,10 @@ async fn all_sizes_and_boundary_ranges_read_back() {
                         end.clamp(start.min(size - 1) + 1, *size),
                     );
                     let range = ReadRange::From(start as u64, Some(end as u64));
-                    let actual = read(&gateway, &key, Some(&data_key), range).await.unwrap();
-                    assert!(actual == body[start..end], "{start}..{end} of {size}");
+                    let read_data = read_decrypted(&gateway, &key, Some(&data_key), range)
+                        .await
+                        .unwrap();
+                    assert!(read_data == body[start..end], "{start}..{end} of {size}");
                 }
             }
         }
@@ -294,60 +303,75 @@ async fn all_sizes_and_boundary_ranges_read_back() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn parts_share_one_data_key_and_can_be_read_and_reuploaded() {
     let cluster = Cluster::start(14, 1).await;
-    let gateway = cluster.gateway().await;
+    let gateway = cluster.start_gateway().await;
     let data_key = DataKey::random();
-    let bodies = [
-        pattern(1, 6 * MIB),
-        pattern(2, 11 * MIB + 1),
-        pattern(3, 70),
+    let part_bodies = [
+        pseudo_random_bytes(1, 6 * MIB),
+        pseudo_random_bytes(2, 11 * MIB + 1),
+        pseudo_random_bytes(3, 70),
     ];
     let upload = EncryptedUpload::create(&gateway, "object", &data_key).await;
     // Part 1 is uploaded again below, with different data that goes into another stripe.
     upload
-        .upload_part(1, Body::new(pattern(9, 6 * MIB)))
+        .upload_part(1, Body::new(pseudo_random_bytes(9, 6 * MIB)))
         .await
         .unwrap();
     let mut parts = Vec::new();
-    for (number, body) in (1..).zip(&bodies) {
+    for (part_number, body) in (1..).zip(&part_bodies) {
         let put_result = upload
-            .upload_part(number, Body::new(body.clone()))
+            .upload_part(part_number, Body::new(body.clone()))
             .await
             .unwrap();
         parts.push(PartRef {
-            number,
+            number: part_number,
             version: put_result.version,
             bytes: body.len() as u64,
         });
     }
     upload.complete(parts).await;
-    let object_data = bodies.concat();
+    let object_data = part_bodies.concat();
     assert_reads_back(&gateway, "object", &data_key, &object_data).await;
-    for (number, body) in (1..).zip(&bodies) {
-        let part = read(&gateway, "object", Some(&data_key), ReadRange::Part(number))
-            .await
-            .unwrap();
-        assert!(part == *body, "part {number}");
+    for (part_number, body) in (1..).zip(&part_bodies) {
+        let part_data = read_decrypted(
+            &gateway,
+            "object",
+            Some(&data_key),
+            ReadRange::Part(part_number),
+        )
+        .await
+        .unwrap();
+        assert!(part_data == *body, "part {part_number}");
     }
-    for boundary in [bodies[0].len(), bodies[0].len() + bodies[1].len()] {
+    for boundary in [
+        part_bodies[0].len(),
+        part_bodies[0].len() + part_bodies[1].len(),
+    ] {
         let range = ReadRange::From(boundary as u64 - 3, Some(boundary as u64 + 3));
-        let actual = read(&gateway, "object", Some(&data_key), range)
+        let read_data = read_decrypted(&gateway, "object", Some(&data_key), range)
             .await
             .unwrap();
-        assert!(actual == object_data[boundary - 3..boundary + 3]);
+        assert!(read_data == object_data[boundary - 3..boundary + 3]);
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn missing_or_wrong_data_key_fails_and_unneeded_key_is_ignored() {
     let cluster = Cluster::start(14, 1).await;
-    let gateway = cluster.gateway().await;
+    let gateway = cluster.start_gateway().await;
     let data_key = DataKey::random();
-    let sizes = [100, 12 * MIB];
-    for size in sizes {
-        store_encrypted(&gateway, &size.to_string(), &data_key, &[pattern(1, size)]).await;
+    let object_sizes = [100, 12 * MIB];
+    for size in object_sizes {
+        store_encrypted(
+            &gateway,
+            &size.to_string(),
+            &data_key,
+            &[pseudo_random_bytes(1, size)],
+        )
+        .await;
         for wrong_data_key in [None, Some(&DataKey::random())] {
             for range in [ReadRange::All, ReadRange::Suffix(1)] {
-                let result = read(&gateway, &size.to_string(), wrong_data_key, range).await;
+                let result =
+                    read_decrypted(&gateway, &size.to_string(), wrong_data_key, range).await;
                 assert!(
                     matches!(result, Err(ReadError::Undecryptable(_))),
                     "{result:?}"
@@ -363,25 +387,27 @@ async fn missing_or_wrong_data_key_fails_and_unneeded_key_is_ignored() {
         8
     );
     assert!(
-        read(&gateway, "100", None, ReadRange::Head)
+        read_decrypted(&gateway, "100", None, ReadRange::Head)
             .await
             .unwrap()
             .is_empty()
     );
-    put(&gateway, "plain", pattern(2, 100)).await.unwrap();
+    put(&gateway, "plain", pseudo_random_bytes(2, 100))
+        .await
+        .unwrap();
     assert_eq!(
-        read(&gateway, "plain", Some(&data_key), ReadRange::All)
+        read_decrypted(&gateway, "plain", Some(&data_key), ReadRange::All)
             .await
             .unwrap(),
-        pattern(2, 100)
+        pseudo_random_bytes(2, 100)
     );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn small_encrypted_and_unencrypted_objects_share_stripes() {
     let cluster = Cluster::start(14, 1).await;
-    let gateway = cluster.gateway().await;
-    let sizes = [
+    let gateway = cluster.start_gateway().await;
+    let object_sizes = [
         1,
         100,
         3904,
@@ -393,11 +419,17 @@ async fn small_encrypted_and_unencrypted_objects_share_stripes() {
         100_000,
         262_144,
     ];
-    let put_tasks = (0..64_u64).map(|number| {
-        let (gateway, size) = (gateway.clone(), sizes[number as usize % sizes.len()]);
+    let put_tasks = (0..64_u64).map(|object_number| {
+        let (gateway, size) = (
+            gateway.clone(),
+            object_sizes[object_number as usize % object_sizes.len()],
+        );
         tokio::spawn(async move {
-            let (key, body) = (format!("object-{number}"), pattern(number, size));
-            if number % 3 == 0 {
+            let (key, body) = (
+                format!("object-{object_number}"),
+                pseudo_random_bytes(object_number, size),
+            );
+            if object_number % 3 == 0 {
                 put(&gateway, &key, body.clone()).await.unwrap();
                 return (key, body, None);
             }
@@ -411,7 +443,7 @@ async fn small_encrypted_and_unencrypted_objects_share_stripes() {
     for put_result in put_results {
         let (key, body, data_key) = put_result.unwrap();
         assert!(
-            read(&gateway, &key, data_key.as_ref(), ReadRange::All)
+            read_decrypted(&gateway, &key, data_key.as_ref(), ReadRange::All)
                 .await
                 .unwrap()
                 == body,
@@ -420,7 +452,7 @@ async fn small_encrypted_and_unencrypted_objects_share_stripes() {
         let (start, end) = (body.len() / 3, body.len() / 2 + 1);
         let range = ReadRange::From(start as u64, Some(end as u64));
         assert!(
-            read(&gateway, &key, data_key.as_ref(), range)
+            read_decrypted(&gateway, &key, data_key.as_ref(), range)
                 .await
                 .unwrap()
                 == body[start..end],
@@ -432,24 +464,24 @@ async fn small_encrypted_and_unencrypted_objects_share_stripes() {
 /// Counts the occurrences of `text` on the nodes' disks. It calls the mock disk's `corrupt` method
 /// only to access each file's bytes, and changes nothing.
 fn count_occurrences_on_disks(cluster: &Cluster, text: &[u8]) -> usize {
-    let mut occurrences = 0;
+    let mut occurrence_count = 0;
     for disk in cluster.disks.values() {
-        for name in disk.file_names() {
-            disk.corrupt(&name, |bytes| {
-                occurrences += bytes
+        for file_name in disk.file_names() {
+            disk.corrupt_file(&file_name, |bytes| {
+                occurrence_count += bytes
                     .windows(text.len())
                     .filter(|window| *window == text)
                     .count();
             });
         }
     }
-    occurrences
+    occurrence_count
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_disks_hold_no_plaintext() {
     let cluster = Cluster::start(14, 1).await;
-    let gateway = cluster.gateway().await;
+    let gateway = cluster.start_gateway().await;
     let (secret_text, public_text) = (
         b"nobody but the client knows this",
         b"whoever has the disk reads this!",
@@ -493,14 +525,15 @@ async fn slow_uploads_use_smaller_stripes_and_leave_memory_for_others() {
     let mut config = cluster.gateway_config();
     config.pool_bytes = 36 * MIB;
     config.memory_timeout = Duration::from_secs(6);
-    let gateway = cluster.gateway_with(config).await;
+    let gateway = cluster.start_gateway_with(config).await;
     let data_key = DataKey::random();
-    let slow_uploads = (0..2).map(|number| {
+    let slow_uploads = (0..2).map(|upload_number| {
         let (gateway, data_key) = (gateway.clone(), data_key.clone());
         tokio::spawn(async move {
             let upload =
-                EncryptedUpload::create(&gateway, &format!("slow-{number}"), &data_key).await;
-            let mut body = Body::new(pattern(number, 11 * MIB));
+                EncryptedUpload::create(&gateway, &format!("slow-{upload_number}"), &data_key)
+                    .await;
+            let mut body = Body::new(pseudo_random_bytes(upload_number, 11 * MIB));
             body.delay_per_read = Some(Duration::from_millis(60));
             let put_result = upload.upload_part(1, body).await.unwrap();
             upload
@@ -521,13 +554,13 @@ async fn slow_uploads_use_smaller_stripes_and_leave_memory_for_others() {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     round_trip(&gateway, "fast", 7, 6 * MIB).await;
-    for (number, slow_upload) in (0..).zip(slow_uploads) {
+    for (upload_number, slow_upload) in (0..).zip(slow_uploads) {
         slow_upload.await.unwrap();
         assert_reads_back(
             &gateway,
-            &format!("slow-{number}"),
+            &format!("slow-{upload_number}"),
             &data_key,
-            &pattern(number, 11 * MIB),
+            &pseudo_random_bytes(upload_number, 11 * MIB),
         )
         .await;
     }
@@ -543,18 +576,18 @@ async fn readers_that_pause_leave_memory_for_others_and_finish() {
     let mut config = cluster.gateway_config();
     config.pool_bytes = 36 * MIB;
     config.memory_timeout = Duration::from_secs(60);
-    let gateway = cluster.gateway_with(config).await;
-    let (data_key, body) = (DataKey::random(), pattern(1, 25 * MIB));
+    let gateway = cluster.start_gateway_with(config).await;
+    let (data_key, body) = (DataKey::random(), pseudo_random_bytes(1, 25 * MIB));
     store_encrypted(&gateway, "object", &data_key, std::slice::from_ref(&body)).await;
     let key = ObjectKey::new("object").unwrap();
     let mut paused_readers = Vec::new();
     for _ in 0..5 {
         let mut reader = gateway
-            .get(&Root, &key, ReadRange::From(5, None))
+            .get(&AllowAll, &key, ReadRange::From(5, None))
             .await
             .unwrap()
             .body;
-        reader.unlock(data_key.clone());
+        reader.set_data_key(data_key.clone());
         let first_chunk = reader.next().await.unwrap().unwrap();
         paused_readers.push((reader, vec![first_chunk]));
     }
@@ -571,19 +604,19 @@ async fn readers_that_pause_leave_memory_for_others_and_finish() {
 async fn cache_holds_ciphertext() {
     let mut cluster = Cluster::start(14, 1).await;
     let gateway = cluster
-        .gateway_with(GatewayConfig {
+        .start_gateway_with(GatewayConfig {
             cache_bytes: 16 << 20,
             ..cluster.gateway_config()
         })
         .await;
     let data_key = DataKey::random();
-    let sizes = [1, 4096, 100_000, 900_000, 3_300_000];
-    for size in sizes {
+    let object_sizes = [1, 4096, 100_000, 900_000, 3_300_000];
+    for size in object_sizes {
         store_encrypted(
             &gateway,
             &size.to_string(),
             &data_key,
-            &[pattern(size as u64, size)],
+            &[pseudo_random_bytes(size as u64, size)],
         )
         .await;
         for _ in 0..2 {
@@ -591,7 +624,7 @@ async fn cache_holds_ciphertext() {
                 &gateway,
                 &size.to_string(),
                 &data_key,
-                &pattern(size as u64, size),
+                &pseudo_random_bytes(size as u64, size),
             )
             .await;
         }
@@ -599,14 +632,14 @@ async fn cache_holds_ciphertext() {
     for node_id in 0..14 {
         cluster.stop_node(node_id).await;
     }
-    for size in sizes {
-        let (key, body) = (size.to_string(), pattern(size as u64, size));
+    for size in object_sizes {
+        let (key, body) = (size.to_string(), pseudo_random_bytes(size as u64, size));
         assert_reads_back(&gateway, &key, &data_key, &body).await;
-        let tail = read(&gateway, &key, Some(&data_key), ReadRange::Suffix(1000))
+        let last_bytes = read_decrypted(&gateway, &key, Some(&data_key), ReadRange::Suffix(1000))
             .await
             .unwrap();
-        assert!(tail == body[size.saturating_sub(1000)..]);
-        let result = read(&gateway, &key, None, ReadRange::All).await;
+        assert!(last_bytes == body[size.saturating_sub(1000)..]);
+        let result = read_decrypted(&gateway, &key, None, ReadRange::All).await;
         assert!(
             matches!(result, Err(ReadError::Undecryptable(_))),
             "reading cached ciphertext without the data key should fail: {result:?}"

@@ -2,7 +2,7 @@
 //! which one it used. If a transport is configured explicitly, the gateway never falls back to
 //! another.
 
-use crate::support::harness::{Cluster, Root, assert_reads_back, pattern, put};
+use crate::support::harness::{AllowAll, Cluster, assert_reads_back, pseudo_random_bytes, put};
 use std::time::{Duration, Instant};
 use tenfour_gateway::{Gateway, StartError};
 use tenfour_ops::transfer::ReadRange;
@@ -14,10 +14,10 @@ const BODY_BYTES: usize = 3 << 20;
 /// PUTs and GETs an object, and returns the names of the transports that carried its shards, as
 /// (PUT, GET).
 async fn transports_used_by_put_and_get(gateway: &Gateway, key: &str) -> (String, String) {
-    let body = pattern(7, BODY_BYTES);
+    let body = pseudo_random_bytes(7, BODY_BYTES);
     let put_result = put(gateway, key, body.clone()).await.unwrap();
     let object = gateway
-        .get(&Root, &ObjectKey::new(key).unwrap(), ReadRange::All)
+        .get(&AllowAll, &ObjectKey::new(key).unwrap(), ReadRange::All)
         .await
         .unwrap();
     let read_transports = object.transports.to_string();
@@ -95,8 +95,8 @@ async fn each_node_uses_best_available_transport() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn gateway_switches_back_to_better_transport_when_it_recovers() {
     let cluster = Cluster::start_with_shm_and_tcp(14, |_, endpoints| endpoints).await;
-    let hidden_socket = cluster.socket_path(5).with_extension("hidden");
-    std::fs::rename(cluster.socket_path(5), &hidden_socket).unwrap();
+    let hidden_socket_path = cluster.socket_path(5).with_extension("hidden");
+    std::fs::rename(cluster.socket_path(5), &hidden_socket_path).unwrap();
     let gateway = start_gateway(&cluster, Fabric::Auto).await.unwrap();
     assert_eq!(gateway.responsive_node_count(), 14);
     assert_eq!(
@@ -106,7 +106,7 @@ async fn gateway_switches_back_to_better_transport_when_it_recovers() {
         "shm,tcp"
     );
 
-    std::fs::rename(&hidden_socket, cluster.socket_path(5)).unwrap();
+    std::fs::rename(&hidden_socket_path, cluster.socket_path(5)).unwrap();
     let deadline = Instant::now() + Duration::from_secs(20);
     let mut attempt = 0;
     // Keep sending requests: none may fail while the gateway replaces the connection.

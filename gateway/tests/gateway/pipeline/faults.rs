@@ -2,7 +2,8 @@
 //! data.
 
 use crate::support::harness::{
-    Body, Cluster, Root, assert_reads_back, object_destination, pattern, put, read, round_trip,
+    AllowAll, Body, Cluster, assert_reads_back, object_destination, pseudo_random_bytes, put, read,
+    round_trip,
 };
 use futures::FutureExt as _;
 use std::sync::Arc;
@@ -32,24 +33,29 @@ const FULL_WIDTH_OBJECT_BYTES: usize = 300_000;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reads_and_full_redundancy_writes_succeed_with_four_dead_nodes() {
     let mut cluster = Cluster::start(14, 1).await;
-    let gateway = cluster.gateway().await;
-    let bodies: Vec<(String, Vec<u8>)> = [1, 4096, 100_000, MIB, 21 * MIB]
+    let gateway = cluster.start_gateway().await;
+    let keys_and_bodies: Vec<(String, Vec<u8>)> = [1, 4096, 100_000, MIB, 21 * MIB]
         .into_iter()
         .enumerate()
-        .map(|(seed, size)| (format!("object-{size}"), pattern(seed as u64, size)))
+        .map(|(seed, size)| {
+            (
+                format!("object-{size}"),
+                pseudo_random_bytes(seed as u64, size),
+            )
+        })
         .collect();
-    for (key, body) in &bodies {
+    for (key, body) in &keys_and_bodies {
         put(&gateway, key, body.clone()).await.unwrap();
     }
-    let old_rows = cluster.stripes().await;
-    for id in [0, 3, 7, 13] {
-        cluster.stop_node(id).await;
+    let old_stripe_rows = cluster.stripes().await;
+    for node_id in [0, 3, 7, 13] {
+        cluster.stop_node(node_id).await;
     }
     let started_at = Instant::now();
-    for (key, body) in &bodies {
+    for (key, body) in &keys_and_bodies {
         assert_reads_back(&gateway, key, body).await;
         let (middle, size) = (body.len() as u64 / 2, body.len() as u64);
-        let range_bytes = read(
+        let range_data = read(
             &gateway,
             key,
             ReadRange::From(middle, Some(size.min(middle + 70_000))),
@@ -57,7 +63,7 @@ async fn reads_and_full_redundancy_writes_succeed_with_four_dead_nodes() {
         .await
         .unwrap();
         assert!(
-            range_bytes == body[middle as usize..(size.min(middle + 70_000)) as usize],
+            range_data == body[middle as usize..(size.min(middle + 70_000)) as usize],
             "{key}"
         );
     }
@@ -70,15 +76,15 @@ async fn reads_and_full_redundancy_writes_succeed_with_four_dead_nodes() {
         started_at.elapsed()
     );
     assert!(gateway.counters().reconstructions.load(Ordering::Relaxed) > 0);
-    let rows = cluster.stripes().await;
-    let intact_shard_counts = gateway.count_intact_shards(&rows).await;
-    let new_rows: Vec<_> = rows
+    let stripe_rows = cluster.stripes().await;
+    let intact_shard_counts = gateway.count_intact_shards(&stripe_rows).await;
+    let new_stripe_rows: Vec<_> = stripe_rows
         .iter()
         .zip(&intact_shard_counts)
-        .filter(|(row, _)| !old_rows.iter().any(|old_row| old_row.id == row.id))
+        .filter(|(row, _)| !old_stripe_rows.iter().any(|old_row| old_row.id == row.id))
         .collect();
-    assert_eq!(new_rows.len(), 1 + 1 + 2);
-    for (row, intact_count) in new_rows {
+    assert_eq!(new_stripe_rows.len(), 1 + 1 + 2);
+    for (row, intact_count) in new_stripe_rows {
         assert_eq!(*intact_count, row.shards().count(), "{row:?}");
         assert!(*intact_count < 14 || row.overrides.len() == 4, "{row:?}");
     }
@@ -103,13 +109,14 @@ async fn reads_and_full_redundancy_writes_succeed_with_four_dead_nodes() {
         .await
         .expect("the gateway did not reconnect to the restarted nodes");
     assert_eq!(
-        gateway.count_intact_shards(&rows).await,
-        rows.iter()
+        gateway.count_intact_shards(&stripe_rows).await,
+        stripe_rows
+            .iter()
             .map(|row| row.shards().count())
             .collect::<Vec<_>>()
     );
     let reconstructions_before = gateway.counters().reconstructions.load(Ordering::Relaxed);
-    assert_reads_back(&gateway, &bodies[3].0, &bodies[3].1).await;
+    assert_reads_back(&gateway, &keys_and_bodies[3].0, &keys_and_bodies[3].1).await;
     assert_eq!(
         gateway.counters().reconstructions.load(Ordering::Relaxed),
         reconstructions_before
@@ -121,27 +128,38 @@ async fn reads_and_full_redundancy_writes_succeed_with_four_dead_nodes() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn poisoned_disks_are_read_when_too_many_to_avoid() {
     let cluster = Cluster::start(14, 1).await;
-    let gateway = cluster.gateway().await;
+    let gateway = cluster.start_gateway().await;
     for seed in 0..5 {
-        put(&gateway, &format!("object-{seed}"), pattern(seed, MIB))
-            .await
-            .unwrap();
+        put(
+            &gateway,
+            &format!("object-{seed}"),
+            pseudo_random_bytes(seed, MIB),
+        )
+        .await
+        .unwrap();
     }
-    for disk in 0..5 {
+    for disk_id in 0..5 {
         cluster
-            .run_command(ClusterCommand::PoisonDisk { disk: DiskId(disk) })
+            .run_command(ClusterCommand::PoisonDisk {
+                disk: DiskId(disk_id),
+            })
             .await;
     }
     cluster.push_latest_map_to_nodes().await;
     for seed in 0..5 {
-        assert_reads_back(&gateway, &format!("object-{seed}"), &pattern(seed, MIB)).await;
+        assert_reads_back(
+            &gateway,
+            &format!("object-{seed}"),
+            &pseudo_random_bytes(seed, MIB),
+        )
+        .await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn shard_awaiting_rebalance_is_read_from_its_old_disk_without_delay() {
     let cluster = Cluster::start(15, 1).await;
-    let gateway = cluster.gateway_that_never_hedges().await;
+    let gateway = cluster.start_gateway_without_hedging().await;
     for state in [NodeState::Out, NodeState::Up] {
         cluster
             .run_command(ClusterCommand::SetNodeState {
@@ -153,16 +171,21 @@ async fn shard_awaiting_rebalance_is_read_from_its_old_disk_without_delay() {
         gateway.metadata().refresh_map().await.unwrap();
         if state == NodeState::Out {
             for seed in 0..12 {
-                put(&gateway, &format!("object-{seed}"), pattern(seed, 100_000))
-                    .await
-                    .unwrap();
+                put(
+                    &gateway,
+                    &format!("object-{seed}"),
+                    pseudo_random_bytes(seed, 100_000),
+                )
+                .await
+                .unwrap();
             }
         }
     }
-    let (map, stripe_rows) = (gateway.metadata().map(), cluster.stripes().await);
+    let (cluster_map, stripe_rows) = (gateway.metadata().map(), cluster.stripes().await);
     let has_shard_to_move = |row: &StripeRow| {
         let mut data_shards = ShardIndex::all().take(10);
-        data_shards.any(|index| map.home_disk_of(row, index) == Some(DiskId(14)))
+        data_shards
+            .any(|shard_index| cluster_map.home_disk_of(row, shard_index) == Some(DiskId(14)))
     };
     assert!(
         stripe_rows.iter().any(has_shard_to_move),
@@ -170,7 +193,12 @@ async fn shard_awaiting_rebalance_is_read_from_its_old_disk_without_delay() {
     );
     let started_at = Instant::now();
     for seed in 0..12 {
-        assert_reads_back(&gateway, &format!("object-{seed}"), &pattern(seed, 100_000)).await;
+        assert_reads_back(
+            &gateway,
+            &format!("object-{seed}"),
+            &pseudo_random_bytes(seed, 100_000),
+        )
+        .await;
     }
     assert!(
         started_at.elapsed() < Duration::from_secs(10),
@@ -182,21 +210,23 @@ async fn shard_awaiting_rebalance_is_read_from_its_old_disk_without_delay() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn shard_goes_to_substitute_disk_when_node_dies_during_write() {
     let mut cluster = Cluster::start(15, 1).await;
-    let gateway = cluster.gateway().await;
+    let gateway = cluster.start_gateway().await;
     cluster.set_flush_delay(4, Duration::from_secs(30));
     let put_task = tokio::spawn({
         let gateway = gateway.clone();
-        async move { put(&gateway, "object", pattern(1, 31 * MIB)).await }
+        async move { put(&gateway, "object", pseudo_random_bytes(1, 31 * MIB)).await }
     });
     tokio::time::sleep(Duration::from_millis(30)).await;
     cluster.set_flush_delay(4, Duration::ZERO);
     cluster.stop_node(4).await;
     put_task.await.unwrap().unwrap();
-    assert_reads_back(&gateway, "object", &pattern(1, 31 * MIB)).await;
-    let rows = cluster.stripes().await;
-    let uses_dead_node_as_substitute = rows
-        .iter()
-        .any(|row| row.overrides.iter().any(|entry| entry.disk == DiskId(4)));
+    assert_reads_back(&gateway, "object", &pseudo_random_bytes(1, 31 * MIB)).await;
+    let stripe_rows = cluster.stripes().await;
+    let uses_dead_node_as_substitute = stripe_rows.iter().any(|row| {
+        row.overrides
+            .iter()
+            .any(|shard_override| shard_override.disk == DiskId(4))
+    });
     assert!(!uses_dead_node_as_substitute);
 }
 
@@ -205,24 +235,29 @@ async fn write_is_hedged_instead_of_waiting_for_slow_node() {
     let cluster = Cluster::start(14, 1).await;
     let mut config = cluster.gateway_config();
     config.min_hedge_delay = Duration::from_millis(75);
-    let gateway = cluster.gateway_with(config).await;
+    let gateway = cluster.start_gateway_with(config).await;
     round_trip(&gateway, "warm", 1, 100_000).await;
     tokio::time::sleep(Duration::from_millis(300)).await;
     // The delay is much longer than a 25 MiB PUT takes on a busy machine. The test therefore fails
     // if the PUT waits for this disk even once.
     cluster.set_flush_delay(6, Duration::from_secs(6));
     let started_at = Instant::now();
-    put(&gateway, "object", pattern(2, 25 * MIB)).await.unwrap();
+    put(&gateway, "object", pseudo_random_bytes(2, 25 * MIB))
+        .await
+        .unwrap();
     let elapsed = started_at.elapsed();
     assert!(elapsed < Duration::from_secs(5), "{elapsed:?}");
     assert!(gateway.counters().write_hedges.load(Ordering::Relaxed) >= 1);
-    assert_reads_back(&gateway, "object", &pattern(2, 25 * MIB)).await;
-    let rows = cluster.stripes().await;
-    let mut large_rows = rows.iter().filter(|row| row.data_bytes as usize > MIB);
+    assert_reads_back(&gateway, "object", &pseudo_random_bytes(2, 25 * MIB)).await;
+    let stripe_rows = cluster.stripes().await;
+    let mut large_rows = stripe_rows
+        .iter()
+        .filter(|row| row.data_bytes as usize > MIB);
     assert!(large_rows.clone().count() == 3 && large_rows.all(|row| !row.overrides.is_empty()));
     assert_eq!(
-        gateway.count_intact_shards(&rows).await,
-        rows.iter()
+        gateway.count_intact_shards(&stripe_rows).await,
+        stripe_rows
+            .iter()
             .map(|row| row.shards().count())
             .collect::<Vec<_>>()
     );
@@ -237,9 +272,13 @@ async fn write_is_hedged_instead_of_waiting_for_slow_node() {
     tokio::time::timeout(Duration::from_secs(30), wait_for_regained_slots)
         .await
         .expect("the gateway did not regain the slow node's staging slots");
-    put(&gateway, "later", pattern(3, FULL_WIDTH_OBJECT_BYTES))
-        .await
-        .unwrap();
+    put(
+        &gateway,
+        "later",
+        pseudo_random_bytes(3, FULL_WIDTH_OBJECT_BYTES),
+    )
+    .await
+    .unwrap();
     assert!(
         cluster
             .stripes()
@@ -259,13 +298,13 @@ async fn gateway_with_one_staging_slot_per_node_uses_both_disks_of_a_node() {
         (Duration::from_secs(20), Duration::from_secs(20));
     // The first two gateways take all of each node's shared staging slots (receive buffers for
     // shards). The third gateway gets only the one slot that every gateway is guaranteed.
-    let _other_gateways = [cluster.gateway().await, cluster.gateway().await];
-    let gateway = cluster.gateway_with(config).await;
+    let _other_gateways = [cluster.start_gateway().await, cluster.start_gateway().await];
+    let gateway = cluster.start_gateway_with(config).await;
     for seed in 0..4 {
         put(
             &gateway,
             &format!("object-{seed}"),
-            pattern(seed, FULL_WIDTH_OBJECT_BYTES),
+            pseudo_random_bytes(seed, FULL_WIDTH_OBJECT_BYTES),
         )
         .await
         .unwrap();
@@ -280,10 +319,10 @@ async fn gateway_with_one_staging_slot_per_node_uses_both_disks_of_a_node() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn gateway_gets_more_staging_slots_after_other_gateways_leave() {
     let cluster = Cluster::start(14, 1).await;
-    let other_gateways = [cluster.gateway().await, cluster.gateway().await];
+    let other_gateways = [cluster.start_gateway().await, cluster.start_gateway().await];
     let mut config = cluster.gateway_config();
     config.fabric_upgrade_interval = Duration::from_millis(200);
-    let gateway = cluster.gateway_with(config).await;
+    let gateway = cluster.start_gateway_with(config).await;
     assert_eq!(gateway.free_staging_slot_count(), 14);
     for other_gateway in other_gateways {
         other_gateway.shutdown().await;
@@ -306,28 +345,28 @@ async fn hung_disk_does_not_affect_other_disks_of_its_node() {
     let cluster = Cluster::start_with_two_disks_each(14).await;
     let mut config = cluster.gateway_config();
     config.min_hedge_delay = Duration::from_millis(75);
-    let gateway = cluster.gateway_with(config).await;
+    let gateway = cluster.start_gateway_with(config).await;
     round_trip(&gateway, "warm", 1, 100_000).await;
     tokio::time::sleep(Duration::from_millis(300)).await;
     cluster.set_flush_delay(4, Duration::from_secs(12));
-    let map = gateway.metadata().map();
+    let cluster_map = gateway.metadata().map();
     // Each shard has a home disk, which its placement group assigns. For the shard whose home is
     // `disk`, returns whether it was written there rather than to a substitute disk. Returns `None`
     // if the stripe has no such shard.
-    let is_on_assigned_disk = |row: &StripeRow, disk| {
-        let index = row
+    let is_on_home_disk = |row: &StripeRow, disk_id| {
+        let shard_index = row
             .shards()
-            .find(|index| map.home_disk_of(row, *index) == Some(DiskId(disk)))?;
-        Some(row.override_for(index).is_none())
+            .find(|index| cluster_map.home_disk_of(row, *index) == Some(DiskId(disk_id)))?;
+        Some(row.override_for(shard_index).is_none())
     };
     let mut seed = 2;
     while !cluster
         .stripes()
         .await
         .iter()
-        .any(|row| is_on_assigned_disk(row, 4) == Some(false))
+        .any(|row| is_on_home_disk(row, 4) == Some(false))
     {
-        put(&gateway, "object", pattern(seed, 100_000))
+        put(&gateway, "object", pseudo_random_bytes(seed, 100_000))
             .await
             .unwrap();
         seed += 1;
@@ -336,14 +375,18 @@ async fn hung_disk_does_not_affect_other_disks_of_its_node() {
     // traffic with the node.
     tokio::time::sleep(Duration::from_secs(1)).await;
     for seed in 0..16 {
-        put(&gateway, &format!("later-{seed}"), pattern(seed, 100_001))
-            .await
-            .unwrap();
+        put(
+            &gateway,
+            &format!("later-{seed}"),
+            pseudo_random_bytes(seed, 100_001),
+        )
+        .await
+        .unwrap();
     }
     let stripe_rows = cluster.stripes().await;
     let mut later_rows = stripe_rows.iter().filter(|row| row.data_bytes == 100_001);
     assert!(
-        later_rows.any(|row| is_on_assigned_disk(row, 104) == Some(true)),
+        later_rows.any(|row| is_on_home_disk(row, 104) == Some(true)),
         "the gateway also avoided the healthy disk on the hung disk's node"
     );
 }
@@ -354,23 +397,33 @@ async fn four_hung_nodes_do_not_block_requests() {
     let mut config = cluster.gateway_config();
     config.min_hedge_delay = Duration::from_millis(75);
     config.pool_bytes = 96 * MIB;
-    let gateway = cluster.gateway_with(config).await;
+    let gateway = cluster.start_gateway_with(config).await;
     round_trip(&gateway, "warm", 1, 10 * MIB).await;
     tokio::time::sleep(Duration::from_millis(300)).await;
     // The hang is much longer than all the requests take on a busy machine. The test therefore
     // fails if a request waits for a hung node even once.
     let hang_duration = Duration::from_secs(12);
-    let hung_disks = [1, 4, 6, 12];
-    for id in hung_disks {
-        cluster.set_flush_delay(id, hang_duration);
+    let hung_disk_ids = [1, 4, 6, 12];
+    for disk_id in hung_disk_ids {
+        cluster.set_flush_delay(disk_id, hang_duration);
     }
     let started_at = Instant::now();
     let put_tasks: Vec<_> = (0..32_u64)
-        .map(|number| {
+        .map(|object_number| {
             let gateway = gateway.clone();
-            let size = if number % 8 == 0 { 12 * MIB } else { 5000 };
+            let size = if object_number % 8 == 0 {
+                12 * MIB
+            } else {
+                5000
+            };
             tokio::spawn(async move {
-                round_trip(&gateway, &format!("object-{number}"), number, size).await;
+                round_trip(
+                    &gateway,
+                    &format!("object-{object_number}"),
+                    object_number,
+                    size,
+                )
+                .await;
             })
         })
         .collect();
@@ -383,13 +436,13 @@ async fn four_hung_nodes_do_not_block_requests() {
         started_at.elapsed(),
         gateway.counters()
     );
-    let (map, rows) = (gateway.metadata().map(), cluster.stripes().await);
-    for row in rows.iter().filter(|row| row.data_bytes == 5000) {
-        for index in row.shards() {
-            let is_assigned_disk_hung =
-                hung_disks.contains(&map.home_disk_of(row, index).unwrap().0);
+    let (cluster_map, stripe_rows) = (gateway.metadata().map(), cluster.stripes().await);
+    for row in stripe_rows.iter().filter(|row| row.data_bytes == 5000) {
+        for shard_index in row.shards() {
+            let is_home_disk_hung =
+                hung_disk_ids.contains(&cluster_map.home_disk_of(row, shard_index).unwrap().0);
             assert!(
-                !is_assigned_disk_hung || row.override_for(index).is_some(),
+                !is_home_disk_hung || row.override_for(shard_index).is_some(),
                 "{row:?}"
             );
         }
@@ -399,7 +452,7 @@ async fn four_hung_nodes_do_not_block_requests() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn full_disk_is_skipped_and_put_fails_once_all_disks_are_full() {
     let cluster = Cluster::start(15, 1).await;
-    let gateway = cluster.gateway().await;
+    let gateway = cluster.start_gateway().await;
     round_trip(&gateway, "first", 1, 100_000).await;
     tokio::time::sleep(Duration::from_millis(300)).await;
     let disk_full_faults = Faults {
@@ -419,10 +472,11 @@ async fn full_disk_is_skipped_and_put_fails_once_all_disks_are_full() {
         seed += 1;
         assert!(seed < 60, "the disk never filled up");
     }
-    let rows = cluster.stripes().await;
+    let stripe_rows = cluster.stripes().await;
     assert_eq!(
-        gateway.count_intact_shards(&rows).await,
-        rows.iter()
+        gateway.count_intact_shards(&stripe_rows).await,
+        stripe_rows
+            .iter()
             .map(|row| row.shards().count())
             .collect::<Vec<_>>()
     );
@@ -430,21 +484,21 @@ async fn full_disk_is_skipped_and_put_fails_once_all_disks_are_full() {
         disk.set_faults(disk_full_faults);
     }
     let put_error = loop {
-        match put(&gateway, "too much", pattern(seed, 10 * MIB)).await {
+        match put(&gateway, "too much", pseudo_random_bytes(seed, 10 * MIB)).await {
             Ok(_) => seed += 1,
             Err(error) => break error,
         }
         assert!(seed < 120, "the cluster never filled up");
     };
-    assert!(matches!(put_error, WriteError::Full(_)), "{put_error}");
+    assert!(matches!(put_error, WriteError::DisksFull(_)), "{put_error}");
     // Existing objects are still readable.
-    assert_reads_back(&gateway, "first", &pattern(1, 100_000)).await;
+    assert_reads_back(&gateway, "first", &pseudo_random_bytes(1, 100_000)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn failed_flush_does_not_count_as_durable() {
     let cluster = Cluster::start(15, 1).await;
-    let gateway = cluster.gateway().await;
+    let gateway = cluster.start_gateway().await;
     round_trip(&gateway, "first", 1, 100_000).await;
     tokio::time::sleep(Duration::from_millis(300)).await;
     cluster.disks[&9].set_faults(Faults {
@@ -460,18 +514,23 @@ async fn failed_flush_does_not_count_as_durable() {
         )
         .await;
     }
-    let rows = cluster.stripes().await;
-    let rows_with_substitute_disks: Vec<_> = rows
+    let stripe_rows = cluster.stripes().await;
+    let rows_with_substitute_disks: Vec<_> = stripe_rows
         .iter()
-        .filter(|row| row.overrides.iter().any(|entry| entry.disk != DiskId(9)))
+        .filter(|row| {
+            row.overrides
+                .iter()
+                .any(|shard_override| shard_override.disk != DiskId(9))
+        })
         .collect();
     assert!(
         !rows_with_substitute_disks.is_empty(),
         "no shard was written to a substitute disk after the flush failure"
     );
-    let intact_shard_counts = gateway.count_intact_shards(&rows).await;
+    let intact_shard_counts = gateway.count_intact_shards(&stripe_rows).await;
     assert!(
-        rows.iter()
+        stripe_rows
+            .iter()
             .zip(&intact_shard_counts)
             .all(|(row, intact_count)| intact_count + 1 >= row.shards().count()),
         "{intact_shard_counts:?}"
@@ -481,13 +540,13 @@ async fn failed_flush_does_not_count_as_durable() {
 fn damage_four_disks(cluster: &Cluster) {
     for disk_id in [1, 5, 8, 11] {
         let disk = &cluster.disks[&disk_id];
-        for name in disk
+        for file_name in disk
             .file_names()
             .into_iter()
             .filter(|name| name.contains("seg"))
         {
             // Corrupt one byte in every 100,000, after the segment header.
-            disk.corrupt(&name, |bytes| {
+            disk.corrupt_file(&file_name, |bytes| {
                 bytes
                     .iter_mut()
                     .skip(8192)
@@ -501,8 +560,8 @@ fn damage_four_disks(cluster: &Cluster) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn read_reconstructs_and_counts_damaged_shards() {
     let cluster = Cluster::start(14, 1).await;
-    let gateway = cluster.gateway().await;
-    let body = pattern(1, 21 * MIB);
+    let gateway = cluster.start_gateway().await;
+    let body = pseudo_random_bytes(1, 21 * MIB);
     put(&gateway, "object", body.clone()).await.unwrap();
     damage_four_disks(&cluster);
     assert_reads_back(&gateway, "object", &body).await;
@@ -522,16 +581,16 @@ async fn read_reconstructs_and_counts_damaged_shards() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn damage_found_by_reads_is_reported_and_repaired() {
     let cluster = Cluster::start(14, 1).await;
-    let gateway = cluster.gateway().await;
+    let gateway = cluster.start_gateway().await;
     assert!(gateway.metadata().level() >= VERIFY_AT_READER_LEVEL);
-    let body = pattern(1, 21 * MIB);
+    let body = pseudo_random_bytes(1, 21 * MIB);
     put(&gateway, "object", body.clone()).await.unwrap();
     damage_four_disks(&cluster);
     let damaged_count = || -> usize {
         let disks = cluster
             .nodes
             .iter()
-            .filter_map(|(id, node)| node.disk(DiskId(*id)));
+            .filter_map(|(node_id, node)| node.disk(DiskId(*node_id)));
         disks.map(|disk| disk.damaged_keys().len()).sum()
     };
     let eventually = async |description: &str, condition: &dyn Fn() -> bool| {
@@ -584,22 +643,26 @@ async fn slow_client_does_not_time_out_reconstruction_of_damaged_shards() {
     let cluster = Cluster::start(14, 1).await;
     let mut config = cluster.gateway_config();
     config.read_timeout = Duration::from_secs(4);
-    let gateway = cluster.gateway_with(config).await;
-    let body = pattern(1, 20 * MIB);
+    let gateway = cluster.start_gateway_with(config).await;
+    let body = pseudo_random_bytes(1, 20 * MIB);
     put(&gateway, "object", body.clone()).await.unwrap();
     damage_four_disks(&cluster);
     let mut object = gateway
-        .get(&Root, &ObjectKey::new("object").unwrap(), ReadRange::All)
+        .get(
+            &AllowAll,
+            &ObjectKey::new("object").unwrap(),
+            ReadRange::All,
+        )
         .await
         .unwrap();
-    let mut actual = object.body.next().await.unwrap().unwrap().to_vec();
+    let mut read_data = object.body.next().await.unwrap().unwrap().to_vec();
     // Reading the first chunk started the read-ahead of the second stripe. Pause for the whole read
     // timeout.
     tokio::time::sleep(Duration::from_secs(4)).await;
     while let Some(bytes) = object.body.next().await {
-        actual.extend_from_slice(&bytes.unwrap());
+        read_data.extend_from_slice(&bytes.unwrap());
     }
-    assert!(actual == body);
+    assert!(read_data == body);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -607,8 +670,11 @@ async fn shared_read_survives_timeout_started_by_a_cancelled_reader() {
     let cluster = Cluster::start(14, 1).await;
     let mut config = cluster.gateway_config();
     config.read_timeout = Duration::from_secs(4);
-    let gateway = cluster.gateway_with(config).await;
-    let (key, body) = (ObjectKey::new("object").unwrap(), pattern(1, 20 * MIB));
+    let gateway = cluster.start_gateway_with(config).await;
+    let (key, body) = (
+        ObjectKey::new("object").unwrap(),
+        pseudo_random_bytes(1, 20 * MIB),
+    );
     put(&gateway, "object", body.clone()).await.unwrap();
     damage_four_disks(&cluster);
     // Slow down all disk reads, including those of the second stripe and of the parity shards
@@ -622,19 +688,22 @@ async fn shared_read_survives_timeout_started_by_a_cancelled_reader() {
         .values()
         .for_each(|disk| disk.set_faults(slow_read_faults));
     let mut cancelled_reader = gateway
-        .get(&Root, &key, ReadRange::From(10 * MIB as u64, None))
+        .get(&AllowAll, &key, ReadRange::From(10 * MIB as u64, None))
         .await
         .unwrap();
-    let mut object = gateway.get(&Root, &key, ReadRange::All).await.unwrap();
-    let mut actual = object.body.next().await.unwrap().unwrap().to_vec();
+    let mut object = gateway.get(&AllowAll, &key, ReadRange::All).await.unwrap();
+    let mut read_data = object.body.next().await.unwrap().unwrap().to_vec();
     assert!(cancelled_reader.body.next().now_or_never().is_none());
-    assert_eq!(gateway.counters().shared_reads.load(Ordering::Relaxed), 1);
+    assert_eq!(
+        gateway.counters().coalesced_reads.load(Ordering::Relaxed),
+        1
+    );
     drop(cancelled_reader);
     tokio::time::sleep(Duration::from_secs(4)).await;
     while let Some(bytes) = object.body.next().await {
-        actual.extend_from_slice(&bytes.unwrap());
+        read_data.extend_from_slice(&bytes.unwrap());
     }
-    assert!(actual == body);
+    assert!(read_data == body);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -643,22 +712,22 @@ async fn fetched_data_is_delivered_while_metadata_is_down() {
     let mut cluster = Cluster::start(14, 1).await;
     let mut config = cluster.gateway_config();
     config.metadata_timeout = Duration::from_secs(2);
-    let gateway = cluster.gateway_with(config).await;
-    let body = pattern(1, MIB);
+    let gateway = cluster.start_gateway_with(config).await;
+    let body = pseudo_random_bytes(1, MIB);
     put(&gateway, "object", body.clone()).await.unwrap();
     // Rewrite the manifest so that it has more extents than one metadata lookup can return. The GET
     // then needs a second lookup.
-    let row = cluster.stripes().await.remove(0);
-    let make_extent = |number| Extent {
-        stripe: row.id,
-        offset: (number * EXTENT_BYTES) as u32,
+    let stripe_row = cluster.stripes().await.remove(0);
+    let make_extent = |extent_index| Extent {
+        stripe: stripe_row.id,
+        offset: (extent_index * EXTENT_BYTES) as u32,
         bytes: EXTENT_BYTES as u32,
     };
     let extents: Vec<Extent> = (0..=SEGMENTS_MAX).map(make_extent).collect();
     let key = ObjectKey::new("object").unwrap();
-    let make_replace_command = |bucket: &AuthorizedBucket, id: CommandId| {
+    let make_replace_command = |bucket: &AuthorizedBucket, command_id: CommandId| {
         let manifest = Manifest {
-            version: id,
+            version: command_id,
             size: (extents.len() * EXTENT_BYTES) as u64,
             etag: ETag {
                 md5: [2; 16],
@@ -669,41 +738,41 @@ async fn fetched_data_is_delivered_while_metadata_is_down() {
             headers: Headers::default(),
             body: tenfour_types::Body::Extents(extents.clone()),
         };
-        let (bucket, key, precondition) = (bucket.id, key.clone(), Precondition::None);
+        let (bucket_id, key, precondition) = (bucket.id, key.clone(), Precondition::None);
         IndexCommand::PutObject {
-            bucket,
+            bucket: bucket_id,
             key,
             precondition,
             manifest,
-            stripes: vec![row.clone()],
+            stripes: vec![stripe_row.clone()],
         }
     };
     gateway
-        .commit(&Root, &key, make_replace_command)
+        .commit(&AllowAll, &key, make_replace_command)
         .await
         .unwrap();
-    let mut object = gateway.get(&Root, &key, ReadRange::All).await.unwrap();
+    let mut object = gateway.get(&AllowAll, &key, ReadRange::All).await.unwrap();
     cluster.stop_metadata().await;
-    let mut actual = Vec::new();
+    let mut read_data = Vec::new();
     let read_error = loop {
         match object.body.next().await.unwrap() {
-            Ok(bytes) => actual.extend_from_slice(&bytes),
+            Ok(bytes) => read_data.extend_from_slice(&bytes),
             Err(error) => break error,
         }
     };
     assert!(matches!(read_error, ReadError::Metadata(_)), "{read_error}");
-    assert_eq!(actual.len(), SEGMENTS_MAX * EXTENT_BYTES);
-    assert!(body.starts_with(&actual));
+    assert_eq!(read_data.len(), SEGMENTS_MAX * EXTENT_BYTES);
+    assert!(body.starts_with(&read_data));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn range_over_two_shards_is_reconstructed_when_second_shard_is_slow() {
     let cluster = Cluster::start(14, 1).await;
-    let gateway = cluster.gateway().await;
-    let body = pattern(1, 10 * MIB);
+    let gateway = cluster.start_gateway().await;
+    let body = pseudo_random_bytes(1, 10 * MIB);
     put(&gateway, "object", body.clone()).await.unwrap();
     let placement_group_id = cluster.stripes().await[0].group;
-    let second_shard_disk = gateway
+    let second_shard_disk_id = gateway
         .metadata()
         .map()
         .placement_group(placement_group_id)
@@ -714,7 +783,7 @@ async fn range_over_two_shards_is_reconstructed_when_second_shard_is_slow() {
         read_delay: Duration::from_secs(6),
         ..Faults::default()
     };
-    cluster.disks[&second_shard_disk.0].set_faults(slow_read_faults);
+    cluster.disks[&second_shard_disk_id.0].set_faults(slow_read_faults);
     let boundary_range = ReadRange::From(MIB as u64 - 10, Some(MIB as u64 + 10));
     assert!(read(&gateway, "object", boundary_range).await.unwrap() == body[MIB - 10..MIB + 10]);
     assert_eq!(
@@ -727,8 +796,8 @@ async fn range_over_two_shards_is_reconstructed_when_second_shard_is_slow() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn read_waits_for_slow_shards_if_too_few_remain_to_reconstruct() {
     let cluster = Cluster::start(14, 1).await;
-    let gateway = cluster.gateway().await;
-    let body = pattern(1, 3 * MIB);
+    let gateway = cluster.start_gateway().await;
+    let body = pseudo_random_bytes(1, 3 * MIB);
     put(&gateway, "object", body.clone()).await.unwrap();
     let slow_read_faults = Faults {
         read_delay: Duration::from_secs(4),
@@ -745,21 +814,23 @@ async fn read_waits_for_slow_shards_if_too_few_remain_to_reconstruct() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn put_cancelled_during_a_rejected_commit_leaves_its_stripe_as_garbage() {
     let cluster = Cluster::start(14, 1).await;
-    let gateway = cluster.gateway().await;
-    put(&gateway, "object", pattern(1, 100_000)).await.unwrap();
+    let gateway = cluster.start_gateway().await;
+    put(&gateway, "object", pseudo_random_bytes(1, 100_000))
+        .await
+        .unwrap();
     let first_stripe_id = cluster.stripes().await[0].id;
     let commit_count = || gateway.counters().commit.count.load(Ordering::Relaxed);
     let commits_before = commit_count();
-    let mut body = Body::new(pattern(2, 100_000));
+    let mut body = Body::new(pseudo_random_bytes(2, 100_000));
     body.delay_per_read = Some(Duration::from_millis(1));
-    let mut put_future = Box::pin(gateway.put(&Root, object_destination("object"), &mut body));
+    let mut put_future = Box::pin(gateway.put(&AllowAll, object_destination("object"), &mut body));
     assert!((&mut put_future).now_or_never().is_none());
     // The PUT was authorized before this configuration change, so the metadata service will reject
     // its commit as stale.
-    let name = BucketName::new("another").unwrap();
+    let bucket_name = BucketName::new("another").unwrap();
     cluster
         .run_command(ClusterCommand::CreateBucket {
-            name,
+            name: bucket_name,
             owner: "root".to_owned(),
             created_ms: 1,
         })
@@ -769,17 +840,17 @@ async fn put_cancelled_during_a_rejected_commit_leaves_its_stripe_as_garbage() {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     drop(put_future);
-    let stripe_id = StripeId {
+    let cancelled_stripe_id = StripeId {
         counter: first_stripe_id.counter + 1,
         ..first_stripe_id
     };
     let is_garbage = async || {
         let query = IndexQuery::StripeStates {
-            stripes: vec![stripe_id],
+            stripes: vec![cancelled_stripe_id],
         };
         let response = gateway
             .metadata()
-            .query(stripe_id.meta_group, query)
+            .query(cancelled_stripe_id.meta_group, query)
             .await
             .unwrap()
             .response;
@@ -830,22 +901,22 @@ impl Codec for FaultyCodec {
 
     fn reconstruct(
         &self,
-        present: &[Option<&[u8]>; 14],
-        rebuild: &mut [(usize, &mut [u8])],
+        present_shards: &[Option<&[u8]>; 14],
+        shards_to_rebuild: &mut [(usize, &mut [u8])],
     ) -> Result<(), CodecError> {
-        best().reconstruct(present, rebuild)?;
-        rebuild[0].1[7] ^= u8::from(self.corrupts_reconstruction.load(Ordering::Relaxed));
+        best().reconstruct(present_shards, shards_to_rebuild)?;
+        shards_to_rebuild[0].1[7] ^= u8::from(self.corrupts_reconstruction.load(Ordering::Relaxed));
         Ok(())
     }
 
     fn update(
         &self,
-        index: usize,
-        old: &[u8],
-        new: &[u8],
+        shard_index: usize,
+        old_shard: &[u8],
+        new_shard: &[u8],
         parity: &mut [&mut [u8]; 4],
     ) -> Result<(), CodecError> {
-        best().update(index, old, new, parity)
+        best().update(shard_index, old_shard, new_shard, parity)
     }
 }
 
@@ -862,17 +933,18 @@ async fn store_with_faulty_codec(
     });
     let mut config = cluster.gateway_config();
     config.codec = codec.clone();
-    let gateway = cluster.gateway_with(config).await;
-    let body = pattern(1, 10 * MIB);
+    let gateway = cluster.start_gateway_with(config).await;
+    let body = pseudo_random_bytes(1, 10 * MIB);
     put(&gateway, "object", body.clone()).await.unwrap();
     let placement_group_id = cluster.stripes().await[0].group;
-    let map = gateway.metadata().map();
-    for index in ShardIndex::all().take(lost_shard_count) {
+    let cluster_map = gateway.metadata().map();
+    for shard_index in ShardIndex::all().take(lost_shard_count) {
         cluster
             .stop_node(
-                map.placement_group(placement_group_id)
+                cluster_map
+                    .placement_group(placement_group_id)
                     .unwrap()
-                    .slot(index)
+                    .slot(shard_index)
                     .disk
                     .0,
             )

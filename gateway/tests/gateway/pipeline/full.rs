@@ -2,7 +2,7 @@
 //! so a stripe may span fewer nodes. A PUT is rejected if its stripes would then not survive the
 //! loss of two nodes (or of one node, if many nodes are down).
 
-use crate::support::harness::{Cluster, assert_reads_back, pattern, put};
+use crate::support::harness::{Cluster, assert_reads_back, pseudo_random_bytes, put};
 use tenfour_gateway::Gateway;
 use tenfour_node::disk::Faults;
 use tenfour_ops::transfer::WriteError;
@@ -15,7 +15,7 @@ fn fill_disks(cluster: &Cluster, disk_ids: std::ops::RangeInclusive<u32>) {
         capacity_bytes: Some(0),
         ..Faults::default()
     };
-    disk_ids.for_each(|id| cluster.disks[&id].set_faults(disk_full_faults));
+    disk_ids.for_each(|disk_id| cluster.disks[&disk_id].set_faults(disk_full_faults));
 }
 
 /// Stores objects until a PUT is rejected, or until some stripe has at least
@@ -29,7 +29,13 @@ async fn store_until_substitutes_used(
 ) -> Option<WriteError> {
     for _ in 0..80 {
         let key = format!("object-{}", stored_keys.len());
-        match put(gateway, &key, pattern(stored_keys.len() as u64, 10 * MIB)).await {
+        match put(
+            gateway,
+            &key,
+            pseudo_random_bytes(stored_keys.len() as u64, 10 * MIB),
+        )
+        .await
+        {
             Ok(_) => stored_keys.push(key),
             Err(error) => return Some(error),
         }
@@ -47,12 +53,12 @@ async fn store_until_substitutes_used(
 
 /// Returns the number of node losses that every stripe survives.
 async fn min_node_loss_tolerance(cluster: &Cluster) -> Option<usize> {
-    let map = cluster.push_latest_map_to_nodes().await;
+    let cluster_map = cluster.push_latest_map_to_nodes().await;
     cluster
         .stripes()
         .await
         .iter()
-        .map(|row| map.redundancy(row).node_tolerance)
+        .map(|row| cluster_map.redundancy(row).node_tolerance)
         .min()
         .flatten()
 }
@@ -60,7 +66,7 @@ async fn min_node_loss_tolerance(cluster: &Cluster) -> Option<usize> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn acknowledged_objects_survive_two_node_losses_despite_full_disks() {
     let cluster = Cluster::start(14, 1).await;
-    let gateway = cluster.gateway_that_never_hedges().await;
+    let gateway = cluster.start_gateway_without_hedging().await;
     let mut stored_keys = Vec::new();
     // Disks 0 to 6 are full, so seven nodes have free space.
     fill_disks(&cluster, 0..=6);
@@ -76,7 +82,7 @@ async fn acknowledged_objects_survive_two_node_losses_despite_full_disks() {
         .await
         .expect("a PUT should be rejected when only six nodes have free space");
     let error_message = error.to_string();
-    assert!(matches!(error, WriteError::Full(_)), "{error_message}");
+    assert!(matches!(error, WriteError::DisksFull(_)), "{error_message}");
     assert!(
         error_message.contains("would not survive the loss of 2 nodes")
             && error_message.contains("t7 of n7"),
@@ -85,23 +91,26 @@ async fn acknowledged_objects_survive_two_node_losses_despite_full_disks() {
     assert!(!error_message.contains("t9 of n9"), "{error_message}");
     // Small objects and multi-stripe objects are rejected too.
     for size in [200_000, 25 * MIB] {
-        let result = put(&gateway, "another", pattern(1, size)).await;
-        assert!(matches!(result, Err(WriteError::Full(_))), "{result:?}");
+        let result = put(&gateway, "another", pseudo_random_bytes(1, size)).await;
+        assert!(
+            matches!(result, Err(WriteError::DisksFull(_))),
+            "{result:?}"
+        );
     }
     assert_eq!(min_node_loss_tolerance(&cluster).await, Some(2));
     for (seed, key) in (0..).zip(&stored_keys) {
-        assert_reads_back(&gateway, key, &pattern(seed, 10 * MIB)).await;
+        assert_reads_back(&gateway, key, &pseudo_random_bytes(seed, 10 * MIB)).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn put_is_rejected_for_full_disks_but_not_for_down_nodes() {
     let mut cluster = Cluster::start(14, 1).await;
-    let gateway = cluster.gateway_that_never_hedges().await;
+    let gateway = cluster.start_gateway_without_hedging().await;
     for node_id in 5..14 {
         cluster.stop_node(node_id).await;
     }
-    put(&gateway, "on five nodes", pattern(1, MIB))
+    put(&gateway, "on five nodes", pseudo_random_bytes(1, MIB))
         .await
         .unwrap();
     assert_eq!(min_node_loss_tolerance(&cluster).await, Some(1));

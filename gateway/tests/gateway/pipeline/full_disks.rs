@@ -1,7 +1,7 @@
 //! Tests full disks in clusters with few nodes. A stripe must never be concentrated on so few disks
 //! that the loss of one disk destroys it.
 
-use crate::support::harness::{Cluster, assert_reads_back, pattern, put};
+use crate::support::harness::{Cluster, assert_reads_back, pseudo_random_bytes, put};
 use tenfour_gateway::Gateway;
 use tenfour_node::disk::Faults;
 use tenfour_ops::transfer::WriteError;
@@ -17,8 +17,8 @@ const OBJECT_BYTES: usize = 10 << 20;
 async fn fill_disk_and_store_objects(
     cluster: &Cluster,
     gateway: &Gateway,
-    disk: u32,
-    stored_count: &mut u64,
+    disk_id: u32,
+    stored_object_count: &mut u64,
 ) -> Option<WriteError> {
     let count_stripes_with_substitutes = async || {
         cluster
@@ -29,19 +29,19 @@ async fn fill_disk_and_store_objects(
             .count()
     };
     let expects_rejection = count_stripes_with_substitutes().await > 0;
-    cluster.disks[&disk].set_faults(Faults {
+    cluster.disks[&disk_id].set_faults(Faults {
         capacity_bytes: Some(0),
         ..Faults::default()
     });
     for _ in 0..40 {
         match put(
             gateway,
-            &format!("object-{stored_count}"),
-            pattern(*stored_count, OBJECT_BYTES),
+            &format!("object-{stored_object_count}"),
+            pseudo_random_bytes(*stored_object_count, OBJECT_BYTES),
         )
         .await
         {
-            Ok(_) => *stored_count += 1,
+            Ok(_) => *stored_object_count += 1,
             Err(error) => return Some(error),
         }
         if !expects_rejection && count_stripes_with_substitutes().await >= 2 {
@@ -49,42 +49,52 @@ async fn fill_disk_and_store_objects(
         }
     }
     panic!(
-        "40 PUTs succeeded with disk {disk} full; expected a rejected PUT or shards on substitute disks"
+        "40 PUTs succeeded with disk {disk_id} full; expected a rejected PUT or shards on substitute disks"
     );
 }
 
-/// Fills the two `full_disks`, one after the other. With one full disk, new stripes must still have
+/// Fills the two `full_disk_ids`, one after the other. With one full disk, new stripes must still have
 /// `expected_tolerance`. With both full, they cannot have it, so PUTs must be rejected.
 async fn assert_tolerance_kept_or_put_rejected(
     cluster: Cluster,
-    full_disks: [u32; 2],
+    full_disk_ids: [u32; 2],
     expected_tolerance: Tolerance,
 ) {
-    let gateway = cluster.gateway_that_never_hedges().await;
-    let mut stored_count = 0;
-    let first_error =
-        fill_disk_and_store_objects(&cluster, &gateway, full_disks[0], &mut stored_count).await;
+    let gateway = cluster.start_gateway_without_hedging().await;
+    let mut stored_object_count = 0;
+    let first_error = fill_disk_and_store_objects(
+        &cluster,
+        &gateway,
+        full_disk_ids[0],
+        &mut stored_object_count,
+    )
+    .await;
     assert!(first_error.is_none(), "{first_error:?}");
-    let second_error =
-        fill_disk_and_store_objects(&cluster, &gateway, full_disks[1], &mut stored_count).await;
+    let second_error = fill_disk_and_store_objects(
+        &cluster,
+        &gateway,
+        full_disk_ids[1],
+        &mut stored_object_count,
+    )
+    .await;
     assert!(
-        matches!(second_error, Some(WriteError::Full(_))),
+        matches!(second_error, Some(WriteError::DisksFull(_))),
         "{second_error:?}"
     );
-    let map = cluster.push_latest_map_to_nodes().await;
+    let cluster_map = cluster.push_latest_map_to_nodes().await;
     for row in cluster.stripes().await {
         assert_eq!(
-            map.stripe_tolerance(&row),
+            cluster_map.stripe_tolerance(&row),
             Some(expected_tolerance),
             "{:?}",
             row.overrides
         );
     }
-    let last_seed = stored_count - 1;
+    let last_seed = stored_object_count - 1;
     assert_reads_back(
         &gateway,
         &format!("object-{last_seed}"),
-        &pattern(last_seed, OBJECT_BYTES),
+        &pseudo_random_bytes(last_seed, OBJECT_BYTES),
     )
     .await;
 }

@@ -2,7 +2,8 @@
 //! rejected requests.
 
 use crate::support::harness::{
-    Body, Cluster, Root, assert_reads_back, object_destination, pattern, put, read, round_trip,
+    AllowAll, Body, Cluster, assert_reads_back, object_destination, pseudo_random_bytes, put, read,
+    round_trip,
 };
 use md5::{Digest as _, Md5};
 use std::sync::atomic::Ordering;
@@ -23,8 +24,8 @@ const MIB: usize = 1 << 20;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn objects_of_every_size_read_back_and_have_all_their_shards() {
     let cluster = Cluster::start(14, 1).await;
-    let gateway = cluster.gateway_that_never_hedges().await;
-    let sizes = [
+    let gateway = cluster.start_gateway_without_hedging().await;
+    let object_sizes = [
         0,
         1,
         3904,
@@ -36,19 +37,20 @@ async fn objects_of_every_size_read_back_and_have_all_their_shards() {
         10 * MIB + 1,
         25 * MIB,
     ];
-    for (seed, size) in sizes.into_iter().enumerate() {
+    for (seed, size) in object_sizes.into_iter().enumerate() {
         round_trip(&gateway, &format!("object-{size}"), seed as u64, size).await;
     }
-    let rows = cluster.stripes().await;
-    assert_eq!(rows.len(), 12);
-    assert!(rows.iter().all(|row| row.overrides.is_empty()));
+    let stripe_rows = cluster.stripes().await;
+    assert_eq!(stripe_rows.len(), 12);
+    assert!(stripe_rows.iter().all(|row| row.overrides.is_empty()));
     assert_eq!(
-        gateway.count_intact_shards(&rows).await,
-        rows.iter()
+        gateway.count_intact_shards(&stripe_rows).await,
+        stripe_rows
+            .iter()
             .map(|row| row.shards().count())
             .collect::<Vec<_>>()
     );
-    let expected_shard_count = rows.iter().flat_map(StripeRow::shards).count();
+    let expected_shard_count = stripe_rows.iter().flat_map(StripeRow::shards).count();
     assert_eq!(cluster.shard_count(), expected_shard_count as u64);
     gateway.shutdown().await;
 }
@@ -58,13 +60,16 @@ async fn objects_of_every_size_read_back_and_have_all_their_shards() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn shards_on_dormant_nodes_are_verified() {
     let cluster = Cluster::start(65, 1).await;
-    let writer = cluster.gateway_that_never_hedges().await;
-    round_trip(&writer, "object", 1, MIB).await;
-    let verifier = cluster.gateway().await;
-    let rows = cluster.stripes().await;
-    assert_eq!(verifier.count_intact_shards(&rows).await, [14]);
-    writer.shutdown().await;
-    verifier.shutdown().await;
+    let writing_gateway = cluster.start_gateway_without_hedging().await;
+    round_trip(&writing_gateway, "object", 1, MIB).await;
+    let verifying_gateway = cluster.start_gateway().await;
+    let stripe_rows = cluster.stripes().await;
+    assert_eq!(
+        verifying_gateway.count_intact_shards(&stripe_rows).await,
+        [14]
+    );
+    writing_gateway.shutdown().await;
+    verifying_gateway.shutdown().await;
 }
 
 fn md5(bytes: &[u8]) -> [u8; 16] {
@@ -74,8 +79,8 @@ fn md5(bytes: &[u8]) -> [u8; 16] {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn etag_is_md5_under_concurrency() {
     let cluster = Cluster::start(14, 1).await;
-    let gateway = cluster.gateway().await;
-    let sizes = [
+    let gateway = cluster.start_gateway().await;
+    let object_sizes = [
         0,
         1,
         256 << 10,
@@ -85,28 +90,32 @@ async fn etag_is_md5_under_concurrency() {
         10 * MIB + 1,
         33 * MIB + 333,
     ];
-    let put_tasks = sizes
-        .iter()
-        .chain(&sizes)
-        .enumerate()
-        .map(|(seed, object_size)| {
-            let (gateway, body) = (gateway.clone(), pattern(seed as u64, *object_size));
-            tokio::spawn(async move {
-                let expected = ETag {
-                    md5: md5(&body),
-                    parts: None,
-                };
-                let put_output = put(&gateway, &format!("object-{seed}"), body)
-                    .await
-                    .unwrap();
-                assert_eq!(put_output.summary.etag, expected);
-            })
-        });
+    let put_tasks =
+        object_sizes
+            .iter()
+            .chain(&object_sizes)
+            .enumerate()
+            .map(|(seed, object_size)| {
+                let (gateway, body) = (
+                    gateway.clone(),
+                    pseudo_random_bytes(seed as u64, *object_size),
+                );
+                tokio::spawn(async move {
+                    let expected_etag = ETag {
+                        md5: md5(&body),
+                        parts: None,
+                    };
+                    let put_output = put(&gateway, &format!("object-{seed}"), body)
+                        .await
+                        .unwrap();
+                    assert_eq!(put_output.summary.etag, expected_etag);
+                })
+            });
     for put_task in put_tasks.collect::<Vec<_>>() {
         put_task.await.unwrap();
     }
     let hashed_bytes = gateway.counters().hash_bytes.load(Ordering::Relaxed);
-    let total_large_object_bytes = sizes
+    let total_large_object_bytes = object_sizes
         .iter()
         .filter(|bytes| **bytes > 256 << 10)
         .sum::<usize>();
@@ -118,14 +127,14 @@ async fn etag_is_md5_under_concurrency() {
 async fn fast_etag_depends_on_content_and_client_md5_is_still_verified() {
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster
-        .gateway_with(GatewayConfig {
+        .start_gateway_with(GatewayConfig {
             etag: EtagKind::Fast,
             ..cluster.gateway_config()
         })
         .await;
     let mut seen_etags = std::collections::BTreeSet::new();
     for size in [0, 1, 2, 5000, 12 * MIB, 12 * MIB + 1] {
-        let body = pattern(3, size);
+        let body = pseudo_random_bytes(3, size);
         let first_etag = put(&gateway, "object", body.clone())
             .await
             .unwrap()
@@ -159,13 +168,13 @@ async fn fast_etag_depends_on_content_and_client_md5_is_still_verified() {
             );
         }
         let body_with_md5 = |md5| {
-            let mut source = Body::new(body.clone());
-            source.md5 = Some(md5);
-            source
+            let mut request_body = Body::new(body.clone());
+            request_body.md5 = Some(md5);
+            request_body
         };
         gateway
             .put(
-                &Root,
+                &AllowAll,
                 object_destination("object"),
                 &mut body_with_md5(md5(&body)),
             )
@@ -173,7 +182,7 @@ async fn fast_etag_depends_on_content_and_client_md5_is_still_verified() {
             .unwrap();
         let result = gateway
             .put(
-                &Root,
+                &AllowAll,
                 object_destination("object"),
                 &mut body_with_md5([0; 16]),
             )
@@ -189,8 +198,8 @@ async fn fast_etag_depends_on_content_and_client_md5_is_still_verified() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn ranges_return_the_right_bytes() {
     let cluster = Cluster::start(14, 1).await;
-    let gateway = cluster.gateway().await;
-    let body = pattern(1, 21 * MIB + 12_345);
+    let gateway = cluster.start_gateway().await;
+    let body = pseudo_random_bytes(1, 21 * MIB + 12_345);
     let size = body.len() as u64;
     put(&gateway, "object", body.clone()).await.unwrap();
     let offsets = [
@@ -205,11 +214,11 @@ async fn ranges_return_the_right_bytes() {
     ];
     for (start_index, start) in offsets.iter().enumerate() {
         for end in offsets.iter().skip(start_index + 1) {
-            let actual = read(&gateway, "object", ReadRange::From(*start, Some(*end)))
+            let read_data = read(&gateway, "object", ReadRange::From(*start, Some(*end)))
                 .await
                 .unwrap();
             assert!(
-                actual == body[*start as usize..*end as usize],
+                read_data == body[*start as usize..*end as usize],
                 "{start}..{end}"
             );
         }
@@ -246,14 +255,15 @@ async fn ranges_return_the_right_bytes() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writes_are_immediately_visible_through_other_gateway() {
     let cluster = Cluster::start(14, 3).await;
-    let (first_gateway, second_gateway) = (cluster.gateway().await, cluster.gateway().await);
+    let (first_gateway, second_gateway) =
+        (cluster.start_gateway().await, cluster.start_gateway().await);
     for seed in 0..20 {
         let (writing_gateway, reading_gateway) = if seed % 2 == 0 {
             (&first_gateway, &second_gateway)
         } else {
             (&second_gateway, &first_gateway)
         };
-        let body = pattern(seed, 5000 + seed as usize);
+        let body = pseudo_random_bytes(seed, 5000 + seed as usize);
         put(writing_gateway, "shared", body.clone()).await.unwrap();
         assert_reads_back(reading_gateway, "shared", &body).await;
     }
@@ -262,18 +272,20 @@ async fn writes_are_immediately_visible_through_other_gateway() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reader_keeps_reading_old_version_after_overwrite() {
     let cluster = Cluster::start(14, 1).await;
-    let gateway = cluster.gateway().await;
-    let old_body = pattern(1, 25 * MIB);
+    let gateway = cluster.start_gateway().await;
+    let old_body = pseudo_random_bytes(1, 25 * MIB);
     put(&gateway, "object", old_body.clone()).await.unwrap();
     let key = ObjectKey::new("object").unwrap();
-    let mut object_reader = gateway.get(&Root, &key, ReadRange::All).await.unwrap();
-    put(&gateway, "object", pattern(2, 100)).await.unwrap();
-    let mut actual = Vec::new();
+    let mut object_reader = gateway.get(&AllowAll, &key, ReadRange::All).await.unwrap();
+    put(&gateway, "object", pseudo_random_bytes(2, 100))
+        .await
+        .unwrap();
+    let mut read_data = Vec::new();
     while let Some(bytes) = object_reader.body.next().await {
-        actual.extend_from_slice(&bytes.unwrap());
+        read_data.extend_from_slice(&bytes.unwrap());
     }
-    assert!(actual == old_body);
-    assert_reads_back(&gateway, "object", &pattern(2, 100)).await;
+    assert!(read_data == old_body);
+    assert_reads_back(&gateway, "object", &pseudo_random_bytes(2, 100)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -284,12 +296,12 @@ async fn slow_reader_pins_only_its_object_for_a_limited_time() {
         replaced_read_timeout: Duration::from_millis(100),
         ..cluster.gateway_config()
     };
-    let gateway = cluster.gateway_with(config).await;
-    let body = pattern(1, 25 * MIB);
+    let gateway = cluster.start_gateway_with(config).await;
+    let body = pseudo_random_bytes(1, 25 * MIB);
     put(&gateway, "read", body.clone()).await.unwrap();
     let key = ObjectKey::new("read").unwrap();
-    let mut object_reader = gateway.get(&Root, &key, ReadRange::All).await.unwrap();
-    let mut actual = object_reader.body.next().await.unwrap().unwrap().to_vec();
+    let mut object_reader = gateway.get(&AllowAll, &key, ReadRange::All).await.unwrap();
+    let mut read_data = object_reader.body.next().await.unwrap().unwrap().to_vec();
     let wait_for_stripe_count_at_most = async |max_stripes: usize| {
         while cluster.stripes().await.len() > max_stripes {
             tokio::time::sleep(Duration::from_millis(50)).await;
@@ -299,34 +311,38 @@ async fn slow_reader_pins_only_its_object_for_a_limited_time() {
 
     // Use enough keys to cover every metadata group.
     for seed in 0..8 {
-        put(&gateway, "other", pattern(seed, 100_000))
+        put(&gateway, "other", pseudo_random_bytes(seed, 100_000))
             .await
             .unwrap();
-        put(&gateway, &format!("other-{seed}"), pattern(seed, 100_000))
-            .await
-            .unwrap();
-        delete(&gateway, &format!("other-{seed}")).await;
+        put(
+            &gateway,
+            &format!("other-{seed}"),
+            pseudo_random_bytes(seed, 100_000),
+        )
+        .await
+        .unwrap();
+        delete_object(&gateway, &format!("other-{seed}")).await;
     }
-    delete(&gateway, "other").await;
+    delete_object(&gateway, "other").await;
     timeout(max_wait, wait_for_stripe_count_at_most(3))
         .await
         .expect(
             "the stripes of deleted objects should be freed while another object is being read",
         );
     while let Some(bytes) = object_reader.body.next().await {
-        actual.extend_from_slice(&bytes.unwrap());
+        read_data.extend_from_slice(&bytes.unwrap());
     }
-    assert!(actual == body);
+    assert!(read_data == body);
 
-    let mut object_reader = gateway.get(&Root, &key, ReadRange::All).await.unwrap();
+    let mut object_reader = gateway.get(&AllowAll, &key, ReadRange::All).await.unwrap();
     object_reader.body.next().await.unwrap().unwrap();
-    delete(&gateway, "read").await;
+    delete_object(&gateway, "read").await;
     timeout(max_wait, wait_for_stripe_count_at_most(0))
         .await
         .expect("a deleted object's stripes should be freed once its reader exceeds `replaced_read_timeout`");
 }
 
-async fn delete(gateway: &Gateway, key: &str) {
+async fn delete_object(gateway: &Gateway, key: &str) {
     let key = ObjectKey::new(key).unwrap();
     let make_delete_command = |bucket: &AuthorizedBucket, _| IndexCommand::DeleteObject {
         bucket: bucket.id,
@@ -334,7 +350,7 @@ async fn delete(gateway: &Gateway, key: &str) {
         precondition: Precondition::None,
     };
     gateway
-        .commit(&Root, &key, make_delete_command)
+        .commit(&AllowAll, &key, make_delete_command)
         .await
         .unwrap();
 }
@@ -342,12 +358,12 @@ async fn delete(gateway: &Gateway, key: &str) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn failed_uploads_are_not_visible() {
     let cluster = Cluster::start(14, 1).await;
-    let gateway = cluster.gateway().await;
+    let gateway = cluster.start_gateway().await;
     let truncated_result = gateway
         .put(
-            &Root,
+            &AllowAll,
             object_destination("cut"),
-            &mut Body::new(pattern(1, 11 * MIB)).truncated(1),
+            &mut Body::new(pseudo_random_bytes(1, 11 * MIB)).truncated(1),
         )
         .await;
     assert!(
@@ -357,10 +373,10 @@ async fn failed_uploads_are_not_visible() {
         ),
         "{truncated_result:?}"
     );
-    let mut corrupt_body = Body::new(pattern(1, 5000));
+    let mut corrupt_body = Body::new(pseudo_random_bytes(1, 5000));
     corrupt_body.finish_result = Err(SourceError::Md5Mismatch);
     let mismatch_result = gateway
-        .put(&Root, object_destination("wrong"), &mut corrupt_body)
+        .put(&AllowAll, object_destination("wrong"), &mut corrupt_body)
         .await;
     assert!(
         matches!(
@@ -371,7 +387,7 @@ async fn failed_uploads_are_not_visible() {
     );
     let oversized_result = gateway
         .put(
-            &Root,
+            &AllowAll,
             object_destination("large"),
             &mut Body::new(Vec::new()).truncated(6 << 30),
         )
@@ -388,21 +404,25 @@ async fn failed_uploads_are_not_visible() {
     assert!(
         gateway
             .put(
-                &Root,
+                &AllowAll,
                 if_absent_destination.clone(),
-                &mut Body::new(pattern(3, 10))
+                &mut Body::new(pseudo_random_bytes(3, 10))
             )
             .await
             .is_ok()
     );
-    let conflict_result = gateway
-        .put(&Root, if_absent_destination, &mut Body::new(pattern(4, 10)))
+    let precondition_result = gateway
+        .put(
+            &AllowAll,
+            if_absent_destination,
+            &mut Body::new(pseudo_random_bytes(4, 10)),
+        )
         .await;
     assert!(
-        matches!(conflict_result, Err(WriteError::PreconditionFailed)),
-        "{conflict_result:?}"
+        matches!(precondition_result, Err(WriteError::PreconditionFailed)),
+        "{precondition_result:?}"
     );
-    assert_reads_back(&gateway, "once", &pattern(3, 10)).await;
+    assert_reads_back(&gateway, "once", &pseudo_random_bytes(3, 10)).await;
     for key in ["cut", "wrong", "large"] {
         assert!(
             matches!(
@@ -422,14 +442,14 @@ async fn failed_uploads_are_not_visible() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn parts_become_one_object_and_can_be_read_individually() {
     let cluster = Cluster::start(14, 1).await;
-    let gateway = cluster.gateway().await;
+    let gateway = cluster.start_gateway().await;
     let key = ObjectKey::new("object").unwrap();
-    let upload_id = std::sync::Mutex::new(None);
-    let make_create_command = |bucket: &AuthorizedBucket, id: CommandId| {
-        *upload_id.lock().unwrap() = Some(UploadId(id));
-        let (bucket, key, headers) = (bucket.id, key.clone(), Headers::default());
+    let captured_upload_id = std::sync::Mutex::new(None);
+    let make_create_command = |bucket: &AuthorizedBucket, command_id: CommandId| {
+        *captured_upload_id.lock().unwrap() = Some(UploadId(command_id));
+        let (bucket_id, key, headers) = (bucket.id, key.clone(), Headers::default());
         IndexCommand::CreateUpload {
-            bucket,
+            bucket: bucket_id,
             key,
             headers,
             checksum: None,
@@ -437,28 +457,28 @@ async fn parts_become_one_object_and_can_be_read_individually() {
         }
     };
     gateway
-        .commit(&Root, &key, make_create_command)
+        .commit(&AllowAll, &key, make_create_command)
         .await
         .unwrap();
-    let upload = upload_id.lock().unwrap().take().unwrap();
-    let bodies = [
-        pattern(1, 6 * MIB),
-        pattern(2, 5 * MIB + 1),
-        pattern(3, 12 * MIB),
+    let upload = captured_upload_id.lock().unwrap().take().unwrap();
+    let part_bodies = [
+        pseudo_random_bytes(1, 6 * MIB),
+        pseudo_random_bytes(2, 5 * MIB + 1),
+        pseudo_random_bytes(3, 12 * MIB),
     ];
     let mut parts = Vec::new();
-    for (number, body) in (1..).zip(&bodies) {
+    for (part_number, body) in (1..).zip(&part_bodies) {
         let destination = WriteDestination::Part {
             key: key.clone(),
             upload,
-            number,
+            number: part_number,
         };
         let put_output = gateway
-            .put(&Root, destination, &mut Body::new(body.clone()))
+            .put(&AllowAll, destination, &mut Body::new(body.clone()))
             .await
             .unwrap();
         parts.push(PartRef {
-            number,
+            number: part_number,
             version: put_output.version,
             bytes: body.len() as u64,
         });
@@ -470,19 +490,19 @@ async fn parts_become_one_object_and_can_be_read_individually() {
     };
     let result = gateway
         .put(
-            &Root,
+            &AllowAll,
             unknown_upload_destination,
-            &mut Body::new(pattern(1, 10)),
+            &mut Body::new(pseudo_random_bytes(1, 10)),
         )
         .await;
     assert!(
         matches!(result, Err(WriteError::NoSuchUpload)),
         "{result:?}"
     );
-    let object_data = bodies.concat();
-    let make_complete_command = |bucket: &AuthorizedBucket, id: CommandId| {
+    let object_data = part_bodies.concat();
+    let make_complete_command = |bucket: &AuthorizedBucket, command_id: CommandId| {
         let manifest = Manifest {
-            version: id,
+            version: command_id,
             size: object_data.len() as u64,
             etag: ETag {
                 md5: [2; 16],
@@ -496,9 +516,9 @@ async fn parts_become_one_object_and_can_be_read_individually() {
                 parts: parts.clone(),
             },
         };
-        let (bucket, key, precondition) = (bucket.id, key.clone(), Precondition::None);
+        let (bucket_id, key, precondition) = (bucket.id, key.clone(), Precondition::None);
         IndexCommand::CompleteUpload {
-            bucket,
+            bucket: bucket_id,
             key,
             upload,
             precondition,
@@ -506,17 +526,17 @@ async fn parts_become_one_object_and_can_be_read_individually() {
         }
     };
     gateway
-        .commit(&Root, &key, make_complete_command)
+        .commit(&AllowAll, &key, make_complete_command)
         .await
         .unwrap();
     assert_reads_back(&gateway, "object", &object_data).await;
-    for (number, body) in (1..).zip(&bodies) {
+    for (part_number, body) in (1..).zip(&part_bodies) {
         assert!(
-            read(&gateway, "object", ReadRange::Part(number))
+            read(&gateway, "object", ReadRange::Part(part_number))
                 .await
                 .unwrap()
                 == *body,
-            "part {number}"
+            "part {part_number}"
         );
     }
     assert!(matches!(
@@ -536,15 +556,21 @@ async fn requests_that_together_exceed_the_memory_pool_all_finish() {
     let mut config = cluster.gateway_config();
     // The memory pool holds only two full stripes, plus the gateway's spare buffers.
     config.pool_bytes = 36 * MIB;
-    let gateway = cluster.gateway_with(config).await;
-    let requests = (0..8).map(|number| {
+    let gateway = cluster.start_gateway_with(config).await;
+    let round_trip_tasks = (0..8).map(|object_number| {
         let gateway = gateway.clone();
         tokio::spawn(async move {
-            round_trip(&gateway, &format!("object-{number}"), number, 12 * MIB).await;
+            round_trip(
+                &gateway,
+                &format!("object-{object_number}"),
+                object_number,
+                12 * MIB,
+            )
+            .await;
         })
     });
-    for request in requests.collect::<Vec<_>>() {
-        request.await.unwrap();
+    for round_trip_task in round_trip_tasks.collect::<Vec<_>>() {
+        round_trip_task.await.unwrap();
     }
 }
 
@@ -556,16 +582,16 @@ async fn slow_uploads_leave_memory_for_others_and_finish() {
     // takes 10 s per stripe, which is longer than `memory_timeout`.
     config.pool_bytes = 36 * MIB;
     config.memory_timeout = Duration::from_secs(6);
-    let gateway = cluster.gateway_with(config).await;
-    let slow_puts = (0..2).map(|number| {
+    let gateway = cluster.start_gateway_with(config).await;
+    let slow_puts = (0..2).map(|upload_number| {
         let gateway = gateway.clone();
         tokio::spawn(async move {
-            let mut body = Body::new(pattern(number, 11 * MIB));
+            let mut body = Body::new(pseudo_random_bytes(upload_number, 11 * MIB));
             body.delay_per_read = Some(Duration::from_millis(100));
             gateway
                 .put(
-                    &Root,
-                    object_destination(&format!("slow-{number}")),
+                    &AllowAll,
+                    object_destination(&format!("slow-{upload_number}")),
                     &mut body,
                 )
                 .await
@@ -576,12 +602,12 @@ async fn slow_uploads_leave_memory_for_others_and_finish() {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     round_trip(&gateway, "fast", 7, 6 * MIB).await;
-    for (number, slow_put) in (0..).zip(slow_puts) {
+    for (upload_number, slow_put) in (0..).zip(slow_puts) {
         slow_put.await.unwrap().unwrap();
         assert_reads_back(
             &gateway,
-            &format!("slow-{number}"),
-            &pattern(number, 11 * MIB),
+            &format!("slow-{upload_number}"),
+            &pseudo_random_bytes(upload_number, 11 * MIB),
         )
         .await;
     }
@@ -598,13 +624,13 @@ async fn readers_that_pause_leave_memory_for_others_and_finish() {
     // The memory pool holds only two full stripes, plus the gateway's spare buffers.
     config.pool_bytes = 36 * MIB;
     config.memory_timeout = Duration::from_secs(60);
-    let gateway = cluster.gateway_with(config).await;
-    let body = pattern(1, 25 * MIB);
+    let gateway = cluster.start_gateway_with(config).await;
+    let body = pseudo_random_bytes(1, 25 * MIB);
     put(&gateway, "object", body.clone()).await.unwrap();
     let key = ObjectKey::new("object").unwrap();
     let mut paused_readers = Vec::new();
     for _ in 0..5 {
-        let mut object_reader = gateway.get(&Root, &key, ReadRange::All).await.unwrap();
+        let mut object_reader = gateway.get(&AllowAll, &key, ReadRange::All).await.unwrap();
         // Keep the chunk allocated, as the connection of a stalled client would.
         let first_chunk = object_reader.body.next().await.unwrap().unwrap();
         paused_readers.push((object_reader.body, first_chunk));
@@ -645,15 +671,15 @@ async fn slow_steady_readers_leave_memory_for_others() {
     // The slow readers would not free enough memory within this timeout, so the gateway has to
     // reclaim memory from them.
     config.memory_timeout = Duration::from_secs(30);
-    let gateway = cluster.gateway_with(config).await;
-    let body = pattern(1, 25 * MIB);
+    let gateway = cluster.start_gateway_with(config).await;
+    let body = pseudo_random_bytes(1, 25 * MIB);
     put(&gateway, "object", body.clone()).await.unwrap();
     let key = ObjectKey::new("object").unwrap();
     // Client connections may hold only a limited share of the memory pool. Keep enough chunks
     // allocated to reach that limit. Later readers then receive copies of the data instead of pool
     // buffers.
     let mut object_reader = gateway
-        .get(&Root, &key, ReadRange::From(0, Some(10 * MIB as u64)))
+        .get(&AllowAll, &key, ReadRange::From(0, Some(10 * MIB as u64)))
         .await
         .unwrap();
     let mut held_chunks = Vec::new();
@@ -662,7 +688,11 @@ async fn slow_steady_readers_leave_memory_for_others() {
     }
     let mut slow_readers = Vec::new();
     for _ in 0..2 {
-        let mut reader = gateway.get(&Root, &key, ReadRange::All).await.unwrap().body;
+        let mut reader = gateway
+            .get(&AllowAll, &key, ReadRange::All)
+            .await
+            .unwrap()
+            .body;
         let first_chunk = reader.next().await.unwrap().unwrap();
         slow_readers.push((reader, vec![first_chunk]));
     }
@@ -688,7 +718,7 @@ async fn slow_steady_readers_leave_memory_for_others() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nothing_leaks_over_many_operations() {
     let cluster = Cluster::start(14, 1).await;
-    let gateway = cluster.gateway_that_never_hedges().await;
+    let gateway = cluster.start_gateway_without_hedging().await;
     round_trip(&gateway, "first", 0, 20_000).await;
     let initial_free_bytes = gateway.free_bytes();
     let initial_free_slots = gateway.free_staging_slot_count();
@@ -722,7 +752,7 @@ async fn nothing_leaks_over_many_operations() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn fourteen_slow_nodes_are_awaited_in_parallel() {
     let cluster = Cluster::start(14, 1).await;
-    let gateway = cluster.gateway().await;
+    let gateway = cluster.start_gateway().await;
     round_trip(&gateway, "warm", 1, 100_000).await;
     // Wait until the nodes have preallocated their segments.
     tokio::time::sleep(Duration::from_millis(300)).await;
@@ -741,7 +771,9 @@ async fn fourteen_slow_nodes_are_awaited_in_parallel() {
         let nanos_before = gateway.counters().fanout.wall_nanos.load(Ordering::Relaxed);
         // This object is too large to be packed into a shared stripe, so it gets its own stripe
         // with all 14 shards.
-        put(&gateway, "object", pattern(2, 300_000)).await.unwrap();
+        put(&gateway, "object", pseudo_random_bytes(2, 300_000))
+            .await
+            .unwrap();
         let fanout_time = Duration::from_nanos(
             gateway.counters().fanout.wall_nanos.load(Ordering::Relaxed) - nanos_before,
         );

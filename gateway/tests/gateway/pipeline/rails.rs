@@ -26,33 +26,33 @@ enum LinkState {
 }
 
 /// A network link from the gateway to all nodes, simulated by one proxy per node.
-struct Rail {
+struct NetworkLink {
     ip_address: &'static str,
     state: watch::Sender<LinkState>,
     connection_count: Arc<AtomicUsize>,
 }
 
-impl Rail {
-    fn new(address: &'static str) -> Self {
+impl NetworkLink {
+    fn new(ip_address: &'static str) -> Self {
         Self {
-            ip_address: address,
+            ip_address,
             state: watch::Sender::new(LinkState::Up),
             connection_count: Arc::default(),
         }
     }
 
     /// Starts a proxy to `node_address` on this link, and returns the proxy's endpoint.
-    fn proxy_to(&self, node_address: SocketAddr) -> String {
+    fn start_proxy_to(&self, node_address: SocketAddr) -> String {
         let listener = std::net::TcpListener::bind((self.ip_address, 0)).unwrap();
         listener.set_nonblocking(true).unwrap();
         let endpoint = Endpoint::Tcp(listener.local_addr().unwrap()).to_string();
         let listener = TcpListener::from_std(listener).unwrap();
         let (state, connection_count) = (self.state.subscribe(), self.connection_count.clone());
         tokio::spawn(async move {
-            while let Ok((downstream, _)) = listener.accept().await {
+            while let Ok((gateway_stream, _)) = listener.accept().await {
                 if *state.borrow() != LinkState::Cut {
-                    tokio::spawn(relay(
-                        downstream,
+                    tokio::spawn(relay_connection(
+                        gateway_stream,
                         node_address,
                         state.clone(),
                         connection_count.clone(),
@@ -68,20 +68,20 @@ impl Rail {
     }
 }
 
-async fn relay(
-    mut downstream: TcpStream,
+async fn relay_connection(
+    mut gateway_stream: TcpStream,
     node_address: SocketAddr,
     mut state: watch::Receiver<LinkState>,
     connection_count: Arc<AtomicUsize>,
 ) {
-    let Ok(mut upstream) = TcpStream::connect(node_address).await else {
+    let Ok(mut node_stream) = TcpStream::connect(node_address).await else {
         return;
     };
     connection_count.fetch_add(1, Ordering::Relaxed);
     tokio::select! {
         biased;
         _ = state.wait_for(|state| *state != LinkState::Up) => {}
-        _ = copy_bidirectional(&mut downstream, &mut upstream) => {}
+        _ = copy_bidirectional(&mut gateway_stream, &mut node_stream) => {}
     }
     // Keep both ends open for as long as the link is silent.
     let _ = state.wait_for(|state| *state != LinkState::Silent).await;
@@ -118,14 +118,14 @@ async fn run_round_trips_forever(
 }
 
 async fn assert_failover(failed_link_state: LinkState) {
-    let rails = [Rail::new("127.0.0.2"), Rail::new("127.0.0.3")];
+    let links = [NetworkLink::new("127.0.0.2"), NetworkLink::new("127.0.0.3")];
     let cluster = Cluster::start_with_shm_and_tcp(NODE_COUNT, |_, endpoints| {
         let Ok(Endpoint::Tcp(node_address)) = endpoints[1].parse() else {
             panic!("{endpoints:?}")
         };
-        rails
+        links
             .iter()
-            .map(|rail| rail.proxy_to(node_address))
+            .map(|link| link.start_proxy_to(node_address))
             .collect()
     })
     .await;
@@ -136,12 +136,12 @@ async fn assert_failover(failed_link_state: LinkState) {
     // Set a long transport timeout, so that only the gateway's own failure detection can notice the
     // silent link.
     config.tunables.operation_timeout = Duration::from_secs(600);
-    let gateway = cluster.gateway_with(config).await;
-    let connection_counts = || rails.each_ref().map(Rail::connection_count);
+    let gateway = cluster.start_gateway_with(config).await;
+    let connection_counts = || links.each_ref().map(NetworkLink::connection_count);
     assert_eq!(connection_counts(), [7, 7]);
 
     let completed_round_trips = AtomicUsize::new(0);
-    let scenario = async {
+    let fail_and_restore_link = async {
         let wait_for_more_round_trips = async |count: usize| {
             let completed_before = completed_round_trips.load(Ordering::Relaxed);
             eventually("requests are served", || {
@@ -150,13 +150,13 @@ async fn assert_failover(failed_link_state: LinkState) {
             .await;
         };
         wait_for_more_round_trips(2).await;
-        rails[0].state.send_replace(failed_link_state);
+        links[0].state.send_replace(failed_link_state);
         eventually("the other link carries all connections", || {
             connection_counts()[1] >= 14
         })
         .await;
         wait_for_more_round_trips(4).await;
-        rails[0].state.send_replace(LinkState::Up);
+        links[0].state.send_replace(LinkState::Up);
         eventually("both links are used again", || {
             connection_counts() == [7, 7]
         })
@@ -164,7 +164,7 @@ async fn assert_failover(failed_link_state: LinkState) {
         wait_for_more_round_trips(2).await;
     };
     tokio::select! {
-        () = scenario => {}
+        () = fail_and_restore_link => {}
         () = run_round_trips_forever(&gateway, 1, &completed_round_trips) => {}
         () = run_round_trips_forever(&gateway, 2, &completed_round_trips) => {}
     }

@@ -1,7 +1,9 @@
 //! Tests repacking, which moves small objects into new shared stripes. An object is moved if it is
 //! alone in its stripe, or if its stripe holds mostly deleted data.
 
-use crate::support::harness::{Body, Cluster, Root, assert_reads_back, pattern, put};
+use crate::support::harness::{
+    AllowAll, Body, Cluster, assert_reads_back, pseudo_random_bytes, put,
+};
 use futures::future::join_all;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -10,20 +12,20 @@ use tenfour_gateway::{Gateway, GatewayConfig};
 use tenfour_kms::master::MasterKeys;
 use tenfour_kms::{EncryptionRequest, KeysConfig};
 use tenfour_metadata_client::api::{IndexCommand, Precondition};
-use tenfour_ops::encryption::{ReadScope, WriteEncryption, unlock};
+use tenfour_ops::encryption::{ReadScope, WriteEncryption, unlock_for_read};
 use tenfour_ops::requester::{AccessRequest, Requester};
 use tenfour_ops::transfer::{AuthorizedBucket, ReadRange, WriteDestination};
 use tenfour_rdma::Provider;
 use tenfour_types::{BucketName, Headers, ObjectKey};
 use tokio::time::timeout;
 
-const IMAGE_BYTES: usize = 100 << 10;
+const SMALL_OBJECT_BYTES: usize = 100 << 10;
 
 /// Runs one repack pass over all metadata groups, and returns the number of objects moved.
-async fn repack(gateway: &Gateway) -> usize {
+async fn repack_all_groups(gateway: &Gateway) -> usize {
     let mut moved_count = 0;
-    for group in gateway.metadata().index_groups() {
-        moved_count += gateway.repack(group).await.unwrap();
+    for group_id in gateway.metadata().index_groups() {
+        moved_count += gateway.repack(group_id).await.unwrap();
     }
     moved_count
 }
@@ -59,9 +61,14 @@ async fn read_and_count_fetched_shards(gateway: &Gateway, images: &[(String, Vec
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn object_alone_in_its_stripe_needs_one_fetch_after_repacking() {
     let cluster = Cluster::start(14, 1).await;
-    let gateway = cluster.gateway_that_never_hedges().await;
+    let gateway = cluster.start_gateway_without_hedging().await;
     let images: Vec<_> = (0..36)
-        .map(|number| (format!("image-{number}"), pattern(number, IMAGE_BYTES)))
+        .map(|number| {
+            (
+                format!("image-{number}"),
+                pseudo_random_bytes(number, SMALL_OBJECT_BYTES),
+            )
+        })
         .collect();
     for (key, image) in &images {
         put(&gateway, key, image.clone()).await.unwrap();
@@ -72,12 +79,16 @@ async fn object_alone_in_its_stripe_needs_one_fetch_after_repacking() {
         36 * 9
     );
     let manifest_before = gateway
-        .get(&Root, &ObjectKey::new("image-7").unwrap(), ReadRange::Head)
+        .get(
+            &AllowAll,
+            &ObjectKey::new("image-7").unwrap(),
+            ReadRange::Head,
+        )
         .await
         .unwrap()
         .manifest;
 
-    let moved_count = repack(&gateway).await;
+    let moved_count = repack_all_groups(&gateway).await;
     assert!(
         moved_count >= 20 && moved_count.is_multiple_of(10),
         "repacking moved {moved_count} of 36 objects; expected at least 20, and a multiple of ten (objects per stripe)"
@@ -88,7 +99,11 @@ async fn object_alone_in_its_stripe_needs_one_fetch_after_repacking() {
         moved_count + 9 * (36 - moved_count)
     );
     let manifest_after = gateway
-        .get(&Root, &ObjectKey::new("image-7").unwrap(), ReadRange::Head)
+        .get(
+            &AllowAll,
+            &ObjectKey::new("image-7").unwrap(),
+            ReadRange::Head,
+        )
         .await
         .unwrap()
         .manifest;
@@ -97,7 +112,7 @@ async fn object_alone_in_its_stripe_needs_one_fetch_after_repacking() {
         "repacking should not change the manifest"
     );
     assert_eq!(
-        repack(&gateway).await,
+        repack_all_groups(&gateway).await,
         0,
         "a second repack pass should move nothing"
     );
@@ -111,7 +126,7 @@ fn root_access_request() -> AccessRequest {
 async fn put_with_optional_encryption(
     gateway: &Gateway,
     key: &ObjectKey,
-    image: &[u8],
+    object_data: &[u8],
     is_encrypted: bool,
 ) {
     let encryption_request = is_encrypted.then_some(EncryptionRequest::S3);
@@ -126,19 +141,24 @@ async fn put_with_optional_encryption(
         precondition: Precondition::None,
     };
     encryption
-        .store(gateway, &Root, destination, &mut Body::new(image.to_vec()))
+        .store(
+            gateway,
+            &AllowAll,
+            destination,
+            &mut Body::new(object_data.to_vec()),
+        )
         .await
         .unwrap();
 }
 
-async fn delete(gateway: &Gateway, key: &ObjectKey) {
+async fn delete_object(gateway: &Gateway, key: &ObjectKey) {
     let make_delete_command = |bucket: &AuthorizedBucket, _| IndexCommand::DeleteObject {
         bucket: bucket.id,
         key: key.clone(),
         precondition: Precondition::None,
     };
     gateway
-        .commit(&Root, key, make_delete_command)
+        .commit(&AllowAll, key, make_delete_command)
         .await
         .unwrap();
 }
@@ -146,7 +166,7 @@ async fn delete(gateway: &Gateway, key: &ObjectKey) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn repacking_frees_mostly_deleted_stripes_even_with_encrypted_objects() {
     let cluster = Cluster::start(14, 1).await;
-    let master_keys = MasterKeys::single(&DataKey::random());
+    let master_keys = MasterKeys::from_single_key(&DataKey::random());
     let config = GatewayConfig {
         keys: KeysConfig {
             master_keys,
@@ -154,28 +174,31 @@ async fn repacking_frees_mostly_deleted_stripes_even_with_encrypted_objects() {
         },
         ..cluster.gateway_config()
     };
-    let gateway = cluster.gateway_with(config).await;
+    let gateway = cluster.start_gateway_with(config).await;
     // Store 100 objects in one metadata group, ten at a time. Then delete eight of every ten.
     let metadata = gateway.metadata();
     let bucket_id = metadata.config().buckets.values().next().unwrap().id;
-    let group = metadata.index_groups()[0];
+    let group_id = metadata.index_groups()[0];
     let keys = (0..).map(|number| ObjectKey::new(&format!("image-{number}")).unwrap());
     let keys: Vec<_> = keys
-        .filter(|key| metadata.group_of(bucket_id, key) == group)
+        .filter(|key| metadata.group_of(bucket_id, key) == group_id)
         .take(100)
         .collect();
-    let images: Vec<_> = (0..100).map(|seed| pattern(seed, IMAGE_BYTES)).collect();
-    let objects: Vec<_> = keys.iter().zip(&images).enumerate().collect();
-    for batch in objects.chunks(10) {
+    let images: Vec<_> = (0..100)
+        .map(|seed| pseudo_random_bytes(seed, SMALL_OBJECT_BYTES))
+        .collect();
+    let numbered_objects: Vec<_> = keys.iter().zip(&images).enumerate().collect();
+    for batch in numbered_objects.chunks(10) {
         join_all(batch.iter().map(|(number, (key, image))| {
             put_with_optional_encryption(&gateway, key, image, number % 2 == 0)
         }))
         .await;
     }
-    let (kept_objects, deleted_objects): (Vec<_>, Vec<_>) =
-        objects.into_iter().partition(|(number, _)| number % 10 < 2);
+    let (kept_objects, deleted_objects): (Vec<_>, Vec<_>) = numbered_objects
+        .into_iter()
+        .partition(|(number, _)| number % 10 < 2);
     for (_, (key, _)) in deleted_objects {
-        delete(&gateway, key).await;
+        delete_object(&gateway, key).await;
     }
     let live_bytes = async || -> usize {
         cluster
@@ -186,7 +209,7 @@ async fn repacking_frees_mostly_deleted_stripes_even_with_encrypted_objects() {
             .sum()
     };
     let wait_for_release = async {
-        while live_bytes().await != kept_objects.len() * IMAGE_BYTES {
+        while live_bytes().await != kept_objects.len() * SMALL_OBJECT_BYTES {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
@@ -194,15 +217,15 @@ async fn repacking_frees_mostly_deleted_stripes_even_with_encrypted_objects() {
         .await
         .expect("the stripes still count the deleted objects as live bytes");
 
-    assert_eq!(repack(&gateway).await, 20);
+    assert_eq!(repack_all_groups(&gateway).await, 20);
     wait_for_stripe_count(&cluster, 2).await;
     for (_, (key, image)) in kept_objects {
         let mut object = gateway
-            .get(&Root, key, ReadRange::All)
+            .get(&AllowAll, key, ReadRange::All)
             .await
             .unwrap()
             .boxed();
-        unlock(
+        unlock_for_read(
             &gateway,
             &root_access_request(),
             &mut object,
@@ -211,18 +234,18 @@ async fn repacking_frees_mostly_deleted_stripes_even_with_encrypted_objects() {
         )
         .await
         .unwrap();
-        let mut actual = Vec::new();
+        let mut read_data = Vec::new();
         while let Some(bytes) = object.body.next().await {
-            actual.extend_from_slice(&bytes.unwrap());
+            read_data.extend_from_slice(&bytes.unwrap());
         }
-        assert!(actual == *image, "{key}");
+        assert!(read_data == *image, "{key}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unreadable_object_does_not_block_repacking() {
     let cluster = Cluster::start(14, 1).await;
-    let master_keys = MasterKeys::single(&DataKey::random());
+    let master_keys = MasterKeys::from_single_key(&DataKey::random());
     let config = GatewayConfig {
         keys: KeysConfig {
             master_keys,
@@ -230,29 +253,31 @@ async fn unreadable_object_does_not_block_repacking() {
         },
         ..cluster.gateway_config()
     };
-    let gateway = cluster.gateway_with(config).await;
+    let gateway = cluster.start_gateway_with(config).await;
     let metadata = gateway.metadata();
     let bucket_id = metadata.config().buckets.values().next().unwrap().id;
-    let group = metadata.index_groups()[0];
+    let group_id = metadata.index_groups()[0];
     let keys = (0..).map(|number| ObjectKey::new(&format!("image-{number:03}")).unwrap());
     let keys: Vec<_> = keys
-        .filter(|key| metadata.group_of(bucket_id, key) == group)
+        .filter(|key| metadata.group_of(bucket_id, key) == group_id)
         .take(11)
         .collect();
-    let images: Vec<_> = (0..11).map(|seed| pattern(seed, IMAGE_BYTES)).collect();
+    let images: Vec<_> = (0..11)
+        .map(|seed| pseudo_random_bytes(seed, SMALL_OBJECT_BYTES))
+        .collect();
     for (number, (key, image)) in keys.iter().zip(&images).enumerate() {
         put_with_optional_encryption(&gateway, key, image, number == 3).await;
     }
     // This gateway has no master key, so it cannot read the one encrypted object.
-    let keyless_gateway = cluster.gateway_with(cluster.gateway_config()).await;
-    assert_eq!(repack(&keyless_gateway).await, 10);
+    let keyless_gateway = cluster.start_gateway_with(cluster.gateway_config()).await;
+    assert_eq!(repack_all_groups(&keyless_gateway).await, 10);
     for (key, image) in keys.iter().zip(&images) {
         let mut object = gateway
-            .get(&Root, key, ReadRange::All)
+            .get(&AllowAll, key, ReadRange::All)
             .await
             .unwrap()
             .boxed();
-        unlock(
+        unlock_for_read(
             &gateway,
             &root_access_request(),
             &mut object,
@@ -261,10 +286,10 @@ async fn unreadable_object_does_not_block_repacking() {
         )
         .await
         .unwrap();
-        let mut actual = Vec::new();
+        let mut read_data = Vec::new();
         while let Some(bytes) = object.body.next().await {
-            actual.extend_from_slice(&bytes.unwrap());
+            read_data.extend_from_slice(&bytes.unwrap());
         }
-        assert!(actual == *image, "{key}");
+        assert!(read_data == *image, "{key}");
     }
 }

@@ -3,7 +3,9 @@
 //!
 //! Also tests restriping, which rewrites an object with fewer data shards per stripe.
 
-use crate::support::harness::{Cluster, Root, assert_reads_back, pattern, put, round_trip};
+use crate::support::harness::{
+    AllowAll, Cluster, assert_reads_back, pseudo_random_bytes, put, round_trip,
+};
 use futures::future::join_all;
 use std::time::Duration;
 use tenfour_gateway::GatewayConfig;
@@ -25,15 +27,17 @@ async fn set_tolerated_node_losses(cluster: &Cluster, node_losses: u8) {
         .await;
     let finish_slot_moves = async {
         loop {
-            let map = cluster.push_latest_map_to_nodes().await;
-            if map.moving_slot_count() + next_moves(&map, 0).unstarted_count == 0 {
+            let cluster_map = cluster.push_latest_map_to_nodes().await;
+            if cluster_map.moving_slot_count() + next_moves(&cluster_map, 0).unstarted_count == 0 {
                 return;
             }
-            for &disk in map.disks.keys() {
-                let groups = (0..map.groups.len() as u32).map(PlacementGroupId);
-                let slots =
-                    groups.flat_map(|group| ShardIndex::all().map(move |index| (group, index)));
-                let (epoch, slots) = (map.epoch, slots.collect());
+            for &disk in cluster_map.disks.keys() {
+                let placement_group_ids =
+                    (0..cluster_map.groups.len() as u32).map(PlacementGroupId);
+                let slots = placement_group_ids.flat_map(|group_id| {
+                    ShardIndex::all().map(move |shard_index| (group_id, shard_index))
+                });
+                let (epoch, slots) = (cluster_map.epoch, slots.collect());
                 cluster
                     .run_command(ClusterCommand::SlotsRepaired { disk, epoch, slots })
                     .await;
@@ -49,16 +53,23 @@ async fn set_tolerated_node_losses(cluster: &Cluster, node_losses: u8) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn small_object_alone_in_its_stripe_has_five_shards_and_survives_losing_four() {
     let mut cluster = Cluster::start(14, 1).await;
-    let gateway = cluster.gateway_that_never_hedges().await;
-    let body = pattern(1, 3904);
+    let gateway = cluster.start_gateway_without_hedging().await;
+    let body = pseudo_random_bytes(1, 3904);
     put(&gateway, "lone", body.clone()).await.unwrap();
-    let disks = cluster.nodes.values().flat_map(Node::disk_statuses);
-    let used_bytes: u64 = disks.map(|disk| disk.used_bytes).sum();
+    let disk_statuses = cluster.nodes.values().flat_map(Node::disk_statuses);
+    let used_bytes: u64 = disk_statuses
+        .map(|disk_status| disk_status.used_bytes)
+        .sum();
     assert_eq!((cluster.shard_count(), used_bytes), (5, 20 << 10));
-    let (row, map) = (cluster.stripes().await.remove(0), gateway.metadata().map());
-    for index in row.shards().take(4) {
+    let (stripe_row, cluster_map) = (cluster.stripes().await.remove(0), gateway.metadata().map());
+    for shard_index in stripe_row.shards().take(4) {
         cluster
-            .stop_node(map.home_disk_of(&row, index).unwrap().0)
+            .stop_node(
+                cluster_map
+                    .home_disk_of(&stripe_row, shard_index)
+                    .unwrap()
+                    .0,
+            )
             .await;
         assert_reads_back(&gateway, "lone", &body).await;
     }
@@ -66,26 +77,26 @@ async fn small_object_alone_in_its_stripe_has_five_shards_and_survives_losing_fo
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn small_clusters_serve_reads_and_writes_after_tolerated_node_losses() {
-    for (node_count, node_losses, data_shards) in [(2, 1, 4), (3, 1, 8), (3, 2, 2)] {
+    for (node_count, node_losses, data_shard_count) in [(2, 1, 4), (3, 1, 8), (3, 2, 2)] {
         let mut cluster = Cluster::start(node_count, 1).await;
         set_tolerated_node_losses(&cluster, node_losses).await;
-        let gateway = cluster.gateway_that_never_hedges().await;
+        let gateway = cluster.start_gateway_without_hedging().await;
         // Together, the small objects are too large for one stripe of 2 data and 4 parity shards.
-        let sizes = [1, 4096, 9 * MIB].into_iter().chain([256 << 10; 40]);
+        let object_sizes = [1, 4096, 9 * MIB].into_iter().chain([256 << 10; 40]);
         let objects: Vec<_> = (0..)
-            .zip(sizes)
-            .map(|(seed, size)| (format!("object-{seed}"), pattern(seed, size)))
+            .zip(object_sizes)
+            .map(|(seed, size)| (format!("object-{seed}"), pseudo_random_bytes(seed, size)))
             .collect();
         let puts = objects
             .iter()
             .map(|(key, body)| put(&gateway, key, body.clone()));
         assert!(join_all(puts).await.iter().all(Result::is_ok));
-        let rows = cluster.stripes().await;
+        let stripe_rows = cluster.stripes().await;
         assert_eq!(
-            rows.iter().map(StripeRow::shape).max(),
-            Shape::new(data_shards)
+            stripe_rows.iter().map(StripeRow::shape).max(),
+            Shape::new(data_shard_count)
         );
-        assert!(rows.iter().all(|row| row.overrides.is_empty()));
+        assert!(stripe_rows.iter().all(|row| row.overrides.is_empty()));
         for node_id in 0..node_losses {
             cluster.stop_node(node_id.into()).await;
         }
@@ -109,29 +120,40 @@ async fn slow_reader_and_handle_keep_working_after_object_is_restriped() {
     set_tolerated_node_losses(&cluster, 1).await;
     let read_renewal_interval = Duration::from_millis(50);
     let gateway = cluster
-        .gateway_with(GatewayConfig {
+        .start_gateway_with(GatewayConfig {
             read_renewal_interval,
             ..cluster.gateway_config()
         })
         .await;
-    let (key, body) = (ObjectKey::new("large").unwrap(), pattern(1, 21 * MIB));
+    let (key, body) = (
+        ObjectKey::new("large").unwrap(),
+        pseudo_random_bytes(1, 21 * MIB),
+    );
     put(&gateway, key.as_str(), body.clone()).await.unwrap();
-    let mut reader = gateway.get(&Root, &key, ReadRange::All).await.unwrap().body;
-    let mut received = reader.next().await.unwrap().unwrap().to_vec();
-    let opened_body = gateway.get(&Root, &key, ReadRange::All).await.unwrap().body;
+    let mut reader = gateway
+        .get(&AllowAll, &key, ReadRange::All)
+        .await
+        .unwrap()
+        .body;
+    let mut received_data = reader.next().await.unwrap().unwrap().to_vec();
+    let opened_body = gateway
+        .get(&AllowAll, &key, ReadRange::All)
+        .await
+        .unwrap()
+        .body;
     let pinned_object = Box::new(opened_body).into_pinned(true).unwrap();
 
     set_tolerated_node_losses(&cluster, 2).await;
     gateway.metadata().refresh_map().await.unwrap();
     for expected_restriped_count in [1, 0] {
         let mut restriped_count = 0;
-        for group in gateway.metadata().index_groups() {
-            let progress = gateway.restripe(group).await.unwrap();
+        for group_id in gateway.metadata().index_groups() {
+            let restripe_progress = gateway.restripe(group_id).await.unwrap();
             assert!(
-                progress.is_complete && progress.failed_versions == 0,
-                "{progress:?}"
+                restripe_progress.is_complete && restripe_progress.failed_versions == 0,
+                "{restripe_progress:?}"
             );
-            restriped_count += progress.restriped_versions;
+            restriped_count += restripe_progress.restriped_versions;
         }
         assert_eq!(restriped_count, expected_restriped_count);
     }
@@ -153,13 +175,14 @@ async fn slow_reader_and_handle_keep_working_after_object_is_restriped() {
     cluster.stop_node(0).await;
     cluster.stop_node(1).await;
     while let Some(bytes) = reader.next().await {
-        received.extend_from_slice(&bytes.unwrap());
+        received_data.extend_from_slice(&bytes.unwrap());
     }
-    assert!(received == body);
+    assert!(received_data == body);
 
-    let (mut reader, mut received) = (pinned_object.read((5, body.len() as u64)).0, Vec::new());
+    let (mut reader, mut received_data) =
+        (pinned_object.read((5, body.len() as u64)).0, Vec::new());
     while let Some(bytes) = reader.next().await {
-        received.extend_from_slice(&bytes.unwrap());
+        received_data.extend_from_slice(&bytes.unwrap());
     }
-    assert!(received == body[5..]);
+    assert!(received_data == body[5..]);
 }

@@ -1,7 +1,7 @@
 //! Tests of small objects that share stripes.
 
 use crate::support::harness::{
-    Body, Cluster, Root, assert_reads_back, object_destination, pattern, put, read,
+    AllowAll, Body, Cluster, assert_reads_back, object_destination, pseudo_random_bytes, put, read,
 };
 use bytes::Bytes;
 use futures::future::join_all;
@@ -22,12 +22,12 @@ const SIZES: [usize; 10] = [
 ];
 const IMAGE_BYTES: usize = 100 << 10;
 
-async fn put_all(gateway: &Gateway, objects: &[(String, Vec<u8>)]) {
+async fn put_all_concurrently(gateway: &Gateway, objects: &[(String, Vec<u8>)]) {
     let put_tasks = objects.iter().map(|(key, body)| {
         let (gateway, key, body) = (gateway.clone(), key.clone(), body.clone());
         tokio::spawn(async move {
             gateway
-                .put(&Root, object_destination(&key), &mut Body::new(body))
+                .put(&AllowAll, object_destination(&key), &mut Body::new(body))
                 .await
                 .unwrap()
         })
@@ -46,12 +46,12 @@ async fn total_live_bytes(cluster: &Cluster) -> usize {
         .sum()
 }
 
-fn used_bytes(cluster: &Cluster) -> usize {
+fn total_used_disk_bytes(cluster: &Cluster) -> usize {
     cluster
         .nodes
         .values()
         .flat_map(Node::disk_statuses)
-        .map(|disk| disk.used_bytes as usize)
+        .map(|disk_status| disk_status.used_bytes as usize)
         .sum()
 }
 
@@ -64,7 +64,7 @@ fn fetched_shards_and_bytes(gateway: &Gateway) -> (u64, u64) {
     )
 }
 
-async fn delete(gateway: &Gateway, key: &str) {
+async fn delete_object(gateway: &Gateway, key: &str) {
     let key = ObjectKey::new(key).unwrap();
     let make_delete_command = |bucket: &AuthorizedBucket, _| IndexCommand::DeleteObject {
         bucket: bucket.id,
@@ -72,7 +72,7 @@ async fn delete(gateway: &Gateway, key: &str) {
         precondition: Precondition::None,
     };
     gateway
-        .commit(&Root, &key, make_delete_command)
+        .commit(&AllowAll, &key, make_delete_command)
         .await
         .unwrap();
 }
@@ -80,16 +80,16 @@ async fn delete(gateway: &Gateway, key: &str) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_objects_share_stripes_and_stay_independent() {
     let mut cluster = Cluster::start(14, 1).await;
-    let (gateway, other_gateway) = (cluster.gateway().await, cluster.gateway().await);
+    let (gateway, other_gateway) = (cluster.start_gateway().await, cluster.start_gateway().await);
     let objects: Vec<(String, Vec<u8>)> = (0..96)
         .map(|number| {
             (
                 format!("object-{number}"),
-                pattern(number, SIZES[number as usize % SIZES.len()]),
+                pseudo_random_bytes(number, SIZES[number as usize % SIZES.len()]),
             )
         })
         .collect();
-    put_all(&gateway, &objects).await;
+    put_all_concurrently(&gateway, &objects).await;
     let (stripe_counter, shared_stripe_counter) = (
         &gateway.counters().stripes,
         &gateway.counters().shared_stripes,
@@ -128,20 +128,25 @@ async fn concurrent_objects_share_stripes_and_stay_independent() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn failing_or_slow_clients_do_not_block_others() {
     let cluster = Cluster::start(14, 1).await;
-    let gateway = cluster.gateway().await;
+    let gateway = cluster.start_gateway().await;
     let slow_put = tokio::spawn({
         let gateway = gateway.clone();
         async move {
-            let mut body = Body::new(pattern(1, 4096));
+            let mut body = Body::new(pseudo_random_bytes(1, 4096));
             body.delay_per_read = Some(Duration::from_secs(20));
             gateway
-                .put(&Root, object_destination("slow"), &mut body)
+                .put(&AllowAll, object_destination("slow"), &mut body)
                 .await
         }
     });
     let started_at = Instant::now();
     let objects: Vec<(String, Vec<u8>)> = (0..40)
-        .map(|number| (format!("object-{number}"), pattern(number, 4096)))
+        .map(|number| {
+            (
+                format!("object-{number}"),
+                pseudo_random_bytes(number, 4096),
+            )
+        })
         .collect();
     let if_exists_destination = WriteDestination::Object {
         key: ObjectKey::new("refused").unwrap(),
@@ -149,20 +154,20 @@ async fn failing_or_slow_clients_do_not_block_others() {
         precondition: Precondition::Present,
     };
     let (mut rejected_body, mut truncated_body) = (
-        Body::new(pattern(2, 4096)),
-        Body::new(pattern(3, 4096)).truncated(1),
+        Body::new(pseudo_random_bytes(2, 4096)),
+        Body::new(pseudo_random_bytes(3, 4096)).truncated(1),
     );
-    let mut bad_md5_body = Body::new(pattern(4, 4096));
+    let mut bad_md5_body = Body::new(pseudo_random_bytes(4, 4096));
     bad_md5_body.md5 = Some([0; 16]);
-    let mut cancelled_body = Body::new(pattern(5, 4096));
+    let mut cancelled_body = Body::new(pseudo_random_bytes(5, 4096));
     let ((), rejected_result, truncated_result, bad_md5_result, _) = tokio::join!(
-        put_all(&gateway, &objects),
-        gateway.put(&Root, if_exists_destination, &mut rejected_body),
-        gateway.put(&Root, object_destination("cut"), &mut truncated_body),
-        gateway.put(&Root, object_destination("wrong"), &mut bad_md5_body),
+        put_all_concurrently(&gateway, &objects),
+        gateway.put(&AllowAll, if_exists_destination, &mut rejected_body),
+        gateway.put(&AllowAll, object_destination("cut"), &mut truncated_body),
+        gateway.put(&AllowAll, object_destination("wrong"), &mut bad_md5_body),
         timeout(
             Duration::from_micros(300),
-            gateway.put(&Root, object_destination("gone"), &mut cancelled_body)
+            gateway.put(&AllowAll, object_destination("gone"), &mut cancelled_body)
         ),
     );
     assert!(
@@ -215,15 +220,21 @@ async fn failing_or_slow_clients_do_not_block_others() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn packed_objects_use_little_disk_and_few_nodes() {
     let cluster = Cluster::start(14, 1).await;
-    let gateway = cluster.gateway_that_never_hedges().await;
+    let gateway = cluster.start_gateway_without_hedging().await;
     let images: Vec<(String, Vec<u8>)> = (0..80)
-        .map(|number| (format!("image-{number}"), pattern(number, IMAGE_BYTES)))
+        .map(|number| {
+            (
+                format!("image-{number}"),
+                pseudo_random_bytes(number, IMAGE_BYTES),
+            )
+        })
         .collect();
-    put_all(&gateway, &images).await;
-    let storage_ratio = used_bytes(&cluster) as f64 / (images.len() * IMAGE_BYTES) as f64;
+    put_all_concurrently(&gateway, &images).await;
+    let storage_amplification =
+        total_used_disk_bytes(&cluster) as f64 / (images.len() * IMAGE_BYTES) as f64;
     assert!(
-        storage_ratio < 1.6,
-        "disk usage is {storage_ratio} times the object size; {:?}",
+        storage_amplification < 1.6,
+        "disk usage is {storage_amplification} times the object size; {:?}",
         gateway.counters()
     );
 
@@ -250,10 +261,10 @@ async fn packed_objects_use_little_disk_and_few_nodes() {
     // A stripe's space is freed when its last object is deleted.
     let (last_image, other_images) = images.split_last().unwrap();
     for (key, _) in other_images {
-        delete(&gateway, key).await;
+        delete_object(&gateway, key).await;
     }
-    let wait_for_stripe_count = async |count: usize| {
-        while cluster.stripes().await.len() != count {
+    let wait_for_stripe_count = async |expected_count: usize| {
+        while cluster.stripes().await.len() != expected_count {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
@@ -263,7 +274,7 @@ async fn packed_objects_use_little_disk_and_few_nodes() {
         .expect("only the last image's stripe should remain after the other images are deleted");
     assert_eq!(total_live_bytes(&cluster).await, IMAGE_BYTES);
     assert_reads_back(&gateway, &last_image.0, &last_image.1).await;
-    delete(&gateway, &last_image.0).await;
+    delete_object(&gateway, &last_image.0).await;
     timeout(max_wait, wait_for_stripe_count(0))
         .await
         .expect("no stripe should remain after all images are deleted");
@@ -272,13 +283,17 @@ async fn packed_objects_use_little_disk_and_few_nodes() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn object_alone_in_its_stripe_uses_less_than_twice_its_size_on_disk() {
     let cluster = Cluster::start(14, 1).await;
-    let gateway = cluster.gateway_that_never_hedges().await;
+    let gateway = cluster.start_gateway_without_hedging().await;
     for size in [65_536, 65_537, IMAGE_BYTES, 262_144, 262_145] {
-        let used_bytes_before = used_bytes(&cluster);
-        put(&gateway, &size.to_string(), pattern(size as u64, size))
-            .await
-            .unwrap();
-        let disk_bytes = used_bytes(&cluster) - used_bytes_before;
+        let used_bytes_before = total_used_disk_bytes(&cluster);
+        put(
+            &gateway,
+            &size.to_string(),
+            pseudo_random_bytes(size as u64, size),
+        )
+        .await
+        .unwrap();
+        let disk_bytes = total_used_disk_bytes(&cluster) - used_bytes_before;
         assert!(
             disk_bytes < 2 * size,
             "an object of {size} bytes uses {disk_bytes} bytes on disk"
@@ -290,7 +305,12 @@ async fn object_alone_in_its_stripe_uses_less_than_twice_its_size_on_disk() {
                 .iter()
                 .any(|row| row.data_bytes as usize == size)
         );
-        assert_reads_back(&gateway, &size.to_string(), &pattern(size as u64, size)).await;
+        assert_reads_back(
+            &gateway,
+            &size.to_string(),
+            &pseudo_random_bytes(size as u64, size),
+        )
+        .await;
     }
     assert_eq!(gateway.counters().shared_stripes.load(Ordering::Relaxed), 0);
 }
@@ -298,8 +318,8 @@ async fn object_alone_in_its_stripe_uses_less_than_twice_its_size_on_disk() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stalled_small_object_uploads_do_not_block_other_puts() {
     let cluster = Cluster::start(14, 1).await;
-    let gateway = cluster.gateway().await;
-    let body = Bytes::from(pattern(1, 262_144));
+    let gateway = cluster.start_gateway().await;
+    let body = Bytes::from(pseudo_random_bytes(1, 262_144));
     // Together, these uploads exceed the memory budget for small objects.
     let slow_puts: Vec<_> = (0..300)
         .map(|number| {
@@ -308,7 +328,7 @@ async fn stalled_small_object_uploads_do_not_block_other_puts() {
             tokio::spawn(async move {
                 gateway
                     .put(
-                        &Root,
+                        &AllowAll,
                         object_destination(&format!("slow-{number}")),
                         &mut body,
                     )
@@ -321,7 +341,7 @@ async fn stalled_small_object_uploads_do_not_block_other_puts() {
     // the test.
     let put_timeout = Duration::from_secs(10);
     for size in [4096, 65_536, 262_144] {
-        let small_put = put(&gateway, "quick", pattern(2, size));
+        let small_put = put(&gateway, "quick", pseudo_random_bytes(2, size));
         timeout(put_timeout, small_put)
             .await
             .unwrap_or_else(|_| panic!("a PUT of {size} bytes was blocked"))

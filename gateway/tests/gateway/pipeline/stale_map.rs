@@ -42,8 +42,10 @@ async fn stale_map_is_refreshed_transparently() {
     config
         .metadata_peers
         .push(silent_replica.local_addr().unwrap().into());
-    let (fresh_gateway, stale_gateway) =
-        (cluster.gateway().await, cluster.gateway_with(config).await);
+    let (fresh_gateway, stale_gateway) = (
+        cluster.start_gateway().await,
+        cluster.start_gateway_with(config).await,
+    );
     let stale_map_rejection_count = || {
         stale_gateway
             .counters()
@@ -51,22 +53,24 @@ async fn stale_map_is_refreshed_transparently() {
             .load(Ordering::Relaxed)
     };
 
-    let mut latencies = Vec::new();
+    let mut latencies_after_rejection = Vec::new();
     for attempt in 0..20 {
         make_map_stale(&cluster, &stale_gateway).await;
         let rejections_before = stale_map_rejection_count();
         let started_at = std::time::Instant::now();
         round_trip(&stale_gateway, &format!("put-{attempt}"), attempt, 3 << 20).await;
         if stale_map_rejection_count() > rejections_before {
-            latencies.push(started_at.elapsed());
+            latencies_after_rejection.push(started_at.elapsed());
         }
-        if latencies.len() == 3 {
+        if latencies_after_rejection.len() == 3 {
             break;
         }
     }
-    println!("latencies of 3 MiB round trips after a stale-map rejection: {latencies:?}");
+    println!(
+        "latencies of 3 MiB round trips after a stale-map rejection: {latencies_after_rejection:?}"
+    );
     assert!(
-        !latencies.is_empty(),
+        !latencies_after_rejection.is_empty(),
         "no write was rejected for a stale map"
     );
     fresh_gateway.metadata().refresh_map().await.unwrap();

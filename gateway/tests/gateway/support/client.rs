@@ -47,15 +47,15 @@ impl TestResponse {
     /// Returns the `<Code>` of an error response, or an empty string.
     pub fn code(&self) -> String {
         let text = self.text();
-        let code = text
+        let code_and_rest = text
             .split_once("<Code>")
             .and_then(|(_, rest)| rest.split_once("</Code>"));
-        code.map_or_else(String::new, |(code, _)| code.to_owned())
+        code_and_rest.map_or_else(String::new, |(code_and_rest, _)| code_and_rest.to_owned())
     }
 }
 
 impl TestRequest {
-    pub fn new(method: &'static str, path: &str, user: (&str, &str)) -> Self {
+    pub fn new(method: &'static str, path: &str, credentials: (&str, &str)) -> Self {
         Self {
             method,
             path: path.to_owned(),
@@ -63,7 +63,7 @@ impl TestRequest {
             unsigned_headers: Vec::new(),
             body: Bytes::new(),
             payload_hash: "UNSIGNED-PAYLOAD".to_owned(),
-            credentials: (user.0.to_owned(), user.1.to_owned()),
+            credentials: (credentials.0.to_owned(), credentials.1.to_owned()),
             region: "us-east-1".to_owned(),
             service: "s3",
             date_header: "x-amz-date",
@@ -152,14 +152,14 @@ impl TestRequest {
             hex::encode(digest(&SHA256, canonical_request.as_bytes()))
         );
         let signature = sign(&self.credentials.1, &scope, &string_to_sign);
-        let authorization = format!(
+        let authorization_header = format!(
             "AWS4-HMAC-SHA256 Credential={}/{scope}, SignedHeaders={signed_headers}, Signature={signature}",
             self.credentials.0
         );
         let mut request = Request::builder()
             .method(self.method)
             .uri(&self.path)
-            .header("authorization", authorization);
+            .header("authorization", authorization_header);
         for (name, value) in headers.iter().chain(&self.unsigned_headers) {
             request = request.header(name, HeaderValue::from_bytes(value.as_bytes()).unwrap());
         }
@@ -185,29 +185,29 @@ impl TestRequest {
 /// expiration times.
 pub fn post_form_request(
     path: &str,
-    user: (&str, &str),
+    credentials: (&str, &str),
     signed_at: OffsetDateTime,
     expires_at: OffsetDateTime,
 ) -> Request<Full<Bytes>> {
     let (timestamp, scope) = timestamp_and_scope(signed_at);
-    let credential = format!("{}/{scope}", user.0);
-    let fields = [
+    let access_key_and_scope = format!("{}/{scope}", credentials.0);
+    let form_fields = [
         ("key", "k"),
         ("x-amz-algorithm", "AWS4-HMAC-SHA256"),
-        ("x-amz-credential", &credential),
+        ("x-amz-credential", &access_key_and_scope),
         ("x-amz-date", &timestamp),
     ];
-    let conditions = fields
+    let policy_conditions = form_fields
         .map(|(name, value)| format!("{{\"{name}\":\"{value}\"}}"))
         .join(",");
     let expires_at = expires_at.format(&Rfc3339).unwrap();
     let policy = STANDARD.encode(format!(
-        "{{\"expiration\":\"{expires_at}\",\"conditions\":[{conditions}]}}"
+        "{{\"expiration\":\"{expires_at}\",\"conditions\":[{policy_conditions}]}}"
     ));
-    let signature = sign(user.1, &scope, &policy);
+    let signature = sign(credentials.1, &scope, &policy);
     let signature_fields = [("policy", policy.as_str()), ("x-amz-signature", &signature)];
     let mut body = String::new();
-    for (name, value) in fields.into_iter().chain(signature_fields) {
+    for (name, value) in form_fields.into_iter().chain(signature_fields) {
         body +=
             &format!("--x\r\nContent-Disposition: form-data; name=\"{name}\"\r\n\r\n{value}\r\n");
     }
@@ -219,26 +219,28 @@ pub fn post_form_request(
 
 /// Returns the SigV4 timestamp and credential scope for `time`.
 fn timestamp_and_scope(time: OffsetDateTime) -> (String, String) {
-    let day = format!(
+    let date = format!(
         "{:04}{:02}{:02}",
         time.year(),
         u8::from(time.month()),
         time.day()
     );
     let timestamp = format!(
-        "{day}T{:02}{:02}{:02}Z",
+        "{date}T{:02}{:02}{:02}Z",
         time.hour(),
         time.minute(),
         time.second()
     );
-    (timestamp, format!("{day}/us-east-1/s3/aws4_request"))
+    (timestamp, format!("{date}/us-east-1/s3/aws4_request"))
 }
 
-fn sign(secret_key: &str, scope: &str, string_to_sign: &str) -> String {
+fn sign(secret_key: &str, credential_scope: &str, string_to_sign: &str) -> String {
     let secret = format!("AWS4{secret_key}").into_bytes();
-    let signing_key = scope.split('/').fold(secret, |signing_key, scope_part| {
-        hmac_sha256(&signing_key, scope_part.as_bytes())
-    });
+    let signing_key = credential_scope
+        .split('/')
+        .fold(secret, |signing_key, scope_part| {
+            hmac_sha256(&signing_key, scope_part.as_bytes())
+        });
     hex::encode(hmac_sha256(&signing_key, string_to_sign.as_bytes()))
 }
 
@@ -251,15 +253,15 @@ fn hmac_sha256(key: &[u8], message: &[u8]) -> Vec<u8> {
 /// Sends a request on a new connection.
 pub async fn send(address: SocketAddr, request: Request<Full<Bytes>>) -> TestResponse {
     let stream = TcpStream::connect(address).await.unwrap();
-    let mut client = hyper::client::conn::http1::Builder::new();
-    let (mut sender, connection) = client
+    let mut connection_builder = hyper::client::conn::http1::Builder::new();
+    let (mut sender, connection) = connection_builder
         .max_headers(4096)
         .handshake(TokioIo::new(stream))
         .await
         .unwrap();
     let connection_task = tokio::spawn(connection);
     let response = sender.send_request(request).await.unwrap();
-    let (parts, body) = response.into_parts();
+    let (response_head, body) = response.into_parts();
     let body = body
         .collect()
         .await
@@ -267,8 +269,8 @@ pub async fn send(address: SocketAddr, request: Request<Full<Bytes>>) -> TestRes
         .map_err(|error| error.to_string());
     connection_task.abort();
     TestResponse {
-        status: parts.status,
-        headers: parts.headers,
+        status: response_head.status,
+        headers: response_head.headers,
         body,
     }
 }

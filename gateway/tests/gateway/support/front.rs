@@ -14,7 +14,7 @@ pub async fn bind_http(gateway: Gateway, config: HttpConfig) -> Result<Server, S
 }
 
 /// Serves the gateway on an ephemeral port until the returned task is aborted.
-pub async fn serve(gateway: &Gateway) -> (SocketAddr, JoinHandle<()>) {
+pub async fn spawn_http_server(gateway: &Gateway) -> (SocketAddr, JoinHandle<()>) {
     let config = HttpConfig {
         listen: "127.0.0.1:0".parse().unwrap(),
         ..HttpConfig::default()

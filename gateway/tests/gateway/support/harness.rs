@@ -44,7 +44,7 @@ fn unused_local_address() -> SocketAddr {
 pub struct Cluster {
     dir: tempfile::TempDir,
     metadata_addresses: Vec<SocketAddr>,
-    metadata: Metadata,
+    metadata_client: Metadata,
     metadata_servers: Vec<MetadataServer>,
     configure_node: fn(&mut NodeConfig),
     pub nodes: BTreeMap<u32, Node>,
@@ -84,18 +84,18 @@ impl Cluster {
 
     /// Sends a heartbeat for each node every 200 ms, until the returned task is aborted or the
     /// runtime ends.
-    pub fn send_heartbeats(&self) -> tokio::task::JoinHandle<()> {
-        let make_heartbeat = |(id, node): (&u32, &Node)| Heartbeat {
-            node: NodeId(*id),
+    pub fn spawn_heartbeat_task(&self) -> tokio::task::JoinHandle<()> {
+        let make_heartbeat = |(node_id, node): (&u32, &Node)| Heartbeat {
+            node: NodeId(*node_id),
             disks: node.disk_statuses(),
             ..Heartbeat::default()
         };
         let heartbeats: Vec<Heartbeat> = self.nodes.iter().map(make_heartbeat).collect();
-        let metadata = self.metadata.clone();
+        let metadata_client = self.metadata_client.clone();
         tokio::spawn(async move {
             loop {
                 for heartbeat in &heartbeats {
-                    let _ = metadata.heartbeat(heartbeat.clone()).await;
+                    let _ = metadata_client.send_heartbeat(heartbeat.clone()).await;
                 }
                 tokio::time::sleep(Duration::from_millis(200)).await;
             }
@@ -130,20 +130,20 @@ impl Cluster {
     ) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let metadata_addresses: BTreeMap<u64, SocketAddr> = (1..=replica_count)
-            .map(|id| (id, unused_local_address()))
+            .map(|replica_id| (replica_id, unused_local_address()))
             .collect();
-        let servers = futures::future::join_all((1..=replica_count).map(|id| {
-            let replica_dir = dir.path().join(format!("meta-{id}"));
+        let metadata_servers = futures::future::join_all((1..=replica_count).map(|replica_id| {
+            let replica_dir = dir.path().join(format!("meta-{replica_id}"));
             let mut config = MetadataServerConfig::new(
-                id,
+                replica_id,
                 CLUSTER_ID,
                 cluster_key(),
                 metadata_addresses.clone(),
-                metadata_addresses[&id],
+                metadata_addresses[&replica_id],
                 replica_dir,
             );
             config.node_down_after = NODE_DOWN_AFTER;
-            config.bootstrap = id == 1;
+            config.may_bootstrap = replica_id == 1;
             config.root_user = Some(User {
                 access_key: "root".to_owned(),
                 secret_key: "secret".to_owned(),
@@ -155,7 +155,7 @@ impl Cluster {
         }))
         .await;
         let metadata_addresses: Vec<SocketAddr> = metadata_addresses.into_values().collect();
-        let metadata = loop {
+        let metadata_client = loop {
             match Metadata::connect(MetadataConfig::new(
                 CLUSTER_ID,
                 cluster_key(),
@@ -170,40 +170,40 @@ impl Cluster {
         let mut cluster = Self {
             dir,
             metadata_addresses,
-            metadata,
-            metadata_servers: servers,
+            metadata_client,
+            metadata_servers,
             configure_node,
             nodes: BTreeMap::new(),
             disks: BTreeMap::new(),
         };
-        for id in 0..node_count {
-            for disk_id in (id..).step_by(100).take(disks_per_node) {
+        for node_id in 0..node_count {
+            for disk_id in (node_id..).step_by(100).take(disks_per_node) {
                 let index_path = cluster.dir.path().join(format!("index-{disk_id}"));
                 cluster.disks.insert(disk_id, FaultyDisk::new(&index_path));
             }
-            cluster.start_node(id).await;
-            let endpoints = cluster.nodes[&id].endpoints().iter();
+            cluster.start_node(node_id).await;
+            let endpoints = cluster.nodes[&node_id].endpoints().iter();
             let endpoints = endpoints
                 .map(|endpoint| AdvertisedEndpoint::local(endpoint.clone()).to_string())
                 .collect();
             let command = ClusterCommand::RegisterNode {
-                node: NodeId(id),
-                endpoints: alter_endpoints(id, endpoints),
-                rack: format!("rack-{}", id % 3),
+                node: NodeId(node_id),
+                endpoints: alter_endpoints(node_id, endpoints),
+                rack: format!("rack-{}", node_id % 3),
                 disks: cluster
-                    .disk_ids_of(id)
+                    .disk_ids_of(node_id)
                     .map(|disk_id| (disk_id, 1))
                     .collect(),
             };
             cluster.run_command(command).await;
         }
         cluster
-            .run_command(ClusterCommand::BuildGroups { count: Some(32) })
+            .run_command(ClusterCommand::BuildPlacementGroups { count: Some(32) })
             .await;
-        let name = BucketName::new("bucket").unwrap();
+        let bucket_name = BucketName::new("bucket").unwrap();
         cluster
             .run_command(ClusterCommand::CreateBucket {
-                name,
+                name: bucket_name,
                 owner: "root".to_owned(),
                 created_ms: 1,
             })
@@ -218,7 +218,7 @@ impl Cluster {
     }
 
     pub async fn run_command(&self, command: ClusterCommand) {
-        self.metadata
+        self.metadata_client
             .cluster_command(command)
             .await
             .unwrap()
@@ -227,8 +227,10 @@ impl Cluster {
 
     /// Gives every node the latest cluster map, and returns that map.
     pub async fn push_latest_map_to_nodes(&self) -> Arc<ClusterMap> {
-        let map = self.metadata.refresh_map().await.unwrap();
-        self.nodes.values().for_each(|node| node.set_map(&map));
+        let map = self.metadata_client.refresh_map().await.unwrap();
+        self.nodes
+            .values()
+            .for_each(|node| node.set_cluster_map(&map));
         map
     }
 
@@ -288,19 +290,19 @@ impl Cluster {
         config
     }
 
-    pub async fn gateway(&self) -> Gateway {
-        self.gateway_with(self.gateway_config()).await
+    pub async fn start_gateway(&self) -> Gateway {
+        self.start_gateway_with(self.gateway_config()).await
     }
 
     /// Starts a gateway that does not hedge slow reads or writes, however slow the machine is.
-    pub async fn gateway_that_never_hedges(&self) -> Gateway {
+    pub async fn start_gateway_without_hedging(&self) -> Gateway {
         let mut config = self.gateway_config();
         (config.min_hedge_delay, config.max_hedge_delay) =
             (Duration::from_secs(20), Duration::from_secs(20));
-        self.gateway_with(config).await
+        self.start_gateway_with(config).await
     }
 
-    pub async fn gateway_with(&self, config: GatewayConfig) -> Gateway {
+    pub async fn start_gateway_with(&self, config: GatewayConfig) -> Gateway {
         let gateway = Gateway::start(config).await.unwrap();
         assert_eq!(
             gateway.responsive_node_count(),
@@ -313,10 +315,11 @@ impl Cluster {
     /// Deletes each metadata replica's change logs: the lists of changed rows from which
     /// incremental backups are built.
     pub fn delete_change_logs(&self) {
-        for replica in 1..=self.metadata_servers.len() {
-            let dir = self.dir.path().join(format!("meta-{replica}"));
-            for group in self.metadata.index_groups() {
-                std::fs::remove_dir_all(dir.join(format!("group-{}/changed", group.0))).unwrap();
+        for replica_id in 1..=self.metadata_servers.len() {
+            let replica_dir = self.dir.path().join(format!("meta-{replica_id}"));
+            for group_id in self.metadata_client.index_groups() {
+                std::fs::remove_dir_all(replica_dir.join(format!("group-{}/changed", group_id.0)))
+                    .unwrap();
             }
         }
     }
@@ -324,12 +327,18 @@ impl Cluster {
     /// Returns the metadata rows of all stripes, from every metadata group.
     pub async fn stripes(&self) -> Vec<StripeRow> {
         let mut rows = Vec::new();
-        for group in self.metadata.index_groups() {
+        for group_id in self.metadata_client.index_groups() {
             let query = IndexQuery::Stripes {
                 after: None,
                 limit: 4096,
             };
-            match self.metadata.query(group, query).await.unwrap().response {
+            match self
+                .metadata_client
+                .query(group_id, query)
+                .await
+                .unwrap()
+                .response
+            {
                 IndexResponse::Stripes(group_rows) => rows.extend(group_rows),
                 other => panic!("{other:?}"),
             }
@@ -348,9 +357,9 @@ impl Cluster {
 }
 
 /// An authorizer that allows everything in the test bucket.
-pub struct Root;
+pub struct AllowAll;
 
-impl Authorize for Root {
+impl Authorize for AllowAll {
     fn check(&self, config: &Config) -> Result<Bucket, AccessError> {
         let bucket = config.buckets.get(&BucketName::new("bucket").unwrap());
         bucket.cloned().ok_or(AccessError::NoSuchBucket)
@@ -358,7 +367,7 @@ impl Authorize for Root {
 }
 
 /// Returns pseudo-random bytes determined by `seed`.
-pub fn pattern(seed: u64, len: usize) -> Vec<u8> {
+pub fn pseudo_random_bytes(seed: u64, len: usize) -> Vec<u8> {
     let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
     let mut bytes = Vec::with_capacity(len + 8);
     while bytes.len() < len {
@@ -373,7 +382,7 @@ pub fn pattern(seed: u64, len: usize) -> Vec<u8> {
 
 /// A request body that arrives in chunks.
 pub struct Body {
-    remaining: Bytes,
+    unread_data: Bytes,
     size: u64,
     chunk_size: usize,
     pub delay_per_read: Option<Duration>,
@@ -383,10 +392,10 @@ pub struct Body {
 
 impl Body {
     pub fn new(bytes: impl Into<Bytes>) -> Self {
-        let remaining = bytes.into();
+        let unread_data = bytes.into();
         Self {
-            size: remaining.len() as u64,
-            remaining,
+            size: unread_data.len() as u64,
+            unread_data,
             chunk_size: 100_000,
             delay_per_read: None,
             finish_result: Ok(()),
@@ -412,9 +421,12 @@ impl Source for Body {
         if let Some(delay) = self.delay_per_read {
             tokio::time::sleep(delay).await;
         }
-        let chunk = self
-            .remaining
-            .split_to(buffer.len().min(self.chunk_size).min(self.remaining.len()));
+        let chunk = self.unread_data.split_to(
+            buffer
+                .len()
+                .min(self.chunk_size)
+                .min(self.unread_data.len()),
+        );
         buffer[..chunk.len()].copy_from_slice(&chunk);
         Ok(chunk.len())
     }
@@ -445,13 +457,13 @@ pub fn object_destination(key: &str) -> WriteDestination {
 
 pub async fn put(gateway: &Gateway, key: &str, bytes: Vec<u8>) -> Result<PutResult, WriteError> {
     gateway
-        .put(&Root, object_destination(key), &mut Body::new(bytes))
+        .put(&AllowAll, object_destination(key), &mut Body::new(bytes))
         .await
 }
 
 pub async fn read(gateway: &Gateway, key: &str, range: ReadRange) -> Result<Vec<u8>, ReadError> {
     let mut object_reader = gateway
-        .get(&Root, &ObjectKey::new(key).unwrap(), range)
+        .get(&AllowAll, &ObjectKey::new(key).unwrap(), range)
         .await?;
     let mut data = Vec::new();
     while let Some(bytes) = object_reader.body.next().await {
@@ -466,7 +478,7 @@ pub async fn read(gateway: &Gateway, key: &str, range: ReadRange) -> Result<Vec<
 
 /// Stores an object, and reads it back through the same gateway.
 pub async fn round_trip(gateway: &Gateway, key: &str, seed: u64, size: usize) {
-    let body = pattern(seed, size);
+    let body = pseudo_random_bytes(seed, size);
     put(gateway, key, body.clone())
         .await
         .unwrap_or_else(|error| panic!("{key}: {error}"));
@@ -474,13 +486,13 @@ pub async fn round_trip(gateway: &Gateway, key: &str, seed: u64, size: usize) {
 }
 
 pub async fn assert_reads_back(gateway: &Gateway, key: &str, body: &[u8]) {
-    let actual = read(gateway, key, ReadRange::All)
+    let read_data = read(gateway, key, ReadRange::All)
         .await
         .unwrap_or_else(|error| panic!("{key}: {error}"));
     assert!(
-        actual == body,
+        read_data == body,
         "{key}: the data read back differs from the data stored ({} bytes stored, {} bytes read)",
         body.len(),
-        actual.len()
+        read_data.len()
     );
 }

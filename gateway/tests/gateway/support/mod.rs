@@ -12,7 +12,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use tenfour_admin::AdminConfig;
 use tenfour_api_rdma::token::TokenService;
-use tenfour_ops::pace::Shortage;
+use tenfour_ops::pace::ShortageSignal;
 use tenfour_s3::{HttpConfig, Server};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
@@ -27,7 +27,7 @@ pub struct ModelServer {
     pub model: Model,
     pub address: SocketAddr,
     pub token_service: Arc<TokenService>,
-    pub connection_shortage: Shortage,
+    pub connection_shortage: ShortageSignal,
     stop_tx: oneshot::Sender<()>,
     server_task: JoinHandle<()>,
 }
@@ -56,10 +56,10 @@ impl ModelServer {
         let server = Server::bind(Arc::new(model.clone()), config, admin_config)
             .await
             .unwrap();
-        let (address, token_service, shortage) = (
+        let (address, token_service, connection_shortage) = (
             server.local_addr(),
             server.token_service(),
-            server.shortage(),
+            server.connection_shortage(),
         );
         let (stop_tx, stop_rx) = oneshot::channel::<()>();
         let server_task = tokio::spawn(server.run(async move {
@@ -69,7 +69,7 @@ impl ModelServer {
             model,
             address,
             token_service,
-            connection_shortage: shortage,
+            connection_shortage,
             stop_tx,
             server_task,
         }

@@ -25,7 +25,7 @@ use tenfour_ops::transfer::{
     Authorize, AuthorizedBucket, BodyStream, ComputedDigests, OpenObject, PutResult, ReadError,
     ReadRange, Source, SourceError, WriteDestination, WriteError,
 };
-use tenfour_ops::transport::Transports;
+use tenfour_ops::transport::TransportSet;
 use tenfour_ops::{Backend, CommandBuilder, GroupSelector, OpError, QueryBuilder};
 use tenfour_types::{
     Attributes, Body, BucketId, CommandId, ConfigVersion, ETag, Headers, LeaseId, Manifest,
@@ -45,14 +45,14 @@ const SHORT_TIMEOUT: Duration = Duration::from_millis(100);
 
 #[derive(Clone, Default)]
 pub struct Model {
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<ModelState>>,
     /// The snapshot of the cluster configuration that a gateway would have cached. Only a refresh
     /// updates it.
     cached_config: Arc<Mutex<Arc<Config>>>,
     /// If set, the next write or delete takes effect, but its call never returns.
     pub hang_next_write: Arc<AtomicBool>,
     /// Makes configuration refreshes fail after a short delay.
-    pub metadata_down: Arc<AtomicBool>,
+    pub is_metadata_down: Arc<AtomicBool>,
     /// Number of configuration refreshes.
     pub refresh_count: Arc<AtomicUsize>,
     /// Number of successful PUTs.
@@ -63,28 +63,28 @@ pub struct Model {
 }
 
 #[derive(Default)]
-struct State {
+struct ModelState {
     config: Arc<Config>,
     last_command_sequence: u64,
-    objects: BTreeMap<(BucketId, String), Object>,
-    uploads: BTreeMap<(BucketId, String, UploadId), Upload>,
-    completed_uploads: BTreeMap<UploadId, ETag>,
+    objects: BTreeMap<(BucketId, String), StoredObject>,
+    uploads: BTreeMap<(BucketId, String, UploadId), IncompleteUpload>,
+    completed_upload_etags: BTreeMap<UploadId, ETag>,
 }
 
 #[derive(Clone)]
-struct Object {
+struct StoredObject {
     manifest: Arc<Manifest>,
     attributes: Attributes,
     bytes: Bytes,
     part_sizes: Option<Vec<u64>>,
 }
 
-struct Upload {
+struct IncompleteUpload {
     view: UploadView,
     parts: BTreeMap<u32, (Part, Bytes)>,
 }
 
-impl State {
+impl ModelState {
     fn next_command_id(&mut self) -> CommandId {
         self.last_command_sequence += 1;
         CommandId {
@@ -134,7 +134,7 @@ impl State {
         manifest: Manifest,
         attributes: Attributes,
     ) -> Result<IndexSuccess, OpError> {
-        if let Some(&etag) = self.completed_uploads.get(&upload_key.2) {
+        if let Some(&etag) = self.completed_upload_etags.get(&upload_key.2) {
             return Ok(IndexSuccess::Completed {
                 version: manifest.version,
                 etag,
@@ -154,18 +154,19 @@ impl State {
                 .parts
                 .get(&part.number)
                 .filter(|(stored_part, _)| stored_part.version == part.version);
-            let (_, data) = stored_part.ok_or(OpError::InvalidPart(part.number))?;
-            bytes.extend_from_slice(data);
-            part_sizes.push(data.len() as u64);
+            let (_, part_data) = stored_part.ok_or(OpError::InvalidPart(part.number))?;
+            bytes.extend_from_slice(part_data);
+            part_sizes.push(part_data.len() as u64);
         }
         self.uploads.remove(&upload_key);
-        self.completed_uploads.insert(upload_key.2, manifest.etag);
+        self.completed_upload_etags
+            .insert(upload_key.2, manifest.etag);
         let completion = IndexSuccess::Completed {
             version: manifest.version,
             etag: manifest.etag,
         };
         let manifest = Arc::new(manifest);
-        let object = Object {
+        let object = StoredObject {
             manifest,
             attributes,
             bytes: bytes.into(),
@@ -177,10 +178,10 @@ impl State {
 }
 
 impl Model {
-    pub fn with_master_key(encryption: EncryptionSettings) -> Self {
+    pub fn with_master_key(encryption_settings: EncryptionSettings) -> Self {
         Self {
             key_manager: Arc::new(KeyManager::new(&DataKey::random())),
-            encryption,
+            encryption: encryption_settings,
             ..Self::default()
         }
     }
@@ -248,7 +249,7 @@ impl Model {
                     body,
                 };
                 let manifest = Arc::new(manifest);
-                let object = Object {
+                let object = StoredObject {
                     manifest,
                     attributes,
                     bytes: bytes.into(),
@@ -258,16 +259,16 @@ impl Model {
             }
             WriteDestination::Part {
                 key,
-                upload,
-                number,
+                upload: upload_id,
+                number: part_number,
             } => {
-                let upload_key = (bucket.id, key.to_string(), upload);
-                let upload = state
+                let upload_key = (bucket.id, key.to_string(), upload_id);
+                let upload_id = state
                     .uploads
                     .get_mut(&upload_key)
                     .ok_or(WriteError::NoSuchUpload)?;
                 let part = Part {
-                    number,
+                    number: part_number,
                     version,
                     size,
                     etag,
@@ -275,7 +276,7 @@ impl Model {
                     modified_ms,
                     extents: Vec::new(),
                 };
-                upload.parts.insert(number, (part, bytes.into()));
+                upload_id.parts.insert(part_number, (part, bytes.into()));
             }
         }
         Ok(PutResult {
@@ -283,7 +284,7 @@ impl Model {
             version_id: None,
             summary,
             modified_ms,
-            transports: Transports::default(),
+            transports: TransportSet::default(),
         })
     }
 
@@ -296,28 +297,33 @@ impl Model {
         let command_id = state.next_command_id();
         match make_command(bucket, command_id) {
             IndexCommand::DeleteObject {
-                bucket,
+                bucket: bucket_id,
                 key,
                 precondition,
             } => {
-                state.check_precondition(bucket, key.as_str(), &precondition)?;
-                let existed = state.objects.remove(&(bucket, key.to_string())).is_some();
+                state.check_precondition(bucket_id, key.as_str(), &precondition)?;
+                let existed = state
+                    .objects
+                    .remove(&(bucket_id, key.to_string()))
+                    .is_some();
                 Ok(IndexSuccess::Deleted { existed })
             }
             // The model has no versioning: each key has only its null version. `conditions` holds
             // the same precondition as in `DeleteObject`, and can also test the object's size and
             // modification time.
             IndexCommand::DeleteVersion {
-                bucket,
+                bucket: bucket_id,
                 key,
                 version,
                 conditions,
                 ..
             } => {
-                state.check_precondition(bucket, key.as_str(), &conditions.object)?;
-                let entry_key = (bucket, key.to_string());
-                let existing_manifest =
-                    state.objects.get(&entry_key).map(|object| &object.manifest);
+                state.check_precondition(bucket_id, key.as_str(), &conditions.object)?;
+                let object_map_key = (bucket_id, key.to_string());
+                let existing_manifest = state
+                    .objects
+                    .get(&object_map_key)
+                    .map(|object| &object.manifest);
                 let condition_holds =
                     |expected_value: Option<u64>, read_field: fn(&Manifest) -> u64| {
                         expected_value.is_none_or(|expected_value| {
@@ -333,31 +339,31 @@ impl Model {
                     return Err(OpError::PreconditionFailed);
                 }
                 if !matches!(version, Some(VersionRef::Id(_))) {
-                    state.objects.remove(&entry_key);
+                    state.objects.remove(&object_map_key);
                 }
                 Ok(IndexSuccess::VersionDeleted {
-                    id: None,
+                    version_id: None,
                     is_marker: false,
                 })
             }
             IndexCommand::CreateUpload {
-                bucket,
+                bucket: bucket_id,
                 key,
                 headers,
                 checksum,
                 created_ms,
             } => {
-                let upload = UploadId(command_id);
+                let upload_id = UploadId(command_id);
                 let view = UploadView {
                     key: key.to_string(),
-                    upload,
+                    upload: upload_id,
                     created_ms,
                     checksum,
                     headers,
                 };
                 state.uploads.insert(
-                    (bucket, key.to_string(), upload),
-                    Upload {
+                    (bucket_id, key.to_string(), upload_id),
+                    IncompleteUpload {
                         view,
                         parts: BTreeMap::new(),
                     },
@@ -365,57 +371,57 @@ impl Model {
                 Ok(IndexSuccess::Done)
             }
             IndexCommand::CompleteUpload {
-                bucket,
+                bucket: bucket_id,
                 key,
-                upload,
+                upload: upload_id,
                 precondition,
                 manifest,
             } => {
                 if state
                     .uploads
-                    .contains_key(&(bucket, key.to_string(), upload))
+                    .contains_key(&(bucket_id, key.to_string(), upload_id))
                 {
-                    state.check_precondition(bucket, key.as_str(), &precondition)?;
+                    state.check_precondition(bucket_id, key.as_str(), &precondition)?;
                 }
                 state.complete_upload(
-                    (bucket, key.to_string(), upload),
+                    (bucket_id, key.to_string(), upload_id),
                     manifest,
                     Attributes::default(),
                 )
             }
             IndexCommand::CompleteVersionedUpload {
-                bucket,
+                bucket: bucket_id,
                 key,
-                upload,
+                upload: upload_id,
                 precondition,
                 manifest,
                 new_version,
             } => {
                 if state
                     .uploads
-                    .contains_key(&(bucket, key.to_string(), upload))
+                    .contains_key(&(bucket_id, key.to_string(), upload_id))
                 {
-                    state.check_precondition(bucket, key.as_str(), &precondition)?;
+                    state.check_precondition(bucket_id, key.as_str(), &precondition)?;
                 }
                 state.complete_upload(
-                    (bucket, key.to_string(), upload),
+                    (bucket_id, key.to_string(), upload_id),
                     manifest,
                     new_version.attributes,
                 )
             }
             IndexCommand::AbortUpload {
-                bucket,
+                bucket: bucket_id,
                 key,
-                upload,
+                upload: upload_id,
             } => {
-                let entry_key = (bucket, key.to_string(), upload);
+                let upload_key = (bucket_id, key.to_string(), upload_id);
                 if key.as_str().ends_with(COMPLETES_BEFORE_ABORT_SUFFIX) {
                     let etag = ETag {
                         md5: [0; 16],
                         parts: Some(0),
                     };
                     let body = Body::Parts {
-                        upload,
+                        upload: upload_id,
                         parts: Vec::new(),
                     };
                     let manifest = Manifest {
@@ -427,23 +433,23 @@ impl Model {
                         headers: Headers::default(),
                         body,
                     };
-                    state.complete_upload(entry_key, manifest, Attributes::default())?;
+                    state.complete_upload(upload_key, manifest, Attributes::default())?;
                     return Err(OpError::NoSuchUpload);
                 }
-                let removed_upload = state.uploads.remove(&entry_key);
+                let removed_upload = state.uploads.remove(&upload_key);
                 removed_upload
                     .map(|_| IndexSuccess::Done)
                     .ok_or(OpError::NoSuchUpload)
             }
             IndexCommand::ChangeAttributes {
-                bucket,
+                bucket: bucket_id,
                 key,
                 change: AttributeChange::Tags(tags),
                 ..
             } => {
                 let object = state
                     .objects
-                    .get_mut(&(bucket, key.to_string()))
+                    .get_mut(&(bucket_id, key.to_string()))
                     .ok_or(OpError::NoSuchKey)?;
                 object.attributes.tags = tags;
                 Ok(IndexSuccess::Version(VersionId::default()))
@@ -464,7 +470,7 @@ impl Model {
         AuthorizedBucket::new(bucket, &self.cached_config.lock())
     }
 
-    fn authorize(
+    fn authorize_bucket_access(
         &self,
         authorizer: &dyn Authorize,
     ) -> Result<Bucket, tenfour_ops::transfer::AccessError> {
@@ -475,32 +481,37 @@ impl Model {
 
 /// Streams an object's data in small chunks.
 pub struct ModelBody {
-    bytes: Bytes,
+    unread_data: Bytes,
     fails_at_last_chunk: bool,
 }
 
 #[async_trait::async_trait]
 impl BodyStream for ModelBody {
     async fn next(&mut self) -> Option<Result<Bytes, ReadError>> {
-        if self.bytes.is_empty() {
+        if self.unread_data.is_empty() {
             return None;
         }
-        let chunk = self.bytes.split_to(self.bytes.len().min(100_000));
-        if self.fails_at_last_chunk && self.bytes.is_empty() {
+        let chunk = self
+            .unread_data
+            .split_to(self.unread_data.len().min(100_000));
+        if self.fails_at_last_chunk && self.unread_data.is_empty() {
             return Some(Err(ReadError::Unavailable("injected read failure".into())));
         }
         Some(Ok(chunk))
     }
 }
 
-fn resolve_range(requested_range: ReadRange, object: &Object) -> Result<(u64, u64), ReadError> {
+fn resolve_range(
+    requested_range: ReadRange,
+    object: &StoredObject,
+) -> Result<(u64, u64), ReadError> {
     let size = object.bytes.len() as u64;
-    if let ReadRange::Part(number) = requested_range {
+    if let ReadRange::Part(part_number) = requested_range {
         let single_part = [size];
-        let sizes = object.part_sizes.as_deref().unwrap_or(&single_part);
-        let index = (number - 1) as usize;
-        let part_size = *sizes.get(index).ok_or(ReadError::NoSuchPart)?;
-        let start = sizes[..index].iter().sum();
+        let part_sizes = object.part_sizes.as_deref().unwrap_or(&single_part);
+        let part_index = (part_number - 1) as usize;
+        let part_size = *part_sizes.get(part_index).ok_or(ReadError::NoSuchPart)?;
+        let start = part_sizes[..part_index].iter().sum();
         return Ok((start, start + part_size));
     }
     requested_range
@@ -524,7 +535,7 @@ impl Backend for Model {
 
     async fn refresh_config(&self) -> Result<Arc<Config>, OpError> {
         self.refresh_count.fetch_add(1, Ordering::Relaxed);
-        if self.metadata_down.load(Ordering::Relaxed) {
+        if self.is_metadata_down.load(Ordering::Relaxed) {
             tokio::time::sleep(SHORT_TIMEOUT).await;
             return Err(OpError::Metadata("injected metadata outage".into()));
         }
@@ -539,7 +550,7 @@ impl Backend for Model {
         destination: WriteDestination,
         source: &mut dyn Source,
     ) -> Result<PutResult, WriteError> {
-        let bucket = self.authorize(authorizer)?;
+        let bucket = self.authorize_bucket_access(authorizer)?;
         let mut bytes = Vec::new();
         let mut buffer = vec![0; 300_000];
         while (bytes.len() as u64) < source.size() {
@@ -581,7 +592,7 @@ impl Backend for Model {
         _: Option<VersionRef>,
         requested_range: ReadRange,
     ) -> Result<OpenObject, ReadError> {
-        let bucket = self.authorize(authorizer)?;
+        let bucket = self.authorize_bucket_access(authorizer)?;
         let object = self
             .state
             .lock()
@@ -592,12 +603,15 @@ impl Backend for Model {
         let range = resolve_range(requested_range, &object)?;
         let bytes = object.bytes.slice(range.0 as usize..range.1 as usize);
         let body = ModelBody {
-            bytes,
+            unread_data: bytes,
             fails_at_last_chunk: key.as_str().ends_with(READ_FAILS_SUFFIX),
         };
-        let part_count = object.part_sizes.as_ref().map(|parts| parts.len() as u32);
+        let part_count = object
+            .part_sizes
+            .as_ref()
+            .map(|part_sizes| part_sizes.len() as u32);
         let (manifest, attributes, transports) =
-            (object.manifest, object.attributes, Transports::default());
+            (object.manifest, object.attributes, TransportSet::default());
         Ok(OpenObject {
             manifest,
             attributes,
@@ -616,7 +630,7 @@ impl Backend for Model {
         _: &ObjectKey,
         make_command: &CommandBuilder<'_>,
     ) -> Result<IndexSuccess, OpError> {
-        let bucket = self.authorize(authorizer)?;
+        let bucket = self.authorize_bucket_access(authorizer)?;
         let result = self.apply_index_command(&self.authorized_bucket(bucket), make_command)?;
         if matches!(result, IndexSuccess::Deleted { .. }) {
             self.hang_if_requested().await;
@@ -630,7 +644,7 @@ impl Backend for Model {
         _: GroupSelector<'_>,
         make_query: &QueryBuilder<'_>,
     ) -> Result<IndexResponse, OpError> {
-        let bucket = self.authorize(authorizer)?;
+        let bucket = self.authorize_bucket_access(authorizer)?;
         let state = self.state.lock();
         match make_query(&self.authorized_bucket(bucket)) {
             IndexQuery::Uploads {
@@ -642,7 +656,9 @@ impl Backend for Model {
                 let is_after_marker = |upload: &&UploadView| match &after {
                     None => true,
                     Some((key, None)) => upload.key > *key,
-                    Some((key, Some(id))) => (&upload.key, upload.upload) > (key, *id),
+                    Some((key, Some(upload_id))) => {
+                        (&upload.key, upload.upload) > (key, *upload_id)
+                    }
                 };
                 let bucket_uploads = state
                     .uploads
@@ -707,13 +723,14 @@ impl Backend for Model {
             .iter()
             .filter(|((bucket, _), _)| *bucket == request.bucket)
         {
-            let Some(rest) = key.strip_prefix(&request.prefix) else {
+            let Some(key_after_prefix) = key.strip_prefix(&request.prefix) else {
                 continue;
             };
-            let prefix_end = request
-                .delimiter
-                .as_ref()
-                .and_then(|delimiter| rest.find(delimiter).map(|index| index + delimiter.len()));
+            let prefix_end = request.delimiter.as_ref().and_then(|delimiter| {
+                key_after_prefix
+                    .find(delimiter)
+                    .map(|index| index + delimiter.len())
+            });
             let entry = match prefix_end {
                 Some(prefix_end) => {
                     ListEntry::CommonPrefix(key[..request.prefix.len() + prefix_end].to_owned())
@@ -841,9 +858,9 @@ impl Backend for Model {
                         ClusterRejection::BucketExists
                     })?;
                 }
-                let id = BucketId(state.next_command_id().sequence);
+                let bucket_id = BucketId(state.next_command_id().sequence);
                 let bucket = Bucket {
-                    id,
+                    id: bucket_id,
                     name: name.clone(),
                     owner,
                     created_ms,
@@ -852,32 +869,36 @@ impl Backend for Model {
                 state.update_config(|config| {
                     config.buckets.insert(name, bucket.clone());
                     if let Some(settings) = settings {
-                        config.settings.insert(id, settings);
+                        config.settings.insert(bucket_id, settings);
                     }
                 });
                 Ok(ClusterSuccess::Bucket(bucket))
             }
             ClusterCommand::ChangeBucket {
-                bucket,
+                bucket: bucket_id,
                 change: BucketChange::Document { name, text },
             } => {
                 state.update_config(|config| {
-                    let mut settings = (*config.bucket_settings(bucket)).clone();
+                    let mut settings = (*config.bucket_settings(bucket_id)).clone();
                     settings.documents.remove(&name);
                     settings.documents.extend(text.map(|text| (name, text)));
-                    config.settings.insert(bucket, Arc::new(settings));
+                    config.settings.insert(bucket_id, Arc::new(settings));
                 });
                 Ok(ClusterSuccess::Done)
             }
-            ClusterCommand::CloseBucket { .. } => Ok(ClusterSuccess::Closing { round: 1 }),
+            ClusterCommand::CloseBucket { .. } => Ok(ClusterSuccess::Closing {
+                deletion_attempt: 1,
+            }),
             ClusterCommand::FinishCloseBucket {
-                bucket, is_empty, ..
+                bucket: bucket_id,
+                is_empty,
+                ..
             } => {
                 if is_empty {
                     state.update_config(|config| {
                         config
                             .buckets
-                            .retain(|_, existing_bucket| existing_bucket.id != bucket);
+                            .retain(|_, existing_bucket| existing_bucket.id != bucket_id);
                     });
                 }
                 Ok(ClusterSuccess::Done)

@@ -37,11 +37,15 @@ pub struct RdmaTestServer {
 fn temp_config() -> (tempfile::TempDir, RdmaConfig) {
     scale_timeouts();
     let dir = tempfile::tempdir().unwrap();
-    let shm = Endpoint::Shm(dir.path().join("s3.sock"));
-    let tcp: Endpoint = "tcp:127.0.0.1:0".parse().unwrap();
-    let listen_endpoints = [Some(shm), Some(tcp), rdma_device_endpoint()]
-        .into_iter()
-        .flatten();
+    let shm_endpoint = Endpoint::Shm(dir.path().join("s3.sock"));
+    let tcp_endpoint: Endpoint = "tcp:127.0.0.1:0".parse().unwrap();
+    let listen_endpoints = [
+        Some(shm_endpoint),
+        Some(tcp_endpoint),
+        rdma_device_endpoint(),
+    ]
+    .into_iter()
+    .flatten();
     (
         dir,
         RdmaConfig::new(listen_endpoints.map(Into::into).collect()),
@@ -55,14 +59,14 @@ impl RdmaTestServer {
         let server = RdmaServer::bind(Arc::new(backend), config).await.unwrap();
         let (endpoints, status) = (server.endpoints(), server.status());
         let mut endpoints = endpoints.into_iter();
-        let [shm, tcp] = [(); 2].map(|()| endpoints.next().unwrap());
-        let verbs = endpoints.next();
+        let [shm_endpoint, tcp_endpoint] = [(); 2].map(|()| endpoints.next().unwrap());
+        let verbs_endpoint = endpoints.next();
         let (stop_tx, stop_rx) = oneshot::channel::<()>();
         let server_task = tokio::spawn(server.run(async move { drop(stop_rx.await) }));
         Self {
-            shm_endpoint: shm,
-            tcp,
-            verbs_endpoint: verbs,
+            shm_endpoint,
+            tcp: tcp_endpoint,
+            verbs_endpoint,
             status,
             _dir: dir,
             stop_tx,
@@ -86,12 +90,14 @@ impl RdmaTestServer {
         }
     }
 
-    pub async fn client(&self, provider: Provider, user: (&str, &str)) -> Client {
-        Client::connect(self.config(provider, user)).await.unwrap()
+    pub async fn client(&self, provider: Provider, credentials: (&str, &str)) -> Client {
+        Client::connect(self.config(provider, credentials))
+            .await
+            .unwrap()
     }
 
-    pub fn config(&self, provider: Provider, user: (&str, &str)) -> ClientConfig {
-        let mut config = ClientConfig::new(user.0, user.1);
+    pub fn config(&self, provider: Provider, credentials: (&str, &str)) -> ClientConfig {
+        let mut config = ClientConfig::new(credentials.0, credentials.1);
         config.endpoints = vec![self.endpoint(provider)];
         config
     }
@@ -121,10 +127,10 @@ pub fn scale_timeouts() {
 
 /// Returns an endpoint on the test VM's RDMA device, or `None` if there is no such device.
 pub fn rdma_device_endpoint() -> Option<Endpoint> {
-    let addresses = std::env::var("RXE_IPS").ok()?;
+    let device_ip_addresses = std::env::var("RXE_IPS").ok()?;
     Provider::Verbs.check_available().ok()?;
     Some(
-        format!("verbs:{}:0", addresses.split(' ').next()?)
+        format!("verbs:{}:0", device_ip_addresses.split(' ').next()?)
             .parse()
             .unwrap(),
     )
@@ -168,14 +174,14 @@ pub async fn retry_until(description: &str, mut attempt: impl AsyncFnMut() -> bo
 pub struct RawClient {
     pub domain: Domain,
     pub connection: Connection,
-    pub sealer: FrameSigner,
-    pub opener: FrameVerifier,
+    pub frame_signer: FrameSigner,
+    pub frame_verifier: FrameVerifier,
     pub welcome: Welcome,
 }
 
 pub fn open_client_domain(provider: Provider) -> Domain {
-    let key = ClusterKey::from_bytes(PUBLIC_HANDSHAKE_KEY);
-    Domain::open(DomainConfig::new(provider, "raw", key, 4 << 20)).unwrap()
+    let handshake_key = ClusterKey::from_bytes(PUBLIC_HANDSHAKE_KEY);
+    Domain::open(DomainConfig::new(provider, "raw", handshake_key, 4 << 20)).unwrap()
 }
 
 pub fn current_utc_date() -> String {
@@ -216,20 +222,20 @@ pub async fn connect_unauthenticated(
     }
 }
 
-pub fn derive_secrets(
+pub fn derive_login_secrets(
     connection: &Connection,
     greetings: (&Greeting, &Greeting),
-    user: (&str, &str),
+    credentials: (&str, &str),
     date: &str,
 ) -> LoginSecrets {
-    let key = SigningKey::derive(user.1, date, "us-east-1");
-    let transport = transport_code(&connection.provider().to_string());
+    let signing_key = SigningKey::derive_for_s3(credentials.1, date, "us-east-1");
+    let transport_id = transport_code(&connection.provider().to_string());
     LoginSecrets::new(
-        key,
+        signing_key,
         greetings.0,
         greetings.1,
-        transport,
-        (user.0, date, "us-east-1"),
+        transport_id,
+        (credentials.0, date, "us-east-1"),
     )
 }
 
@@ -252,33 +258,38 @@ pub async fn send_login(connection: &Connection, login: &Login) -> Option<LoginR
 }
 
 impl RawClient {
-    pub async fn log_in(endpoint: &Endpoint, user: (&str, &str)) -> Result<Self, Refusal> {
-        Self::log_in_with(open_client_domain(endpoint.provider()), endpoint, user).await
+    pub async fn log_in(endpoint: &Endpoint, credentials: (&str, &str)) -> Result<Self, Refusal> {
+        Self::log_in_with_domain(
+            open_client_domain(endpoint.provider()),
+            endpoint,
+            credentials,
+        )
+        .await
     }
 
-    pub async fn log_in_with(
+    pub async fn log_in_with_domain(
         domain: Domain,
         endpoint: &Endpoint,
-        user: (&str, &str),
+        credentials: (&str, &str),
     ) -> Result<Self, Refusal> {
         let (connection, client_greeting, server_greeting) =
             connect_unauthenticated(&domain, endpoint).await;
         let date = current_utc_date();
-        let secrets = derive_secrets(
+        let secrets = derive_login_secrets(
             &connection,
             (&client_greeting, &server_greeting),
-            user,
+            credentials,
             &date,
         );
-        match send_login(&connection, &login_request(&secrets, user.0, &date)).await {
+        match send_login(&connection, &login_request(&secrets, credentials.0, &date)).await {
             Some(LoginResponse::Accepted(proof)) => assert!(secrets.verify_gateway_proof(proof)),
             Some(LoginResponse::Rejected(error)) => return Err(error),
             None => panic!("the gateway disconnected during login"),
         }
-        let keys = secrets.session_keys();
-        let (sealer, opener) = (
-            FrameSigner::new(keys.to_gateway),
-            FrameVerifier::new(keys.to_client),
+        let session_keys = secrets.session_keys();
+        let (frame_signer, frame_verifier) = (
+            FrameSigner::new(session_keys.to_gateway),
+            FrameVerifier::new(session_keys.to_client),
         );
         let welcome = Welcome {
             slots: Vec::new(),
@@ -288,8 +299,8 @@ impl RawClient {
         let mut client = Self {
             domain,
             connection,
-            sealer,
-            opener,
+            frame_signer,
+            frame_verifier,
             welcome,
         };
         match client.receive().await {
@@ -302,8 +313,8 @@ impl RawClient {
     /// Builds the frame that carries `message`, and advances the sequence number.
     pub fn build_frame(&mut self, message: &ToGateway) -> Vec<u8> {
         let message = message.to_bytes();
-        let header = self.sealer.header(&message).unwrap();
-        self.sealer.advance();
+        let header = self.frame_signer.header(&message).unwrap();
+        self.frame_signer.advance_sequence();
         [&header[..], &message].concat()
     }
 
@@ -312,16 +323,20 @@ impl RawClient {
         self.connection.send(frame.into()).await.unwrap();
     }
 
-    pub async fn send_request(&mut self, id: u32, request: Request) {
-        self.send(&ToGateway::Request { id, request }).await;
+    pub async fn send_request(&mut self, request_id: u32, request: Request) {
+        self.send(&ToGateway::Request {
+            id: request_id,
+            request,
+        })
+        .await;
     }
 
     /// Returns the next message, or `None` if the gateway has disconnected.
     pub async fn receive(&mut self) -> Option<ToClient> {
         match self.connection.recv().await.ok()? {
             Received::Message(frame) => {
-                let (message, rest) = self.opener.open(&frame).unwrap();
-                assert!(rest.is_empty());
+                let (message, trailing_bytes) = self.frame_verifier.open(&frame).unwrap();
+                assert!(trailing_bytes.is_empty());
                 Some(ToClient::from_bytes(message).unwrap())
             }
             Received::Immediate { .. } => {
@@ -350,7 +365,7 @@ impl RawClient {
         );
     }
 
-    pub async fn frozen_buffer(&self, bytes: &[u8]) -> Frozen {
+    pub async fn copy_to_registered_buffer(&self, bytes: &[u8]) -> Frozen {
         let mut buffer = self.domain.pool().lease(bytes.len()).await.unwrap();
         buffer.copy_from_slice(bytes);
         buffer.freeze()

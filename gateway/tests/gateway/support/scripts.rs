@@ -24,13 +24,16 @@ pub fn python_has_modules(modules: &str) -> bool {
 
 /// Runs a Python script from `gateway/tests`. The environment variable `ONLY` selects a subset of
 /// the script's checks.
-pub async fn run(script: &str, arguments: &[&str]) {
+pub async fn run_python_script(script_name: &str, arguments: &[&str]) {
     let mut command = tokio::process::Command::new("python3");
     command
-        .arg(format!("{}/tests/{script}", env!("CARGO_MANIFEST_DIR")))
+        .arg(format!(
+            "{}/tests/{script_name}",
+            env!("CARGO_MANIFEST_DIR")
+        ))
         .args(arguments);
-    if let Ok(filter) = std::env::var("ONLY") {
-        command.args(["--only", &filter]);
+    if let Ok(check_name_filter) = std::env::var("ONLY") {
+        command.args(["--only", &check_name_filter]);
     }
     let output = timeout(
         Duration::from_secs(110),
@@ -38,13 +41,13 @@ pub async fn run(script: &str, arguments: &[&str]) {
     )
     .await;
     let output = output
-        .unwrap_or_else(|_| panic!("{script} timed out"))
+        .unwrap_or_else(|_| panic!("{script_name} timed out"))
         .unwrap();
-    let text = format!(
+    let stdout_and_stderr = format!(
         "{}{}",
         String::from_utf8_lossy(&output.stdout),
         String::from_utf8_lossy(&output.stderr)
     );
-    println!("{text}");
-    assert!(output.status.success(), "{text}");
+    println!("{stdout_and_stderr}");
+    assert!(output.status.success(), "{stdout_and_stderr}");
 }

@@ -74,13 +74,13 @@ async fn read_over_http(server: &ModelServer, path: &str) -> Option<Vec<u8>> {
 
 /// Creates a multipart upload, and returns its id.
 async fn create_upload(server: &ModelServer, path: &str) -> String {
-    let text = send_ok(
+    let response_xml = send_ok(
         TestRequest::new("POST", &format!("{path}?uploads"), ALICE),
         server,
     )
     .await
     .text();
-    let upload_id_and_rest = text
+    let upload_id_and_rest = response_xml
         .split_once("<UploadId>")
         .and_then(|(_, rest)| rest.split_once("</UploadId>"));
     upload_id_and_rest.unwrap().0.to_owned()

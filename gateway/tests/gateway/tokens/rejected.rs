@@ -18,7 +18,7 @@ use tenfour_api_rdma::token::TokenConfig;
 use tenfour_rdma::Provider;
 use tenfour_s3::HttpConfig;
 
-const CONTROL_PATHS: [&str; 5] = [
+const SESSION_CONTROL_PATHS: [&str; 5] = [
     "/.s3rdma-rc/connect",
     "/.s3rdma-rc/disconnect",
     "/.hipobj-rc/prepare",
@@ -414,19 +414,19 @@ fn control_request(path: &str) -> TestRequest {
     TestRequest::new("POST", path, ALICE).header("content-length", "0")
 }
 
-fn connect_request() -> TestRequest {
+fn s3rdma_connect_request() -> TestRequest {
     control_request("/.s3rdma-rc/connect")
         .header(TOKEN_HEADER, &queue_pair_token())
         .header("x-amz-rdma-psn", "00a1b2")
 }
 
-fn prepare_request(object_path: &str, op: &str) -> TestRequest {
+fn hipobject_prepare_request(object_path: &str, operation: &str) -> TestRequest {
     control_request("/.hipobj-rc/prepare")
         .header("x-amz-rdma-protocol", "hipobj-rc-v2")
         .header(TOKEN_HEADER, &queue_pair_token())
         .header("x-amz-rdma-psn", "00a1b2")
         .header("x-amz-rdma-cookie", "deadbeef")
-        .header("x-amz-rdma-op", op)
+        .header("x-amz-rdma-op", operation)
         .header("x-amz-rdma-target", object_path)
         .header("x-amz-rdma-size", "5")
 }
@@ -441,7 +441,7 @@ fn session_request(path: &str) -> TestRequest {
 #[tokio::test]
 async fn control_requests_are_authenticated_and_validated() {
     let server = start_server().await;
-    for path in CONTROL_PATHS {
+    for path in SESSION_CONTROL_PATHS {
         for method in ["POST", "GET", "PUT"] {
             let wrong_secret_response = TestRequest::new(method, path, (ALICE.0, "wrong"))
                 .send(server.address)
@@ -521,17 +521,19 @@ async fn gateway_without_rdma_declines_s3rdma_and_hipobject_sessions() {
         &server,
     )
     .await;
-    let response = connect_request().send(server.address).await;
+    let response = s3rdma_connect_request().send(server.address).await;
     assert_eq!(
         status_code_and_rdma_reply(&response),
         (501, "RDMANotSupported".into(), Some("501"))
     );
-    for (target, op) in [("/photos/k", "GET"), ("/photos/new", "PUT")] {
-        let response = prepare_request(target, op).send(server.address).await;
+    for (object_path, operation) in [("/photos/k", "GET"), ("/photos/new", "PUT")] {
+        let response = hipobject_prepare_request(object_path, operation)
+            .send(server.address)
+            .await;
         assert_eq!(
             status_code_and_rdma_reply(&response),
             (501, "RDMANotSupported".into(), Some("501")),
-            "{op}"
+            "{operation}"
         );
         assert_eq!(
             response.headers["x-amz-rdma-protocol-status"],
@@ -587,61 +589,74 @@ async fn invalid_control_requests_get_specific_errors() {
             .retain(|(header_name, _)| header_name != name);
         request.header(name, value)
     };
-    for (request, expected) in [
+    for (request, expected_status_and_code) in [
         (
             control_request("/.s3rdma-rc/connect"),
             (400, "InvalidArgument"),
         ),
         (
-            replace_header(connect_request(), TOKEN_HEADER, "nonsense"),
+            replace_header(s3rdma_connect_request(), TOKEN_HEADER, "nonsense"),
             (400, "InvalidRDMAToken"),
         ),
         (
-            replace_header(connect_request(), "x-amz-rdma-psn", "0"),
+            replace_header(s3rdma_connect_request(), "x-amz-rdma-psn", "0"),
             (400, "InvalidRDMAToken"),
         ),
         (
-            replace_header(connect_request(), TOKEN_HEADER, DC_TOKEN),
+            replace_header(s3rdma_connect_request(), TOKEN_HEADER, DC_TOKEN),
             (501, "RDMANotSupported"),
         ),
         (
             control_request("/.s3rdma-rc/disconnect"),
             (400, "InvalidArgument"),
         ),
-        (prepare_request("/nowhere/k", "PUT"), (404, "NoSuchBucket")),
         (
-            prepare_request("/Bad_Name/k", "PUT"),
+            hipobject_prepare_request("/nowhere/k", "PUT"),
+            (404, "NoSuchBucket"),
+        ),
+        (
+            hipobject_prepare_request("/Bad_Name/k", "PUT"),
             (400, "InvalidBucketName"),
         ),
-        (prepare_request("/photos", "PUT"), (400, "InvalidArgument")),
-        (prepare_request("/photos/", "PUT"), (400, "InvalidArgument")),
         (
-            prepare_request("/photos/k%F", "PUT"),
+            hipobject_prepare_request("/photos", "PUT"),
             (400, "InvalidArgument"),
         ),
         (
-            prepare_request("/photos/k?acl", "PUT"),
+            hipobject_prepare_request("/photos/", "PUT"),
             (400, "InvalidArgument"),
         ),
         (
-            prepare_request("/photos/k?partNumber=1", "PUT"),
+            hipobject_prepare_request("/photos/k%F", "PUT"),
             (400, "InvalidArgument"),
         ),
         (
-            prepare_request("/photos/k", "DELETE"),
+            hipobject_prepare_request("/photos/k?acl", "PUT"),
             (400, "InvalidArgument"),
         ),
         (
-            prepare_request("/photos/k", "PUT").header("x-amz-rdma-offset", "1"),
+            hipobject_prepare_request("/photos/k?partNumber=1", "PUT"),
             (400, "InvalidArgument"),
         ),
         (
-            replace_header(prepare_request("/photos/k", "PUT"), "x-amz-rdma-size", "0"),
+            hipobject_prepare_request("/photos/k", "DELETE"),
+            (400, "InvalidArgument"),
+        ),
+        (
+            hipobject_prepare_request("/photos/k", "PUT").header("x-amz-rdma-offset", "1"),
             (400, "InvalidArgument"),
         ),
         (
             replace_header(
-                prepare_request("/photos/k", "PUT"),
+                hipobject_prepare_request("/photos/k", "PUT"),
+                "x-amz-rdma-size",
+                "0",
+            ),
+            (400, "InvalidArgument"),
+        ),
+        (
+            replace_header(
+                hipobject_prepare_request("/photos/k", "PUT"),
                 "x-amz-rdma-cookie",
                 "1",
             ),
@@ -650,14 +665,14 @@ async fn invalid_control_requests_get_specific_errors() {
         (
             TestRequest {
                 credentials: (BOB.0.into(), BOB.1.into()),
-                ..prepare_request("/photos/k", "GET")
+                ..hipobject_prepare_request("/photos/k", "GET")
             },
             (403, "AccessDenied"),
         ),
         (
             TestRequest {
                 credentials: (BOB.0.into(), BOB.1.into()),
-                ..prepare_request("/photos/k", "PUT")
+                ..hipobject_prepare_request("/photos/k", "PUT")
             },
             (403, "AccessDenied"),
         ),
@@ -665,7 +680,7 @@ async fn invalid_control_requests_get_specific_errors() {
         let response = request.send(server.address).await;
         assert_eq!(
             (response.status.as_u16(), response.code().as_str()),
-            expected,
+            expected_status_and_code,
             "{:?}",
             request.headers
         );
@@ -731,8 +746,8 @@ async fn missing_device_is_reported_with_reason() {
     )
     .await;
     for request in [
-        connect_request(),
-        prepare_request("/photos/k", "GET"),
+        s3rdma_connect_request(),
+        hipobject_prepare_request("/photos/k", "GET"),
         rdma_put_request("/photos/new", &unservable_tokens().pop().unwrap()),
     ] {
         let response = request.send(server.address).await;

@@ -15,7 +15,7 @@ use super::{
 };
 use crate::support::client::{TestRequest, TestResponse};
 use crate::support::front::bind_http;
-use crate::support::harness::{Cluster, pattern};
+use crate::support::harness::{Cluster, pseudo_random_bytes};
 use crate::support::model::{Model, READ_FAILS_SUFFIX, WRITE_TIMES_OUT_SUFFIX};
 use crate::support::{ALICE, BOB, ModelServer};
 use hyper::StatusCode;
@@ -45,15 +45,15 @@ const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 fn init_time_scale() -> u32 {
     static TIME_SCALE: OnceLock<u32> = OnceLock::new();
     *TIME_SCALE.get_or_init(|| {
-        let factor = if std::env::var_os("RXE_GUEST").is_some() {
+        let scale_factor = if std::env::var_os("RXE_GUEST").is_some() {
             8
         } else {
             1
         };
-        TimeScale::try_from(f64::from(factor))
+        TimeScale::try_from(f64::from(scale_factor))
             .unwrap()
             .set_for_process();
-        factor
+        scale_factor
     })
 }
 
@@ -73,7 +73,7 @@ async fn eventually(description: &str, mut condition: impl FnMut() -> bool) {
     panic!("timed out waiting for: {description}");
 }
 
-fn token_config() -> TokenConfig {
+fn base_token_config() -> TokenConfig {
     init_time_scale();
     TokenConfig {
         memory_bytes: 64 << 20,
@@ -98,8 +98,9 @@ async fn start(token_config: TokenConfig) -> ModelServer {
     .await
 }
 
-fn open_client(address: SocketAddr, user: (&str, &str), pool_bytes: usize) -> TokenClient {
-    let mut config = TokenClientConfig::new(&format!("http://{address}"), user.0, user.1);
+fn open_client(address: SocketAddr, credentials: (&str, &str), pool_bytes: usize) -> TokenClient {
+    let mut config =
+        TokenClientConfig::new(&format!("http://{address}"), credentials.0, credentials.1);
     config.pool_bytes = pool_bytes;
     TokenClient::open(config).unwrap()
 }
@@ -121,7 +122,7 @@ async fn wait_for_sessions_to_end(server: &ModelServer) {
 
 /// Sends a PUT whose token describes `size` bytes at `remote_address`, whether or not the client
 /// has exposed that memory.
-async fn put_with_descriptor(
+async fn put_with_token(
     server: &ModelServer,
     connection: &TokenConnection<'_>,
     remote_address: RemoteAddress,
@@ -135,16 +136,16 @@ async fn put_with_descriptor(
 
 async fn round_trip_objects(
     address: SocketAddr,
-    user: (&str, &str),
+    credentials: (&str, &str),
     bucket: &str,
-    sizes: &[usize],
+    object_sizes: &[usize],
 ) {
-    let client = open_client(address, user, 80 << 20);
+    let client = open_client(address, credentials, 80 << 20);
     let connection = client.connect().await.unwrap();
-    for &size in sizes {
-        let bytes = pattern(size as u64 + 1, size);
+    for &size in object_sizes {
+        let bytes = pseudo_random_bytes(size as u64 + 1, size);
         let http_get = async |key: &str| {
-            let response = TestRequest::new("GET", &format!("/{bucket}/{key}"), user)
+            let response = TestRequest::new("GET", &format!("/{bucket}/{key}"), credentials)
                 .send(address)
                 .await;
             assert_eq!(response.status, StatusCode::OK, "{key}");
@@ -233,7 +234,7 @@ async fn round_trip_objects(
 #[ignore = "needs an RDMA device: tools/with-rxe"]
 async fn objects_of_every_size_round_trip_in_both_protocols() {
     with_timeout(async {
-        let server = start(token_config()).await;
+        let server = start(base_token_config()).await;
         round_trip_objects(
             server.address,
             ALICE,
@@ -253,17 +254,17 @@ async fn real_cluster_stores_rdma_uploads() {
     init_time_scale();
     with_timeout(async {
         let cluster = Cluster::start(14, 1).await;
-        let gateway = cluster.gateway().await;
-        let listen = "127.0.0.1:0".parse().unwrap();
+        let gateway = cluster.start_gateway().await;
+        let listen_address = "127.0.0.1:0".parse().unwrap();
         let config = HttpConfig {
-            listen,
-            rdma_tokens: token_config(),
+            listen: listen_address,
+            rdma_tokens: base_token_config(),
             ..HttpConfig::default()
         };
-        let server = bind_http(gateway.clone(), config).await.unwrap();
-        let address = server.local_addr();
+        let http_server = bind_http(gateway.clone(), config).await.unwrap();
+        let address = http_server.local_addr();
         let (stop_tx, stop_rx) = oneshot::channel::<()>();
-        let server_task = tokio::spawn(server.run(async move {
+        let server_task = tokio::spawn(http_server.run(async move {
             let _ = stop_rx.await;
         }));
         let free_bytes_before = gateway.free_bytes();
@@ -312,10 +313,10 @@ async fn real_cluster_stores_rdma_uploads() {
 #[ignore = "needs an RDMA device: tools/with-rxe"]
 async fn ranges_checksums_preconditions_and_multipart_work_over_rdma() {
     with_timeout(async {
-        let server = start(token_config()).await;
+        let server = start(base_token_config()).await;
         let client = open_client(server.address, ALICE, 32 << 20);
         let connection = client.connect().await.unwrap();
-        let bytes = pattern(9, 3_000_000);
+        let bytes = pseudo_random_bytes(9, 3_000_000);
         let body = copy_to_registered_buffer(&client, &bytes).await;
         let encode_crc = |value: u32| {
             use base64::Engine as _;
@@ -327,24 +328,27 @@ async fn ranges_checksums_preconditions_and_multipart_work_over_rdma() {
             ("content-md5", "AAAAAAAAAAAAAAAAAAAAAA==".to_owned()),
             ("x-amz-checksum-xxhash3", "AAAAAAAAAAA=".to_owned()),
         ];
-        for (name, value) in &invalid_checksums {
+        for (header_name, value) in &invalid_checksums {
             let error = connection
-                .put_object("photos", "k", &body, &[(name, value)])
+                .put_object("photos", "k", &body, &[(header_name, value)])
                 .await
                 .unwrap_err();
             assert!(error.to_string().contains("BadDigest"), "{error}");
             assert_eq!(read_over_http(&server, "/photos/k").await, None);
         }
-        let checksum = encode_crc(valid_crc);
+        let encoded_checksum = encode_crc(valid_crc);
         let headers = [
-            ("x-amz-checksum-crc32c", checksum.as_str()),
+            ("x-amz-checksum-crc32c", encoded_checksum.as_str()),
             ("if-none-match", "*"),
         ];
         let put_result = connection
             .put_object("photos", "k", &body, &headers)
             .await
             .unwrap();
-        assert_eq!(put_result.headers["x-amz-checksum-crc32c"], checksum);
+        assert_eq!(
+            put_result.headers["x-amz-checksum-crc32c"],
+            encoded_checksum
+        );
         let precondition_error = connection
             .put_object("photos", "k", &body, &headers)
             .await
@@ -411,17 +415,21 @@ async fn ranges_checksums_preconditions_and_multipart_work_over_rdma() {
         assert!(error_message(error).contains("NoSuchKey"));
         // Upload one part with each RDMA protocol, and a third over plain HTTP.
         let upload_id = create_upload(&server, "/photos/parts").await;
-        let parts = [pattern(1, 5 << 20), pattern(2, 5 << 20), pattern(3, 1000)];
-        let bodies = [
-            copy_to_registered_buffer(&client, &parts[0]).await,
-            copy_to_registered_buffer(&client, &parts[1]).await,
+        let part_data = [
+            pseudo_random_bytes(1, 5 << 20),
+            pseudo_random_bytes(2, 5 << 20),
+            pseudo_random_bytes(3, 1000),
         ];
-        let first_part = connection
-            .upload_part(("photos", "parts"), (&upload_id, 1), &bodies[0])
+        let part_buffers = [
+            copy_to_registered_buffer(&client, &part_data[0]).await,
+            copy_to_registered_buffer(&client, &part_data[1]).await,
+        ];
+        let first_part_result = connection
+            .upload_part(("photos", "parts"), (&upload_id, 1), &part_buffers[0])
             .await
             .unwrap();
-        let second_part = client
-            .put_agreed(("photos", "parts"), Some((&upload_id, 2)), &bodies[1])
+        let second_part_result = client
+            .put_agreed(("photos", "parts"), Some((&upload_id, 2)), &part_buffers[1])
             .await
             .unwrap();
         let third_request = TestRequest::new(
@@ -429,11 +437,11 @@ async fn ranges_checksums_preconditions_and_multipart_work_over_rdma() {
             &format!("/photos/parts?partNumber=3&uploadId={upload_id}"),
             ALICE,
         );
-        let third_part = send_ok(third_request.body(parts[2].clone()), &server).await;
+        let third_part_response = send_ok(third_request.body(part_data[2].clone()), &server).await;
         let etags = [
-            first_part.etag,
-            second_part.etag,
-            third_part.headers["etag"]
+            first_part_result.etag,
+            second_part_result.etag,
+            third_part_response.headers["etag"]
                 .to_str()
                 .unwrap()
                 .trim_matches('"')
@@ -461,8 +469,8 @@ async fn ranges_checksums_preconditions_and_multipart_work_over_rdma() {
             &server,
         )
         .await;
-        assert!(read_over_http(&server, "/photos/parts").await.unwrap() == parts.concat());
-        drop((body, bodies));
+        assert!(read_over_http(&server, "/photos/parts").await.unwrap() == part_data.concat());
+        drop((body, part_buffers));
         connection.disconnect().await.unwrap();
         wait_for_sessions_to_end(&server).await;
         server.stop().await;
@@ -474,7 +482,7 @@ async fn ranges_checksums_preconditions_and_multipart_work_over_rdma() {
 #[ignore = "needs an RDMA device: tools/with-rxe"]
 async fn failed_transfer_is_500_and_keeps_old_object() {
     with_timeout(async {
-        let config = token_config();
+        let config = base_token_config();
         let counters = config.counters.clone();
         let server = start(config).await;
         send_ok(
@@ -483,9 +491,9 @@ async fn failed_transfer_is_500_and_keeps_old_object() {
         )
         .await;
         let client = open_client(server.address, ALICE, 16 << 20);
-        let bytes = pattern(4, 2 << 20);
+        let bytes = pseudo_random_bytes(4, 2 << 20);
         let body = copy_to_registered_buffer(&client, &bytes).await;
-        let mut expected_failures = 0;
+        let mut expected_failure_count = 0;
         // Test three faulty tokens:
         // - "key": the remote key is wrong.
         // - "range": the length exceeds the exposed memory.
@@ -498,7 +506,7 @@ async fn failed_transfer_is_500_and_keeps_old_object() {
                     let grant = queue_pair
                         .expose_for_write(client.buffer(bytes.len()).await.unwrap())
                         .unwrap();
-                    let response = put_with_descriptor(
+                    let response = put_with_token(
                         &server,
                         &connection,
                         grant.remote_address(),
@@ -511,7 +519,7 @@ async fn failed_transfer_is_500_and_keeps_old_object() {
                         (500, "RDMATransferFailed".into(), None),
                         "{fault}"
                     );
-                    expected_failures += 1;
+                    expected_failure_count += 1;
                     continue;
                 }
                 "key" => (
@@ -524,7 +532,7 @@ async fn failed_transfer_is_500_and_keeps_old_object() {
                 _ => (|remote| remote, bytes.len() as u64 + 1),
             };
             let grant = queue_pair.expose_for_read(body.clone()).unwrap();
-            let response = put_with_descriptor(
+            let response = put_with_token(
                 &server,
                 &connection,
                 alter_address(grant.remote_address()),
@@ -537,10 +545,10 @@ async fn failed_transfer_is_500_and_keeps_old_object() {
                 (500, "RDMATransferFailed".into(), None),
                 "{fault}"
             );
-            expected_failures += 1;
+            expected_failure_count += 1;
             // The failed transfer has closed the RDMA connection, so even a correct token is now
             // rejected.
-            let retry_response = put_with_descriptor(
+            let retry_response = put_with_token(
                 &server,
                 &connection,
                 grant.remote_address(),
@@ -571,8 +579,11 @@ async fn failed_transfer_is_500_and_keeps_old_object() {
             grant.revoke().unwrap()[..] == bytes,
             "the read-only buffer was modified"
         );
-        expected_failures += 1;
-        assert_eq!(counters.failed.load(Ordering::SeqCst), expected_failures);
+        expected_failure_count += 1;
+        assert_eq!(
+            counters.failed_transfers.load(Ordering::SeqCst),
+            expected_failure_count
+        );
         assert_eq!(
             read_over_http(&server, "/photos/old").await.unwrap(),
             b"old"
@@ -596,7 +607,7 @@ async fn failed_transfer_is_500_and_keeps_old_object() {
 #[ignore = "needs an RDMA device: tools/with-rxe"]
 async fn disconnected_or_idle_client_fails_only_its_own_transfer() {
     with_timeout(async {
-        let mut config = token_config();
+        let mut config = base_token_config();
         (config.ready_timeout, config.write_timeout) =
             (Duration::from_millis(500), Duration::from_millis(500));
         config.idle_timeout = Duration::from_secs(2);
@@ -607,7 +618,7 @@ async fn disconnected_or_idle_client_fails_only_its_own_transfer() {
         )
         .await;
         let client = open_client(server.address, ALICE, 24 << 20);
-        let bytes = pattern(5, 8 << 20);
+        let bytes = pseudo_random_bytes(5, 8 << 20);
         let body = copy_to_registered_buffer(&client, &bytes).await;
         // The client closes its queue pair while the gateway is reading the PUT body.
         let connection = client.connect().await.unwrap();
@@ -617,7 +628,7 @@ async fn disconnected_or_idle_client_fails_only_its_own_transfer() {
             tokio::time::sleep(Duration::from_millis(20)).await;
             queue_pair.close();
         };
-        let put_future = put_with_descriptor(
+        let put_future = put_with_token(
             &server,
             &connection,
             grant.remote_address(),
@@ -681,21 +692,23 @@ async fn open_half_connected_queue_pair(
     );
     let request =
         TestRequest::new("POST", "/.s3rdma-rc/connect", ALICE).header("content-length", "0");
-    let headers = Connect {
+    let request_headers = Connect {
         queue_pair: token,
         psn: Psn::new(local_address.psn),
     }
     .to_headers();
-    let request = headers.iter().fold(request, |request, (name, value)| {
-        request.header(name, value)
-    });
+    let request = request_headers
+        .iter()
+        .fold(request, |request, (name, value)| {
+            request.header(name, value)
+        });
     let response = send_ok(request, server).await;
-    let headers: Vec<_> = ["x-amz-rdma-session", "x-amz-rdma-reply", "x-amz-rdma-psn"]
+    let request_headers: Vec<_> = ["x-amz-rdma-session", "x-amz-rdma-reply", "x-amz-rdma-psn"]
         .map(|name| (name, response.headers[name].to_str().unwrap().to_owned()))
         .into();
     (
         queue_pair,
-        ConnectResponse::from_headers(&headers[..]).unwrap(),
+        ConnectResponse::from_headers(&request_headers[..]).unwrap(),
     )
 }
 
@@ -703,8 +716,8 @@ async fn open_half_connected_queue_pair(
 #[ignore = "needs an RDMA device: tools/with-rxe"]
 async fn error_response_waits_for_rdma_operations_in_flight() {
     with_timeout(async {
-        let server = start(token_config()).await;
-        let bytes = pattern(11, 1_200_000);
+        let server = start(base_token_config()).await;
+        let bytes = pseudo_random_bytes(11, 1_200_000);
         let (failing_read_path, failing_write_path) = (
             format!("/photos/k{READ_FAILS_SUFFIX}"),
             format!("/photos/k{WRITE_TIMES_OUT_SUFFIX}"),
@@ -716,7 +729,7 @@ async fn error_response_waits_for_rdma_operations_in_flight() {
         .await;
         let domain = open_raw_domain();
         for (method, path) in [("GET", &failing_read_path), ("PUT", &failing_write_path)] {
-            let (queue_pair, gateway_end) = open_half_connected_queue_pair(&server, &domain).await;
+            let (queue_pair, connect_response) = open_half_connected_queue_pair(&server, &domain).await;
             let buffer = domain.pool().try_lease(bytes.len()).unwrap();
             let (write_grant, read_grant) = match method {
                 "GET" => (Some(queue_pair.expose_for_write(buffer).unwrap()), None),
@@ -727,9 +740,9 @@ async fn error_response_waits_for_rdma_operations_in_flight() {
                 .map(ExposedMemory::remote_address)
                 .or(read_grant.as_ref().map(ExposedMemory::remote_address))
                 .unwrap();
-            let (session, size) = (gateway_end.session, bytes.len() as u64);
+            let (session_id, size) = (connect_response.session, bytes.len() as u64);
             let token = RcToken {
-                session,
+                session: session_id,
                 address: remote_address.address,
                 bytes: size,
                 key: remote_address.key,
@@ -746,13 +759,13 @@ async fn error_response_waits_for_rdma_operations_in_flight() {
                 "{method}: the gateway responded while its RDMA operations were still in flight"
             );
             let QueuePairAddress { port, lid, .. } = queue_pair.local_address();
-            let (number, gid, psn) = (
-                gateway_end.queue_pair.number,
-                gateway_end.queue_pair.gid,
-                gateway_end.psn.get(),
+            let (queue_pair_number, gid, psn) = (
+                connect_response.queue_pair.number,
+                connect_response.queue_pair.gid,
+                connect_response.psn.get(),
             );
             queue_pair.connect(QueuePairAddress {
-                number,
+                number: queue_pair_number,
                 gid,
                 psn,
                 port,
@@ -783,9 +796,9 @@ async fn error_response_waits_for_rdma_operations_in_flight() {
 }
 
 fn open_raw_domain() -> ForeignDomain {
-    let (name, tunables) = ("by-hand".to_owned(), Tunables::default());
+    let (domain_name, tunables) = ("by-hand".to_owned(), Tunables::default());
     ForeignDomain::open(ForeignConfig {
-        name,
+        name: domain_name,
         pool_bytes: 4 << 20,
         address: None,
         tunables,
@@ -799,7 +812,7 @@ struct PreparedTransfer {
     queue_pair: ForeignPair,
     session: String,
     gateway_buffer: RemoteAddress,
-    bytes: usize,
+    object_size: usize,
 }
 
 impl PreparedTransfer {
@@ -849,7 +862,7 @@ impl PreparedTransfer {
             lid: gateway_queue_pair.lid,
         };
         queue_pair.connect(peer_address).await.unwrap();
-        let destination = RemoteAddress {
+        let gateway_buffer = RemoteAddress {
             address: hex_header("x-amz-rdma-mr-addr"),
             key: hex_header("x-amz-rdma-mr-rkey") as u32,
         };
@@ -857,8 +870,8 @@ impl PreparedTransfer {
             domain,
             queue_pair,
             session: header_text("x-amz-rdma-session"),
-            gateway_buffer: destination,
-            bytes: size,
+            gateway_buffer,
+            object_size: size,
         }
     }
 
@@ -881,13 +894,13 @@ impl PreparedTransfer {
     async fn rdma_write(
         &self,
         size: usize,
-        destination: RemoteAddress,
-        immediate: Option<u32>,
+        remote_buffer: RemoteAddress,
+        immediate_value: Option<u32>,
     ) -> Result<(), OperationError> {
         let mut buffer = self.domain.pool().try_lease(size).unwrap();
         buffer.fill(7);
         self.queue_pair
-            .post_write(buffer.freeze(), destination, immediate)
+            .post_write(buffer.freeze(), remote_buffer, immediate_value)
             .await?
             .wait()
             .await
@@ -895,7 +908,7 @@ impl PreparedTransfer {
 
     async fn assert_cannot_write(&self) {
         assert!(
-            self.rdma_write(self.bytes, self.gateway_buffer, Some(0xc00c))
+            self.rdma_write(self.object_size, self.gateway_buffer, Some(0xc00c))
                 .await
                 .is_err()
         );
@@ -908,7 +921,7 @@ async fn write_grant_covers_only_its_own_transfer_and_range() {
     with_timeout(async {
         let server = start(TokenConfig {
             ready_timeout: Duration::from_secs(2),
-            ..token_config()
+            ..base_token_config()
         })
         .await;
         let client = open_client(server.address, ALICE, 4 << 20);
@@ -921,15 +934,15 @@ async fn write_grant_covers_only_its_own_transfer_and_range() {
             let address = server.address;
             let request_task = tokio::spawn(async move { ready_request.send(address).await });
             tokio::time::sleep(Duration::from_millis(100) * init_time_scale()).await;
-            let destination = transfer.gateway_buffer;
+            let gateway_buffer = transfer.gateway_buffer;
             let write_result = match fault {
                 "beyond the end" => {
                     transfer
                         .rdma_write(
                             size,
                             RemoteAddress {
-                                address: destination.address + 1,
-                                ..destination
+                                address: gateway_buffer.address + 1,
+                                ..gateway_buffer
                             },
                             Some(0xc00c),
                         )
@@ -942,10 +955,10 @@ async fn write_grant_covers_only_its_own_transfer_and_range() {
                 }
                 "too short" => {
                     transfer
-                        .rdma_write(size - 1, destination, Some(0xc00c))
+                        .rdma_write(size - 1, gateway_buffer, Some(0xc00c))
                         .await
                 }
-                "wrong cookie" => transfer.rdma_write(size, destination, Some(0xbad)).await,
+                "wrong cookie" => transfer.rdma_write(size, gateway_buffer, Some(0xbad)).await,
                 _ => panic!("{fault}"),
             };
             let is_access_violation =
@@ -1040,7 +1053,7 @@ async fn prepared_transfer_uses_bucket_encryption() {
         });
         model.add_user(ALICE.0, ALICE.1, false);
         let config = HttpConfig {
-            rdma_tokens: token_config(),
+            rdma_tokens: base_token_config(),
             ..HttpConfig::default()
         };
         let server = create_photos_bucket(ModelServer::with_model(model, config).await).await;
@@ -1069,7 +1082,7 @@ async fn prepared_transfer_uses_bucket_encryption() {
 #[ignore = "needs an RDMA device: tools/with-rxe"]
 async fn sessions_are_private_to_their_user_and_limited_in_count_and_memory() {
     with_timeout(async {
-        let mut config = token_config();
+        let mut config = base_token_config();
         (config.max_sessions, config.memory_bytes) = (4, 2 << 20);
         let server = start(config).await;
         send_ok(TestRequest::new("PUT", "/bobs", BOB), &server).await;
@@ -1078,7 +1091,7 @@ async fn sessions_are_private_to_their_user_and_limited_in_count_and_memory() {
             open_client(server.address, BOB, 4 << 20),
         );
         let connection = alice_client.connect().await.unwrap();
-        let body = copy_to_registered_buffer(&alice_client, &pattern(6, 4096)).await;
+        let body = copy_to_registered_buffer(&alice_client, &pseudo_random_bytes(6, 4096)).await;
         let grant = connection.pair().expose_for_read(body.clone()).unwrap();
         let token = connection.token(grant.remote_address(), 4096).to_string();
         let other_user_request = TestRequest {
@@ -1115,7 +1128,7 @@ async fn sessions_are_private_to_their_user_and_limited_in_count_and_memory() {
             connection.disconnect().await.unwrap();
         }
         // An object larger than the gateway's whole RDMA memory pool is transferred in chunks.
-        let bytes = pattern(8, 3 << 20);
+        let bytes = pseudo_random_bytes(8, 3 << 20);
         let body = copy_to_registered_buffer(&alice_client, &bytes).await;
         connection
             .put_object("photos", "large", &body, &[])

@@ -16,26 +16,26 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 use super::*;
-use crate::ffi::context::Context;
+use crate::ffi::context::CudaContext;
 use crate::ffi::{PinnedMemory, on_host};
 
 /// An application's device allocation.
-struct Allocation {
-    context: Arc<Context>,
-    start: u64,
+struct DeviceAllocation {
+    context: Arc<CudaContext>,
+    start_address: u64,
     bytes: usize,
     is_freed: Arc<AtomicBool>,
 }
 
-impl Allocation {
+impl DeviceAllocation {
     fn new(bytes: usize) -> Self {
-        let context = Context::open(0).unwrap();
+        let context = CudaContext::open(0).unwrap();
         let _context_guard = context.enter_scoped().unwrap();
         // SAFETY: a context is current.
-        let start = unsafe { result::malloc_sync(bytes) }.unwrap();
+        let start_address = unsafe { result::malloc_sync(bytes) }.unwrap();
         Self {
             context,
-            start,
+            start_address,
             bytes,
             is_freed: Arc::default(),
         }
@@ -44,23 +44,23 @@ impl Allocation {
     /// Returns a non-owning view of `range`. The caller must keep the allocation alive while the
     /// view is in use.
     fn subrange(&self, range: Range<usize>) -> BorrowedRange {
-        BorrowedRange(self.start + range.start as u64, range.len())
+        BorrowedRange(self.start_address + range.start as u64, range.len())
     }
 }
 
-impl Drop for Allocation {
+impl Drop for DeviceAllocation {
     fn drop(&mut self) {
         let _context_guard = self.context.enter_scoped().unwrap();
         // SAFETY: allocated in `new`.
-        unsafe { result::free_sync(self.start) }.unwrap();
+        unsafe { result::free_sync(self.start_address) }.unwrap();
         self.is_freed.store(true, Ordering::Release);
     }
 }
 
-// SAFETY: the memory stays allocated until the `Allocation` is dropped.
-unsafe impl CudaMemory for Allocation {
+// SAFETY: the memory stays allocated until the `DeviceAllocation` is dropped.
+unsafe impl CudaMemory for DeviceAllocation {
     fn address(&self) -> u64 {
-        self.start
+        self.start_address
     }
 
     fn bytes(&self) -> usize {
@@ -105,12 +105,12 @@ fn random_bytes(byte_count: usize) -> Vec<u8> {
 fn copies_both_ways_and_hashes_on_device() {
     let devices = CudaDevices::default();
     let region_bytes = (64 << 20) + SUBTREE_BYTES + 5;
-    let region = devices.region(Allocation::new(region_bytes)).unwrap();
-    let bytes = random_bytes(region_bytes);
-    region.write(0, &bytes).unwrap();
+    let region = devices.region(DeviceAllocation::new(region_bytes)).unwrap();
+    let data = random_bytes(region_bytes);
+    region.write(0, &data).unwrap();
     let mut read_back = vec![0; region_bytes];
     region.read(0, &mut read_back).unwrap();
-    assert!(read_back == bytes);
+    assert!(read_back == data);
     for length in [
         0,
         1,
@@ -124,7 +124,7 @@ fn copies_both_ways_and_hashes_on_device() {
         let digest = region.blake3(start_offset..start_offset + length).unwrap();
         assert_eq!(
             digest,
-            *blake3::hash(&bytes[start_offset..start_offset + length]).as_bytes(),
+            *blake3::hash(&data[start_offset..start_offset + length]).as_bytes(),
             "{length} bytes"
         );
     }
@@ -132,7 +132,7 @@ fn copies_both_ways_and_hashes_on_device() {
     region.read(6, &mut read_back[..9]).unwrap();
     assert_eq!(
         read_back[..9],
-        [&bytes[6..7], b"changed", &bytes[14..15]].concat()
+        [&data[6..7], b"changed", &data[14..15]].concat()
     );
 }
 
@@ -140,8 +140,8 @@ fn copies_both_ways_and_hashes_on_device() {
 #[ignore = "needs the mock driver; run by runs_against_mock_driver"]
 fn non_device_memory_is_rejected() {
     let devices = CudaDevices::default();
-    let (allocation, host_buffer) = (Allocation::new(10_000), vec![0_u8; 100]);
-    let start = allocation.start;
+    let (allocation, host_buffer) = (DeviceAllocation::new(10_000), vec![0_u8; 100]);
+    let start_address = allocation.start_address;
     let pinned_memory = PinnedMemory::new(&allocation.context, 100).unwrap();
     let region_error = |range: BorrowedRange| devices.region(range).unwrap_err();
     let host_address = host_buffer.as_ptr().expose_provenance() as u64;
@@ -162,19 +162,19 @@ fn non_device_memory_is_rejected() {
     };
     assert_eq!(
         region_error(allocation.subrange(0..10_001)),
-        too_long_error(start, 10_001, 10_000)
+        too_long_error(start_address, 10_001, 10_000)
     );
     assert_eq!(
         region_error(allocation.subrange(9_000..10_001)),
-        too_long_error(start + 9_000, 1_001, 1_000)
+        too_long_error(start_address + 9_000, 1_001, 1_000)
     );
     assert_eq!(
-        region_error(BorrowedRange(start, usize::MAX)),
-        PointerError::Unknown(start)
+        region_error(BorrowedRange(start_address, usize::MAX)),
+        PointerError::Unknown(start_address)
     );
 
     let region = devices.region(allocation.subrange(100..200)).unwrap();
-    let out_of_range_error = too_long_error(start + 100, 101, 100);
+    let out_of_range_error = too_long_error(start_address + 100, 101, 100);
     assert_eq!(
         region.read(1, &mut [0; 100]),
         Err(out_of_range_error.clone())
@@ -182,7 +182,7 @@ fn non_device_memory_is_rejected() {
     assert_eq!(region.blake3(0..101), Err(out_of_range_error));
     assert_eq!(
         region.write(0, b"x"),
-        Err(PointerError::ReadOnly(start + 100))
+        Err(PointerError::ReadOnly(start_address + 100))
     );
 
     let is_freed = allocation.is_freed.clone();
@@ -191,8 +191,8 @@ fn non_device_memory_is_rejected() {
     drop(region);
     assert!(is_freed.load(Ordering::Acquire));
     assert_eq!(
-        region_error(BorrowedRange(start, 1)),
-        PointerError::Unknown(start),
+        region_error(BorrowedRange(start_address, 1)),
+        PointerError::Unknown(start_address),
         "freed memory should be rejected"
     );
 }
@@ -201,9 +201,9 @@ fn non_device_memory_is_rejected() {
 #[ignore = "needs the mock driver; run by runs_against_mock_driver"]
 fn dma_buf_exposes_the_same_bytes() {
     let devices = CudaDevices::default();
-    let whole_region = devices.region(Allocation::new(20_000)).unwrap();
-    let bytes = random_bytes(20_000);
-    whole_region.write(0, &bytes).unwrap();
+    let whole_region = devices.region(DeviceAllocation::new(20_000)).unwrap();
+    let data = random_bytes(20_000);
+    whole_region.write(0, &data).unwrap();
     let subregion = devices
         .region(BorrowedRange(whole_region.address() + 8_208, 9_000))
         .unwrap();
@@ -213,7 +213,7 @@ fn dma_buf_exposes_the_same_bytes() {
     let start_offset = file.stream_position().unwrap() + dma_buf.offset;
     let mut read_back = vec![0; 9_000];
     file.read_exact_at(&mut read_back, start_offset).unwrap();
-    assert!(read_back == bytes[8_208..17_208]);
+    assert!(read_back == data[8_208..17_208]);
     file.write_all_at(b"by another device", start_offset + 3)
         .unwrap();
     subregion.order_writes().unwrap();
@@ -234,7 +234,9 @@ fn dma_buf_exposes_the_same_bytes() {
 #[test]
 #[ignore = "needs the mock driver; run by runs_against_mock_driver"]
 fn unshareable_memory_can_still_be_copied() {
-    let region = CudaDevices::default().region(Allocation::new(100)).unwrap();
+    let region = CudaDevices::default()
+        .region(DeviceAllocation::new(100))
+        .unwrap();
     assert!(region.share().unwrap_err().to_string().contains("DMA-BUF"));
     region.write(0, &[7; 100]).unwrap();
     let mut read_back = [0; 100];
@@ -246,7 +248,7 @@ fn unshareable_memory_can_still_be_copied() {
 #[ignore = "needs the mock driver; run by runs_against_mock_driver"]
 fn contiguous_mappings_form_one_region() {
     let devices = CudaDevices::default();
-    let allocation = Allocation::new(10_000);
+    let allocation = DeviceAllocation::new(10_000);
     drop(devices.region(allocation.subrange(100..10_000)).unwrap());
     let available_bytes = 9_900;
     let error = devices
@@ -255,7 +257,7 @@ fn contiguous_mappings_form_one_region() {
     assert_eq!(
         error,
         PointerError::TooLong {
-            address: allocation.start + 100,
+            address: allocation.start_address + 100,
             bytes: 9_901,
             room: available_bytes
         }
@@ -278,7 +280,7 @@ fn runs_against_mock_driver() {
     let Some(dir) = on_host::compile_shared_library("tests/driver/cuda.cpp", "libcuda.so") else {
         return;
     };
-    for (test_name, (variable, value)) in [
+    for (test_name, (env_name, env_value)) in [
         (
             "copies_both_ways_and_hashes_on_device",
             ("TENFOUR_TEST_HANGS", "never"),
@@ -304,7 +306,7 @@ fn runs_against_mock_driver() {
         command
             .args(["--ignored", test_name])
             .env("LD_LIBRARY_PATH", dir.path())
-            .env(variable, value);
+            .env(env_name, env_value);
         let process_output = command.output().unwrap();
         let stdout = String::from_utf8_lossy(&process_output.stdout);
         let has_passed = process_output.status.success() && stdout.contains("1 passed; 0 failed");

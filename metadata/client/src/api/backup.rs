@@ -21,14 +21,14 @@ pub const FULL_BACKUPS_RETAINED_MAX: usize = 6;
 
 /// The most recently assigned backup number, and the retained backups.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Backups {
+pub struct BackupCatalog {
     /// The last backup number assigned, even if that backup failed.
-    pub last_started: u64,
+    pub last_started_number: u64,
     /// Complete, retained backups, newest last.
     pub retained: Vec<BackupInfo>,
 }
 
-impl Backups {
+impl BackupCatalog {
     /// Returns the newest complete backup.
     pub fn newest(&self) -> Option<&BackupInfo> {
         self.retained.last()
@@ -68,30 +68,31 @@ pub struct BackupInfo {
     pub bytes: u64,
     /// For each metadata group, the last Raft log index that its snapshot includes. From feature
     /// level 3 on, this list is kept only for the newest backup.
-    pub applied: Vec<(MetaGroupId, u64)>,
+    pub applied_indexes: Vec<(MetaGroupId, u64)>,
 }
 
 /// The retained backups, and the full backups that the incremental ones build on. Used from cluster
 /// feature level 3 on.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct BackupSeries {
-    pub backups: Backups,
-    pub full: FullBackups,
+    pub backups: BackupCatalog,
+    pub full_backups: FullBackups,
 }
 
 impl BackupSeries {
     /// Like [`Backups::is_obsolete`], but also protects the most recently started full backup. A
     /// full backup can run for hours, while incremental backups with higher numbers complete.
     pub fn is_obsolete(&self, backup_number: u64) -> bool {
-        backup_number != self.full.last_started && self.backups.is_obsolete(backup_number)
+        backup_number != self.full_backups.last_started_number
+            && self.backups.is_obsolete(backup_number)
     }
 
     /// Whether the most recently started full backup has not completed. It is either still running,
     /// or has failed and has not been retried yet.
     pub fn is_full_in_progress(&self) -> bool {
-        self.full.last_started
+        self.full_backups.last_started_number
             > self
-                .full
+                .full_backups
                 .retained
                 .last()
                 .map_or(0, |newest_full| newest_full.number)
@@ -102,14 +103,14 @@ impl BackupSeries {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct FullBackups {
     /// Number of the most recently started full backup.
-    pub last_started: u64,
-    /// The highest number among the backups that were complete when full backup `last_started`
+    pub last_started_number: u64,
+    /// The highest number among the backups that were complete when full backup `last_started_number`
     /// began. Incremental backups based on that full backup have higher numbers.
-    pub started_after: u64,
+    pub started_after_number: u64,
     /// Random id of the series (chain of backups) that the newest backup belongs to. An incremental
     /// backup builds only on backups of the same series. The id is 0 just after a restore, which
     /// forces the next backup to be a full one.
-    pub series: u128,
+    pub series_id: u128,
     /// Sorted by number.
     pub retained: Vec<FullBackup>,
 }
@@ -119,7 +120,7 @@ pub struct FullBackups {
 pub struct FullBackup {
     pub number: u64,
     /// Incremental backups based on this full backup have numbers above this value.
-    pub started_after: u64,
+    pub started_after_number: u64,
     /// Time of the snapshot, in milliseconds since the Unix epoch.
     pub taken_ms: u64,
     pub bytes: u64,
@@ -132,11 +133,11 @@ pub struct FullBackup {
 pub struct FinishedBackup {
     pub backup: BackupInfo,
     /// Identifies the chain of backups that this backup belongs to.
-    pub series: u128,
+    pub series_id: u128,
     /// `Some` for a full backup: the disks that were permanently out of service when it started.
     /// `None` for an incremental backup.
     pub lost_disks: Option<Vec<DiskId>>,
     /// Start of the retention window, in milliseconds since the Unix epoch. Restores to this time
     /// or later must remain possible.
-    pub keep_from_ms: u64,
+    pub retention_start_ms: u64,
 }

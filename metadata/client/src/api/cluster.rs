@@ -25,18 +25,21 @@ mod splitting;
 pub use crate::api::progress::{GcProgress, OfflineDisk, RepairProgress, ScrubProgress};
 pub use config::{Config, ConfigBatch, ConfigEntry, ConfigKey};
 pub use identities::{IAM_DOCUMENT_BYTES_MAX, Identities, IdentityChange};
-pub use locations::{GroupMove, Location, Locations};
+pub use locations::{GroupLocation, GroupLocations, GroupMove};
 pub use quota::Quota;
 pub use rejection::ClusterRejection;
 pub use settings::{
     BucketChange, BucketSettings, DefaultRetention, LEGACY_BUCKET_SETTINGS_BYTES_MAX, ObjectLock,
 };
 pub use splitting::{
-    METADATA_GROUPS_MAX, SPLIT_THRESHOLD_OBJECTS_DEFAULT, Split, SplitHistory, SplitPhase, Splits,
+    METADATA_GROUPS_MAX, SPLIT_THRESHOLD_OBJECTS_DEFAULT, Split, SplitHistory, SplitPhase,
+    SplitStatus,
 };
 
 use super::handles::HandleUsage;
-use crate::api::backup::{BACKUP_LEASE_HOLDER, BackupInfo, BackupSeries, Backups, FinishedBackup};
+use crate::api::backup::{
+    BACKUP_LEASE_HOLDER, BackupCatalog, BackupInfo, BackupSeries, FinishedBackup,
+};
 use crate::api::delta::Delta;
 use crate::api::index::{QuotaShare, SlotMove};
 use crate::api::level::LevelStatus;
@@ -54,14 +57,14 @@ use tenfour_types::{
 /// A change to group 0.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum ClusterCommand {
-    /// Creates the cluster, with metadata groups 1 to `index_groups`. Object keys hash to key
+    /// Creates the cluster, with metadata groups 1 to `metadata_group_count`. Object keys hash to key
     /// slots, which are distributed among those groups.
     Bootstrap {
         cluster: ClusterId,
         /// Number of metadata groups besides group 0; at least 1.
-        index_groups: u16,
+        metadata_group_count: u16,
         /// The root user to create, if any.
-        root: Option<User>,
+        root_user: Option<User>,
     },
     /// Registers a node and its disks. A node sends this at every startup.
     ///
@@ -82,7 +85,7 @@ pub enum ClusterCommand {
     PoisonDisk { disk: DiskId },
     /// Creates the placement groups and assigns their slots (one per shard index) to the registered
     /// disks. Rejected if placement groups already exist.
-    BuildGroups {
+    BuildPlacementGroups {
         /// Number of placement groups. `None` selects a default based on the size of the cluster.
         count: Option<u32>,
     },
@@ -104,7 +107,7 @@ pub enum ClusterCommand {
         bucket: BucketId,
         /// The deletion attempt during which the metadata groups were checked. Results from an
         /// earlier attempt are rejected.
-        round: u64,
+        deletion_attempt: u64,
         /// Whether every metadata group found the bucket empty after committing the fence.
         is_empty: bool,
     },
@@ -160,16 +163,16 @@ pub enum ClusterCommand {
     /// below the current one is ignored. This is the only command allowed before `Bootstrap`, so
     /// that a new cluster starts out at the intended level.
     RaiseLevel { level: Level },
-    /// Allocates a number for a metadata backup. The reply is [`ClusterSuccess::Backup`].
+    /// Allocates a number for a metadata backup. The reply is [`ClusterSuccess::BackupNumber`].
     StartBackup {
-        /// The caller's value of [`Backups::last_started`](super::Backups::last_started). The
+        /// The caller's value of [`Backups::last_started`](super::Backups::last_started_number). The
         /// command is rejected if that is out of date, so only one of several concurrent callers
         /// succeeds.
         last_known_number: u64,
     },
     /// Records that a backup is completely stored.
     FinishBackup { backup: BackupInfo },
-    /// Requests that every node verify all its shards now. The reply is [`ClusterSuccess::Scrub`].
+    /// Requests that every node verify all its shards now. The reply is [`ClusterSuccess::ScrubRequestNumber`].
     Scrub,
     /// Makes nodes eligible to receive placement group slots. Applies to nodes that registered
     /// after the placement groups were created, and to draining nodes, whose drain is cancelled.
@@ -233,23 +236,23 @@ pub enum ClusterCommand {
         shares: Vec<(MetaGroupId, QuotaShare)>,
     },
     /// Starts splitting a metadata group. Each of its replicas first makes a local copy of the
-    /// group's state; `DivideGroup` then moves half of the keys to a new group. The reply is
-    /// [`ClusterSuccess::Group`].
+    /// group's state; `TransferKeysToChild` then moves half of the keys to a new group. The reply is
+    /// [`ClusterSuccess::ChildGroup`].
     SplitGroup { group: MetaGroupId },
     /// Reports that a replica has, or has lost, an up-to-date copy of the group being split
     /// (internal: sent by the replica).
     ReportSplitCopy {
         /// The child group that the split creates.
-        group: MetaGroupId,
-        replica: u64,
+        child_group: MetaGroupId,
+        replica_id: u64,
         has_copy: bool,
     },
     /// Transfers half of the parent group's keys to the child group (internal: sent by the leader).
     /// Does nothing unless every replica in `voters` has an up-to-date copy of the group being
     /// split.
-    DivideGroup {
+    TransferKeysToChild {
         /// The child group that the split creates.
-        group: MetaGroupId,
+        child_group: MetaGroupId,
         /// The voters of the group being split.
         voters: BTreeSet<u64>,
     },
@@ -257,7 +260,7 @@ pub enum ClusterCommand {
     /// belong to the other (internal: sent by the leader).
     SplitDone {
         /// The child group that the split creates.
-        group: MetaGroupId,
+        child_group: MetaGroupId,
     },
     /// Cancels the current split, if the keys have not been divided yet.
     CancelSplit,
@@ -278,13 +281,13 @@ pub enum ClusterCommand {
         /// The source replica.
         from: u64,
         /// The destination replica, which must be a member of group 0.
-        to: u64,
+        destination_replica: u64,
     },
     /// Records a metadata group's current voters. If they are the result of a `MoveGroup`, that
     /// move ends (internal: sent by the leader).
     GroupLocated {
         group: MetaGroupId,
-        replicas: BTreeSet<u64>,
+        voters: BTreeSet<u64>,
         /// Index of the membership entry in the group's log.
         membership_index: u64,
     },
@@ -292,7 +295,7 @@ pub enum ClusterCommand {
     CancelGroupMove,
     /// Enables or disables automatic moves of metadata groups to replicas that host fewer groups.
     /// After this command, group 0 tracks which replicas host which group.
-    SpreadGroups { is_enabled: bool },
+    SetAutoSpread { is_enabled: bool },
     /// Sets the number of node losses that stripes must survive. Small clusters achieve this by
     /// using stripes with fewer data shards.
     SetToleratedNodeLosses { node_losses: u8 },
@@ -312,19 +315,19 @@ pub enum ClusterSuccess {
     /// The bucket is being deleted. `round` numbers the deletion attempt.
     Closing {
         /// Must be passed to [`ClusterCommand::FinishCloseBucket`].
-        round: u64,
+        deletion_attempt: u64,
     },
     /// The id for a replacement disk.
     Disk(DiskId),
     /// The current state mark.
     StateMark(StateMark),
     /// The number allocated to a backup.
-    Backup(u64),
+    BackupNumber(u64),
     /// The number of the scrub request. The scrub is complete when every node's
     /// [`ScrubProgress::completed_request`] has reached this number.
-    Scrub(u64),
+    ScrubRequestNumber(u64),
     /// The group that a split will create.
-    Group(MetaGroupId),
+    ChildGroup(MetaGroupId),
 }
 
 /// Identifies one history of the metadata, so that nodes can detect that the metadata was replaced.
@@ -333,11 +336,11 @@ pub enum ClusterSuccess {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct StateMark {
     /// A random id.
-    pub mark: u128,
+    pub id: u128,
     /// Set by an operator to declare that this metadata is authoritative for all shards, including
     /// those written under another mark. Nodes then accept this mark, and may delete any shard that
     /// the metadata does not reference.
-    pub adopts_all: bool,
+    pub adopts_all_shards: bool,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -471,8 +474,8 @@ pub enum ClusterResponse {
     /// `None` if no mark has been set yet.
     StateMark(Option<StateMark>),
     Level(LevelStatus),
-    Backups(Backups),
-    Rebalancing(Rebalancing),
+    Backups(BackupCatalog),
+    Rebalancing(RebalanceStatus),
     LeaseAlive(bool),
     /// Backups up to this number may predate the last restore; `None` if the metadata was never
     /// restored from a backup.
@@ -483,7 +486,7 @@ pub enum ClusterResponse {
         nodes: Vec<NodeId>,
         disks: Vec<DiskId>,
     },
-    Splits(Splits),
+    Splits(SplitStatus),
     /// For `MapSince`: the deltas from the caller's map to the newest map. `Map` is returned
     /// instead if there are no deltas, or too many.
     MapChanges(Vec<Arc<MapDelta>>),
@@ -494,7 +497,7 @@ pub enum ClusterResponse {
     ConfigChanges(Vec<Arc<Delta>>),
     BackupSeries(BackupSeries),
     /// `None` if every replica hosts every group.
-    Locations(Option<Locations>),
+    Locations(Option<GroupLocations>),
     /// For `RefreshTime`: the request was accepted, and the leader will commit the time shortly.
     TimeRequested,
     /// For `ConfigPage`, `ConfigUpdates` and `ConfigKeySlots`. `None` if the caller's version is older
@@ -512,14 +515,14 @@ pub enum ClusterResponse {
 pub struct RebalanceRate {
     /// Maximum number of slots moving at once. With 0, no new moves start. With `None`, the limit
     /// depends on the number of placement groups.
-    pub slots: Option<u32>,
+    pub max_moving_slots: Option<u32>,
     /// Read rate limit per node. 0 means unlimited; `None` uses the node's configuration.
-    pub bytes_per_second: Option<u64>,
+    pub max_bytes_per_second: Option<u64>,
 }
 
 /// The configured and the observed rebalancing rate.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Rebalancing {
+pub struct RebalanceStatus {
     /// The operator's limits.
     pub limits: RebalanceRate,
     /// Average rate at which moved data was written to its new disks over the last minute, if
@@ -538,7 +541,7 @@ pub struct ClusterStatus {
     /// Metadata groups that have not yet committed the newest fence.
     pub fences_pending: Vec<MetaGroupId>,
     /// Time since the leader last heard from each node.
-    pub silent_ms: BTreeMap<NodeId, u64>,
+    pub node_silence_ms: BTreeMap<NodeId, u64>,
     /// Nodes that are up but whose heartbeat is overdue. They may be slow, or about to be marked
     /// down.
     pub suspected_nodes: Vec<NodeId>,
@@ -550,7 +553,7 @@ pub struct ClusterStatus {
     pub scrub: BTreeMap<NodeId, ScrubProgress>,
     /// Time since each lease holder's last heartbeat. If a holder has sent none to this leader, the
     /// time since the leader was elected.
-    pub holders_silent_ms: BTreeMap<LeaseId, u64>,
+    pub holder_silence_ms: BTreeMap<LeaseId, u64>,
     /// Each node's last reported disk status.
     pub disks: BTreeMap<NodeId, Vec<DiskStatus>>,
     /// The disks that each node last reported as offline.
@@ -567,7 +570,7 @@ pub struct ClusterStatus {
 
 impl ClusterStatus {
     /// Returns the gateways' leases and names.
-    pub fn gateways(&self) -> impl Iterator<Item = (LeaseId, &str)> {
+    pub fn gateway_leases(&self) -> impl Iterator<Item = (LeaseId, &str)> {
         let leases = self
             .leases
             .iter()
@@ -605,7 +608,7 @@ pub struct Heartbeat {
     /// The node's clock, in milliseconds since the Unix epoch. 0 if the node runs an older release.
     pub clock_ms: u64,
     /// Disk latencies. Not sent by older releases.
-    pub metrics: Vec<DiskMetrics>,
+    pub disk_metrics: Vec<DiskMetrics>,
 }
 
 /// The leader's response to a [`Heartbeat`].

@@ -48,7 +48,7 @@ impl Serialize for AtLevel<'_, ClusterResponse> {
                     map,
                     leases,
                     fences_pending,
-                    silent_ms,
+                    node_silence_ms: silent_ms,
                     suspected_nodes,
                     repair,
                     ..
@@ -73,7 +73,7 @@ impl Serialize for AtLevel<'_, ClusterResponse> {
 mod tests {
     use super::*;
     use crate::api::cluster::{GcProgress, RepairProgress, ScrubProgress};
-    use crate::net::{Frame, Kind};
+    use crate::net::{Frame, FrameKind};
     use bytes::Bytes;
     use std::collections::BTreeMap;
     use std::sync::Arc;
@@ -106,8 +106,8 @@ mod tests {
 
     fn decode_body<T: serde::de::DeserializeOwned>(bytes: &'static [u8]) -> Option<T> {
         Frame {
-            id: 1,
-            kind: Kind::Success,
+            request_id: 1,
+            kind: FrameKind::Success,
             group: 0,
             body: Bytes::from_static(bytes),
         }
@@ -183,7 +183,7 @@ mod tests {
             }),
             leases: vec![(LeaseId(1), "gw".to_owned())],
             fences_pending: vec![MetaGroupId(1)],
-            silent_ms: BTreeMap::from([(node, 30)]),
+            node_silence_ms: BTreeMap::from([(node, 30)]),
             suspected_nodes: vec![node],
             repair: BTreeMap::from([(node, REPAIR_PROGRESS)]),
             ..ClusterStatus::default()
@@ -195,7 +195,7 @@ mod tests {
         let status = ClusterStatus {
             gc: BTreeMap::from([(node, gc_progress)]),
             scrub: BTreeMap::from([(node, scrub_progress)]),
-            holders_silent_ms: BTreeMap::from([(LeaseId(1), 5)]),
+            holder_silence_ms: BTreeMap::from([(LeaseId(1), 5)]),
             ..level_1_status
         };
         assert_eq!(

@@ -28,7 +28,7 @@ pub use import::{
 };
 pub use lifecycle::LifecycleScanProgress;
 pub use rejection::IndexRejection;
-pub use repack::{RepackPage, Repackable};
+pub use repack::{RepackCandidate, RepackPage};
 pub use responses::{
     IndexResponse, ListEntry, ListPage, ListRequest, ObjectView, PartPage, PendingRelease,
     SEGMENTS_MAX, STRIPE_STATES_MAX, STRIPES_MAX, Segment, StripePage, StripeState,
@@ -118,7 +118,7 @@ pub enum IndexCommand {
     /// reads have finished. Stored replies below the watermark are discarded. The data of
     /// overwritten or deleted objects is released once no reader can still see it
     /// (`Watermark::reads_below`).
-    Watermark {
+    AdvanceWatermark {
         lease: LeaseId,
         watermark: Watermark,
     },
@@ -194,16 +194,16 @@ pub enum IndexCommand {
     RemoveEvents {
         notification_target: String,
         /// Events below this number are removed.
-        below: u64,
+        below_event_number: u64,
         /// The error from the last attempt to deliver the oldest remaining event; empty if there
         /// was none.
         error: String,
         /// Numbers of the removed events that were dropped rather than delivered.
-        dropped: Vec<u64>,
+        dropped_event_numbers: Vec<u64>,
     },
     /// Records the progress of this group's lifecycle scan, unless later progress is already
     /// recorded. A gateway sends this command without a lease, so its reply is not recorded.
-    RecordLifecycle(LifecycleScanProgress),
+    RecordLifecycleProgress(LifecycleScanProgress),
     /// Adds the next batch of rows to their buckets' usage counters (internal: repeated by the
     /// group's leader until all rows are counted).
     CountUsage {
@@ -219,7 +219,7 @@ pub enum IndexCommand {
         /// The extents that were read.
         from: Vec<Extent>,
         /// The new extents, with the same number of bytes.
-        to: Vec<Extent>,
+        new_extents: Vec<Extent>,
         /// The stripes that the extents in `to` reference.
         stripes: Vec<StripeRow>,
     },
@@ -231,7 +231,7 @@ pub enum IndexCommand {
     },
     /// Removes the next batch of rows whose keys belong to another group after a split (internal:
     /// sent by the group's leader).
-    Trim {
+    TrimAfterSplit {
         /// Maximum number of rows to scan.
         limit: u32,
     },
@@ -277,7 +277,7 @@ pub enum IndexCommand {
         bucket: BucketId,
         key: ObjectKey,
         conditions: DeleteConditions,
-        marker: NewVersion,
+        marker_params: NewVersion,
         deleted_ms: u64,
     },
     /// Changes a bucket's replication queue. A gateway sends this command without a lease, so its
@@ -302,7 +302,7 @@ pub enum IndexCommand {
     /// Records an import's progress. Ignored if the reported pass over the source is already
     /// recorded as finished, or if a later pass is recorded. The gateway sends this command without
     /// a lease.
-    RecordImport {
+    RecordImportProgress {
         bucket: BucketId,
         progress: Box<ImportProgress>,
     },
@@ -320,7 +320,7 @@ pub enum IndexCommand {
         key: ObjectKey,
         version: CommandId,
         /// The id of the `PinVersion` command.
-        pin: CommandId,
+        pin_command_id: CommandId,
     },
 }
 
@@ -433,10 +433,10 @@ pub const SLOT_MOVES_PER_FENCE_MAX: usize = 16 << 10;
 /// The reassignment of a placement group's slot to another disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct SlotMove {
-    pub group: PlacementGroupId,
+    pub placement_group: PlacementGroupId,
     pub index: ShardIndex,
     pub from: DiskId,
-    pub to: DiskId,
+    pub destination_disk: DiskId,
 }
 
 /// The point up to which a gateway's commands, stripes and reads in one metadata group have
@@ -494,12 +494,12 @@ pub enum IndexSuccess {
         version: CommandId,
         etag: ETag,
         /// The S3 version id.
-        id: VersionId,
+        version_id: VersionId,
     },
     /// For `DeleteVersion`.
     VersionDeleted {
         /// The new delete marker or the deleted version; `None` if there was neither.
-        id: Option<VersionId>,
+        version_id: Option<VersionId>,
         /// Whether `id` is a delete marker.
         is_marker: bool,
     },
@@ -620,7 +620,7 @@ pub enum IndexQuery {
         key: ObjectKey,
         /// The command that created the version.
         version: CommandId,
-        id: VersionId,
+        version_id: VersionId,
         /// A half-open byte range.
         range: (u64, u64),
     },
@@ -630,7 +630,10 @@ pub enum IndexQuery {
     Time,
     /// The oldest pending events for one notification target, and the backlogs of all notification
     /// targets.
-    Events { target: String, limit: u32 },
+    Events {
+        notification_target: String,
+        limit: u32,
+    },
     /// A page of a completed multipart object's parts, with the part numbers that the client gave
     /// them.
     ObjectParts {
@@ -638,7 +641,7 @@ pub enum IndexQuery {
         key: ObjectKey,
         /// The command that created the version.
         version: CommandId,
-        id: VersionId,
+        version_id: VersionId,
         after: u32,
         limit: u32,
     },
@@ -663,7 +666,7 @@ pub enum IndexQuery {
     /// group.
     Objects {
         bucket: BucketId,
-        reads: Vec<(ObjectKey, (u64, u64))>,
+        keys_and_ranges: Vec<(ObjectKey, (u64, u64))>,
     },
     /// The replication backlogs of up to [`replication::BACKLOGS_MAX`] buckets, in order.
     ReplicationBacklogs { after: Option<BucketId> },

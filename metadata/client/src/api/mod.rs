@@ -15,7 +15,7 @@ pub mod level;
 mod memo;
 mod progress;
 
-pub use backup::{BackupInfo, BackupSeries, Backups};
+pub use backup::{BackupCatalog, BackupInfo, BackupSeries};
 pub use cluster::{
     Bucket, BucketState, ClusterCommand, ClusterQuery, ClusterRejection, ClusterReply,
     ClusterResponse, Config, User,

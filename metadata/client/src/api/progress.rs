@@ -46,7 +46,7 @@ pub struct GcProgress {
 /// Progress of a node's scrub, over all its disks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ScrubProgress {
-    /// Number of the latest completed scrub request ([`super::cluster::ClusterSuccess::Scrub`]). A
+    /// Number of the latest completed scrub request ([`super::cluster::ClusterSuccess::ScrubRequestNumber`]). A
     /// request is complete once every disk in service has been read in full after the request was
     /// made.
     pub completed_request: u64,
@@ -58,15 +58,15 @@ pub struct ScrubProgress {
     pub bytes_to_read: u64,
     /// Time since the least recently scrubbed disk finished its last scrub cycle. `None` if some
     /// disk has not completed a cycle.
-    pub ended_seconds_ago: Option<u64>,
+    pub oldest_cycle_age_seconds: Option<u64>,
     /// Shards found intact since the node started.
-    pub intact: u64,
+    pub intact_shards: u64,
     /// Shards found damaged since the node started.
-    pub damaged: u64,
+    pub damaged_shards: u64,
     /// Shards that the disk could not read.
-    pub unreadable: u64,
+    pub unreadable_shards: u64,
     /// Shards that should be on this node according to the metadata, but were not found.
-    pub missing: u64,
+    pub missing_shards: u64,
     /// Shards waiting to be rebuilt, including those whose damage was not found by the scrub.
     pub pending_rebuilds: u64,
 }

@@ -16,12 +16,12 @@ use std::cmp::Reverse;
 
 /// A sequence of backups to restore in order.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Chain {
+pub struct BackupChain {
     earlier: Vec<Backup>,
     newest: Backup,
 }
 
-impl From<Backup> for Chain {
+impl From<Backup> for BackupChain {
     /// Creates a chain of one backup, which must be a full backup.
     fn from(backup: Backup) -> Self {
         Self {
@@ -31,7 +31,7 @@ impl From<Backup> for Chain {
     }
 }
 
-impl Chain {
+impl BackupChain {
     /// Returns the last backup, which determines the restored point in time.
     pub fn newest(&self) -> &Backup {
         &self.newest
@@ -74,7 +74,7 @@ impl<'a> SmallestChains<'a> {
                 .iter()
                 .filter(|snapshot| snapshot.group.0 > 0);
             object_group_snapshots
-                .map(|snapshot| u128::from(snapshot.applied))
+                .map(|snapshot| u128::from(snapshot.applied_index))
                 .sum::<u128>()
         };
         backups.sort_by_key(|backup| {
@@ -110,8 +110,8 @@ impl<'a> SmallestChains<'a> {
 
     /// Returns the chain with the fewest bytes that ends at a backup. If there is none, returns the
     /// number of a required backup that is missing or incomplete.
-    pub fn chain_to(&self, backup_number: u64) -> Result<Chain, u64> {
-        let mut position_in_backups = self.position(backup_number).ok_or(backup_number)?;
+    pub fn chain_to(&self, backup_number: u64) -> Result<BackupChain, u64> {
+        let mut position_in_backups = self.position_of(backup_number).ok_or(backup_number)?;
         let newest_backup = self
             .backups
             .get(position_in_backups)
@@ -131,32 +131,32 @@ impl<'a> SmallestChains<'a> {
             earlier_backups.extend(self.backups.get(position_in_backups).copied().cloned());
         }
         earlier_backups.reverse();
-        Ok(Chain {
+        Ok(BackupChain {
             earlier: earlier_backups,
             newest: newest_backup.clone(),
         })
     }
 
-    /// Returns the number of the nearest missing ancestor of `backup`.
+    /// Returns the number of the nearest missing ancestor of `build_backup`.
     fn missing_ancestor(&self, backup: &Backup) -> u64 {
         let mut oldest_ancestor = backup;
         while let Some(parent) = self
-            .position(oldest_ancestor.parent)
+            .position_of(oldest_ancestor.parent_number)
             .and_then(|index| self.backups.get(index))
         {
             // Stop unless the parent numbers decrease, so that the loop ends even on damaged input.
-            if parent.is_full() || parent.parent >= oldest_ancestor.parent {
+            if parent.is_full() || parent.parent_number >= oldest_ancestor.parent_number {
                 break;
             }
             oldest_ancestor = parent;
         }
-        oldest_ancestor.parent
+        oldest_ancestor.parent_number
     }
 
-    fn position(&self, number: u64) -> Option<usize> {
+    fn position_of(&self, backup_number: u64) -> Option<usize> {
         self.backups
             .iter()
-            .position(|backup| backup.catalogue.number == number)
+            .position(|backup| backup.catalogue.number == backup_number)
     }
 }
 
@@ -171,14 +171,14 @@ fn can_apply_on(incremental: &Backup, base: &Backup) -> bool {
                     .iter()
                     .find(|base_snapshot| base_snapshot.group == snapshot.group);
                 base_snapshot.is_some_and(|base_snapshot| {
-                    (base_log_index..=snapshot.applied).contains(&base_snapshot.applied)
+                    (base_log_index..=snapshot.applied_index).contains(&base_snapshot.applied_index)
                 })
             }
             // The backup contains the whole group.
             None => true,
         };
-    incremental.series == base.series
-        && incremental.series != 0
+    incremental.series_id == base.series_id
+        && incremental.series_id != 0
         && incremental.catalogue.snapshots.iter().all(is_compatible)
 }
 
@@ -190,11 +190,11 @@ mod tests {
 
     /// Builds a backup of two metadata groups at these log indexes. For an incremental backup,
     /// `base` holds the number and log indexes of its parent.
-    fn backup(number: u64, log_indexes: [u64; 2], base: Option<(u64, [u64; 2])>) -> Backup {
+    fn build_backup(number: u64, log_indexes: [u64; 2], base: Option<(u64, [u64; 2])>) -> Backup {
         let to_snapshot = |(group, applied)| GroupSnapshot {
             group: MetaGroupId(group),
-            applied,
-            first_chunk: 1,
+            applied_index: applied,
+            first_chunk_number: 1,
             chunk_count: 1,
             bytes: 10,
         };
@@ -217,8 +217,8 @@ mod tests {
             });
         Backup {
             catalogue,
-            series: 5,
-            parent,
+            series_id: 5,
+            parent_number: parent,
             base_log_indexes,
         }
     }
@@ -233,12 +233,12 @@ mod tests {
 
     #[test]
     fn incremental_applies_on_concurrently_stored_full_backup() {
-        let backup_1 = backup(1, [10, 10], None);
-        let backup_2 = backup(2, [20, 15], Some((1, [10, 10])));
+        let backup_1 = build_backup(1, [10, 10], None);
+        let backup_2 = build_backup(2, [20, 15], Some((1, [10, 10])));
         // Full backup 3 takes its snapshot after backup 2, but completes after backup 4.
-        let full_backup_3 = backup(3, [25, 18], None);
-        let backup_4 = backup(4, [30, 18], Some((2, [20, 15])));
-        let backup_5 = backup(5, [40, 30], Some((4, [30, 18])));
+        let full_backup_3 = build_backup(3, [25, 18], None);
+        let backup_4 = build_backup(4, [30, 18], Some((2, [20, 15])));
+        let backup_5 = build_backup(5, [40, 30], Some((4, [30, 18])));
         let backups =
             [&backup_1, &backup_2, &full_backup_3, &backup_4, &backup_5].map(Clone::clone);
         assert_eq!(chain_numbers(&backups, 2), Ok(vec![1, 2]));
@@ -279,7 +279,7 @@ mod tests {
         assert_eq!(chain_numbers(&[backup_1, backup_2], 5), Err(5));
         // A backup from another series cannot serve as a base.
         let other_series_backup = Backup {
-            series: 6,
+            series_id: 6,
             ..full_backup_3
         };
         assert_eq!(chain_numbers(&[other_series_backup, backup_5], 5), Err(4));
@@ -287,10 +287,10 @@ mod tests {
 
     #[test]
     fn incremental_applies_on_full_backup_regardless_of_group_0_log_index() {
-        let incremental = backup(2, [20, 15], Some((1, [10, 10])));
+        let incremental = build_backup(2, [20, 15], Some((1, [10, 10])));
         for group_0_log_index in [6, 7, 8] {
-            let mut full_backup = backup(3, [20, 15], None);
-            full_backup.catalogue.snapshots[0].applied = group_0_log_index;
+            let mut full_backup = build_backup(3, [20, 15], None);
+            full_backup.catalogue.snapshots[0].applied_index = group_0_log_index;
             // Backup 1, the incremental backup's parent, is missing.
             assert_eq!(
                 chain_numbers(&[incremental.clone(), full_backup], 2),
@@ -302,14 +302,14 @@ mod tests {
 
     #[test]
     fn legacy_catalogue_decodes_as_full_backup() {
-        let Backup { catalogue, .. } = backup(4, [5, 6], None);
+        let Backup { catalogue, .. } = build_backup(4, [5, 6], None);
         let decoded_backup = Backup::from_bytes(&catalogue.to_bytes()).unwrap();
         assert!(
             decoded_backup.is_full()
                 && decoded_backup.catalogue == catalogue
-                && decoded_backup.series == 0
+                && decoded_backup.series_id == 0
         );
-        let incremental = backup(5, [7, 8], Some((4, [5, 6])));
+        let incremental = build_backup(5, [7, 8], Some((4, [5, 6])));
         assert!(Backup::from_bytes(&incremental.to_bytes()).unwrap() == incremental);
         assert!(
             Catalogue::from_bytes(&incremental.to_bytes()).is_err(),

@@ -17,7 +17,7 @@ pub struct StoredShard {
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct UsedIds {
     /// The highest lease id in any stripe id on the disks.
-    pub lease: LeaseId,
+    pub highest_lease_id: LeaseId,
     /// The highest backup number, including incomplete backups.
     pub highest_backup_number: u64,
     /// The disks that were found, and their nodes.

@@ -5,7 +5,7 @@
 //!
 //! A backup must be discoverable without any metadata, so no table references its stripes. Instead,
 //! the stripe ids identify the backup. They hold a reserved metadata group
-//! ([`MetaGroupId::BACKUPS`]), the backup number in the `lease` field, and the chunk number in the
+//! ([`MetaGroupId::BACKUP_STRIPES`]), the backup number in the `lease` field, and the chunk number in the
 //! `counter` field.
 //!
 //! Chunk 0 is the catalogue. It is written last, so a backup without a catalogue is incomplete. A
@@ -18,9 +18,9 @@ mod chain;
 mod inventory;
 mod seal;
 
-pub use chain::{Chain, SmallestChains};
+pub use chain::{BackupChain, SmallestChains};
 pub use inventory::{StoredShard, UsedIds};
-pub use seal::{SealError, Sealer, chunk_bytes_max, open};
+pub use seal::{ChunkSealer, SealError, chunk_bytes_max, open};
 
 use serde::{Deserialize, Serialize};
 use tenfour_types::limits::DATA_SHARDS;
@@ -35,24 +35,24 @@ const OMITTED_SHARDS_SHIFT: u32 = 56;
 /// shape gives the chunk a higher id (see [`stripe_id_with_shape`]). Chunk 0 is the catalogue.
 pub fn chunk_stripe_id(backup_number: u64, chunk_number: u64) -> StripeId {
     StripeId {
-        meta_group: MetaGroupId::BACKUPS,
+        meta_group: MetaGroupId::BACKUP_STRIPES,
         lease: LeaseId(backup_number),
         counter: chunk_number,
     }
 }
 
 /// Encodes `shape` in a chunk's stripe id. The chunk is encrypted and stored under the returned id.
-pub fn stripe_id_with_shape(chunk_id: StripeId, shape: Shape) -> StripeId {
+pub fn stripe_id_with_shape(base_stripe_id: StripeId, shape: Shape) -> StripeId {
     let omitted_shards = (DATA_SHARDS - shape.data_shards()) as u64;
     StripeId {
-        counter: chunk_id.counter | omitted_shards << OMITTED_SHARDS_SHIFT,
-        ..chunk_id
+        counter: base_stripe_id.counter | omitted_shards << OMITTED_SHARDS_SHIFT,
+        ..base_stripe_id
     }
 }
 
 /// Returns the shape of a stored chunk, or `None` if its id is invalid.
-pub fn chunk_shape(stripe: StripeId) -> Option<Shape> {
-    Shape::new(DATA_SHARDS.checked_sub((stripe.counter >> OMITTED_SHARDS_SHIFT) as usize)?)
+pub fn chunk_shape(stripe_id: StripeId) -> Option<Shape> {
+    Shape::new(DATA_SHARDS.checked_sub((stripe_id.counter >> OMITTED_SHARDS_SHIFT) as usize)?)
 }
 
 /// The content of chunk 0: the backup's catalogue and, for an incremental backup, the base that it
@@ -64,10 +64,10 @@ pub struct Backup {
     pub catalogue: Catalogue,
     /// The id of the backup's series, or 0 if the backup was taken before feature level 3. Only
     /// backups of the same series build on each other, and a restore starts a new series.
-    pub series: u128,
+    pub series_id: u128,
     /// For an incremental backup, the number of the backup that it is based on; 0 for a full
     /// backup.
-    pub parent: u64,
+    pub parent_number: u64,
     /// For an incremental backup, the base log index of each metadata group 1..n. The backup holds
     /// the changes after that index. Empty for a full backup.
     pub base_log_indexes: Vec<(MetaGroupId, u64)>,
@@ -92,8 +92,8 @@ impl From<Catalogue> for Backup {
     fn from(catalogue: Catalogue) -> Self {
         Self {
             catalogue,
-            series: 0,
-            parent: 0,
+            series_id: 0,
+            parent_number: 0,
             base_log_indexes: Vec::new(),
         }
     }
@@ -136,8 +136,8 @@ impl Wire for Catalogue {
 pub struct GroupSnapshot {
     pub group: MetaGroupId,
     /// The last Raft log index that the snapshot includes.
-    pub applied: u64,
-    pub first_chunk: u64,
+    pub applied_index: u64,
+    pub first_chunk_number: u64,
     pub chunk_count: u64,
     pub bytes: u64,
 }
@@ -146,7 +146,10 @@ impl Catalogue {
     /// Returns the stripe ids of all chunks except the catalogue.
     pub fn chunk_stripe_ids(&self) -> impl Iterator<Item = StripeId> {
         let chunk_numbers = self.snapshots.iter().flat_map(|snapshot| {
-            snapshot.first_chunk..snapshot.first_chunk.saturating_add(snapshot.chunk_count)
+            snapshot.first_chunk_number
+                ..snapshot
+                    .first_chunk_number
+                    .saturating_add(snapshot.chunk_count)
         });
         chunk_numbers.map(|number| chunk_stripe_id(self.number, number))
     }

@@ -41,48 +41,52 @@ pub enum SealError {
         "the stripe is not a metadata backup chunk, or has a format that this version does not support"
     )]
     UnknownFormat,
-    #[error("failed to decrypt the metadata backup: it was made with another cluster key, or it is damaged")]
+    #[error(
+        "failed to decrypt the metadata backup: it was made with another cluster key, or it is damaged"
+    )]
     AuthenticationFailed,
     #[error("the metadata backup chunk is larger than a stripe")]
     TooLong,
 }
 
 /// Encrypts the chunks of one backup.
-pub struct Sealer {
+pub struct ChunkSealer {
     cluster: ClusterId,
     salt: [u8; SALT_BYTES],
     cipher: LessSafeKey,
 }
 
-impl Sealer {
+impl ChunkSealer {
     /// Creates a sealer for a new backup, with a fresh key.
-    pub fn new(key: &ClusterKey, cluster: ClusterId) -> Self {
+    pub fn new(cluster_key: &ClusterKey, cluster: ClusterId) -> Self {
         let salt = rand::random();
         Self {
             cluster,
             salt,
-            cipher: derive_cipher(key, &salt),
+            cipher: derive_cipher(cluster_key, &salt),
         }
     }
 
     /// Encrypts a chunk that will be stored under the given stripe id. Call this only once per
     /// stripe id, because the id's `counter` field is the nonce.
-    pub fn seal(&self, stripe: StripeId, content: &[u8]) -> Result<Vec<u8>, SealError> {
-        if content.len() > CHUNK_BYTES_MAX {
+    pub fn seal(&self, stripe_id: StripeId, plaintext: &[u8]) -> Result<Vec<u8>, SealError> {
+        if plaintext.len() > CHUNK_BYTES_MAX {
             return Err(SealError::TooLong);
         }
-        let mut sealed_chunk = Vec::with_capacity(HEADER_BYTES + content.len() + TAG_BYTES);
+        let mut sealed_chunk = Vec::with_capacity(HEADER_BYTES + plaintext.len() + TAG_BYTES);
         sealed_chunk.extend_from_slice(MAGIC);
         sealed_chunk.extend_from_slice(&VERSION.to_le_bytes());
         sealed_chunk.extend_from_slice(&[0; 2]);
-        sealed_chunk.extend_from_slice(&((content.len() + TAG_BYTES) as u32).to_le_bytes());
+        sealed_chunk.extend_from_slice(&((plaintext.len() + TAG_BYTES) as u32).to_le_bytes());
         sealed_chunk.extend_from_slice(&self.salt);
-        let aad = associated_data(self.cluster, stripe, &sealed_chunk);
-        sealed_chunk.extend_from_slice(content);
+        let aad = associated_data(self.cluster, stripe_id, &sealed_chunk);
+        sealed_chunk.extend_from_slice(plaintext);
         let (_, body) = sealed_chunk.split_at_mut(HEADER_BYTES);
-        let tag = self
-            .cipher
-            .seal_in_place_separate_tag(nonce(stripe), Aad::from(aad), body);
+        let tag = self.cipher.seal_in_place_separate_tag(
+            nonce_for_stripe(stripe_id),
+            Aad::from(aad),
+            body,
+        );
         sealed_chunk.extend_from_slice(tag.map_err(|_| SealError::TooLong)?.as_ref());
         Ok(sealed_chunk)
     }
@@ -90,9 +94,9 @@ impl Sealer {
 
 /// Decrypts the chunk that was stored under the given stripe id. Trailing padding is ignored.
 pub fn open(
-    key: &ClusterKey,
+    cluster_key: &ClusterKey,
     cluster: ClusterId,
-    stripe: StripeId,
+    stripe_id: StripeId,
     stored_chunk: &[u8],
 ) -> Result<Vec<u8>, SealError> {
     let (header, after_header) = stored_chunk
@@ -116,10 +120,10 @@ pub fn open(
         .split_last_chunk::<TAG_BYTES>()
         .ok_or(SealError::AuthenticationFailed)?;
     let mut content = content.to_vec();
-    derive_cipher(key, &salt)
+    derive_cipher(cluster_key, &salt)
         .open_in_place_separate_tag(
-            nonce(stripe),
-            Aad::from(associated_data(cluster, stripe, header)),
+            nonce_for_stripe(stripe_id),
+            Aad::from(associated_data(cluster, stripe_id, header)),
             tag,
             &mut content,
         )
@@ -128,9 +132,9 @@ pub fn open(
 }
 
 #[allow(clippy::expect_used)] // The key length is a constant.
-fn derive_cipher(key: &ClusterKey, salt: &[u8; SALT_BYTES]) -> LessSafeKey {
+fn derive_cipher(cluster_key: &ClusterKey, salt: &[u8; SALT_BYTES]) -> LessSafeKey {
     let mut hasher = blake3::Hasher::new_derive_key(KEY_CONTEXT);
-    hasher.update(key.expose());
+    hasher.update(cluster_key.expose());
     hasher.update(salt);
     LessSafeKey::new(
         UnboundKey::new(&CHACHA20_POLY1305, hasher.finalize().as_bytes())
@@ -138,14 +142,14 @@ fn derive_cipher(key: &ClusterKey, salt: &[u8; SALT_BYTES]) -> LessSafeKey {
     )
 }
 
-fn nonce(stripe: StripeId) -> Nonce {
+fn nonce_for_stripe(stripe_id: StripeId) -> Nonce {
     let mut nonce = [0; 12];
-    nonce[..8].copy_from_slice(&stripe.counter.to_le_bytes());
+    nonce[..8].copy_from_slice(&stripe_id.counter.to_le_bytes());
     Nonce::assume_unique_for_key(nonce)
 }
 
-fn associated_data(cluster: ClusterId, stripe: StripeId, header: &[u8]) -> Vec<u8> {
-    [&cluster.0[..], &stripe.to_bytes(), header].concat()
+fn associated_data(cluster: ClusterId, stripe_id: StripeId, header: &[u8]) -> Vec<u8> {
+    [&cluster.0[..], &stripe_id.to_bytes(), header].concat()
 }
 
 #[cfg(test)]
@@ -162,7 +166,7 @@ mod tests {
 
     fn stripe(counter: u64) -> StripeId {
         StripeId {
-            meta_group: MetaGroupId::BACKUPS,
+            meta_group: MetaGroupId::BACKUP_STRIPES,
             lease: LeaseId(3),
             counter,
         }
@@ -171,7 +175,7 @@ mod tests {
     proptest! {
         #[test]
         fn sealed_chunk_opens_only_if_unmodified(content in proptest::collection::vec(any::<u8>(), 0..300), corrupt_offset: usize, bit in 0..8u32, padding in 0..99usize) {
-            let mut stored_bytes = Sealer::new(&key(1), CLUSTER).seal(stripe(7), &content).unwrap();
+            let mut stored_bytes = ChunkSealer::new(&key(1), CLUSTER).seal(stripe(7), &content).unwrap();
             let sealed_len = stored_bytes.len();
             stored_bytes.resize(sealed_len + padding, 0);
             prop_assert_eq!(open(&key(1), CLUSTER, stripe(7), &stored_bytes), Ok(content));
@@ -196,7 +200,7 @@ mod tests {
     #[test]
     fn same_content_encrypts_differently_in_each_backup() {
         let seal_chunk = || {
-            Sealer::new(&key(1), CLUSTER)
+            ChunkSealer::new(&key(1), CLUSTER)
                 .seal(stripe(1), &[0; 64])
                 .unwrap()
         };
@@ -211,7 +215,7 @@ mod tests {
 
     #[test]
     fn largest_chunk_fills_exactly_one_stripe() {
-        let sealer = Sealer::new(&key(1), CLUSTER);
+        let sealer = ChunkSealer::new(&key(1), CLUSTER);
         assert_eq!(
             sealer
                 .seal(stripe(1), &vec![0; CHUNK_BYTES_MAX])

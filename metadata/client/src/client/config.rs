@@ -3,7 +3,7 @@
 
 use crate::api::cluster::{ConfigBatch, ConfigEntry};
 use crate::api::{ClusterQuery, ClusterResponse, Config, Delta};
-use crate::client::{Metadata, MetadataError, invalid_response, replace_if_newer};
+use crate::client::{Metadata, MetadataError, invalid_response_error, replace_if_newer};
 use std::sync::Arc;
 use tenfour_types::ConfigVersion;
 use tenfour_types::level::{CLUSTER_QUERY_COUNTS, CONFIG_ENTRIES_LEVEL};
@@ -27,22 +27,22 @@ impl Metadata {
         if self.level() < CONFIG_ENTRIES_LEVEL {
             match self.fetch_unpaged_config(&cached_config).await? {
                 ClusterResponse::Config(config) => {
-                    let lineage = Arc::clone(&cached_config.latest_derived_cache);
+                    let derived_cache = Arc::clone(&cached_config.latest_derived_cache);
                     return Ok(self.cache_config(Config {
-                        latest_derived_cache: lineage,
+                        latest_derived_cache: derived_cache,
                         ..Arc::unwrap_or_clone(config)
                     }));
                 }
                 ClusterResponse::ConfigUpToDate => return Ok(self.config()),
                 ClusterResponse::ConfigIsPaged => self.require_level(CONFIG_ENTRIES_LEVEL).await?,
-                _ => return Err(invalid_response()),
+                _ => return Err(invalid_response_error()),
             }
         }
-        if self.shared.config_scope == ConfigScope::RoutingOnly {
+        if self.inner.config_scope == ConfigScope::RoutingOnly {
             let batch = self
                 .fetch_config_batch(ClusterQuery::ConfigKeySlots)
                 .await?
-                .ok_or_else(invalid_response)?;
+                .ok_or_else(invalid_response_error)?;
             return Ok(self.cache_config(Config::default().apply_batch(batch)));
         }
         if let Some(config) = self
@@ -53,7 +53,7 @@ impl Metadata {
         }
         // Let only one caller load all pages. Callers that waited for the lock then need only the
         // changes since that load.
-        let _load_guard = self.shared.config_load_lock.lock().await;
+        let _load_guard = self.inner.config_load_lock.lock().await;
         let cached_config: Arc<Config> = self.config();
         let config = match self
             .apply_newer_changes(Config::clone(&cached_config))
@@ -70,10 +70,10 @@ impl Metadata {
 
     /// Caches `config` unless a newer one is cached, and returns the newest.
     fn cache_config(&self, config: Config) -> Arc<Config> {
-        replace_if_newer(&self.shared.config, Arc::new(config), |config| {
+        replace_if_newer(&self.inner.config, Arc::new(config), |config| {
             config.version
         });
-        self.shared.config_changes.send_replace(());
+        self.inner.config_changes.send_replace(());
         self.config()
     }
 
@@ -111,7 +111,7 @@ impl Metadata {
             let page = self
                 .fetch_config_batch(ClusterQuery::ConfigPage { after: cursor })
                 .await?
-                .ok_or_else(invalid_response)?;
+                .ok_or_else(invalid_response_error)?;
             let (first_page_version, is_last) =
                 (*initial_version.get_or_insert(page.version), page.is_last);
             cursor = page.entries.last().map(ConfigEntry::key);
@@ -137,7 +137,7 @@ impl Metadata {
     ) -> Result<Option<ConfigBatch>, MetadataError> {
         match self.cluster_query(query).await? {
             ClusterResponse::ConfigBatch(batch) => Ok(batch),
-            _ => Err(invalid_response()),
+            _ => Err(invalid_response_error()),
         }
     }
 

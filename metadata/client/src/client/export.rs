@@ -17,8 +17,8 @@
 //! snapshot or absent.
 
 use crate::api::IndexQuery;
-use crate::client::{Metadata, MetadataError, invalid_response};
-use crate::net::{Connection, ExportOptions, ExportRequest, ExportStarted, Kind, LinkError};
+use crate::client::{Metadata, MetadataError, invalid_response_error};
+use crate::net::{Connection, ExportOptions, ExportRequest, ExportStarted, FrameKind, LinkError};
 use futures::future::join_all;
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -36,7 +36,7 @@ const SNAPSHOT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A handle to one group's snapshot on a replica. The replica keeps the snapshot until this value
 /// is dropped, or until a day after the last read.
-pub struct Export {
+pub struct GroupExport {
     pub group: MetaGroupId,
     /// Log index of the snapshot.
     pub applied_index: u64,
@@ -55,35 +55,39 @@ impl Metadata {
     /// Freezes a consistent snapshot of all groups, and returns group 0 followed by groups 1..n.
     /// The snapshot contains everything acknowledged before the call. Groups 1..n are frozen on a
     /// follower if possible.
-    pub async fn export_all(&self) -> Result<Vec<Export>, MetadataError> {
+    pub async fn export_all(&self) -> Result<Vec<GroupExport>, MetadataError> {
         self.export_with_retry(None)
             .await?
-            .ok_or_else(invalid_response)
+            .ok_or_else(invalid_response_error)
     }
 
-    /// Like `export_all`, but groups 1..n export only their changes after `base_positions`. Returns
+    /// Like `export_all`, but groups 1..n export only their changes after `base_log_indexes`. Returns
     /// `None` if no replica has those changes. Requires [`INCREMENTAL_BACKUPS_LEVEL`].
     pub async fn export_since(
         &self,
-        base_positions: &GroupLogIndexes,
-    ) -> Result<Option<Vec<Export>>, MetadataError> {
-        self.export_with_retry(Some(base_positions)).await
+        base_log_indexes: &GroupLogIndexes,
+    ) -> Result<Option<Vec<GroupExport>>, MetadataError> {
+        self.export_with_retry(Some(base_log_indexes)).await
     }
 
     /// Lets the replicas discard the row changes that they keep for incremental backups, up to
     /// these log indexes. Best effort: a replica that misses the request just keeps them for
     /// longer.
-    pub async fn trim_change_logs(&self, positions: &GroupLogIndexes) {
+    pub async fn trim_change_logs(&self, log_indexes: &GroupLogIndexes) {
         for connection in self
             .open_dedicated_connections()
             .await
             .into_iter()
             .flatten()
         {
-            for (group, position) in positions {
-                if send_request(&connection, *group, ExportRequest::TrimChangeLog(*position))
-                    .await
-                    .is_err()
+            for (group, log_index) in log_indexes {
+                if send_request(
+                    &connection,
+                    *group,
+                    ExportRequest::TrimChangeLog(*log_index),
+                )
+                .await
+                .is_err()
                 {
                     break;
                 }
@@ -93,17 +97,17 @@ impl Metadata {
 
     async fn export_with_retry(
         &self,
-        base_positions: Option<&GroupLogIndexes>,
-    ) -> Result<Option<Vec<Export>>, MetadataError> {
+        base_log_indexes: Option<&GroupLogIndexes>,
+    ) -> Result<Option<Vec<GroupExport>>, MetadataError> {
         let deadline = Instant::now() + SNAPSHOT_TIMEOUT.scaled();
         self.refresh_config().await?;
         loop {
-            let failure_reason = match self.try_freeze_all_groups(base_positions).await {
+            let failure_reason = match self.try_freeze_all_groups(base_log_indexes).await {
                 Ok(None) => return Ok(None),
                 Ok(Some(exports))
                     if exports.iter().all(|export| {
-                        exports.first().is_some_and(|cluster_export| {
-                            cluster_export.last_fence_number == export.last_fence_number
+                        exports.first().is_some_and(|group_0_export| {
+                            group_0_export.last_fence_number == export.last_fence_number
                         })
                     }) =>
                 {
@@ -131,7 +135,7 @@ impl Metadata {
     }
 
     /// Freezes one group on its leader, which must be a replica known to this client.
-    pub async fn export_group(&self, group: MetaGroupId) -> Result<Export, MetadataError> {
+    pub async fn export_group(&self, group: MetaGroupId) -> Result<GroupExport, MetadataError> {
         freeze_on_leader(&self.open_dedicated_connections().await, group).await
     }
 
@@ -139,7 +143,7 @@ impl Metadata {
     /// because they are closed as soon as they stall, which would abort a long backup.
     async fn open_dedicated_connections(&self) -> Vec<Result<Arc<Connection>, LinkError>> {
         join_all(
-            self.shared
+            self.inner
                 .router
                 .links()
                 .iter()
@@ -150,13 +154,13 @@ impl Metadata {
 
     async fn try_freeze_all_groups(
         &self,
-        base_positions: Option<&GroupLogIndexes>,
-    ) -> Result<Option<Vec<Export>>, MetadataError> {
+        base_log_indexes: Option<&GroupLogIndexes>,
+    ) -> Result<Option<Vec<GroupExport>>, MetadataError> {
         let connections = self.open_dedicated_connections().await;
         let mut freeze_futures = Vec::new();
         for group in self.index_groups() {
             let base_log_index =
-                base_positions.map(|base_positions| base_positions.get(&group).copied());
+                base_log_indexes.map(|base_log_indexes| base_log_indexes.get(&group).copied());
             // The group did not exist at the time of the base backup, so it cannot be exported
             // incrementally.
             if base_log_index == Some(None) {
@@ -186,7 +190,7 @@ impl Metadata {
         connections: &ConnectionResults,
         group: MetaGroupId,
         base_log_index: Option<u64>,
-    ) -> Result<Option<Export>, MetadataError> {
+    ) -> Result<Option<GroupExport>, MetadataError> {
         if self.level() < INCREMENTAL_BACKUPS_LEVEL {
             return freeze_on_leader(connections, group).await.map(Some);
         }
@@ -200,9 +204,9 @@ impl Metadata {
                 },
             )
             .await?
-            .applied;
+            .applied_index;
         // Start at a random replica, so that one damaged replica does not affect every backup.
-        let first_replica = rand::random_range(0..connections.len().max(1));
+        let first_replica_index = rand::random_range(0..connections.len().max(1));
         let (mut failure_reason, mut is_worth_retrying) =
             ("no metadata replica responded".to_owned(), true);
         for allow_leader in [false, true] {
@@ -214,7 +218,7 @@ impl Metadata {
             for connection in connections
                 .iter()
                 .cycle()
-                .skip(first_replica)
+                .skip(first_replica_index)
                 .take(connections.len())
             {
                 match start_export(connection, group, request).await {
@@ -223,11 +227,11 @@ impl Metadata {
                         connection,
                         ExportStarted {
                             export_id,
-                            applied,
-                            last_fence,
+                            applied_index: applied,
+                            last_fence_number: last_fence,
                         },
                     )) => {
-                        return Ok(Some(Export {
+                        return Ok(Some(GroupExport {
                             group,
                             applied_index: applied,
                             base_log_index,
@@ -252,7 +256,7 @@ impl Metadata {
 async fn freeze_on_leader(
     connections: &ConnectionResults,
     group: MetaGroupId,
-) -> Result<Export, MetadataError> {
+) -> Result<GroupExport, MetadataError> {
     let mut failure_reason = "no metadata replica responded".to_owned();
     for connection in connections {
         match start_export(connection, group, ExportRequest::Begin).await {
@@ -260,11 +264,11 @@ async fn freeze_on_leader(
                 connection,
                 ExportStarted {
                     export_id,
-                    applied,
-                    last_fence,
+                    applied_index: applied,
+                    last_fence_number: last_fence,
                 },
             )) => {
-                return Ok(Export {
+                return Ok(GroupExport {
                     group,
                     applied_index: applied,
                     base_log_index: None,
@@ -306,18 +310,18 @@ async fn start_export(
     let connection = connection.clone()?;
     let response = send_request(&connection, group, request).await?;
     match response.kind {
-        Kind::Success => {
-            let export_started = response.decode().ok_or_else(invalid_response)?;
+        FrameKind::Success => {
+            let export_started = response.decode().ok_or_else(invalid_response_error)?;
             Ok((connection, export_started))
         }
-        Kind::NotLeader => Err(FreezeError::NotLeader(group)),
+        FrameKind::NotLeader => Err(FreezeError::NotLeader(group)),
         _ => Err(response
             .decode()
             .map_or(FreezeError::Busy, FreezeError::Rejected)),
     }
 }
 
-impl Export {
+impl GroupExport {
     /// Returns the next chunk of the snapshot, or `None` at its end. An error ends the export.
     pub async fn next_chunk(&mut self) -> Result<Option<Vec<u8>>, MetadataError> {
         let interrupted_error = |error: LinkError| {
@@ -328,26 +332,26 @@ impl Export {
         let response = send_request(
             &self.connection,
             self.group,
-            ExportRequest::Next(self.export_id),
+            ExportRequest::NextChunk(self.export_id),
         )
         .await
         .map_err(interrupted_error)?;
-        if response.kind != Kind::Success {
+        if response.kind != FrameKind::Success {
             let failure_reason = response.decode().unwrap_or_else(|| {
                 "the metadata replica is too busy to send the snapshot".to_owned()
             });
             return Err(MetadataError::Unavailable(failure_reason));
         }
-        let chunk: Vec<u8> = response.decode().ok_or_else(invalid_response)?;
+        let chunk: Vec<u8> = response.decode().ok_or_else(invalid_response_error)?;
         Ok(Some(chunk).filter(|bytes| !bytes.is_empty()))
     }
 }
 
-impl Drop for Export {
+impl Drop for GroupExport {
     fn drop(&mut self) {
         // If this request is lost, the export eventually expires.
         let _ = self.connection.request(
-            Kind::Export,
+            FrameKind::Export,
             self.group.0,
             encode_request(ExportRequest::Cancel(self.export_id)),
         );
@@ -370,7 +374,7 @@ async fn send_request(
     connection
         .request_with_timeout(
             RESPONSE_TIMEOUT.scaled(),
-            Kind::Export,
+            FrameKind::Export,
             group.0,
             encode_request(request),
         )

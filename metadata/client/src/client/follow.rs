@@ -10,8 +10,8 @@
 //! change at once.
 
 use crate::api::{ClusterQuery, ClusterResponse};
-use crate::client::{ClientInner, Metadata, MetadataError, invalid_response};
-use crate::net::Kind;
+use crate::client::{ClientInner, Metadata, MetadataError, invalid_response_error};
+use crate::net::FrameKind;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 use tenfour_placement::{ClusterMap, MapDelta};
@@ -35,9 +35,9 @@ const JITTER_MAX: Duration = Duration::from_millis(500);
 const MAP_REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Polls for changes until the last `Metadata` handle is dropped.
-pub(super) async fn run(shared: Weak<ClientInner>) {
+pub(super) async fn poll_for_changes(weak_client: Weak<ClientInner>) {
     // Start at a random replica, to spread the load.
-    let mut next_replica: usize = rand::random_range(0..1024);
+    let mut next_replica_index: usize = rand::random_range(0..1024);
     let mut backoff = Backoff::new(POLL_BACKOFF_RANGE.0, POLL_BACKOFF_RANGE.1);
     // Add jitter, so that processes that started together do not all read at the same time.
     let refresh_interval: Duration =
@@ -45,35 +45,35 @@ pub(super) async fn run(shared: Weak<ClientInner>) {
     let mut last_map_refresh = Instant::now();
     // Discover the replicas immediately, because a short-lived process may exit before its first
     // poll returns.
-    if let Some(shared) = shared.upgrade() {
-        Metadata { shared }.discover_replicas().await;
+    if let Some(weak_client) = weak_client.upgrade() {
+        Metadata { inner: weak_client }.discover_replicas().await;
     }
     loop {
-        let Some(strong_shared) = shared.upgrade() else {
+        let Some(strong_shared) = weak_client.upgrade() else {
             return;
         };
         let metadata = Metadata {
-            shared: strong_shared,
+            inner: strong_shared,
         };
-        let cached_epoch_and_config_version = (
-            metadata.shared.map.load().epoch,
-            metadata.shared.config.load().version,
+        let cached_versions = (
+            metadata.inner.map.load().epoch,
+            metadata.inner.config.load().version,
         );
-        let links = metadata.shared.router.links();
-        let replica_link = links.get(next_replica % links.len().max(1)).cloned();
-        next_replica = next_replica.wrapping_add(1);
+        let links = metadata.inner.router.links();
+        let replica_link = links.get(next_replica_index % links.len().max(1)).cloned();
+        next_replica_index = next_replica_index.wrapping_add(1);
         // Hold no strong reference while the poll waits, so that this task does not keep the client
         // alive.
         drop((metadata, links));
         let poll_result = match &replica_link {
-            Some(replica_link) => long_poll(replica_link, cached_epoch_and_config_version).await,
+            Some(replica_link) => long_poll(replica_link, cached_versions).await,
             None => None,
         };
-        let Some(strong_shared) = shared.upgrade() else {
+        let Some(strong_shared) = weak_client.upgrade() else {
             return;
         };
         let metadata = Metadata {
-            shared: strong_shared,
+            inner: strong_shared,
         };
         // Refresh the replica addresses before reading the new state, so that the addresses are at
         // least as recent as that state.
@@ -82,13 +82,7 @@ pub(super) async fn run(shared: Weak<ClientInner>) {
         }
         let are_caches_current = match poll_result {
             Some((epoch, config_version)) => {
-                refresh_stale_caches(
-                    &metadata,
-                    cached_epoch_and_config_version,
-                    epoch,
-                    config_version,
-                )
-                .await
+                refresh_stale_caches(&metadata, cached_versions, epoch, config_version).await
             }
             None => false,
         };
@@ -139,7 +133,7 @@ impl Metadata {
                     }
                 }
             }
-            _ => Err(invalid_response()),
+            _ => Err(invalid_response_error()),
         }
     }
 
@@ -154,17 +148,17 @@ impl Metadata {
             .await?
         {
             ClusterResponse::Map(map) => Ok(map),
-            _ => Err(invalid_response()),
+            _ => Err(invalid_response_error()),
         }
     }
 }
 
 async fn long_poll(
     link: &crate::net::Link,
-    cached_epoch_and_config_version: (Epoch, ConfigVersion),
+    cached_versions: (Epoch, ConfigVersion),
 ) -> Option<(Epoch, ConfigVersion)> {
     let encode_request = |out: &mut Vec<u8>| {
-        postcard::to_io(&cached_epoch_and_config_version, out)
+        postcard::to_io(&cached_versions, out)
             .map(drop)
             .map_err(|_| std::io::ErrorKind::InvalidInput.into())
     };
@@ -172,29 +166,27 @@ async fn long_poll(
         .get_or_connect()
         .await
         .ok()?
-        .request_with_timeout(POLL_TIMEOUT.scaled(), Kind::Watch, 0, encode_request)
+        .request_with_timeout(POLL_TIMEOUT.scaled(), FrameKind::Watch, 0, encode_request)
         .await
         .ok()?;
-    (response.kind == Kind::Success)
+    (response.kind == FrameKind::Success)
         .then(|| response.decode())
         .flatten()
 }
 
 async fn refresh_stale_caches(
     metadata: &Metadata,
-    cached_epoch_and_config_version: (Epoch, ConfigVersion),
+    cached_versions: (Epoch, ConfigVersion),
     reported_epoch: Epoch,
     reported_config_version: ConfigVersion,
 ) -> bool {
-    if reported_epoch > cached_epoch_and_config_version.0 && metadata.refresh_map().await.is_err() {
+    if reported_epoch > cached_versions.0 && metadata.refresh_map().await.is_err() {
         return false;
     }
-    if reported_config_version > cached_epoch_and_config_version.1
-        && is_planted(Bug::StalePermissions)
-    {
+    if reported_config_version > cached_versions.1 && is_planted(Bug::StalePermissions) {
         return false;
     }
-    if reported_config_version > cached_epoch_and_config_version.1 {
+    if reported_config_version > cached_versions.1 {
         // Raising the feature level also changes the config version, so refresh the level too.
         return metadata.refresh_config().await.is_ok() && metadata.refresh_level().await.is_ok();
     }

@@ -20,11 +20,11 @@ use crate::api::index::{StripeState, VersionedIndexResponse, VersionsRequest};
 use crate::api::{
     Config, Envelope, IndexCommand, IndexQuery, IndexRejection, IndexReply, IndexResponse,
 };
-use crate::client::{Metadata, MetadataError, invalid_response};
-use crate::net::Kind;
+use crate::client::{Metadata, MetadataError, invalid_response_error};
+use crate::net::FrameKind;
 use futures::future::try_join_all;
 use std::time::Duration;
-use tenfour_types::level::{INDEX_COMMAND_COUNTS, INDEX_QUERY_COUNTS, Level, REMOTES_LEVEL};
+use tenfour_types::level::{INDEX_COMMAND_COUNTS, INDEX_QUERY_COUNTS, Level, REMOTE_STORES_LEVEL};
 use tenfour_types::{BucketId, MetaGroupId, ObjectKey, StripeId, key_slot};
 use tokio::time::Instant;
 
@@ -106,7 +106,7 @@ fn required_level_for_command(command: &IndexCommand) -> Level {
         | IndexCommand::ChangeAttributes {
             version: Some(version),
             ..
-        } if version.is_foreign() => REMOTES_LEVEL,
+        } if version.is_foreign() => REMOTE_STORES_LEVEL,
         _ => INDEX_COMMAND_COUNTS.level_of(command),
     }
 }
@@ -121,7 +121,7 @@ fn required_level_for_query(query: &IndexQuery) -> Level {
         | IndexQuery::Versions(VersionsRequest {
             after: Some((_, Some(version))),
             ..
-        }) if version.is_foreign() => REMOTES_LEVEL,
+        }) if version.is_foreign() => REMOTE_STORES_LEVEL,
         _ => INDEX_QUERY_COUNTS.level_of(query),
     }
 }
@@ -163,7 +163,7 @@ impl Metadata {
     ) -> Result<IndexReply, MetadataError> {
         self.require_level(required_level_for_command(&envelope.command))
             .await?;
-        let router = &self.shared.router;
+        let router = &self.inner.router;
         if matches!(
             envelope.command,
             IndexCommand::ClearOverrides { .. } | IndexCommand::SpreadShards { .. }
@@ -171,16 +171,16 @@ impl Metadata {
             let mut first_reply = None;
             for related_group in self.group_with_descendants(group) {
                 let reply: IndexReply = router
-                    .command(Kind::Commit, related_group, &envelope)
+                    .send_command(FrameKind::Commit, related_group, &envelope)
                     .await?;
                 first_reply.get_or_insert(reply);
             }
-            return first_reply.ok_or_else(invalid_response);
+            return first_reply.ok_or_else(invalid_response_error);
         }
         let (mut current_group, deadline) = (group, Instant::now() + router.timeout());
         loop {
             let reply: IndexReply = router
-                .command(Kind::Commit, current_group, &envelope)
+                .send_command(FrameKind::Commit, current_group, &envelope)
                 .await?;
             if reply != Err(IndexRejection::KeyMoved) {
                 return Ok(reply);
@@ -235,7 +235,7 @@ impl Metadata {
     ) -> Result<(MetaGroupId, VersionedIndexResponse), MetadataError> {
         let (key, deadline) = (
             query_key(query),
-            Instant::now() + self.shared.router.timeout(),
+            Instant::now() + self.inner.router.timeout(),
         );
         loop {
             let config = self.config();
@@ -243,9 +243,9 @@ impl Metadata {
                 .and_then(|key| group_for_key(&config, key))
                 .unwrap_or(group);
             let response: VersionedIndexResponse = self
-                .shared
+                .inner
                 .router
-                .read(Kind::Query, current_group, query)
+                .read(FrameKind::Query, current_group, query)
                 .await?;
             let cached_split_version = config.split_history.last_split_version;
             if response.grouping_version == cached_split_version
@@ -280,7 +280,7 @@ impl Metadata {
         &self,
         query: &IndexQuery,
     ) -> Result<Vec<(MetaGroupId, VersionedIndexResponse)>, MetadataError> {
-        let deadline = Instant::now() + self.shared.router.timeout();
+        let deadline = Instant::now() + self.inner.router.timeout();
         loop {
             let groups = self.index_groups();
             let queries = groups
@@ -313,7 +313,7 @@ impl Metadata {
             let IndexResponse::StripeStates(group_states) =
                 std::mem::replace(&mut response.response, IndexResponse::IsEmpty(true))
             else {
-                return Err(invalid_response());
+                return Err(invalid_response_error());
             };
             merged_result = Some(match merged_result {
                 None => (response, group_states),
@@ -329,13 +329,13 @@ impl Metadata {
                             .collect(),
                     )
                 }
-                Some(_) => return Err(invalid_response()),
+                Some(_) => return Err(invalid_response_error()),
             });
         }
         if self.group_with_descendants(group) != related_groups {
             return Err(MetadataError::GroupSplit);
         }
-        let (first_response, stripe_states) = merged_result.ok_or_else(invalid_response)?;
+        let (first_response, stripe_states) = merged_result.ok_or_else(invalid_response_error)?;
         Ok(VersionedIndexResponse {
             response: IndexResponse::StripeStates(stripe_states),
             ..first_response
@@ -352,7 +352,7 @@ fn merge_stripe_states(left: StripeState, right: StripeState) -> StripeState {
         (StripeState::Unknown, StripeState::Unknown) => StripeState::Unknown,
         (
             StripeState::Referenced {
-                group,
+                placement_group: group,
                 mut overrides,
             },
             StripeState::Referenced {
@@ -365,7 +365,10 @@ fn merge_stripe_states(left: StripeState, right: StripeState) -> StripeState {
                 .filter(|shard_override| !overrides.contains(shard_override))
                 .collect();
             overrides.extend(extra_overrides);
-            StripeState::Referenced { group, overrides }
+            StripeState::Referenced {
+                placement_group: group,
+                overrides,
+            }
         }
         (referenced @ StripeState::Referenced { .. }, StripeState::Garbage)
         | (StripeState::Garbage, referenced @ StripeState::Referenced { .. }) => referenced,
@@ -376,18 +379,18 @@ fn merge_stripe_states(left: StripeState, right: StripeState) -> StripeState {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tenfour_types::{DiskId, Override, PlacementGroupId, ShardIndex};
+    use tenfour_types::{DiskId, PlacementGroupId, PlacementOverride, ShardIndex};
 
     #[test]
     fn shard_is_garbage_only_if_no_related_group_needs_it() {
-        let referenced_state = |disks: &[u32]| {
-            let to_override = |disk: &u32| Override {
+        let referenced_state = |override_disk_ids: &[u32]| {
+            let to_override = |disk_id: &u32| PlacementOverride {
                 index: ShardIndex::new(3).unwrap(),
-                disk: DiskId(*disk),
+                disk: DiskId(*disk_id),
             };
             StripeState::Referenced {
-                group: PlacementGroupId(1),
-                overrides: disks.iter().map(to_override).collect(),
+                placement_group: PlacementGroupId(1),
+                overrides: override_disk_ids.iter().map(to_override).collect(),
             }
         };
         let (garbage_state, undecided_state, unknown_state) = (

@@ -1,7 +1,7 @@
 //! The client side of joining a cluster: a machine that has a join token, but no cluster key yet,
 //! fetches its configuration from a metadata replica.
 
-use crate::net::{ConnectionKeys, Frame, JoinToken, Kind};
+use crate::net::{ConnectionKeys, Frame, FrameKind, JoinToken};
 use std::io;
 use std::net::IpAddr;
 use std::time::Duration;
@@ -77,7 +77,7 @@ async fn send_join_request(
     prepare_stream(&stream).map_err(io_error)?;
     let local_address = stream.local_addr().map_err(io_error)?.ip();
     let handshake_result =
-        handshake::initiate_session(&mut stream, &token.key(), &token.hello()).await;
+        handshake::initiate_session(&mut stream, &token.key(), &token.encode_hello()).await;
     let session = handshake_result.map_err(|error| match error {
         HandshakeError::WrongKey => JoinError::UnknownToken(address.clone()),
         error => unreachable_error(error.to_string()),
@@ -85,16 +85,16 @@ async fn send_join_request(
     let keys = ConnectionKeys::always_encrypted(session, &mut stream)
         .await
         .map_err(|error| unreachable_error(error.to_string()))?;
-    let (outbox, mut frames) = keys.split(stream);
+    let (outbox, mut frame_reader) = keys.split_stream(stream);
     let write_body = |out: &mut Vec<u8>| {
         out.extend_from_slice(request);
         Ok(())
     };
-    outbox.enqueue(|out| Frame::write_with(out, 1, Kind::Join, 0, write_body));
+    outbox.enqueue(|out| Frame::write_with(out, 1, FrameKind::Join, 0, write_body));
     outbox.schedule_flush();
     let response = tokio::select! {
-        () = outbox.run() => None,
-        response = frames.next() => response.map_err(io_error)?,
+        () = outbox.run_writer() => None,
+        response = frame_reader.next() => response.map_err(io_error)?,
     };
     let response = response.ok_or_else(|| {
         unreachable_error(
@@ -102,7 +102,7 @@ async fn send_join_request(
         )
     })?;
     match response.kind {
-        Kind::Success => {
+        FrameKind::Success => {
             let payload = response.decode().ok_or_else(|| {
                 unreachable_error(
                     "failed to decode the metadata replica's response to the join request"

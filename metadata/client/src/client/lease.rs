@@ -22,7 +22,7 @@ use crate::api::{
     ClusterCommand, ClusterQuery, ClusterResponse, Envelope, IndexCommand, IndexQuery,
     IndexRejection, IndexResponse, Watermark,
 };
-use crate::client::{Metadata, MetadataError, invalid_response};
+use crate::client::{Metadata, MetadataError, invalid_response_error};
 use numbers::SequenceTracker;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -50,7 +50,7 @@ const RELEASE_BUSY_THRESHOLD: Duration = Duration::from_millis(20);
 /// A handle to a lease, shared between clones.
 #[derive(Clone)]
 pub struct Lease {
-    shared: Arc<LeaseInner>,
+    inner: Arc<LeaseInner>,
 }
 
 struct LeaseInner {
@@ -61,12 +61,12 @@ struct LeaseInner {
 
 #[derive(Default)]
 struct LeaseState {
-    commands: SequenceTracker,
+    command_numbers: SequenceTracker,
     /// All metadata groups share one sequence. After a split, a stripe may be committed in a group
     /// other than the one named in its id.
     stripes: SequenceTracker,
     /// Reads in progress, numbered in the order in which they started.
-    reads: SequenceTracker,
+    read_numbers: SequenceTracker,
     groups: BTreeMap<MetaGroupId, GroupState>,
     /// Whether any command, stripe or read has finished since the last watermark was published.
     has_new_decisions: bool,
@@ -95,7 +95,7 @@ struct GroupState {
     /// on data that now belongs to this group.
     first_read_number: u64,
     /// Number of reads in progress at each Raft log index.
-    read_counts: BTreeMap<u64, usize>,
+    read_counts_by_index: BTreeMap<u64, usize>,
     /// The highest log index seen in this group's responses.
     highest_applied_index: u64,
     /// The read floor at the previous publish interval. The published floor lags by one interval,
@@ -108,20 +108,20 @@ impl GroupState {
     /// Registers a read at this log index.
     fn pin(&mut self, log_index: u64) {
         self.highest_applied_index = self.highest_applied_index.max(log_index);
-        *self.read_counts.entry(log_index).or_default() += 1;
+        *self.read_counts_by_index.entry(log_index).or_default() += 1;
     }
 
     fn unpin(&mut self, log_index: u64) {
-        if let Some(count) = self.read_counts.get_mut(&log_index) {
+        if let Some(count) = self.read_counts_by_index.get_mut(&log_index) {
             *count -= 1;
             if *count == 0 {
-                self.read_counts.remove(&log_index);
+                self.read_counts_by_index.remove(&log_index);
             }
         }
     }
 
     fn read_floor(&self) -> u64 {
-        self.read_counts
+        self.read_counts_by_index
             .keys()
             .next()
             .copied()
@@ -131,8 +131,8 @@ impl GroupState {
 }
 
 impl LeaseState {
-    fn group(&mut self, group: MetaGroupId) -> &mut GroupState {
-        let first_read_number = self.reads.peek_next();
+    fn group_state_mut(&mut self, group: MetaGroupId) -> &mut GroupState {
+        let first_read_number = self.read_numbers.peek_next();
         self.groups.entry(group).or_insert_with(|| GroupState {
             first_read_number,
             ..GroupState::default()
@@ -152,36 +152,36 @@ impl Lease {
                 // come from a split, so any read that is in progress at that time may depend on its
                 // data.
                 for group in metadata.index_groups() {
-                    state.group(group);
+                    state.group_state_mut(group);
                 }
-                let shared = LeaseInner {
+                let inner = LeaseInner {
                     id,
                     metadata: metadata.clone(),
                     state: Mutex::new(state),
                 };
                 let lease = Self {
-                    shared: Arc::new(shared),
+                    inner: Arc::new(inner),
                 };
-                tokio::spawn(publish_periodically(Arc::downgrade(&lease.shared)));
+                tokio::spawn(publish_periodically(Arc::downgrade(&lease.inner)));
                 Ok(lease)
             }
-            Ok(_) => Err(invalid_response()),
+            Ok(_) => Err(invalid_response_error()),
             Err(error) => Err(MetadataError::Rejected(error.to_string())),
         }
     }
 
     pub fn id(&self) -> LeaseId {
-        self.shared.id
+        self.inner.id
     }
 
     /// Whether the lease has ended, so that a new one is needed for commits.
     pub fn is_ended(&self) -> bool {
-        self.shared.state.lock().is_ended
+        self.inner.state.lock().is_ended
     }
 
     /// Allocates the next command id.
     pub fn allocate_command(&self) -> CommandTicket {
-        let sequence = self.shared.state.lock().commands.allocate();
+        let sequence = self.inner.state.lock().command_numbers.allocate();
         CommandTicket {
             id: CommandId {
                 lease: self.id(),
@@ -191,9 +191,9 @@ impl Lease {
         }
     }
 
-    /// Allocates the next stripe id, for objects of `group`.
+    /// Allocates the next stripe id, for objects of `group_state_mut`.
     pub fn allocate_stripe(&self, group: MetaGroupId) -> StripeTicket {
-        let counter = self.shared.state.lock().stripes.allocate();
+        let counter = self.inner.state.lock().stripes.allocate();
         let id = StripeId {
             meta_group: group,
             lease: self.id(),
@@ -210,11 +210,11 @@ impl Lease {
     /// dropped. Must be called immediately after the response arrives, with no `.await` in between.
     /// [`Lease::query`] avoids this restriction by pinning before it sends the query.
     pub fn pin_read(&self, group: MetaGroupId, log_index: u64) -> ReadTicket {
-        let mut state = self.shared.state.lock();
-        state.group(group).pin(log_index);
-        let number = state.reads.allocate();
+        let mut state = self.inner.state.lock();
+        state.group_state_mut(group).pin(log_index);
+        let read_number = state.read_numbers.allocate();
         ReadTicket {
-            number,
+            number: read_number,
             group,
             pinned_log_index: log_index,
             lease: self.clone(),
@@ -228,26 +228,31 @@ impl Lease {
         group: MetaGroupId,
         query: IndexQuery,
     ) -> Result<(VersionedIndexResponse, ReadTicket), MetadataError> {
-        let group = self.shared.metadata.group_for_query(&query, group);
+        let group = self.inner.metadata.group_for_query(&query, group);
         // Before querying, pin the highest log index seen so far. The response cannot be older than
         // that index.
-        let highest_applied_index = self.shared.state.lock().group(group).highest_applied_index;
+        let highest_applied_index = self
+            .inner
+            .state
+            .lock()
+            .group_state_mut(group)
+            .highest_applied_index;
         let mut ticket = self.pin_read(group, highest_applied_index);
         let (group, response) = self
-            .shared
+            .inner
             .metadata
             .query_returning_group(group, query)
             .await?;
-        ticket.repin(group, response.applied);
+        ticket.repin(group, response.applied_index);
         Ok((response, ticket))
     }
 
     /// Ends the lease. Further commits under it are rejected, and its undecided commands and
     /// stripes no longer hold back garbage collection. Call this only when no request is in flight.
     pub async fn end(self) -> Result<(), MetadataError> {
-        self.shared.state.lock().is_ended = true;
+        self.inner.state.lock().is_ended = true;
         match self
-            .shared
+            .inner
             .metadata
             .cluster_command(ClusterCommand::EndLease { lease: self.id() })
             .await?
@@ -258,26 +263,26 @@ impl Lease {
     }
 
     /// Publishes the watermarks that have changed. A background task does this every second.
-    pub async fn publish(&self) -> Result<(), MetadataError> {
-        self.shared.publish(true).await
+    pub async fn publish_watermarks(&self) -> Result<(), MetadataError> {
+        self.inner.publish_if_due(true).await
     }
 }
 
-async fn publish_periodically(shared: Weak<LeaseInner>) {
+async fn publish_periodically(weak_inner: Weak<LeaseInner>) {
     let mut interval_count = 0;
     loop {
         tokio::time::sleep(PUBLISH_INTERVAL.scaled()).await;
-        let Some(shared) = shared.upgrade() else {
+        let Some(weak_inner) = weak_inner.upgrade() else {
             return;
         };
         interval_count += 1;
-        if let Err(error) = shared
-            .publish(interval_count % INTERVALS_PER_IDLE_CHECK == 0)
+        if let Err(error) = weak_inner
+            .publish_if_due(interval_count % INTERVALS_PER_IDLE_CHECK == 0)
             .await
         {
             tracing::debug!(%error, "failed to publish the lease's watermark; will retry");
         }
-        if shared.state.lock().is_ended {
+        if weak_inner.state.lock().is_ended {
             return;
         }
     }
@@ -299,7 +304,7 @@ impl LeaseInner {
         }
     }
 
-    async fn publish(&self, is_idle_check_due: bool) -> Result<(), MetadataError> {
+    async fn publish_if_due(&self, is_idle_check_due: bool) -> Result<(), MetadataError> {
         if is_idle_check_due {
             self.keep_alive().await;
         }
@@ -316,7 +321,7 @@ impl LeaseInner {
         if !has_new_decisions && !has_pending_releases && !is_idle_check_due {
             return Ok(());
         }
-        let result = self.publish_all(has_new_decisions).await;
+        let result = self.publish_to_all_groups(has_new_decisions).await;
         let mut state = self.state.lock();
         state.has_new_decisions |= has_new_decisions && result.is_err();
         state.has_pending_releases = result?;
@@ -325,15 +330,16 @@ impl LeaseInner {
 
     /// Publishes watermarks to all groups that need one. Returns whether any group still needs a
     /// watermark from this lease to free data.
-    async fn publish_all(&self, has_new_decisions: bool) -> Result<bool, MetadataError> {
+    async fn publish_to_all_groups(&self, has_new_decisions: bool) -> Result<bool, MetadataError> {
         let mut has_pending_releases = false;
         for group in self.metadata.index_groups() {
             // The query also returns the group's applied index, which lets the read floor advance
             // even without reads.
-            let (pending_release, log_index) = self.oldest_pending_release(group).await?;
+            let (pending_release, applied_index) = self.oldest_pending_release(group).await?;
             let can_release = pending_release.is_some_and(|release| release.is_releasable);
             let is_blocking_release = || {
-                let published_watermark = self.state.lock().group(group).published_watermark;
+                let published_watermark =
+                    self.state.lock().group_state_mut(group).published_watermark;
                 pending_release.is_some_and(|release| {
                     published_watermark.reads_below < release.replaced_at_index
                 })
@@ -344,7 +350,7 @@ impl LeaseInner {
                 (_, true, _) => PublishReason::BlocksRelease,
                 _ => PublishReason::Idle,
             };
-            if let Some(watermark) = self.next_watermark(group, log_index, reason) {
+            if let Some(watermark) = self.next_watermark(group, applied_index, reason) {
                 match reason {
                     PublishReason::ReleaseReady => self.drain_releases(group, watermark).await?,
                     _ => drop(self.commit_watermark(group, watermark).await?),
@@ -379,7 +385,7 @@ impl LeaseInner {
             IndexResponse::PendingRelease(pending) => pending,
             _ => None,
         };
-        Ok((pending_release, response.applied))
+        Ok((pending_release, response.applied_index))
     }
 
     /// Resends the same watermark while the group has more data to free, up to
@@ -394,8 +400,8 @@ impl LeaseInner {
         watermark: Watermark,
     ) -> Result<(), MetadataError> {
         for _ in 0..RELEASE_BATCHES_MAX {
-            let elapsed = self.commit_watermark(group, watermark).await?;
-            if elapsed > RELEASE_BUSY_THRESHOLD.scaled()
+            let commit_duration = self.commit_watermark(group, watermark).await?;
+            if commit_duration > RELEASE_BUSY_THRESHOLD.scaled()
                 || !self
                     .oldest_pending_release(group)
                     .await?
@@ -404,7 +410,7 @@ impl LeaseInner {
             {
                 break;
             }
-            tokio::time::sleep(elapsed).await;
+            tokio::time::sleep(commit_duration).await;
         }
         Ok(())
     }
@@ -417,10 +423,12 @@ impl LeaseInner {
         reason: PublishReason,
     ) -> Option<Watermark> {
         let mut state = self.state.lock();
-        let (commands_below, stripes_below) =
-            (state.commands.watermark(), state.stripes.watermark());
-        let oldest_active_read_number = state.reads.watermark();
-        let group_state = state.group(group);
+        let (commands_below, stripes_below) = (
+            state.command_numbers.lowest_undecided(),
+            state.stripes.lowest_undecided(),
+        );
+        let oldest_active_read_number = state.read_numbers.lowest_undecided();
+        let group_state = state.group_state_mut(group);
         let has_pre_split_reads = oldest_active_read_number < group_state.first_read_number;
         let read_floor = if has_pre_split_reads {
             0
@@ -453,14 +461,14 @@ impl LeaseInner {
         group: MetaGroupId,
         watermark: Watermark,
     ) -> Result<Duration, MetadataError> {
-        let sequence = self.state.lock().commands.allocate();
+        let sequence = self.state.lock().command_numbers.allocate();
         let envelope = Envelope {
             id: CommandId {
                 lease: self.id,
                 sequence,
             },
             config: ConfigVersion(u64::MAX),
-            command: IndexCommand::Watermark {
+            command: IndexCommand::AdvanceWatermark {
                 lease: self.id,
                 watermark,
             },
@@ -471,9 +479,9 @@ impl LeaseInner {
         let mut state = self.state.lock();
         // The command is idempotent, so mark it as decided whatever its outcome. Otherwise its
         // sequence number would hold the watermark back.
-        state.commands.release(sequence);
+        state.command_numbers.release(sequence);
         match result? {
-            Ok(_) => state.group(group).published_watermark = watermark,
+            Ok(_) => state.group_state_mut(group).published_watermark = watermark,
             Err(IndexRejection::LeaseEnded) => state.is_ended = true,
             Err(error) => return Err(MetadataError::Rejected(error.to_string())),
         }

@@ -17,7 +17,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 impl Metadata {
     /// Returns the cluster's cached feature level.
     pub fn level(&self) -> Level {
-        Level(self.shared.level.load(Ordering::Relaxed))
+        Level(self.inner.level.load(Ordering::Relaxed))
     }
 
     /// Fetches the cluster's feature level and the processes that prevent raising it, and updates
@@ -28,7 +28,7 @@ impl Metadata {
             .await
         {
             Ok(ClusterResponse::Level(mut status)) => {
-                self.shared
+                self.inner
                     .level
                     .fetch_max(status.level.0, Ordering::Relaxed);
                 let local_max_level = Level::process_max();
@@ -41,7 +41,7 @@ impl Metadata {
                 }
                 Ok(status)
             }
-            Ok(_) => Err(super::invalid_response()),
+            Ok(_) => Err(super::invalid_response_error()),
             Err(MetadataError::Rejected(_)) => {
                 let lagging_processes = vec![
                     "a metadata replica runs a version that predates feature levels".to_owned(),
@@ -120,7 +120,7 @@ mod tests {
             is_opening: true,
             ..Heartbeat::default()
         };
-        let result = metadata.heartbeat(starting_node_heartbeat).await;
+        let result = metadata.send_heartbeat(starting_node_heartbeat).await;
         assert!(
             matches!(result, Err(MetadataError::FeatureLevelTooLow { .. })),
             "{result:?}"

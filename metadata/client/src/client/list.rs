@@ -3,7 +3,7 @@
 
 use crate::api::index::{IndexResponse, VersionListEntry, VersionPage, VersionsRequest};
 use crate::api::{IndexQuery, ListEntry, ListPage, ListRequest};
-use crate::client::{Metadata, MetadataError, invalid_response};
+use crate::client::{Metadata, MetadataError, invalid_response_error};
 use tenfour_types::ConfigVersion;
 
 impl Metadata {
@@ -55,7 +55,7 @@ impl Metadata {
         let (mut config_version, mut pages) = (ConfigVersion(0), Vec::new());
         for (_, response) in self.query_all(query).await? {
             config_version = config_version.max(response.config);
-            pages.push(extract_page(response.response).ok_or_else(invalid_response)?);
+            pages.push(extract_page(response.response).ok_or_else(invalid_response_error)?);
         }
         Ok((config_version, pages))
     }
@@ -104,8 +104,8 @@ fn merge_pages<E: Entry>(pages: Vec<(Vec<E>, bool)>, limit: usize) -> (Vec<E>, b
     let mut entries: Vec<E> = pages.into_iter().flat_map(|(entries, _)| entries).collect();
     entries.sort_by(|a, b| a.sort_key().cmp(b.sort_key()));
     entries.dedup_by(|a, b| a.is_common_prefix() && a == b);
-    if let Some(last_safe_key) = cutoff_key {
-        entries.retain(|entry| entry.sort_key() <= last_safe_key.as_str());
+    if let Some(cutoff_key) = cutoff_key {
+        entries.retain(|entry| entry.sort_key() <= cutoff_key.as_str());
     }
     if entries.len() > limit {
         entries.truncate(limit);
@@ -118,7 +118,7 @@ fn merge_pages<E: Entry>(pages: Vec<(Vec<E>, bool)>, limit: usize) -> (Vec<E>, b
 mod tests {
     use super::*;
 
-    fn page(prefixes: &[&str], has_more: bool) -> (Vec<ListEntry>, bool) {
+    fn common_prefix_page(prefixes: &[&str], has_more: bool) -> (Vec<ListEntry>, bool) {
         (
             prefixes
                 .iter()
@@ -131,28 +131,52 @@ mod tests {
     #[test]
     fn pages_merge_in_order_without_duplicates() {
         assert_eq!(
-            merge_pages(vec![page(&["a", "c"], false), page(&["a", "b"], false)], 10),
-            page(&["a", "b", "c"], false)
+            merge_pages(
+                vec![
+                    common_prefix_page(&["a", "c"], false),
+                    common_prefix_page(&["a", "b"], false)
+                ],
+                10
+            ),
+            common_prefix_page(&["a", "b", "c"], false)
         );
     }
 
     #[test]
     fn merge_stops_at_end_of_truncated_page() {
         assert_eq!(
-            merge_pages(vec![page(&["a", "b"], true), page(&["c", "d"], false)], 10),
-            page(&["a", "b"], true)
+            merge_pages(
+                vec![
+                    common_prefix_page(&["a", "b"], true),
+                    common_prefix_page(&["c", "d"], false)
+                ],
+                10
+            ),
+            common_prefix_page(&["a", "b"], true)
         );
         assert_eq!(
-            merge_pages(vec![page(&["a", "d"], true), page(&["b", "e"], true)], 10),
-            page(&["a", "b", "d"], true)
+            merge_pages(
+                vec![
+                    common_prefix_page(&["a", "d"], true),
+                    common_prefix_page(&["b", "e"], true)
+                ],
+                10
+            ),
+            common_prefix_page(&["a", "b", "d"], true)
         );
     }
 
     #[test]
     fn merged_page_respects_limit() {
         assert_eq!(
-            merge_pages(vec![page(&["a", "b"], false), page(&["c"], false)], 2),
-            page(&["a", "b"], true)
+            merge_pages(
+                vec![
+                    common_prefix_page(&["a", "b"], false),
+                    common_prefix_page(&["c"], false)
+                ],
+                2
+            ),
+            common_prefix_page(&["a", "b"], true)
         );
     }
 }

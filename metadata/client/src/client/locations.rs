@@ -1,12 +1,12 @@
 //! Placement of metadata groups on replicas, and membership changes, for clusters in which not
 //! every replica hosts every group.
 
-use crate::api::cluster::Locations;
+use crate::api::cluster::GroupLocations;
 use crate::api::{ClusterCommand, ClusterQuery, ClusterResponse};
-use crate::client::{Metadata, MetadataError, invalid_response};
-use crate::net::{Kind, Members, MembersRequest};
+use crate::client::{Metadata, MetadataError, invalid_response_error};
+use crate::net::{FrameKind, Members, MembersRequest};
 use std::time::{Duration, Instant};
-use tenfour_types::level::MOVABLE_GROUPS_LEVEL;
+use tenfour_types::level::MOVABLE_METADATA_GROUPS_LEVEL;
 use tenfour_types::{HostPort, MetaGroupId, Scaled};
 
 /// Time allowed for a membership change to finish, including one that was interrupted and must be
@@ -17,13 +17,13 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 impl Metadata {
     /// Returns which replicas host each metadata group, or `None` if every replica hosts all
     /// groups.
-    pub async fn locations(&self) -> Result<Option<Locations>, MetadataError> {
-        if self.refresh_level().await?.level < MOVABLE_GROUPS_LEVEL {
+    pub async fn group_locations(&self) -> Result<Option<GroupLocations>, MetadataError> {
+        if self.refresh_level().await?.level < MOVABLE_METADATA_GROUPS_LEVEL {
             return Ok(None);
         }
         match self.cluster_query(ClusterQuery::Locations).await? {
             ClusterResponse::Locations(locations) => Ok(locations),
-            _ => Err(invalid_response()),
+            _ => Err(invalid_response_error()),
         }
     }
 
@@ -38,9 +38,9 @@ impl Metadata {
         replica_id: u64,
         address: impl Into<HostPort>,
     ) -> Result<(), MetadataError> {
-        if self.locations().await?.is_none() {
+        if self.group_locations().await?.is_none() {
             let reply = self
-                .cluster_command(ClusterCommand::SpreadGroups { is_enabled: true })
+                .cluster_command(ClusterCommand::SetAutoSpread { is_enabled: true })
                 .await?;
             reply.map_err(|error| MetadataError::Rejected(error.to_string()))?;
         }
@@ -52,21 +52,25 @@ impl Metadata {
     /// voter wherever the old replica was one. Idempotent.
     pub async fn replace_replica(
         &self,
-        old_id: u64,
-        new_id: u64,
+        old_replica_id: u64,
+        new_replica_id: u64,
         address: impl Into<HostPort>,
     ) -> Result<(), MetadataError> {
-        if self.locations().await?.is_none() {
-            self.add_replica(new_id, address).await?;
-            return self.change_voters(Some(new_id), Some(old_id)).await;
+        if self.group_locations().await?.is_none() {
+            self.add_replica(new_replica_id, address).await?;
+            return self
+                .change_voters(Some(new_replica_id), Some(old_replica_id))
+                .await;
         }
         let (address, mut next_group) = (address.into(), Some(MetaGroupId(0)));
         while let Some(group) = next_group {
             let members = self.wait_for_stable_members(group).await?;
-            if members.contains(old_id) {
-                self.add_learner(new_id, address.clone(), &[group]).await?;
-                let added_voter = Some(new_id).filter(|_| members.voters.contains(&old_id));
-                self.change_group_voters(group, added_voter, Some(old_id))
+            if members.contains(old_replica_id) {
+                self.add_learner(new_replica_id, address.clone(), &[group])
+                    .await?;
+                let added_voter =
+                    Some(new_replica_id).filter(|_| members.voters.contains(&old_replica_id));
+                self.change_group_voters(group, added_voter, Some(old_replica_id))
                     .await?;
             }
             next_group = self.next_group_after(group).await?;
@@ -102,8 +106,8 @@ impl Metadata {
         self.change_members(
             group,
             &MembersRequest::ChangeVoters {
-                added: added_voter,
-                removed: removed_replica,
+                added_voter,
+                removed_replica,
             },
         )
         .await
@@ -122,8 +126,8 @@ impl Metadata {
             group,
             &MembersRequest::ChangeVotersIfUnchanged {
                 membership_index,
-                added: added_voter,
-                removed: removed_replica,
+                added_voter,
+                removed_replica,
             },
         )
         .await
@@ -145,9 +149,9 @@ impl Metadata {
         &self,
         group: MetaGroupId,
     ) -> Result<Option<Members>, MetadataError> {
-        self.shared
+        self.inner
             .router
-            .read(Kind::ConfirmMembers, group, &())
+            .read(FrameKind::ConfirmMembers, group, &())
             .await
     }
 }

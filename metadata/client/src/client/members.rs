@@ -1,7 +1,7 @@
 //! Operator functions: replica status and membership changes.
 
 use crate::client::{GroupStatus, Metadata, MetadataError, MetadataStatus, ReplicaStatus};
-use crate::net::{Frame, Kind, Link, LinkError, METRICS_REQUEST_BODY, MembersRequest};
+use crate::net::{Frame, FrameKind, Link, LinkError, METRICS_REQUEST_BODY, MembersRequest};
 use futures::future::join_all;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -27,7 +27,7 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long a group's full memtables have been waiting to be flushed to disk on one replica.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct FlushWait {
-    pub replica: u64,
+    pub replica_id: u64,
     pub group: MetaGroupId,
     pub duration: Duration,
 }
@@ -37,7 +37,7 @@ impl Metadata {
     /// voter to reach the applied index that its leader reported.
     pub async fn status(&self) -> Result<MetadataStatus, MetadataError> {
         let deadline = Instant::now() + STATUS_TIMEOUT.scaled();
-        let initial_links = self.shared.router.links();
+        let initial_links = self.inner.router.links();
         let fetch_status =
             async |link: &Link| (link.address().clone(), fetch_replica_status(link).await);
         let fetch_status_and_discover = async |link: &Link| {
@@ -49,7 +49,7 @@ impl Metadata {
                 .map(|link| fetch_status_and_discover(link)),
         )
         .await;
-        let links = self.shared.router.links();
+        let links = self.inner.router.links();
         // Also query the replicas that were just discovered.
         let discovered_links = links.iter().filter(|link| {
             !initial_links
@@ -59,30 +59,44 @@ impl Metadata {
         responses.extend(join_all(discovered_links.map(|link| fetch_status(link))).await);
         let mut status = MetadataStatus {
             replicas: Vec::new(),
-            unreachable: Vec::new(),
+            unreachable_addresses: Vec::new(),
         };
         for (address, response) in responses {
             match response {
                 Some(replica_status) => status.replicas.push((address, replica_status)),
-                None => status.unreachable.push(address),
+                None => status.unreachable_addresses.push(address),
             }
         }
         // Ignore configured addresses that no longer belong to a member.
-        let member_addresses = self.shared.replicas.borrow().addresses.clone();
-        status.unreachable.retain(|address| {
-            member_addresses.is_empty() || member_addresses.values().any(|member| member == address)
+        let member_addresses = self.inner.replicas.borrow().addresses.clone();
+        status.unreachable_addresses.retain(|address| {
+            member_addresses.is_empty()
+                || member_addresses
+                    .values()
+                    .any(|member_address| member_address == address)
         });
-        status.replicas.sort_by_key(|(_, replica)| replica.replica);
+        status
+            .replicas
+            .sort_by_key(|(_, replica_status)| replica_status.replica_id);
         if status.replicas.is_empty() {
             return Err(MetadataError::Unavailable(
                 "no metadata replica responded".to_owned(),
             ));
         }
-        let leader_progress = status.applied_index_and_voters_by_group();
-        let catch_up_futures = status.replicas.iter_mut().filter_map(|(address, replica)| {
-            let link = links.iter().find(|link| *link.address() == *address)?;
-            Some(wait_for_catch_up(link, replica, &leader_progress, deadline))
-        });
+        let progress_by_group = status.applied_index_and_voters_by_group();
+        let catch_up_futures =
+            status
+                .replicas
+                .iter_mut()
+                .filter_map(|(address, replica_status)| {
+                    let link = links.iter().find(|link| *link.address() == *address)?;
+                    Some(wait_for_catch_up(
+                        link,
+                        replica_status,
+                        &progress_by_group,
+                        deadline,
+                    ))
+                });
         join_all(catch_up_futures.collect::<Vec<_>>()).await;
         Ok(status)
     }
@@ -91,26 +105,26 @@ impl Metadata {
     /// reports this. The value is sampled periodically. It is near zero unless flushing has
     /// stalled, in which case the replica's memory and disk are filling up.
     pub async fn flush_waits(&self) -> Vec<FlushWait> {
-        let links = self.shared.router.links();
+        let links = self.inner.router.links();
         // Any non-empty request body makes the replica append the flush waits to its status.
         let requests = links.iter().map(|link| async move {
             let response: Option<(ReplicaStatus, Vec<(MetaGroupId, Duration)>)> =
-                query_replica(link, Kind::Status, 0, &true, STATUS_TIMEOUT.scaled()).await;
+                query_replica(link, FrameKind::Status, 0, &true, STATUS_TIMEOUT.scaled()).await;
             response
         });
         // Deduplicate replicas that have several addresses.
-        let mut flush_waits_by_replica_and_group = BTreeMap::new();
+        let mut unique_waits = BTreeMap::new();
         for (status, group_waits) in join_all(requests).await.into_iter().flatten() {
-            flush_waits_by_replica_and_group.extend(
+            unique_waits.extend(
                 group_waits
                     .into_iter()
-                    .map(|(group, duration)| ((status.replica, group), duration)),
+                    .map(|(group, duration)| ((status.replica_id, group), duration)),
             );
         }
-        flush_waits_by_replica_and_group
+        unique_waits
             .into_iter()
-            .map(|((replica, group), duration)| FlushWait {
-                replica,
+            .map(|((replica_id, group), duration)| FlushWait {
+                replica_id,
                 group,
                 duration,
             })
@@ -119,11 +133,11 @@ impl Metadata {
 
     /// Returns the latency metrics of the replicas that respond, keyed by replica id.
     pub async fn metrics(&self) -> BTreeMap<u64, ReplicaMetrics> {
-        let links = self.shared.router.links();
+        let links = self.inner.router.links();
         let requests = links.iter().map(|link| async move {
-            let response = query_replica_raw(
+            let response = query_replica_undecoded(
                 link,
-                Kind::Status,
+                FrameKind::Status,
                 0,
                 &METRICS_REQUEST_BODY,
                 STATUS_TIMEOUT.scaled(),
@@ -140,11 +154,17 @@ impl Metadata {
     /// Returns the address, the applied index and a digest of the group's tables for each replica
     /// that responds. Replicas at the same applied index must have equal digests. Each replica
     /// reads all its rows to compute the digest.
-    pub async fn digests(&self, group: MetaGroupId) -> Vec<(HostPort, u64, [u8; 16])> {
-        let links = self.shared.router.links();
+    pub async fn table_digests(&self, group: MetaGroupId) -> Vec<(HostPort, u64, [u8; 16])> {
+        let links = self.inner.router.links();
         let requests = links.iter().map(|link| async move {
-            let (applied_index, digest) =
-                query_replica(link, Kind::Digest, group.0, &(), DIGEST_TIMEOUT.scaled()).await?;
+            let (applied_index, digest) = query_replica(
+                link,
+                FrameKind::Digest,
+                group.0,
+                &(),
+                DIGEST_TIMEOUT.scaled(),
+            )
+            .await?;
             Some((link.address().clone(), applied_index, digest))
         });
         join_all(requests).await.into_iter().flatten().collect()
@@ -153,7 +173,7 @@ impl Metadata {
     /// Returns the id of the replica at an address, whether or not it is a member.
     pub async fn replica_id_at(&self, address: impl Into<HostPort>) -> Result<u64, MetadataError> {
         let address = address.into();
-        let link = self.shared.router.new_link_to(&address);
+        let link = self.inner.router.new_link_to(&address);
         let unavailable_error = |reason: String| MetadataError::Unavailable(reason);
         match tokio::time::timeout(HELLO_TIMEOUT.scaled(), link.get_or_connect()).await {
             Ok(Ok(connection)) => Ok(connection.replica_id),
@@ -237,8 +257,8 @@ impl Metadata {
                         .await?,
                 ),
                 _ => MembersRequest::ChangeVoters {
-                    added: added_voter,
-                    removed: removed_replica,
+                    added_voter,
+                    removed_replica,
                 },
             };
             self.change_members(group, &request).await?;
@@ -259,7 +279,10 @@ impl Metadata {
                 "no replica reported the voters of metadata group {group}"
             ))
         };
-        let voters = &status.group(group).ok_or_else(unavailable_error)?.voters;
+        let voters = &status
+            .group_status(group)
+            .ok_or_else(unavailable_error)?
+            .voters;
         Ok(voters
             .iter()
             .copied()
@@ -306,10 +329,10 @@ impl Metadata {
         request: &MembersRequest,
     ) -> Result<(), MetadataError> {
         let timeout_error = MetadataError::OutcomeUnknown;
-        self.shared
+        self.inner
             .router
-            .request(
-                Kind::Members,
+            .send_to_leader(
+                FrameKind::Members,
                 group,
                 request,
                 CATCH_UP_TIMEOUT.scaled(),
@@ -323,29 +346,29 @@ impl Metadata {
 /// load every follower is a few entries behind; only a follower that stays behind is unfit to take
 /// over as leader.
 ///
-/// `leader_progress` holds each group's voters and its leader's applied index. This function polls
+/// `progress_by_group` holds each group's voters and its leader's applied index. This function polls
 /// until the replica has reached that index in every group where it votes, or until the deadline. A
 /// lagging replica is polled at least once. The last log index and applied index of the lagging
 /// groups are updated in `replica_status`.
 async fn wait_for_catch_up(
     replica_link: &Link,
     replica_status: &mut ReplicaStatus,
-    leader_progress: &BTreeMap<MetaGroupId, (u64, Vec<u64>)>,
+    progress_by_group: &BTreeMap<MetaGroupId, (u64, Vec<u64>)>,
     deadline: Instant,
 ) {
-    let (replica_id, mut backoff) = (replica_status.replica, LAG_POLL_INITIAL_BACKOFF.scaled());
+    let (replica_id, mut backoff) = (replica_status.replica_id, LAG_POLL_INITIAL_BACKOFF.scaled());
     let is_lagging = |group_status: &GroupStatus| {
-        leader_progress
+        progress_by_group
             .get(&group_status.group)
-            .is_some_and(|(index, voters)| {
-                voters.contains(&replica_id) && group_status.applied_index < *index
+            .is_some_and(|(leader_applied_index, voters)| {
+                voters.contains(&replica_id) && group_status.applied_index < *leader_applied_index
             })
     };
     while replica_status.groups.iter().any(is_lagging) {
         tokio::time::sleep(backoff.min(deadline.saturating_duration_since(Instant::now()))).await;
         let Some(refreshed_status) = fetch_replica_status(replica_link)
             .await
-            .filter(|status| status.replica == replica_id)
+            .filter(|status| status.replica_id == replica_id)
         else {
             return;
         };
@@ -373,26 +396,26 @@ async fn wait_for_catch_up(
 }
 
 async fn fetch_replica_status(link: &Link) -> Option<ReplicaStatus> {
-    query_replica(link, Kind::Status, 0, &(), STATUS_TIMEOUT.scaled()).await
+    query_replica(link, FrameKind::Status, 0, &(), STATUS_TIMEOUT.scaled()).await
 }
 
 /// Queries one replica, whether or not it is a leader.
 pub(super) async fn query_replica<T: DeserializeOwned>(
     link: &Link,
-    kind: Kind,
-    group: u16,
+    kind: FrameKind,
+    group_id: u16,
     request: &impl Serialize,
     timeout: Duration,
 ) -> Option<T> {
-    query_replica_raw(link, kind, group, request, timeout)
+    query_replica_undecoded(link, kind, group_id, request, timeout)
         .await?
         .decode()
 }
 
-async fn query_replica_raw(
+async fn query_replica_undecoded(
     link: &Link,
-    kind: Kind,
-    group: u16,
+    kind: FrameKind,
+    group_id: u16,
     request: &impl Serialize,
     timeout: Duration,
 ) -> Option<Frame> {
@@ -405,12 +428,12 @@ async fn query_replica_raw(
         link.get_or_connect()
             .await
             .ok()?
-            .request_with_timeout(timeout, kind, group, encode_request)
+            .request_with_timeout(timeout, kind, group_id, encode_request)
             .await
             .ok()
     };
     let response = tokio::time::timeout(timeout, response_future)
         .await
         .ok()??;
-    (response.kind == Kind::Success).then_some(response)
+    (response.kind == FrameKind::Success).then_some(response)
 }

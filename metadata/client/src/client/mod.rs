@@ -24,12 +24,12 @@ pub mod status;
 mod time;
 
 pub use config::ConfigScope;
-pub use export::{Export, GroupLogIndexes};
+pub use export::{GroupExport, GroupLogIndexes};
 pub use join::{JoinError, JoinResponse, request_join};
 pub use lease::{CommandTicket, Lease, ReadTicket, StripeTicket};
 pub use members::FlushWait;
 pub use quota::QuotaCheck;
-pub use replicas::Replicas;
+pub use replicas::ReplicaSet;
 pub use status::{GroupStatus, MetadataStatus, ReplicaStatus};
 
 use crate::api::cluster::{BucketChange, Heartbeat, HeartbeatResponse};
@@ -37,7 +37,7 @@ use crate::api::{
     AtLevel, ClusterCommand, ClusterEnvelope, ClusterQuery, ClusterRejection, ClusterReply,
     ClusterResponse, Config,
 };
-use crate::net::Kind;
+use crate::net::FrameKind;
 use arc_swap::ArcSwap;
 use futures::future::BoxFuture;
 use route::Router;
@@ -61,7 +61,7 @@ pub struct MetadataConfig {
     pub cluster: ClusterId,
     pub cluster_key: ClusterKey,
     /// Addresses of replicas. One reachable replica is enough to discover the others.
-    pub peers: Vec<HostPort>,
+    pub replica_addresses: Vec<HostPort>,
     /// Timeout of a request, including retries.
     pub timeout: Duration,
 }
@@ -71,13 +71,13 @@ impl MetadataConfig {
     pub fn new(
         cluster: ClusterId,
         cluster_key: ClusterKey,
-        peers: Vec<impl Into<HostPort>>,
+        replica_addresses: Vec<impl Into<HostPort>>,
     ) -> Self {
-        let peers = peers.into_iter().map(Into::into).collect();
+        let replica_addresses = replica_addresses.into_iter().map(Into::into).collect();
         Self {
             cluster,
             cluster_key,
-            peers,
+            replica_addresses,
             timeout: Duration::from_secs(10),
         }
     }
@@ -135,21 +135,21 @@ impl MetadataError {
 /// A handle to the metadata service. Clones share their connections and caches.
 #[derive(Clone)]
 pub struct Metadata {
-    shared: Arc<ClientInner>,
+    inner: Arc<ClientInner>,
 }
 
 struct ClientInner {
     router: Router,
     map: ArcSwap<ClusterMap>,
     /// Publishes the map's epoch to waiters.
-    epoch: watch::Sender<Epoch>,
+    epoch_sender: watch::Sender<Epoch>,
     config: ArcSwap<Config>,
     /// Notified after `config` has been updated.
     config_changes: watch::Sender<()>,
     config_scope: ConfigScope,
     /// Held during a full, page-by-page load of the config.
     config_load_lock: Mutex<()>,
-    replicas: watch::Sender<Replicas>,
+    replicas: watch::Sender<ReplicaSet>,
     /// The cluster's cached feature level, which only increases.
     level: AtomicU16,
 }
@@ -157,38 +157,38 @@ struct ClientInner {
 impl Metadata {
     /// Connects to the cluster, loads the cluster map and the config (buckets and users), and
     /// starts a background task that keeps both up to date.
-    pub fn connect(config: MetadataConfig) -> BoxFuture<'static, Result<Self, MetadataError>> {
-        Self::connect_with_scope(config, ConfigScope::Full)
+    pub fn connect(options: MetadataConfig) -> BoxFuture<'static, Result<Self, MetadataError>> {
+        Self::connect_with_scope(options, ConfigScope::Full)
     }
 
     /// Like [`Metadata::connect`], but loads and refreshes only the part of the config that `scope`
     /// selects.
     pub fn connect_with_scope(
-        config: MetadataConfig,
+        options: MetadataConfig,
         scope: ConfigScope,
     ) -> BoxFuture<'static, Result<Self, MetadataError>> {
         Box::pin(async move {
-            let metadata = Self::unconnected_with_scope(&config, scope);
+            let metadata = Self::unconnected_with_scope(&options, scope);
             metadata.refresh_config().await?;
             metadata.refresh_map().await?;
             metadata.refresh_level().await?;
-            tokio::spawn(follow::run(Arc::downgrade(&metadata.shared)));
+            tokio::spawn(follow::poll_for_changes(Arc::downgrade(&metadata.inner)));
             Ok(metadata)
         })
     }
 
     /// Creates a handle without contacting the cluster. Its map and config stay empty until
     /// refreshed, and it loads only the part of the config that is needed to route requests.
-    pub fn unconnected(config: &MetadataConfig) -> Self {
-        Self::unconnected_with_scope(config, ConfigScope::RoutingOnly)
+    pub fn unconnected(options: &MetadataConfig) -> Self {
+        Self::unconnected_with_scope(options, ConfigScope::RoutingOnly)
     }
 
     /// Like [`Self::unconnected`], but loads the part of the config that `scope` selects.
-    pub fn unconnected_with_scope(config: &MetadataConfig, scope: ConfigScope) -> Self {
-        let shared = ClientInner {
-            router: Router::new(config),
+    pub fn unconnected_with_scope(options: &MetadataConfig, scope: ConfigScope) -> Self {
+        let inner = ClientInner {
+            router: Router::new(options),
             map: ArcSwap::from_pointee(ClusterMap::default()),
-            epoch: watch::Sender::default(),
+            epoch_sender: watch::Sender::default(),
             config: ArcSwap::from_pointee(Config::default()),
             config_changes: watch::Sender::default(),
             config_scope: scope,
@@ -197,21 +197,21 @@ impl Metadata {
             level: AtomicU16::new(Level::FIRST.0),
         };
         Self {
-            shared: Arc::new(shared),
+            inner: Arc::new(inner),
         }
     }
 
     /// Returns the cached map.
     pub fn map(&self) -> Arc<ClusterMap> {
-        self.shared.map.load_full()
+        self.inner.map.load_full()
     }
 
     /// Waits for a map newer than `epoch`.
     pub async fn wait_for_map_after(&self, epoch: Epoch) -> Arc<ClusterMap> {
         // This cannot fail, because `self` keeps the sender alive.
         let _ = self
-            .shared
-            .epoch
+            .inner
+            .epoch_sender
             .subscribe()
             .wait_for(|current_epoch| *current_epoch > epoch)
             .await;
@@ -223,9 +223,9 @@ impl Metadata {
         let Some(map) = self.fetch_newer_map().await? else {
             return Ok(self.map());
         };
-        replace_if_newer(&self.shared.map, map, |map| map.epoch);
+        replace_if_newer(&self.inner.map, map, |map| map.epoch);
         let map = self.map();
-        self.shared.epoch.send_if_modified(|current_epoch| {
+        self.inner.epoch_sender.send_if_modified(|current_epoch| {
             std::mem::replace(current_epoch, map.epoch.max(*current_epoch)) < map.epoch
         });
         Ok(map)
@@ -233,12 +233,12 @@ impl Metadata {
 
     /// Returns a receiver that is notified whenever the cached config may have changed.
     pub fn watch_config(&self) -> watch::Receiver<()> {
-        self.shared.config_changes.subscribe()
+        self.inner.config_changes.subscribe()
     }
 
     /// Returns the cached config.
     pub fn config(&self) -> Arc<Config> {
-        self.shared.config.load_full()
+        self.inner.config.load_full()
     }
 
     /// Sends a command to group 0 (the cluster configuration group). If the change concerns the
@@ -263,7 +263,7 @@ impl Metadata {
         {
             let uses_legacy_size_limits = self.level() < CONFIG_ENTRIES_LEVEL;
             return Ok(Err(if uses_legacy_size_limits {
-                ClusterRejection::SettingTooLong
+                ClusterRejection::ConfigTooLarge
             } else {
                 ClusterRejection::BucketSettingsTooLarge
             }));
@@ -284,9 +284,9 @@ impl Metadata {
         command: ClusterCommand,
     ) -> Result<ClusterReply, MetadataError> {
         let envelope = ClusterEnvelope { id, command };
-        self.shared
+        self.inner
             .router
-            .command(Kind::ClusterCommand, MetaGroupId(0), &envelope)
+            .send_command(FrameKind::ClusterCommand, MetaGroupId(0), &envelope)
             .await
     }
 
@@ -304,9 +304,9 @@ impl Metadata {
         &self,
         query: ClusterQuery,
     ) -> Result<ClusterResponse, MetadataError> {
-        self.shared
+        self.inner
             .router
-            .read(Kind::ClusterQuery, MetaGroupId(0), &query)
+            .read(FrameKind::ClusterQuery, MetaGroupId(0), &query)
             .await
     }
 
@@ -315,7 +315,7 @@ impl Metadata {
     /// At feature level 1, a heartbeat with `is_opening` fails with
     /// [`MetadataError::FeatureLevelTooLow`], because the leader would ignore the flag and mark the
     /// node as up.
-    pub async fn heartbeat(
+    pub async fn send_heartbeat(
         &self,
         heartbeat: Heartbeat,
     ) -> Result<HeartbeatResponse, MetadataError> {
@@ -329,12 +329,12 @@ impl Metadata {
         let timeout_error = MetadataError::Unavailable(
             "timed out waiting for the response to a heartbeat".to_owned(),
         );
-        let timeout = self.shared.router.timeout().min(HEARTBEAT_TIMEOUT.scaled());
+        let timeout = self.inner.router.timeout().min(HEARTBEAT_TIMEOUT.scaled());
         let heartbeat = AtLevel(feature_level, &heartbeat);
-        self.shared
+        self.inner
             .router
-            .request(
-                Kind::Heartbeat,
+            .send_to_leader(
+                FrameKind::Heartbeat,
                 MetaGroupId(0),
                 &heartbeat,
                 timeout,
@@ -366,6 +366,6 @@ fn replace_if_newer<T, V: Ord>(
     });
 }
 
-fn invalid_response() -> MetadataError {
+fn invalid_response_error() -> MetadataError {
     MetadataError::Rejected("failed to decode the metadata service's response".to_owned())
 }

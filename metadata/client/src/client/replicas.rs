@@ -3,7 +3,7 @@
 
 use super::Metadata;
 use super::members::{STATUS_TIMEOUT, query_replica};
-use crate::net::{Kind, Link, MembersRequest, VersionedMembers};
+use crate::net::{FrameKind, Link, MembersRequest, VersionedMembers};
 use std::collections::BTreeMap;
 use tenfour_types::{HostPort, Level, Scaled};
 use tokio::sync::watch;
@@ -13,7 +13,7 @@ const MEMBERSHIP_LOG_ID_LEVEL: Level = Level(3);
 
 /// The members of the metadata service.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Replicas {
+pub struct ReplicaSet {
     /// Term and index of the Raft membership entry. Used to discard stale responses, since a
     /// removed replica keeps reporting an older membership.
     membership_log_id: (u64, u64),
@@ -24,14 +24,14 @@ pub struct Replicas {
 impl Metadata {
     /// Subscribes to the newest known set of replicas. The set is empty until a replica has
     /// reported the membership.
-    pub fn replicas(&self) -> watch::Receiver<Replicas> {
-        self.shared.replicas.subscribe()
+    pub fn watch_replicas(&self) -> watch::Receiver<ReplicaSet> {
+        self.inner.replicas.subscribe()
     }
 
     /// Asks each connected replica for the current membership. Opens no new connections.
     pub(super) async fn discover_replicas(&self) {
         for link in self
-            .shared
+            .inner
             .router
             .links()
             .iter()
@@ -48,24 +48,25 @@ impl Metadata {
             return;
         };
         let timeout = STATUS_TIMEOUT.scaled();
-        let response: Option<VersionedMembers> =
-            if connection.max_feature_level < MEMBERSHIP_LOG_ID_LEVEL {
-                let members =
-                    query_replica(link, Kind::Members, 0, &MembersRequest::List, timeout).await;
-                members.map(|members| VersionedMembers {
-                    membership_log_id: (0, 0),
-                    members,
-                })
-            } else {
-                query_replica(
-                    link,
-                    Kind::Members,
-                    0,
-                    &MembersRequest::ListVersioned,
-                    timeout,
-                )
-                .await
-            };
+        let response: Option<VersionedMembers> = if connection.max_feature_level
+            < MEMBERSHIP_LOG_ID_LEVEL
+        {
+            let members =
+                query_replica(link, FrameKind::Members, 0, &MembersRequest::List, timeout).await;
+            members.map(|members| VersionedMembers {
+                membership_log_id: (0, 0),
+                members,
+            })
+        } else {
+            query_replica(
+                link,
+                FrameKind::Members,
+                0,
+                &MembersRequest::ListVersioned,
+                timeout,
+            )
+            .await
+        };
         let Some(VersionedMembers {
             membership_log_id,
             members,
@@ -76,17 +77,17 @@ impl Metadata {
         let addresses = members
             .into_iter()
             .filter_map(|(id, address)| Some((id, address.parse().ok()?)));
-        let reported_replicas = Replicas {
+        let reported_replicas = ReplicaSet {
             membership_log_id,
             addresses: addresses.collect(),
         };
-        self.shared
+        self.inner
             .router
             .raise_learned_address_limit(reported_replicas.addresses.len());
         for address in reported_replicas.addresses.values() {
-            self.shared.router.add_address(address);
+            self.inner.router.add_address(address);
         }
-        self.shared.replicas.send_if_modified(|current_replicas| {
+        self.inner.replicas.send_if_modified(|current_replicas| {
             let is_newer = current_replicas.membership_log_id < reported_replicas.membership_log_id;
             if is_newer {
                 *current_replicas = reported_replicas;

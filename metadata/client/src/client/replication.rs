@@ -2,7 +2,7 @@
 
 use crate::api::index::replication::{BACKLOGS_MAX, BacklogView, QueueChange, TaskPage, TaskState};
 use crate::api::{Envelope, IndexCommand, IndexQuery, IndexReply, IndexResponse};
-use crate::client::{Metadata, MetadataError, invalid_response};
+use crate::client::{Metadata, MetadataError, invalid_response_error};
 use tenfour_types::{BucketId, CommandId, ConfigVersion, LeaseId, MetaGroupId};
 
 impl Metadata {
@@ -13,10 +13,15 @@ impl Metadata {
     ) -> Result<Vec<BacklogView>, MetadataError> {
         let mut backlogs = Vec::<BacklogView>::new();
         loop {
-            let after = backlogs.last().map(|view| view.bucket);
-            let response = self.query(group, IndexQuery::ReplicationBacklogs { after });
+            let after_bucket = backlogs.last().map(|view| view.bucket);
+            let response = self.query(
+                group,
+                IndexQuery::ReplicationBacklogs {
+                    after: after_bucket,
+                },
+            );
             let IndexResponse::ReplicationBacklogs(page) = response.await?.response else {
-                return Err(invalid_response());
+                return Err(invalid_response_error());
             };
             let is_last_page = page.len() < BACKLOGS_MAX;
             backlogs.extend(page);
@@ -33,26 +38,26 @@ impl Metadata {
         group: MetaGroupId,
         bucket: BucketId,
         state: TaskState,
-        after: Option<Vec<u8>>,
+        cursor: Option<Vec<u8>>,
     ) -> Result<(TaskPage, ConfigVersion), MetadataError> {
         let query = IndexQuery::ReplicationTasks {
             bucket,
             state,
-            after,
+            after: cursor,
         };
         let response = self.query(group, query).await?;
         match response.response {
             IndexResponse::ReplicationTasks(page) => Ok((page, response.config)),
-            _ => Err(invalid_response()),
+            _ => Err(invalid_response_error()),
         }
     }
 
-    /// Changes a bucket's queue. `config` is the version of the bucket settings that the change is
+    /// Changes a bucket's queue. `config_version` is the version of the bucket settings that the change is
     /// based on.
     pub async fn change_replication_queue(
         &self,
         group: MetaGroupId,
-        config: ConfigVersion,
+        config_version: ConfigVersion,
         bucket: BucketId,
         change: QueueChange,
     ) -> Result<IndexReply, MetadataError> {
@@ -61,7 +66,7 @@ impl Metadata {
                 lease: LeaseId(0),
                 sequence: 0,
             },
-            config,
+            config: config_version,
             command: IndexCommand::ChangeReplicationQueue { bucket, change },
         };
         self.commit(group, envelope).await

@@ -9,7 +9,7 @@
 
 use crate::client::{MetadataConfig, MetadataError};
 use crate::net::{
-    ATTEMPT_TIMEOUT, ExpectedPeer, Frame, Hello, Identity, Kind, Link, LinkError, Role,
+    ATTEMPT_TIMEOUT, ExpectedPeer, Frame, FrameKind, Hello, Identity, Link, LinkError, Role,
 };
 use parking_lot::RwLock;
 use serde::Serialize;
@@ -72,7 +72,7 @@ impl Router {
     pub(super) fn new(config: &MetadataConfig) -> Self {
         let hello = Hello::new(config.cluster, Role::Client);
         let identity = Identity::new(config.cluster_key.clone(), hello);
-        let links = config.peers.iter().map(|peer| {
+        let links = config.replica_addresses.iter().map(|peer| {
             Arc::new(Link::new(
                 peer.clone(),
                 identity.clone(),
@@ -94,13 +94,13 @@ impl Router {
     }
 
     /// Retransmits a command until it is applied or rejected, or the timeout expires.
-    pub(super) async fn command<T: DeserializeOwned>(
+    pub(super) async fn send_command<T: DeserializeOwned>(
         &self,
-        kind: Kind,
+        kind: FrameKind,
         group: MetaGroupId,
         request: &impl Serialize,
     ) -> Result<T, MetadataError> {
-        self.request(
+        self.send_to_leader(
             kind,
             group,
             request,
@@ -113,14 +113,14 @@ impl Router {
     /// Retries a read until it succeeds or is rejected, or the timeout expires.
     pub(super) async fn read<T: DeserializeOwned>(
         &self,
-        kind: Kind,
+        kind: FrameKind,
         group: MetaGroupId,
         request: &impl Serialize,
     ) -> Result<T, MetadataError> {
         let timeout_error = MetadataError::Unavailable(
             "timed out waiting for a response from a metadata replica".to_owned(),
         );
-        self.request(kind, group, request, self.timeout, timeout_error)
+        self.send_to_leader(kind, group, request, self.timeout, timeout_error)
             .await
     }
 
@@ -130,9 +130,9 @@ impl Router {
     /// Passing [`MetadataError::OutcomeUnknown`] as `timeout_error` marks the request as a command.
     /// Once a command may have been received, any later error is also reported as an unknown
     /// outcome.
-    pub(super) async fn request<T: DeserializeOwned>(
+    pub(super) async fn send_to_leader<T: DeserializeOwned>(
         &self,
-        kind: Kind,
+        kind: FrameKind,
         group: MetaGroupId,
         request: &impl Serialize,
         timeout: Duration,
@@ -180,7 +180,7 @@ impl Router {
                     return frame.decode_extensible().ok_or(if is_command {
                         timeout_error
                     } else {
-                        super::invalid_response()
+                        super::invalid_response_error()
                     });
                 }
                 // Even if this attempt was rejected, an earlier attempt whose response was lost may
@@ -230,15 +230,15 @@ impl Router {
     async fn send_to_replica(
         &self,
         link: &Link,
-        kind: Kind,
+        kind: FrameKind,
         group: MetaGroupId,
         request: &impl Serialize,
         remaining_time: Duration,
     ) -> Result<AttemptOutcome, MetadataError> {
         let attempt_timeout = remaining_time.min(match kind {
-            Kind::ClusterCommand => CLUSTER_ATTEMPT_TIMEOUT.scaled(),
-            Kind::Members => MEMBERS_ATTEMPT_TIMEOUT.scaled(),
-            Kind::Heartbeat => HEARTBEAT_ATTEMPT_TIMEOUT.scaled(),
+            FrameKind::ClusterCommand => CLUSTER_ATTEMPT_TIMEOUT.scaled(),
+            FrameKind::Members => MEMBERS_ATTEMPT_TIMEOUT.scaled(),
+            FrameKind::Heartbeat => HEARTBEAT_ATTEMPT_TIMEOUT.scaled(),
             _ => ATTEMPT_TIMEOUT.scaled(),
         });
         let connection = match tokio::time::timeout(attempt_timeout, link.get_or_connect()).await {
@@ -275,18 +275,18 @@ impl Router {
             Err(error) => return Ok(AttemptOutcome::TryAnotherReplica(None, error.to_string())),
         };
         Ok(match frame.kind {
-            Kind::Success => AttemptOutcome::Response(frame),
-            Kind::NotLeader => {
+            FrameKind::Success => AttemptOutcome::Response(frame),
+            FrameKind::NotLeader => {
                 let leader: Option<(u64, String)> = frame.decode().flatten();
-                let position =
+                let leader_position =
                     leader.and_then(|(id, address)| self.find_or_add_replica(id, &address));
                 AttemptOutcome::TryAnotherReplica(
-                    position,
+                    leader_position,
                     "the metadata group has no leader".to_owned(),
                 )
             }
-            Kind::OutcomeUnknown => AttemptOutcome::OutcomeUnknown,
-            Kind::Busy => AttemptOutcome::TryAnotherReplica(
+            FrameKind::OutcomeUnknown => AttemptOutcome::OutcomeUnknown,
+            FrameKind::Busy => AttemptOutcome::TryAnotherReplica(
                 None,
                 "too many requests are queued on the metadata replica".to_owned(),
             ),
@@ -418,14 +418,20 @@ mod tests {
 
     const CLUSTER: ClusterId = ClusterId([3; 16]);
 
-    /// Starts a mock replica that responds to every request with a frame of kind `response` and the
-    /// body "no". If `response` is `None`, it disconnects instead.
-    async fn spawn_mock_replica(id: u64, response: Option<Kind>) -> SocketAddr {
+    /// Starts a mock replica that responds to every request with a frame of kind `response_kind` and the
+    /// body "no". If `response_kind` is `None`, it disconnects instead.
+    async fn spawn_mock_replica(replica_id: u64, response_kind: Option<FrameKind>) -> SocketAddr {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         tokio::spawn(async move {
             while let Ok((mut stream, _)) = listener.accept().await {
-                let hello = Hello::new(CLUSTER, Role::Replica { id, incarnation: 1 });
+                let hello = Hello::new(
+                    CLUSTER,
+                    Role::Replica {
+                        id: replica_id,
+                        incarnation: 1,
+                    },
+                );
                 let key = ClusterKey::from_bytes([7; 32]);
                 handshake::accept(&mut stream, &key, &hello.to_bytes())
                     .await
@@ -436,8 +442,10 @@ mod tests {
                     Outbox::new(write_half, None),
                 );
                 while let Ok(Some(frame)) = frames.next().await {
-                    let Some(kind) = response else { break };
-                    outbox.enqueue(|out| Frame::write(out, frame.id, kind, frame.group, &"no"));
+                    let Some(kind) = response_kind else { break };
+                    outbox.enqueue(|out| {
+                        Frame::write(out, frame.request_id, kind, frame.group, &"no")
+                    });
                     outbox.try_flush();
                 }
             }
@@ -473,7 +481,7 @@ mod tests {
     async fn heartbeat_fails_over_from_unresponsive_leader() {
         let peers = vec![
             spawn_silent_replica().await,
-            spawn_mock_replica(2, Some(Kind::Success)).await,
+            spawn_mock_replica(2, Some(FrameKind::Success)).await,
         ];
         let router = Router::new(&MetadataConfig::new(
             CLUSTER,
@@ -483,7 +491,13 @@ mod tests {
         let timeout_error = MetadataError::Unavailable("late".to_owned());
         let timeout = crate::client::HEARTBEAT_TIMEOUT;
         let response = router
-            .request::<String>(Kind::Heartbeat, MetaGroupId(0), &1, timeout, timeout_error)
+            .send_to_leader::<String>(
+                FrameKind::Heartbeat,
+                MetaGroupId(0),
+                &1,
+                timeout,
+                timeout_error,
+            )
             .await;
         assert_eq!(response, Ok("no".to_owned()));
         assert_eq!(
@@ -494,12 +508,12 @@ mod tests {
     }
 
     async fn request_error_with_mock_replicas(
-        responses: [Option<Kind>; 2],
+        response_kinds: [Option<FrameKind>; 2],
         timeout_error: MetadataError,
     ) -> MetadataError {
         let peers = vec![
-            spawn_mock_replica(1, responses[0]).await,
-            spawn_mock_replica(2, responses[1]).await,
+            spawn_mock_replica(1, response_kinds[0]).await,
+            spawn_mock_replica(2, response_kinds[1]).await,
         ];
         let router = Router::new(&MetadataConfig::new(
             CLUSTER,
@@ -508,7 +522,13 @@ mod tests {
         ));
         let timeout = Duration::from_secs(5);
         router
-            .request::<bool>(Kind::Commit, MetaGroupId(1), &1, timeout, timeout_error)
+            .send_to_leader::<bool>(
+                FrameKind::Commit,
+                MetaGroupId(1),
+                &1,
+                timeout,
+                timeout_error,
+            )
             .await
             .unwrap_err()
     }
@@ -518,18 +538,20 @@ mod tests {
         let outcome_unknown = || MetadataError::OutcomeUnknown;
         let rejected_error = MetadataError::Rejected("no".to_owned());
         assert_eq!(
-            request_error_with_mock_replicas([None, Some(Kind::Rejected)], outcome_unknown()).await,
+            request_error_with_mock_replicas([None, Some(FrameKind::Rejected)], outcome_unknown())
+                .await,
             outcome_unknown()
         );
         assert_eq!(
-            request_error_with_mock_replicas([Some(Kind::Rejected), None], outcome_unknown()).await,
+            request_error_with_mock_replicas([Some(FrameKind::Rejected), None], outcome_unknown())
+                .await,
             rejected_error
         );
         // The reply cannot be decoded as a `bool`, but it shows that the command was applied. The
         // outcome is therefore unknown, not a failure.
         assert_eq!(
             request_error_with_mock_replicas(
-                [Some(Kind::NotLeader), Some(Kind::Success)],
+                [Some(FrameKind::NotLeader), Some(FrameKind::Success)],
                 outcome_unknown()
             )
             .await,
@@ -538,21 +560,23 @@ mod tests {
         // A read never has an unknown outcome.
         let timeout_error = MetadataError::Unavailable("late".to_owned());
         assert_eq!(
-            request_error_with_mock_replicas([None, Some(Kind::Rejected)], timeout_error).await,
+            request_error_with_mock_replicas([None, Some(FrameKind::Rejected)], timeout_error)
+                .await,
             rejected_error
         );
     }
 
     #[tokio::test]
     async fn address_eviction_keeps_newest_and_connected_replicas() {
-        let connected_address = spawn_mock_replica(1, Some(Kind::Success)).await;
+        let configured_address = spawn_mock_replica(1, Some(FrameKind::Success)).await;
         let config = MetadataConfig::new(
             CLUSTER,
             ClusterKey::from_bytes([7; 32]),
-            vec![connected_address],
+            vec![configured_address],
         );
         let router = Router::new(&config);
-        let retained_address = HostPort::from(spawn_mock_replica(2, Some(Kind::Success)).await);
+        let retained_address =
+            HostPort::from(spawn_mock_replica(2, Some(FrameKind::Success)).await);
         let connection = router
             .link_at(router.add_address(&retained_address))
             .get_or_connect()
@@ -576,7 +600,7 @@ mod tests {
         let links = router.links();
         assert_eq!(
             (links.len(), links[0].address()),
-            (1 + LEARNED_ADDRESSES_MAX, &connected_address.into())
+            (1 + LEARNED_ADDRESSES_MAX, &configured_address.into())
         );
     }
 }

@@ -12,7 +12,7 @@ const LAG_ENTRIES_MAX: u64 = 5_000;
 pub struct GroupStatus {
     pub group: MetaGroupId,
     /// The leader that the replica follows.
-    pub leader: Option<u64>,
+    pub leader_id: Option<u64>,
     /// The replica's current term.
     pub term: u64,
     pub voters: Vec<u64>,
@@ -28,7 +28,7 @@ pub struct GroupStatus {
 /// The status of all Raft groups, as reported by one replica.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ReplicaStatus {
-    pub replica: u64,
+    pub replica_id: u64,
     /// Ordered by group id.
     pub groups: Vec<GroupStatus>,
 }
@@ -39,13 +39,13 @@ pub struct MetadataStatus {
     pub replicas: Vec<(HostPort, ReplicaStatus)>,
     /// Addresses that did not respond. Addresses that are known to belong to no current member are
     /// omitted.
-    pub unreachable: Vec<HostPort>,
+    pub unreachable_addresses: Vec<HostPort>,
 }
 
 impl MetadataStatus {
     /// Returns the group's status as reported by its leader. If no leader responded, uses the
     /// replica with the highest term and applied index.
-    pub fn group(&self, group: MetaGroupId) -> Option<&GroupStatus> {
+    pub fn group_status(&self, group: MetaGroupId) -> Option<&GroupStatus> {
         self.most_authoritative_status(group)
             .map(|(_, group_status)| group_status)
     }
@@ -54,12 +54,12 @@ impl MetadataStatus {
     /// leader does not count.
     pub fn leader(&self, group: MetaGroupId) -> Option<u64> {
         self.most_authoritative_status(group)
-            .filter(|(replica, group_status)| group_status.leader == Some(*replica))
-            .map(|(replica, _)| replica)
+            .filter(|(replica_id, group_status)| group_status.leader_id == Some(*replica_id))
+            .map(|(replica_id, _)| replica_id)
     }
 
-    /// Returns the status of each group, as chosen by [`MetadataStatus::group`].
-    pub fn groups(&self) -> impl Iterator<Item = &GroupStatus> {
+    /// Returns the status of each group, as chosen by [`MetadataStatus::group_status`].
+    pub fn group_statuses(&self) -> impl Iterator<Item = &GroupStatus> {
         let group_statuses = self
             .replicas
             .iter()
@@ -67,7 +67,9 @@ impl MetadataStatus {
         let groups: BTreeSet<MetaGroupId> = group_statuses
             .map(|group_status| group_status.group)
             .collect();
-        groups.into_iter().filter_map(|group| self.group(group))
+        groups
+            .into_iter()
+            .filter_map(|group| self.group_status(group))
     }
 
     /// Returns the leader's applied index and the voters of each group that has a leader.
@@ -75,7 +77,7 @@ impl MetadataStatus {
         &self,
     ) -> BTreeMap<MetaGroupId, (u64, Vec<u64>)> {
         let groups_with_leader = self
-            .groups()
+            .group_statuses()
             .filter(|group_status| self.leader(group_status.group).is_some());
         groups_with_leader
             .map(|group_status| {
@@ -93,16 +95,16 @@ impl MetadataStatus {
                 .groups
                 .iter()
                 .filter(move |group_status| group_status.group == group)
-                .map(|group_status| (replica.replica, group_status))
+                .map(|group_status| (replica.replica_id, group_status))
         });
         // A higher term alone does not depose a leader: an isolated candidate has one too.
         let newest_leader_term = group_statuses
             .clone()
-            .filter_map(|(_, group_status)| group_status.leader.map(|_| group_status.term))
+            .filter_map(|(_, group_status)| group_status.leader_id.map(|_| group_status.term))
             .max();
-        group_statuses.max_by_key(|(replica, group_status)| {
+        group_statuses.max_by_key(|(replica_id, group_status)| {
             (
-                group_status.leader == Some(*replica)
+                group_status.leader_id == Some(*replica_id)
                     && Some(group_status.term) == newest_leader_term,
                 group_status.term,
                 group_status.applied_index,
@@ -113,7 +115,7 @@ impl MetadataStatus {
     /// Returns how many more replicas can fail before some group loses its majority, or `None` if a
     /// group has already lost its majority.
     pub fn tolerated_failures(&self) -> Option<usize> {
-        self.groups()
+        self.group_statuses()
             .map(|group_status| {
                 self.count_current_and_lagging_voters(group_status)
                     .0
@@ -140,11 +142,11 @@ impl MetadataStatus {
             0
         };
         // A replica with several addresses is listed once per address; use its first entry.
-        let applied_index_of = |voter: &u64| {
+        let applied_index_of = |voter_id: &u64| {
             let (_, replica) = self
                 .replicas
                 .iter()
-                .find(|(_, replica)| replica.replica == *voter)?;
+                .find(|(_, replica)| replica.replica_id == *voter_id)?;
             let group_status = replica
                 .groups
                 .iter()
@@ -172,10 +174,10 @@ mod tests {
 
     #[test]
     fn leader_is_deposed_by_a_newer_leader_but_not_by_a_candidate() {
-        let replica_entry = |replica: u64, leader: Option<u64>, term: u64| {
+        let replica_entry = |replica_id: u64, leader: Option<u64>, term: u64| {
             let groups = vec![GroupStatus {
                 group: MetaGroupId(1),
-                leader,
+                leader_id: leader,
                 term,
                 voters: vec![1, 2, 3],
                 learners: Vec::new(),
@@ -185,7 +187,7 @@ mod tests {
             }];
             (
                 ([127, 0, 0, 1], 1).into(),
-                ReplicaStatus { replica, groups },
+                ReplicaStatus { replica_id, groups },
             )
         };
         for (leader_in_term_2, expected_leader) in [(Some(3), None), (None, Some(1))] {
@@ -194,7 +196,7 @@ mod tests {
                     replica_entry(1, Some(1), 1),
                     replica_entry(2, leader_in_term_2, 2),
                 ],
-                unreachable: Vec::new(),
+                unreachable_addresses: Vec::new(),
             };
             assert_eq!(status.leader(MetaGroupId(1)), expected_leader);
         }
@@ -204,7 +206,7 @@ mod tests {
     fn lagging_voter_does_not_count_towards_quorum() {
         let group_status = |applied_index| GroupStatus {
             group: MetaGroupId(1),
-            leader: Some(1),
+            leader_id: Some(1),
             term: 1,
             voters: vec![1, 2, 3],
             learners: Vec::new(),
@@ -213,22 +215,22 @@ mod tests {
             purged_index: 0,
         };
         let status_with_indexes = |applied_indexes: [u64; 3]| {
-            let make_replica_entry = |(applied_index, replica)| {
+            let make_replica_entry = |(applied_index, replica_id)| {
                 (
                     ([127, 0, 0, 1], 1).into(),
                     ReplicaStatus {
-                        replica,
+                        replica_id,
                         groups: vec![group_status(applied_index)],
                     },
                 )
             };
             // The first replica has two addresses.
-            let replicas = [(applied_indexes[0], 1)]
+            let applied_indexes_and_ids = [(applied_indexes[0], 1)]
                 .into_iter()
                 .chain(applied_indexes.into_iter().zip(1..));
             MetadataStatus {
-                replicas: replicas.map(make_replica_entry).collect(),
-                unreachable: Vec::new(),
+                replicas: applied_indexes_and_ids.map(make_replica_entry).collect(),
+                unreachable_addresses: Vec::new(),
             }
         };
         let caught_up_status = status_with_indexes([90_000, 90_002, 90_000]);
@@ -255,7 +257,7 @@ mod tests {
         leaderless_status
             .replicas
             .iter_mut()
-            .for_each(|(_, replica)| replica.groups[0].leader = None);
+            .for_each(|(_, replica)| replica.groups[0].leader_id = None);
         assert_eq!(
             leaderless_status.count_current_and_lagging_voters(&group_status(90_000)),
             (3, 0)

@@ -50,10 +50,11 @@ fn newest_journal(database_dir: &Path) -> io::Result<Option<PathBuf>> {
     let mut newest_number_and_path = None;
     for entry in fs::read_dir(database_dir)? {
         let path = entry?.path();
-        let number = path
+        let journal_number = path
             .file_name()
             .and_then(|name| name.to_str()?.strip_suffix(".jnl")?.parse::<u64>().ok());
-        newest_number_and_path = newest_number_and_path.max(number.map(|number| (number, path)));
+        newest_number_and_path =
+            newest_number_and_path.max(journal_number.map(|journal_number| (journal_number, path)));
     }
     Ok(newest_number_and_path.map(|(_, path)| path))
 }
@@ -91,11 +92,11 @@ pub fn intact_prefix_bytes(input: impl Read) -> io::Result<u64> {
     Ok(intact_len)
 }
 
-/// Reads one batch, or returns `None` if it is not intact. Sets `sequence` to the batch's sequence
+/// Reads one batch, or returns `None` if it is not intact. Sets `sequence_number` to the batch's sequence
 /// number, if that could be read.
 fn read_batch(
     reader: &mut CountingReader<impl Read>,
-    sequence: &mut Option<u64>,
+    sequence_number: &mut Option<u64>,
 ) -> io::Result<Option<()>> {
     let Some([TAG_START]) = reader.read_array()? else {
         return Ok(None);
@@ -103,7 +104,7 @@ fn read_batch(
     let Some(item_count) = reader.read_array::<4>()?.map(u32::from_le_bytes) else {
         return Ok(None);
     };
-    *sequence = reader.read_array::<8>()?.map(u64::from_le_bytes);
+    *sequence_number = reader.read_array::<8>()?.map(u64::from_le_bytes);
     let mut hasher = Xxh3::new();
     for _ in 0..item_count {
         if read_item(reader, &mut hasher)?.is_none() {
@@ -127,10 +128,10 @@ fn read_item(reader: &mut CountingReader<impl Read>, hasher: &mut Xxh3) -> io::R
     };
     hasher.update(&[tag]);
     if tag == TAG_CLEAR {
-        let Some(keyspace) = reader.read_array::<8>()? else {
+        let Some(keyspace_id) = reader.read_array::<8>()? else {
             return Ok(None);
         };
-        hasher.update(&keyspace);
+        hasher.update(&keyspace_id);
         return Ok(Some(()));
     }
     let header = if tag == TAG_ITEM {

@@ -64,13 +64,13 @@ fn check_table_list(keyspace_dir: &Path) -> io::Result<BTreeSet<u64>> {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(BTreeSet::new()),
         read_result => read_result?,
     };
-    let Some((table_list_number, rest)) = current_file_bytes.split_first_chunk() else {
+    let Some((list_number_bytes, rest)) = current_file_bytes.split_first_chunk() else {
         return Err(corruption_error(keyspace_dir));
     };
     let Some((checksum, [0])) = rest.split_first_chunk() else {
         return Err(corruption_error(keyspace_dir));
     };
-    let list_path = keyspace_dir.join(format!("v{}", u64::from_le_bytes(*table_list_number)));
+    let list_path = keyspace_dir.join(format!("v{}", u64::from_le_bytes(*list_number_bytes)));
     let list_bytes = fs::read(&list_path)?;
     let is_intact = xxh3_128(&list_bytes) == u128::from_le_bytes(*checksum);
     is_intact
@@ -86,23 +86,23 @@ fn parse_table_ids(list_bytes: &[u8]) -> Option<BTreeSet<u64>> {
         .strip_prefix(TRAILER_MAGIC)?
         .get(16..)?
         .first_chunk()?;
-    let mut sections = list_bytes
+    let mut section_entries = list_bytes
         .get(u64::from_le_bytes(*toc_offset) as usize..)?
         .strip_prefix(b"TOC!")?;
     let mut tables_section: &[u8] = &[];
-    for _ in 0..u32::from_le_bytes(take_array(&mut sections)?) {
+    for _ in 0..u32::from_le_bytes(take_array(&mut section_entries)?) {
         let (section_offset, section_len) = (
-            u64::from_le_bytes(take_array(&mut sections)?),
-            u64::from_le_bytes(take_array(&mut sections)?),
+            u64::from_le_bytes(take_array(&mut section_entries)?),
+            u64::from_le_bytes(take_array(&mut section_entries)?),
         );
-        let name_len = u16::from_le_bytes(take_array(&mut sections)?);
-        let (name, rest) = sections.split_at_checked(name_len.into())?;
+        let name_len = u16::from_le_bytes(take_array(&mut section_entries)?);
+        let (name, rest) = section_entries.split_at_checked(name_len.into())?;
         if name == b"tables" {
             tables_section = list_bytes
                 .get(section_offset as usize..)?
                 .get(..section_len as usize)?;
         }
-        sections = rest;
+        section_entries = rest;
     }
     let mut table_ids = BTreeSet::new();
     let [level_count] = take_array(&mut tables_section)?;
@@ -141,12 +141,12 @@ fn check_table_of_contents(table_path: &Path) -> io::Result<()> {
     let Some((offset_bytes, _)) = fields.split_first_chunk() else {
         return Ok(());
     };
-    let table_of_contents_offset = u64::from_le_bytes(*offset_bytes);
+    let toc_offset = u64::from_le_bytes(*offset_bytes);
     let toc_len = trailer_offset
-        .checked_sub(table_of_contents_offset)
-        .filter(|contents_len| *contents_len <= TABLE_OF_CONTENTS_BYTES_MAX);
+        .checked_sub(toc_offset)
+        .filter(|toc_len| *toc_len <= TABLE_OF_CONTENTS_BYTES_MAX);
     let mut toc_bytes = vec![0; toc_len.ok_or_else(|| corruption_error(table_path))? as usize];
-    file.read_exact_at(&mut toc_bytes, table_of_contents_offset)?;
+    file.read_exact_at(&mut toc_bytes, toc_offset)?;
     match xxh3_128(&toc_bytes) == u128::from_le_bytes(*checksum) {
         true => Ok(()),
         false => Err(corruption_error(table_path)),
@@ -210,8 +210,8 @@ mod tests {
             fs::write(path, original_bytes).unwrap();
         }
         let mut half_written_table = fs::read(&table_path).unwrap();
-        let contents_offset = half_written_table.len() - 60;
-        half_written_table[contents_offset..contents_offset + 8].fill(0);
+        let toc_offset = half_written_table.len() - 60;
+        half_written_table[toc_offset..toc_offset + 8].fill(0);
         fs::write(table_path.with_file_name("77"), half_written_table).unwrap();
         check_tables(dir.path())
             .expect("a damaged table that is not in the table list should be ignored");

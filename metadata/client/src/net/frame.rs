@@ -24,7 +24,7 @@ const READ_BUFFER_BYTES: usize = 32 << 10;
 /// The type of a request or response.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
-pub enum Kind {
+pub enum FrameKind {
     /// Between replicas: log entries or a heartbeat from a group's leader.
     Append = 1,
     /// Between replicas: a candidate's vote request.
@@ -83,36 +83,36 @@ pub enum Kind {
     Busy = 68,
 }
 
-impl Kind {
+impl FrameKind {
     pub(crate) fn from_byte(byte: u8) -> Option<Self> {
-        const ALL_KINDS: [Kind; 27] = [
-            Kind::Append,
-            Kind::Vote,
-            Kind::SnapshotBegin,
-            Kind::SnapshotChunk,
-            Kind::SnapshotEnd,
-            Kind::Initialise,
-            Kind::SnapshotResume,
-            Kind::GroupHeartbeats,
-            Kind::ConfirmLeader,
-            Kind::Commit,
-            Kind::Query,
-            Kind::ClusterCommand,
-            Kind::ClusterQuery,
-            Kind::Heartbeat,
-            Kind::Watch,
-            Kind::Status,
-            Kind::Identify,
-            Kind::Members,
-            Kind::Digest,
-            Kind::Export,
-            Kind::Join,
-            Kind::ConfirmMembers,
-            Kind::Success,
-            Kind::NotLeader,
-            Kind::OutcomeUnknown,
-            Kind::Rejected,
-            Kind::Busy,
+        const ALL_KINDS: [FrameKind; 27] = [
+            FrameKind::Append,
+            FrameKind::Vote,
+            FrameKind::SnapshotBegin,
+            FrameKind::SnapshotChunk,
+            FrameKind::SnapshotEnd,
+            FrameKind::Initialise,
+            FrameKind::SnapshotResume,
+            FrameKind::GroupHeartbeats,
+            FrameKind::ConfirmLeader,
+            FrameKind::Commit,
+            FrameKind::Query,
+            FrameKind::ClusterCommand,
+            FrameKind::ClusterQuery,
+            FrameKind::Heartbeat,
+            FrameKind::Watch,
+            FrameKind::Status,
+            FrameKind::Identify,
+            FrameKind::Members,
+            FrameKind::Digest,
+            FrameKind::Export,
+            FrameKind::Join,
+            FrameKind::ConfirmMembers,
+            FrameKind::Success,
+            FrameKind::NotLeader,
+            FrameKind::OutcomeUnknown,
+            FrameKind::Rejected,
+            FrameKind::Busy,
         ];
         ALL_KINDS.into_iter().find(|kind| *kind as u8 == byte)
     }
@@ -120,8 +120,8 @@ impl Kind {
 
 #[derive(Debug)]
 pub struct Frame {
-    pub id: u64,
-    pub kind: Kind,
+    pub request_id: u64,
+    pub kind: FrameKind,
     pub group: u16,
     pub body: Bytes,
 }
@@ -130,12 +130,12 @@ impl Frame {
     /// Appends a frame whose body is `value` in postcard.
     pub fn write<T: Serialize>(
         out: &mut Vec<u8>,
-        id: u64,
-        kind: Kind,
+        request_id: u64,
+        kind: FrameKind,
         group: u16,
         value: &T,
     ) -> io::Result<()> {
-        Self::write_with(out, id, kind, group, postcard_encoder(value))
+        Self::write_with(out, request_id, kind, group, postcard_encoder(value))
     }
 
     /// Like `write`, but writes a `Success` response of up to `RESPONSE_BYTES_MAX` bytes. Use it
@@ -143,14 +143,14 @@ impl Frame {
     /// [`FrameReader::for_responses`].
     pub fn write_large_response<T: Serialize>(
         out: &mut Vec<u8>,
-        id: u64,
+        request_id: u64,
         group: u16,
         value: &T,
     ) -> io::Result<()> {
         Self::write_with_limit(
             RESPONSE_BYTES_MAX,
             out,
-            (id, Kind::Success, group),
+            (request_id, FrameKind::Success, group),
             postcard_encoder(value),
         )
     }
@@ -158,23 +158,28 @@ impl Frame {
     /// Appends a frame whose body is written by `write_body`. On error, `out` is unchanged.
     pub fn write_with(
         out: &mut Vec<u8>,
-        id: u64,
-        kind: Kind,
+        request_id: u64,
+        kind: FrameKind,
         group: u16,
         write_body: impl FnOnce(&mut Vec<u8>) -> io::Result<()>,
     ) -> io::Result<()> {
-        Self::write_with_limit(MESSAGE_BYTES_MAX, out, (id, kind, group), write_body)
+        Self::write_with_limit(
+            MESSAGE_BYTES_MAX,
+            out,
+            (request_id, kind, group),
+            write_body,
+        )
     }
 
     fn write_with_limit(
         max_bytes: usize,
         out: &mut Vec<u8>,
-        (id, kind, group): (u64, Kind, u16),
+        (request_id, kind, group): (u64, FrameKind, u16),
         write_body: impl FnOnce(&mut Vec<u8>) -> io::Result<()>,
     ) -> io::Result<()> {
         let frame_start = out.len();
         out.extend_from_slice(&[0; LENGTH_BYTES]);
-        out.extend_from_slice(&id.to_le_bytes());
+        out.extend_from_slice(&request_id.to_le_bytes());
         out.push(kind as u8);
         out.extend_from_slice(&group.to_le_bytes());
         let result = write_body(out).and_then(|()| {
@@ -248,10 +253,10 @@ pub struct FrameReader {
 }
 
 impl FrameReader {
-    pub fn new(read_half: OwnedReadHalf, opener: Option<Opener>) -> Self {
+    pub fn new(read_half: OwnedReadHalf, decryptor: Option<Opener>) -> Self {
         Self {
             read_half,
-            decryptor: opener,
+            decryptor,
             buffer: BytesMut::with_capacity(READ_BUFFER_BYTES),
             max_bytes: MESSAGE_BYTES_MAX,
         }
@@ -287,11 +292,11 @@ impl FrameReader {
     async fn receive(&mut self) -> io::Result<usize> {
         let Self {
             read_half,
-            decryptor: opener,
+            decryptor,
             buffer,
             ..
         } = self;
-        let Some(opener) = opener else {
+        let Some(decryptor) = decryptor else {
             buffer.reserve(READ_BUFFER_BYTES);
             return read_half.read_buf(buffer).await;
         };
@@ -300,7 +305,7 @@ impl FrameReader {
                 buffer.extend_from_slice(plaintext);
                 plaintext.len()
             };
-            match opener.read_with(|records| read_half.try_read(records), append_plaintext) {
+            match decryptor.read_with(|records| read_half.try_read(records), append_plaintext) {
                 Ok(appended_len) => return Ok(appended_len),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                     read_half.readable().await?;
@@ -331,20 +336,24 @@ pub fn take_frame(buffer: &mut BytesMut, max_bytes: usize) -> io::Result<Option<
         buffer.reserve(LENGTH_BYTES + frame_len - buffer.len());
         return Ok(None);
     }
-    let mut frame = buffer.split_to(LENGTH_BYTES + frame_len).freeze();
-    frame.advance(LENGTH_BYTES);
-    let (id, kind, group) = (frame.get_u64_le(), frame.get_u8(), frame.get_u16_le());
-    let kind = Kind::from_byte(kind).ok_or_else(|| {
+    let mut frame_bytes = buffer.split_to(LENGTH_BYTES + frame_len).freeze();
+    frame_bytes.advance(LENGTH_BYTES);
+    let (request_id, kind_byte, group) = (
+        frame_bytes.get_u64_le(),
+        frame_bytes.get_u8(),
+        frame_bytes.get_u16_le(),
+    );
+    let kind_byte = FrameKind::from_byte(kind_byte).ok_or_else(|| {
         io::Error::new(
             io::ErrorKind::InvalidData,
             "received a metadata message of an unknown kind",
         )
     })?;
     Ok(Some(Frame {
-        id,
-        kind,
+        request_id,
+        kind: kind_byte,
         group,
-        body: frame,
+        body: frame_bytes,
     }))
 }
 
@@ -356,7 +365,14 @@ mod tests {
     #[test]
     fn missing_fields_default_and_unknown_fields_are_ignored() {
         let mut out = Vec::new();
-        Frame::write(&mut out, 1, Kind::Success, 0, &(7u8, "name", vec![3u64])).unwrap();
+        Frame::write(
+            &mut out,
+            1,
+            FrameKind::Success,
+            0,
+            &(7u8, "name", vec![3u64]),
+        )
+        .unwrap();
         let frame = take_frame(&mut BytesMut::from(&out[..]), MESSAGE_BYTES_MAX)
             .unwrap()
             .unwrap();
@@ -377,7 +393,7 @@ mod tests {
         #[test]
         fn frame_parses_when_split_at_any_offset(id: u64, group: u16, body in proptest::collection::vec(any::<u8>(), 0..200), split_offset in 0usize..230) {
             let mut bytes = Vec::new();
-            Frame::write_with(&mut bytes, id, Kind::Commit, group, |out| { out.extend_from_slice(&body); Ok(()) }).unwrap();
+            Frame::write_with(&mut bytes, id, FrameKind::Commit, group, |out| { out.extend_from_slice(&body); Ok(()) }).unwrap();
             let split_offset = split_offset.min(bytes.len());
             let mut buffer = BytesMut::from(&bytes[..split_offset]);
             if split_offset < bytes.len() {
@@ -385,7 +401,7 @@ mod tests {
             }
             buffer.extend_from_slice(&bytes[split_offset..]);
             let frame = take_frame(&mut buffer, MESSAGE_BYTES_MAX).unwrap().unwrap();
-            prop_assert_eq!((frame.id, frame.kind, frame.group, frame.body.as_ref()), (id, Kind::Commit, group, &body[..]));
+            prop_assert_eq!((frame.request_id, frame.kind, frame.group, frame.body.as_ref()), (id, FrameKind::Commit, group, &body[..]));
             prop_assert!(buffer.is_empty());
         }
 
@@ -397,13 +413,14 @@ mod tests {
 
     #[test]
     fn short_and_oversized_frames_are_rejected_with_different_messages() {
-        let [short, oversized] = [HEADER_BYTES - 1, MESSAGE_BYTES_MAX + 1].map(|frame_len| {
-            let length_field = (frame_len as u32).to_le_bytes();
-            take_frame(&mut BytesMut::from(&length_field[..]), MESSAGE_BYTES_MAX).unwrap_err()
-        });
-        assert_eq!(short.kind(), io::ErrorKind::InvalidData);
-        assert_eq!(oversized.kind(), io::ErrorKind::InvalidData);
-        assert_ne!(short.to_string(), oversized.to_string());
+        let [short_error, oversized_error] =
+            [HEADER_BYTES - 1, MESSAGE_BYTES_MAX + 1].map(|frame_len| {
+                let length_field = (frame_len as u32).to_le_bytes();
+                take_frame(&mut BytesMut::from(&length_field[..]), MESSAGE_BYTES_MAX).unwrap_err()
+            });
+        assert_eq!(short_error.kind(), io::ErrorKind::InvalidData);
+        assert_eq!(oversized_error.kind(), io::ErrorKind::InvalidData);
+        assert_ne!(short_error.to_string(), oversized_error.to_string());
     }
 
     #[test]
@@ -411,7 +428,7 @@ mod tests {
         let mut out = vec![7];
         let body = vec![0; MESSAGE_BYTES_MAX];
         assert!(
-            Frame::write_with(&mut out, 1, Kind::Commit, 0, |out| {
+            Frame::write_with(&mut out, 1, FrameKind::Commit, 0, |out| {
                 out.extend_from_slice(&body);
                 Ok(())
             })

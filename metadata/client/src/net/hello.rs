@@ -11,7 +11,7 @@ pub(crate) const PROTOCOL_VERSION: u16 = 1;
 /// Identifies one end of a connection. Authenticated by the handshake.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Hello {
-    pub protocol: u16,
+    pub protocol_version: u16,
     pub cluster: ClusterId,
     pub role: Role,
     /// The highest cluster feature level that the sender supports. `to_bytes` appends it after the
@@ -46,7 +46,7 @@ pub enum HelloError {
         local: u16,
     },
     #[error("the peer belongs to cluster {peer}, but this process belongs to cluster {local}")]
-    Cluster {
+    ClusterMismatch {
         /// The peer's cluster.
         peer: ClusterId,
         /// This process's cluster.
@@ -58,7 +58,7 @@ impl Hello {
     pub fn new(cluster: ClusterId, role: Role) -> Self {
         let (max_feature_level, encryption) = (Level::process_max(), EncryptionOffer::PlainText);
         Self {
-            protocol: PROTOCOL_VERSION,
+            protocol_version: PROTOCOL_VERSION,
             cluster,
             role,
             max_feature_level,
@@ -84,7 +84,7 @@ impl Hello {
     }
 
     /// Decodes the peer's hello, and checks that its cluster and protocol match ours.
-    pub fn check(&self, encoded_hello: &[u8]) -> Result<Self, HelloError> {
+    pub fn decode_and_check_peer(&self, encoded_hello: &[u8]) -> Result<Self, HelloError> {
         let (mut peer_hello, rest): (Self, _) =
             postcard::take_from_bytes(encoded_hello).map_err(|_| HelloError::Malformed)?;
         let (max_level, rest) = postcard::take_from_bytes(rest).unwrap_or_default();
@@ -93,14 +93,14 @@ impl Hello {
             .copied()
             .map_or(EncryptionOffer::PlainText, EncryptionOffer::from_code);
         (peer_hello.max_feature_level, peer_hello.encryption) = (max_level, encryption);
-        if peer_hello.protocol != self.protocol {
+        if peer_hello.protocol_version != self.protocol_version {
             return Err(HelloError::Protocol {
-                peer: peer_hello.protocol,
-                local: self.protocol,
+                peer: peer_hello.protocol_version,
+                local: self.protocol_version,
             });
         }
         if peer_hello.cluster != self.cluster {
-            return Err(HelloError::Cluster {
+            return Err(HelloError::ClusterMismatch {
                 peer: peer_hello.cluster,
                 local: self.cluster,
             });
@@ -114,8 +114,8 @@ mod tests {
     use super::*;
 
     /// Decodes a hello as versions without encryption do (such as commit d270f17).
-    fn decode_as_old_release(hello: &[u8]) -> Option<(Hello, Level)> {
-        let (peer_hello, rest) = postcard::take_from_bytes(hello).ok()?;
+    fn decode_as_old_release(encoded_hello: &[u8]) -> Option<(Hello, Level)> {
+        let (peer_hello, rest) = postcard::take_from_bytes(encoded_hello).ok()?;
         Some((peer_hello, postcard::from_bytes(rest).unwrap_or_default()))
     }
 
@@ -129,7 +129,7 @@ mod tests {
         ] {
             let sent_hello = local_hello.with_encryption(offer);
             assert_eq!(
-                local_hello.check(&sent_hello.to_bytes()),
+                local_hello.decode_and_check_peer(&sent_hello.to_bytes()),
                 Ok(sent_hello.clone())
             );
             let (old_release_hello, level) = decode_as_old_release(&sent_hello.to_bytes())
@@ -143,10 +143,10 @@ mod tests {
                 )
             );
         }
-        let old_release_hello = postcard::to_stdvec(&(&local_hello, Level(2)))
+        let encoded_old_hello = postcard::to_stdvec(&(&local_hello, Level(2)))
             .expect("the hello message should encode and decode");
         let received_hello = local_hello
-            .check(&old_release_hello)
+            .decode_and_check_peer(&encoded_old_hello)
             .expect("the hello message should encode and decode");
         assert_eq!(
             (received_hello.max_feature_level, received_hello.encryption),

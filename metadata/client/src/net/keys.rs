@@ -52,7 +52,7 @@ impl ConnectionKeys {
     }
 
     /// Splits the stream into its sending and receiving sides.
-    pub fn split(self, stream: TcpStream) -> (Outbox, FrameReader) {
+    pub fn split_stream(self, stream: TcpStream) -> (Outbox, FrameReader) {
         let ((read_half, write_half), (sealer, opener)) = (stream.into_split(), self.0.unzip());
         (
             Outbox::new(write_half, sealer),
@@ -64,7 +64,7 @@ impl ConnectionKeys {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::net::{Frame, Kind, Role};
+    use crate::net::{Frame, FrameKind, Role};
     use std::sync::Arc;
     use tenfour_rdma::{ClusterKey, EncryptionOffer, handshake};
     use tenfour_types::ClusterId;
@@ -100,7 +100,9 @@ mod tests {
             handshake::accept_session(&mut server, &key, &encoded_hellos[1]),
         );
         let negotiate = async |session: Session, stream: &mut TcpStream, local_hello: &Hello| {
-            let peer_hello = local_hello.check(session.peer_hello()).unwrap();
+            let peer_hello = local_hello
+                .decode_and_check_peer(session.peer_hello())
+                .unwrap();
             ConnectionKeys::negotiate(session, stream, local_hello, &peer_hello).await
         };
         let (client_keys, server_keys) = tokio::join!(
@@ -109,8 +111,8 @@ mod tests {
         );
         let is_encrypted = client_keys.as_ref().is_ok_and(|keys| keys.0.is_some());
         (
-            client_keys.map(|keys| keys.split(client)),
-            server_keys.map(|keys| keys.split(server)),
+            client_keys.map(|keys| keys.split_stream(client)),
+            server_keys.map(|keys| keys.split_stream(server)),
             is_encrypted,
         )
     }
@@ -133,12 +135,18 @@ mod tests {
                 (client.unwrap(), server.unwrap());
             let outboxes = [client_outbox, server_outbox].map(Arc::new);
             for outbox in &outboxes {
-                let writer = Arc::clone(outbox);
-                tokio::spawn(async move { writer.run().await });
+                let writer_outbox = Arc::clone(outbox);
+                tokio::spawn(async move { writer_outbox.run_writer().await });
                 // Fill the socket buffer, so that encrypted records are split across writes.
                 for id in 0..20u64 {
                     let body = vec![id as u8; 1 + id as usize * 50_000];
-                    assert!(outbox.enqueue(|out| Frame::write(out, id, Kind::Success, 3, &body)));
+                    assert!(outbox.enqueue(|out| Frame::write(
+                        out,
+                        id,
+                        FrameKind::Success,
+                        3,
+                        &body
+                    )));
                     if id % 3 == 0 {
                         outbox.try_flush();
                     } else {
@@ -154,7 +162,9 @@ mod tests {
                         .unwrap()
                         .expect("the connection closed before all frames arrived");
                     let body: Vec<u8> = frame.decode().expect("failed to decode the frame's body");
-                    assert!(frame.id == id && body == vec![id as u8; 1 + id as usize * 50_000]);
+                    assert!(
+                        frame.request_id == id && body == vec![id as u8; 1 + id as usize * 50_000]
+                    );
                 }
             }
             outboxes.iter().for_each(|outbox| outbox.close());

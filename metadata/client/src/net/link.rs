@@ -6,7 +6,7 @@
 //! are abandoned while nothing is received, the connection is closed, so that a peer that died
 //! without closing its socket does not block later requests.
 
-use crate::net::{ConnectionKeys, Frame, FrameReader, Hello, Kind, Outbox, Role};
+use crate::net::{ConnectionKeys, Frame, FrameKind, FrameReader, Hello, Outbox, Role};
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::io;
@@ -61,8 +61,9 @@ static LOG_LIMITER: LazyLock<Mutex<LogLimiter>> = LazyLock::new(Mutex::default);
 
 impl LinkError {
     /// Logs the error. Identical errors are logged at most once a minute.
-    pub fn log(&self, now: Instant) {
-        if let Some(suppressed_count) = LOG_LIMITER.lock().should_log(&self.to_string(), now) {
+    pub fn log_rate_limited(&self, now: Instant) {
+        if let Some(suppressed_count) = LOG_LIMITER.lock().record_occurrence(&self.to_string(), now)
+        {
             tracing::warn!(
                 error = %self,
                 suppressed = suppressed_count,
@@ -82,9 +83,9 @@ pub struct Identity {
 
 impl Identity {
     /// Creates an identity with the process-wide wire encryption setting.
-    pub fn new(key: ClusterKey, hello: Hello) -> Self {
+    pub fn new(cluster_key: ClusterKey, hello: Hello) -> Self {
         Self {
-            key,
+            key: cluster_key,
             hello,
             encryption: WireEncryption::of_process(),
         }
@@ -107,7 +108,7 @@ pub struct Link {
     expected_peer: ExpectedPeer,
     cached_connection: Mutex<Option<Arc<Connection>>>,
     /// The lock is held while connecting, so that only one caller connects at a time.
-    connect_lock: tokio::sync::Mutex<ConnectFailures>,
+    connect_failures: tokio::sync::Mutex<ConnectFailures>,
 }
 
 /// Failed connection attempts since the last success.
@@ -133,14 +134,14 @@ impl ConnectFailures {
 
     /// Records a failure. A wrong-peer error is logged only if it repeats. The first occurrence is
     /// not logged, because the caller may report the error itself and give up.
-    fn record(&mut self, error: LinkError, now: Instant) {
+    fn record_failure(&mut self, error: LinkError, now: Instant) {
         self.wrong_peer_count = if matches!(error, LinkError::WrongPeer(..)) {
             self.wrong_peer_count + 1
         } else {
             0
         };
         if self.wrong_peer_count > 1 {
-            error.log(now);
+            error.log_rate_limited(now);
         }
         self.last_failure = Some((now, error));
     }
@@ -157,7 +158,7 @@ impl Link {
             identity,
             expected_peer,
             cached_connection: Mutex::new(None),
-            connect_lock: tokio::sync::Mutex::default(),
+            connect_failures: tokio::sync::Mutex::default(),
         }
     }
 
@@ -180,7 +181,7 @@ impl Link {
         if let Some(connection) = self.current_connection() {
             return Ok(connection);
         }
-        let mut failures = self.connect_lock.lock().await;
+        let mut failures = self.connect_failures.lock().await;
         if let Some(connection) = self.current_connection() {
             return Ok(connection);
         }
@@ -194,7 +195,7 @@ impl Link {
                 Ok(connection)
             }
             Err(error) => {
-                failures.record(error.clone(), Instant::now());
+                failures.record_failure(error.clone(), Instant::now());
                 Err(error)
             }
         }
@@ -236,7 +237,7 @@ impl Link {
             false => wrong_peer_error(error.to_string()),
         })?;
         let peer_hello = local_hello
-            .check(session.peer_hello())
+            .decode_and_check_peer(session.peer_hello())
             .map_err(|error| wrong_peer_error(error.to_string()))?;
         let keys = ConnectionKeys::negotiate(session, &mut stream, &local_hello, &peer_hello).await;
         let keys = keys.map_err(|error| match error.is_retryable() {
@@ -287,70 +288,70 @@ pub struct Connection {
     /// The highest cluster feature level that the replica supports.
     pub max_feature_level: Level,
     outbox: Arc<Outbox>,
-    shared: Arc<RequestTracker>,
+    tracker: Arc<RequestTracker>,
     tasks: Mutex<Vec<JoinHandle<()>>>,
 }
 
 struct RequestTracker {
     /// Requests that await a response, by id. `None` once the connection is closed.
-    pending: Mutex<Option<HashMap<u64, ResponseSender>>>,
+    response_senders: Mutex<Option<HashMap<u64, ResponseSender>>>,
     next_id: AtomicU64,
     opened_at: Instant,
     /// Time of the last received frame, in milliseconds since `opened_at`.
     last_received_ms: AtomicU64,
     /// Number of requests abandoned since the last received frame.
-    abandoned_requests: AtomicU64,
+    abandoned_request_count: AtomicU64,
 }
 
 impl Connection {
     fn start(
         stream: TcpStream,
         keys: ConnectionKeys,
-        (replica, incarnation): (u64, u128),
+        (replica_id, incarnation): (u64, u128),
         max_feature_level: Level,
     ) -> Arc<Self> {
-        let (outbox, frame_reader) = keys.split(stream);
+        let (outbox, frame_reader) = keys.split_stream(stream);
         let frame_reader = frame_reader.for_responses();
         let outbox = Arc::new(outbox);
-        let shared = Arc::new(RequestTracker {
-            pending: Mutex::new(Some(HashMap::new())),
+        let tracker = Arc::new(RequestTracker {
+            response_senders: Mutex::new(Some(HashMap::new())),
             next_id: AtomicU64::new(1),
             opened_at: Instant::now(),
             last_received_ms: AtomicU64::new(0),
-            abandoned_requests: AtomicU64::new(0),
+            abandoned_request_count: AtomicU64::new(0),
         });
         let writer_task = tokio::spawn({
-            let (outbox, shared) = (Arc::clone(&outbox), Arc::clone(&shared));
+            let (outbox, tracker) = (Arc::clone(&outbox), Arc::clone(&tracker));
             async move {
-                outbox.run().await;
-                shared.fail_pending_requests();
+                outbox.run_writer().await;
+                tracker.fail_pending_requests();
             }
         });
         let reader_task = tokio::spawn({
-            let (outbox, shared) = (Arc::clone(&outbox), Arc::clone(&shared));
+            let (outbox, tracker) = (Arc::clone(&outbox), Arc::clone(&tracker));
             async move {
-                shared.read_responses(frame_reader).await;
-                shared.fail_pending_requests();
+                tracker.read_responses(frame_reader).await;
+                tracker.fail_pending_requests();
                 outbox.close();
             }
         });
         Arc::new(Self {
-            replica_id: replica,
+            replica_id,
             incarnation,
             max_feature_level,
             outbox,
-            shared,
+            tracker,
             tasks: Mutex::new(vec![writer_task, reader_task]),
         })
     }
 
     pub fn is_open(&self) -> bool {
-        self.shared.pending.lock().is_some()
+        self.tracker.response_senders.lock().is_some()
     }
 
     /// Closes the connection and fails all pending requests.
     pub fn close(&self) {
-        self.shared.fail_pending_requests();
+        self.tracker.fail_pending_requests();
         self.outbox.close();
         for task in self.tasks.lock().drain(..) {
             task.abort();
@@ -360,17 +361,17 @@ impl Connection {
     /// Sends a request. Dropping the returned handle abandons it.
     pub fn request(
         &self,
-        kind: Kind,
+        kind: FrameKind,
         group: u16,
-        encode: impl FnOnce(&mut Vec<u8>) -> io::Result<()>,
+        write_body: impl FnOnce(&mut Vec<u8>) -> io::Result<()>,
     ) -> Result<PendingRequest, LinkError> {
-        if self.shared.is_peer_unresponsive() {
+        if self.tracker.is_peer_unresponsive() {
             self.close();
             return Err(LinkError::ConnectionLost);
         }
-        let id = self.shared.next_id.fetch_add(1, Ordering::Relaxed);
+        let id = self.tracker.next_id.fetch_add(1, Ordering::Relaxed);
         let (sender, receiver) = oneshot::channel();
-        match self.shared.pending.lock().as_mut() {
+        match self.tracker.response_senders.lock().as_mut() {
             Some(pending) if pending.len() < PENDING_REQUESTS_MAX => pending.insert(id, sender),
             Some(_) => return Err(LinkError::TooLargeOrTooManyInFlight),
             None => return Err(LinkError::ConnectionLost),
@@ -378,11 +379,11 @@ impl Connection {
         let request = PendingRequest {
             id,
             receiver,
-            shared: Arc::clone(&self.shared),
+            tracker: Arc::clone(&self.tracker),
         };
         if !self
             .outbox
-            .enqueue(|out| Frame::write_with(out, id, kind, group, encode))
+            .enqueue(|out| Frame::write_with(out, id, kind, group, write_body))
         {
             // The outbox may close just before the connection is marked closed. Report that as a
             // lost connection, not as an oversized request.
@@ -400,11 +401,11 @@ impl Connection {
     pub async fn request_with_timeout(
         &self,
         timeout: Duration,
-        kind: Kind,
+        kind: FrameKind,
         group: u16,
-        encode: impl FnOnce(&mut Vec<u8>) -> io::Result<()>,
+        write_body: impl FnOnce(&mut Vec<u8>) -> io::Result<()>,
     ) -> Result<Frame, LinkError> {
-        let request = self.request(kind, group, encode)?;
+        let request = self.request(kind, group, write_body)?;
         tokio::time::timeout(timeout, request.response())
             .await
             .unwrap_or(Err(LinkError::ConnectionLost))
@@ -421,7 +422,7 @@ impl Drop for Connection {
 pub struct PendingRequest {
     id: u64,
     receiver: oneshot::Receiver<Frame>,
-    shared: Arc<RequestTracker>,
+    tracker: Arc<RequestTracker>,
 }
 
 impl PendingRequest {
@@ -434,11 +435,11 @@ impl PendingRequest {
 
 impl Drop for PendingRequest {
     fn drop(&mut self) {
-        if let Some(pending) = self.shared.pending.lock().as_mut()
+        if let Some(pending) = self.tracker.response_senders.lock().as_mut()
             && pending.remove(&self.id).is_some()
         {
-            self.shared
-                .abandoned_requests
+            self.tracker
+                .abandoned_request_count
                 .fetch_add(1, Ordering::Relaxed);
         }
     }
@@ -451,9 +452,9 @@ impl RequestTracker {
                 self.opened_at.elapsed().as_millis() as u64,
                 Ordering::Relaxed,
             );
-            self.abandoned_requests.store(0, Ordering::Relaxed);
-            let response_sender = match self.pending.lock().as_mut() {
-                Some(pending) => pending.remove(&frame.id),
+            self.abandoned_request_count.store(0, Ordering::Relaxed);
+            let response_sender = match self.response_senders.lock().as_mut() {
+                Some(pending) => pending.remove(&frame.request_id),
                 None => return,
             };
             if let Some(sender) = response_sender {
@@ -464,12 +465,12 @@ impl RequestTracker {
 
     fn is_peer_unresponsive(&self) -> bool {
         let last_received = Duration::from_millis(self.last_received_ms.load(Ordering::Relaxed));
-        self.abandoned_requests.load(Ordering::Relaxed) >= ABANDONED_REQUESTS_MAX
+        self.abandoned_request_count.load(Ordering::Relaxed) >= ABANDONED_REQUESTS_MAX
             && self.opened_at.elapsed() > last_received + SILENCE_TIMEOUT.scaled()
     }
 
     fn fail_pending_requests(&self) {
-        drop(self.pending.lock().take());
+        drop(self.response_senders.lock().take());
     }
 }
 
@@ -526,7 +527,7 @@ mod tests {
         let address = HostPort::from(std::net::SocketAddr::from(([127, 0, 0, 1], 1)));
         let mut backoffs_ms_for = |make_error: fn(HostPort) -> LinkError| {
             std::array::from_fn::<_, 9, _>(|_| {
-                failures.record(make_error(address.clone()), now);
+                failures.record_failure(make_error(address.clone()), now);
                 failures.backoff().as_millis()
             })
         };

@@ -18,7 +18,7 @@ mod outbox;
 mod requests;
 mod token;
 
-pub use frame::{Frame, FrameReader, Kind};
+pub use frame::{Frame, FrameKind, FrameReader};
 pub use hello::{Hello, HelloError, Role};
 pub use keys::{ConnectionKeys, EncryptionSetupError};
 pub use link::{Connection, ExpectedPeer, Identity, Link, LinkError};

@@ -39,11 +39,11 @@ struct OutboxState {
 }
 
 impl Outbox {
-    pub fn new(write_half: OwnedWriteHalf, sealer: Option<Sealer>) -> Self {
-        let (sealer, state) = (sealer.map(Mutex::new), Mutex::default());
+    pub fn new(write_half: OwnedWriteHalf, encryptor: Option<Sealer>) -> Self {
+        let (encryptor, state) = (encryptor.map(Mutex::new), Mutex::default());
         Self {
             write_half,
-            encryptor: sealer,
+            encryptor,
             state,
             writer_wakeup: Notify::new(),
             write_finished: Notify::new(),
@@ -115,14 +115,14 @@ impl Outbox {
     }
 
     /// The connection's writer task. Runs until the outbox is closed or the socket fails.
-    pub async fn run(&self) {
+    pub async fn run_writer(&self) {
         loop {
             self.writer_wakeup.notified().await;
             // Yield so that other producers can add to this batch.
             tokio::task::yield_now().await;
             while let Some(bytes) = self.take_bytes_to_write() {
                 match self.write_some(&bytes).await {
-                    Ok(sent_bytes) => self.finish_write(bytes, sent_bytes),
+                    Ok(sent_len) => self.finish_write(bytes, sent_len),
                     Err(_) => return self.close(),
                 }
             }
@@ -160,23 +160,23 @@ impl Outbox {
         }
         let queued_bytes = std::mem::take(&mut state.queued_plaintext);
         drop(state);
-        let Some(sealer) = &self.encryptor else {
+        let Some(encryptor) = &self.encryptor else {
             return Some(queued_bytes);
         };
         let mut ciphertext = Vec::with_capacity(queued_bytes.len() + queued_bytes.len() / 512 + 64);
-        sealer
+        encryptor
             .lock()
             .seal([&queued_bytes[..]], usize::MAX, &mut ciphertext);
         Some(ciphertext)
     }
 
     /// Ends a write. Requeues any unsent bytes ahead of those queued during the write.
-    fn finish_write(&self, mut bytes: Vec<u8>, sent_bytes: usize) {
+    fn finish_write(&self, mut bytes: Vec<u8>, sent_len: usize) {
         let mut state = self.state.lock();
         state.is_writing = false;
         if !state.is_closed {
-            if sent_bytes < bytes.len() {
-                bytes.drain(..sent_bytes);
+            if sent_len < bytes.len() {
+                bytes.drain(..sent_len);
                 if self.encryptor.is_some() {
                     state.unsent_ciphertext = bytes;
                 } else {

@@ -31,8 +31,8 @@ pub enum MembersRequest {
     List,
     /// Promotes a learner and removes another member in one change. Other members are unaffected.
     ChangeVoters {
-        added: Option<u64>,
-        removed: Option<u64>,
+        added_voter: Option<u64>,
+        removed_replica: Option<u64>,
     },
     /// Like `AddLearner`, but the address may be a host name. Requires feature level 3.
     AddLearnerByName { id: u64, address: HostPort },
@@ -44,8 +44,8 @@ pub enum MembersRequest {
     /// level 3.
     ChangeVotersIfUnchanged {
         membership_index: u64,
-        added: Option<u64>,
-        removed: u64,
+        added_voter: Option<u64>,
+        removed_replica: u64,
     },
 }
 
@@ -69,8 +69,8 @@ pub struct Members {
 }
 
 impl Members {
-    pub fn contains(&self, replica: u64) -> bool {
-        self.voters.contains(&replica) || self.learners.contains(&replica)
+    pub fn contains(&self, replica_id: u64) -> bool {
+        self.voters.contains(&replica_id) || self.learners.contains(&replica_id)
     }
 }
 
@@ -80,7 +80,7 @@ pub enum ExportRequest {
     /// Takes a snapshot of the group and starts exporting it.
     Begin,
     /// Returns the next chunk of the export with this id. An empty chunk marks the end.
-    Next(u64),
+    NextChunk(u64),
     /// Cancels the export with this id.
     Cancel(u64),
     /// Like `Begin`, but followers can serve it too. Not supported for group 0. Requires feature
@@ -108,10 +108,10 @@ pub struct ExportOptions {
 pub struct ExportStarted {
     pub export_id: u64,
     /// The last log index applied to the exported state.
-    pub applied: u64,
+    pub applied_index: u64,
     /// Sequence number of the last fence in the exported state. A fence is a change that group 0
     /// forwards to every other group. For group 0 itself, this is the last fence that it issued.
-    pub last_fence: u64,
+    pub last_fence_number: u64,
 }
 
 impl ExportStarted {
@@ -119,7 +119,7 @@ impl ExportStarted {
     /// changes.
     pub const CHANGE_LOG_INCOMPLETE: Self = Self {
         export_id: 0,
-        applied: 0,
-        last_fence: 0,
+        applied_index: 0,
+        last_fence_number: 0,
     };
 }

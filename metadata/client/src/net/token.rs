@@ -34,10 +34,10 @@ pub struct JoinToken {
 
 impl JoinToken {
     /// Derives the token with this id from the cluster key.
-    pub fn new(key: &ClusterKey, id: u64) -> Self {
+    pub fn new(cluster_key: &ClusterKey, id: u64) -> Self {
         let mut hasher = blake3::Hasher::new_derive_key(TOKEN_KDF_CONTEXT);
         let digest = *hasher
-            .update(key.expose())
+            .update(cluster_key.expose())
             .update(&id.to_le_bytes())
             .finalize()
             .as_bytes();
@@ -55,7 +55,7 @@ impl JoinToken {
     }
 
     /// Returns the token's text form, including the secret.
-    pub fn reveal(&self) -> String {
+    pub fn to_secret_text(&self) -> String {
         format!("{:016x}{:032x}", self.id, self.secret)
     }
 
@@ -68,13 +68,13 @@ impl JoinToken {
     }
 
     /// Returns the handshake message that the joining machine sends.
-    pub fn hello(&self) -> Vec<u8> {
+    pub fn encode_hello(&self) -> Vec<u8> {
         [&JOIN_HELLO_PREFIX[..], &self.id.to_le_bytes()].concat()
     }
 
     /// Returns the token id in a joining machine's hello, or `None` for a member's hello.
-    pub fn id_from_hello(hello: &[u8]) -> Option<u64> {
-        let id_bytes = hello.strip_prefix(JOIN_HELLO_PREFIX)?;
+    pub fn id_from_hello(encoded_hello: &[u8]) -> Option<u64> {
+        let id_bytes = encoded_hello.strip_prefix(JOIN_HELLO_PREFIX)?;
         id_bytes.try_into().ok().map(u64::from_le_bytes)
     }
 }
@@ -110,7 +110,7 @@ mod tests {
     fn token_round_trips_and_is_cluster_specific() {
         let [key, other_key] = [7, 8].map(|byte| ClusterKey::from_bytes([byte; 32]));
         let token = JoinToken::new(&key, 0xab);
-        let text = token.reveal();
+        let text = token.to_secret_text();
         assert_eq!((text.len(), text.parse()), (48, Ok(token.clone())));
         assert_eq!(JoinToken::new(&key, 0xab), token);
         assert_ne!(JoinToken::new(&other_key, 0xab), token);
@@ -131,14 +131,14 @@ mod tests {
     #[test]
     fn member_hello_has_no_token_id() {
         let token = JoinToken::new(&ClusterKey::from_bytes([7; 32]), 5);
-        assert_eq!(JoinToken::id_from_hello(&token.hello()), Some(5));
+        assert_eq!(JoinToken::id_from_hello(&token.encode_hello()), Some(5));
         assert_eq!(
             JoinToken::id_from_hello(&Hello::new(ClusterId([7; 16]), Role::Client).to_bytes()),
             None
         );
         assert!(
             Hello::new(ClusterId([7; 16]), Role::Client)
-                .check(&token.hello())
+                .decode_and_check_peer(&token.encode_hello())
                 .is_err()
         );
     }

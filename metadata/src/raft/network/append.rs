@@ -15,12 +15,12 @@
 
 use super::{CallError, Client, PeerConnections, TimeoutLogger, decode_response, postcard_encoder};
 use crate::raft_types::{Entry, LogId, TypeConfig, Vote};
-use crate::store::entry_bytes;
+use crate::store::estimate_entry_bytes;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
-use tenfour_metadata_client::net::{Connection, Frame, Kind, LinkError};
+use tenfour_metadata_client::net::{Connection, Frame, FrameKind, LinkError};
 use tenfour_types::Scaled;
 use tokio::task::JoinSet;
 
@@ -53,9 +53,9 @@ impl Default for AppendSizeLimit {
 impl AppendSizeLimit {
     /// Drops the entries beyond the limit, but always keeps the first entry. Returns the size in
     /// bytes of the remaining entries.
-    fn truncate(&self, entries: &mut Vec<Entry>) -> usize {
+    fn truncate_entries(&self, entries: &mut Vec<Entry>) -> usize {
         let (limit, mut total_bytes, mut entry_count) = (self.0.load(Ordering::Relaxed), 0, 0);
-        for entry_size in entries.iter().map(entry_bytes) {
+        for entry_size in entries.iter().map(estimate_entry_bytes) {
             if entry_count > 0 && total_bytes + entry_size > limit {
                 break;
             }
@@ -67,7 +67,7 @@ impl AppendSizeLimit {
 
     /// Moves the limit towards the size that could be sent within `target_latency`. The limit grows
     /// only if the request was truncated, and at most doubles each time.
-    fn adapt(
+    fn adapt_to_latency(
         &self,
         request_bytes: usize,
         was_truncated: bool,
@@ -106,20 +106,23 @@ pub(super) struct InFlightAppend {
 impl InFlightAppend {
     fn start(
         peer: Arc<PeerConnections>,
-        group: u16,
-        mut rpc: AppendEntriesRequest<TypeConfig>,
+        group_id: u16,
+        mut request: AppendEntriesRequest<TypeConfig>,
         timeout: Duration,
     ) -> Self {
-        let requested_count = rpc.entries.len();
-        let request_bytes = peer.append_size_limit.truncate(&mut rpc.entries);
-        let was_truncated = rpc.entries.len() < requested_count;
-        let (vote, prev_log_id, last_sent_log_id) = (rpc.vote, rpc.prev_log_id, last_log_id(&rpc));
+        let requested_count = request.entries.len();
+        let request_bytes = peer
+            .append_size_limit
+            .truncate_entries(&mut request.entries);
+        let was_truncated = request.entries.len() < requested_count;
+        let (vote, prev_log_id, last_sent_log_id) =
+            (request.vote, request.prev_log_id, last_log_id(&request));
         let mut task = JoinSet::new();
         task.spawn(async move {
             let started_at = Instant::now();
-            let outcome = send_append(&peer, group, &rpc, request_bytes, timeout).await;
+            let outcome = send_append(&peer, group_id, &request, request_bytes, timeout).await;
             match &outcome {
-                Ok(_) => peer.append_size_limit.adapt(
+                Ok(_) => peer.append_size_limit.adapt_to_latency(
                     request_bytes,
                     was_truncated,
                     started_at.elapsed(),
@@ -137,22 +140,22 @@ impl InFlightAppend {
         }
     }
 
-    /// Whether this request's entries are a prefix of the entries in `rpc`. A leader never
+    /// Whether this request's entries are a prefix of the entries in `request`. A leader never
     /// overwrites its own log entries, so comparing log ids is enough.
-    fn is_prefix_of(&self, rpc: &AppendEntriesRequest<TypeConfig>) -> bool {
-        (self.vote, self.prev_log_id) == (rpc.vote, rpc.prev_log_id)
-            && self.last_log_id <= last_log_id(rpc)
+    fn is_prefix_of(&self, request: &AppendEntriesRequest<TypeConfig>) -> bool {
+        (self.vote, self.prev_log_id) == (request.vote, request.prev_log_id)
+            && self.last_log_id <= last_log_id(request)
     }
 }
 
-fn last_log_id(rpc: &AppendEntriesRequest<TypeConfig>) -> Option<LogId> {
-    rpc.entries.last().map(|entry| entry.log_id)
+fn last_log_id(request: &AppendEntriesRequest<TypeConfig>) -> Option<LogId> {
+    request.entries.last().map(|entry| entry.log_id)
 }
 
 async fn send_append(
     peer: &PeerConnections,
-    group: u16,
-    rpc: &AppendEntriesRequest<TypeConfig>,
+    group_id: u16,
+    request: &AppendEntriesRequest<TypeConfig>,
     request_bytes: usize,
     timeout: Duration,
 ) -> Result<Frame, LinkError> {
@@ -167,8 +170,8 @@ async fn send_append(
     };
     let outcome = tokio::select! {
         biased;
-        outcome = connection.request_with_timeout(transfer_timeout(request_bytes), Kind::Append, group, postcard_encoder(rpc)) => outcome,
-        () = send_heartbeats_until_closed(&control_connection, group, rpc.vote, timeout) => Err(LinkError::ConnectionLost),
+        outcome = connection.request_with_timeout(transfer_timeout(request_bytes), FrameKind::Append, group_id, postcard_encoder(request)) => outcome,
+        () = send_heartbeats_until_closed(&control_connection, group_id, request.vote, timeout) => Err(LinkError::ConnectionLost),
     };
     if is_bulk && outcome.is_err() {
         connection.close();
@@ -180,7 +183,7 @@ async fn send_append(
 /// Returns when the connection closes, which it does after several heartbeats get no response.
 async fn send_heartbeats_until_closed(
     control_connection: &Connection,
-    group: u16,
+    group_id: u16,
     vote: Vote,
     interval: Duration,
 ) {
@@ -192,36 +195,36 @@ async fn send_heartbeats_until_closed(
     };
     tokio::time::sleep(interval).await;
     while control_connection.is_open() {
-        let request = control_connection.request_with_timeout(
+        let heartbeat_response = control_connection.request_with_timeout(
             interval,
-            Kind::Append,
-            group,
+            FrameKind::Append,
+            group_id,
             postcard_encoder(&heartbeat),
         );
-        let _ = futures::future::join(request, tokio::time::sleep(interval)).await;
+        let _ = futures::future::join(heartbeat_response, tokio::time::sleep(interval)).await;
     }
 }
 
 impl Client {
-    /// Sends as many of the entries in `rpc` as the size limit allows; `rpc` must have at least
+    /// Sends as many of the entries in `request` as the size limit allows; `request` must have at least
     /// one. If a request with the first of these entries is already in flight, waits for its
     /// response instead. openraft drops this future after `timeout`.
-    pub(super) async fn replicate(
+    pub(super) async fn send_entries(
         &mut self,
-        rpc: AppendEntriesRequest<TypeConfig>,
+        request: AppendEntriesRequest<TypeConfig>,
         timeout: Duration,
     ) -> Result<AppendEntriesResponse<u64>, CallError> {
-        let (peer, group, last_requested_log_id) = (
+        let (peer, group_id, last_requested_log_id) = (
             Arc::clone(self.connections()?),
-            self.network.group,
-            last_log_id(&rpc),
+            self.network.group_id,
+            last_log_id(&request),
         );
         let timeout_logger = TimeoutLogger::new(peer.control_link.address(), timeout);
         self.in_flight_append
-            .take_if(|in_flight_append| !in_flight_append.is_prefix_of(&rpc));
+            .take_if(|in_flight_append| !in_flight_append.is_prefix_of(&request));
         let in_flight_append = self
             .in_flight_append
-            .get_or_insert_with(|| InFlightAppend::start(peer, group, rpc, timeout));
+            .get_or_insert_with(|| InFlightAppend::start(peer, group_id, request, timeout));
         let (last_sent_log_id, join_result) = (
             in_flight_append.last_log_id,
             in_flight_append.task.join_next().await,
@@ -250,7 +253,7 @@ mod tests {
     fn converged_limit(limit: &AppendSizeLimit, bytes_per_second: f64) -> usize {
         for _ in 0..20 {
             let bytes = limit.0.load(Ordering::Relaxed);
-            limit.adapt(
+            limit.adapt_to_latency(
                 bytes,
                 true,
                 Duration::from_secs_f64(bytes as f64 / bytes_per_second),
@@ -266,7 +269,7 @@ mod tests {
         assert_eq!(converged_limit(&limit, 1e9), SIZE_LIMIT_MAX);
         assert!(converged_limit(&limit, 1e6).abs_diff(200_000) < 100);
         assert_eq!(converged_limit(&limit, 1e4), SIZE_LIMIT_MIN);
-        limit.adapt(100, false, Duration::from_micros(1), TARGET_LATENCY);
+        limit.adapt_to_latency(100, false, Duration::from_micros(1), TARGET_LATENCY);
         assert_eq!(
             limit.0.load(Ordering::Relaxed),
             SIZE_LIMIT_MIN,

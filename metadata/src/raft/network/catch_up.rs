@@ -21,7 +21,7 @@ use super::append::transfer_timeout;
 use super::transfers::OutgoingTableCopy;
 use super::{CallError, Client, SnapshotBegin, postcard_encoder};
 use crate::raft_types::{Entry, LogId, TypeConfig, Vote};
-use crate::store::{ArchiveReader, LogStore, entry_bytes};
+use crate::store::{ArchiveReader, LogStore, estimate_entry_bytes};
 use openraft::error::{Fatal, StreamingError, Unreachable};
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 use openraft::{AnyError, RaftLogReader, Snapshot, StorageIOError};
@@ -29,7 +29,7 @@ use std::io;
 use std::pin::pin;
 use std::time::{Duration, Instant};
 use tenfour_metadata_client::client::ReplicaStatus;
-use tenfour_metadata_client::net::{Connection, Kind, Link, RESUMABLE_SNAPSHOTS_LEVEL};
+use tenfour_metadata_client::net::{Connection, FrameKind, Link, RESUMABLE_SNAPSHOTS_LEVEL};
 use tenfour_types::{Level, Scaled};
 use thiserror::Error;
 use tokio::sync::SemaphorePermit;
@@ -101,10 +101,10 @@ impl Client {
         snapshot: Snapshot<TypeConfig>,
         unfinished_copy: &mut Option<OutgoingTableCopy>,
     ) -> Result<(), TransferError> {
-        let link = self.link()?;
+        let link = self.control_link()?;
         // Connect first, so that no transfer permit is held for an unreachable peer.
         link.get_or_connect().await.map_err(CallError::from)?;
-        let _permit = self.acquire_permit(link, vote).await?;
+        let _permit = self.acquire_transfer_permit(link, vote).await?;
         // Use a dedicated connection. A replica that is installing a snapshot ignores that group's
         // heartbeats, and their timeouts repeatedly close the shared connection.
         let connection = &*link
@@ -118,11 +118,11 @@ impl Client {
         {
             return Ok(());
         }
-        *unfinished_copy =
-            self.network
-                .links
-                .transfers
-                .take_interrupted(self.network.group, self.peer_id, vote);
+        *unfinished_copy = self.network.links.transfers.take_interrupted(
+            self.network.group_id,
+            self.peer_id,
+            vote,
+        );
         if let Some(table_copy) = unfinished_copy
             && self.try_resume_copy(connection, table_copy).await?
         {
@@ -151,7 +151,7 @@ impl Client {
     /// Waits for a permit, which limits the number of concurrent transfers. Sends heartbeats
     /// meanwhile, because openraft sends none during a transfer and the peer would otherwise start
     /// an election.
-    async fn acquire_permit(
+    async fn acquire_transfer_permit(
         &self,
         link: &Link,
         vote: Vote,
@@ -196,7 +196,7 @@ impl Client {
             };
             let mut message_count = 0;
             while prev_log_id.index < last_log_id.index {
-                let step_started_at = Instant::now();
+                let message_started_at = Instant::now();
                 let entries = log_source
                     .read(prev_log_id.index + 1, last_log_id.index + 1)
                     .await?;
@@ -215,12 +215,12 @@ impl Client {
                     self.wait_until_applied(connection, vote, prev_log_id.index)
                         .await?;
                 }
-                throttle(step_started_at).await;
+                throttle(message_started_at).await;
             }
             let (entry_count, elapsed) =
                 (last_log_id.index - peer_applied_index, started_at.elapsed());
             tracing::info!(
-                group = self.network.group,
+                group = self.network.group_id,
                 peer = self.peer_id,
                 entries = entry_count,
                 ?elapsed,
@@ -236,13 +236,13 @@ impl Client {
         let status_request = self.call_on_connection::<ReplicaStatus>(
             connection,
             CONTROL_REQUEST_TIMEOUT.scaled(),
-            Kind::Status,
+            FrameKind::Status,
             |_| Ok(()),
         );
         let groups = status_request.await?.groups;
         let applied_index = groups
             .iter()
-            .find(|group_status| group_status.group.0 == self.network.group)
+            .find(|group_status| group_status.group.0 == self.network.group_id)
             .map(|group_status| group_status.applied_index);
         Ok(applied_index.filter(|index| *index > 0))
     }
@@ -251,12 +251,12 @@ impl Client {
         &self,
         connection: &Connection,
         vote: Vote,
-        index: u64,
+        required_index: u64,
     ) -> Result<(), TransferError> {
         let mut last_applied_index_and_time = (0, Instant::now());
         loop {
             let applied_index = self.peer_applied_index(connection).await?.unwrap_or(0);
-            if applied_index >= index {
+            if applied_index >= required_index {
                 return Ok(());
             }
             if applied_index > last_applied_index_and_time.0 {
@@ -285,15 +285,20 @@ impl Client {
     ) -> Result<bool, TransferError> {
         self.ensure_not_deposed(vote)?;
         let leader_commit = entries.last().map(|entry| entry.log_id).or(prev_log_id);
-        let timeout = transfer_timeout(entries.iter().map(entry_bytes).sum());
-        let rpc = AppendEntriesRequest::<TypeConfig> {
+        let timeout = transfer_timeout(entries.iter().map(estimate_entry_bytes).sum());
+        let request = AppendEntriesRequest::<TypeConfig> {
             vote,
             prev_log_id,
             entries,
             leader_commit,
         };
         match self
-            .call_on_connection(connection, timeout, Kind::Append, postcard_encoder(&rpc))
+            .call_on_connection(
+                connection,
+                timeout,
+                FrameKind::Append,
+                postcard_encoder(&request),
+            )
             .await?
         {
             AppendEntriesResponse::Success => Ok(true),
@@ -316,11 +321,11 @@ impl Client {
             vote,
             meta: meta.clone(),
         };
-        let session = self
+        let session_id = self
             .call_on_connection(
                 connection,
                 CONTROL_REQUEST_TIMEOUT.scaled(),
-                Kind::SnapshotBegin,
+                FrameKind::SnapshotBegin,
                 postcard_encoder(&request),
             )
             .await?;
@@ -328,7 +333,7 @@ impl Client {
             vote,
             meta,
             stream: *snapshot,
-            session,
+            session: session_id,
             acknowledged_bytes: 0,
             pending_chunk: None,
             is_fully_sent: false,
@@ -348,13 +353,13 @@ impl Client {
         let response_future = self.call_on_connection(
             connection,
             CONTROL_REQUEST_TIMEOUT.scaled(),
-            Kind::SnapshotResume,
+            FrameKind::SnapshotResume,
             postcard_encoder(&table_copy.session),
         );
         match response_future.await {
-            Ok((session, received_bytes)) => {
-                table_copy.session = session;
-                Ok(table_copy.resume(received_bytes))
+            Ok((session_id, received_bytes)) => {
+                table_copy.session = session_id;
+                Ok(table_copy.try_resume_at(received_bytes))
             }
             Err(CallError::Rejected(_)) => Ok(false),
             Err(error) => Err(error.into()),
@@ -391,24 +396,24 @@ impl Client {
                 out.extend_from_slice(&chunk);
                 Ok(())
             };
-            let step_started_at = Instant::now();
+            let message_started_at = Instant::now();
             let () = self
                 .call_on_connection(
                     connection,
                     transfer_timeout(chunk.len()),
-                    Kind::SnapshotChunk,
+                    FrameKind::SnapshotChunk,
                     encode_chunk,
                 )
                 .await?;
             table_copy.acknowledged_bytes += chunk.len() as u64;
             table_copy.pending_chunk = None;
-            throttle(step_started_at).await;
+            throttle(message_started_at).await;
         }
         table_copy.is_fully_sent = true;
         let install_request = self.call_on_connection(
             connection,
             INSTALL_TIMEOUT.scaled(),
-            Kind::SnapshotEnd,
+            FrameKind::SnapshotEnd,
             postcard_encoder(&table_copy.session),
         );
         let peer_vote: Vote = install_request.await?;
@@ -421,8 +426,8 @@ impl Client {
 }
 
 /// Throttles the transfer by sleeping as long as the last message took, up to `PAUSE_MAX`.
-async fn throttle(step_started_at: Instant) {
-    sleep(step_started_at.elapsed().min(PAUSE_MAX)).await;
+async fn throttle(message_started_at: Instant) {
+    sleep(message_started_at.elapsed().min(PAUSE_MAX)).await;
 }
 
 /// Reads entries from the archive, falling back to the log.

@@ -52,7 +52,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
-use tenfour_metadata_client::net::{Frame, GROUP_HEARTBEATS_LEVEL, Kind, Link};
+use tenfour_metadata_client::net::{Frame, FrameKind, GROUP_HEARTBEATS_LEVEL, Link};
 use tenfour_types::bugs::{Bug, is_planted};
 use tenfour_types::{HostPort, Level, Scaled};
 use tokio::sync::watch;
@@ -62,10 +62,10 @@ use tokio::time::MissedTickBehavior;
 /// A leader's heartbeat for one group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct GroupHeartbeat {
-    group: u16,
+    group_id: u16,
     vote: Vote,
     /// The leader's last applied index.
-    applied: u64,
+    applied_index: u64,
 }
 
 /// A member's state, compared with the leader's heartbeat.
@@ -106,7 +106,7 @@ pub(crate) struct GroupLiveness {
     /// When this follower last heard from its leader.
     last_heartbeat_at: Mutex<Option<Instant>>,
     /// Set while this replica is the leader.
-    leadership: Mutex<Option<FollowerAcks>>,
+    follower_acks: Mutex<Option<FollowerAcks>>,
     /// The replicas that confirmed this leader in the last `ReadIndex` round.
     last_read_index_quorum: Mutex<BTreeSet<u64>>,
 }
@@ -133,8 +133,8 @@ impl GroupLiveness {
             timing.election_max.scaled(),
         );
         let election_delay = rand::random_range(timing.election_min.scaled()..=lease_duration);
-        let (last_heartbeat_at, leadership, group) =
-            (Mutex::default(), Mutex::default(), network.group);
+        let (last_heartbeat_at, follower_acks, group_id) =
+            (Mutex::default(), Mutex::default(), network.group_id);
         let liveness = Arc::new(Self {
             raft,
             network,
@@ -143,7 +143,7 @@ impl GroupLiveness {
             lease_duration,
             election_delay,
             last_heartbeat_at,
-            leadership,
+            follower_acks,
             last_read_index_quorum: Mutex::default(),
         });
         liveness
@@ -152,14 +152,18 @@ impl GroupLiveness {
             .liveness_registry
             .0
             .lock()
-            .insert(group, Arc::downgrade(&liveness));
+            .insert(group_id, Arc::downgrade(&liveness));
         liveness
     }
 
     /// Returns the time since the leader's last combined heartbeat, or `None` if there is no leader
     /// or the leader sends no combined heartbeats.
     pub(crate) fn time_since_leader_heartbeat(&self) -> Option<Duration> {
-        let has_leader = self.network.vote.lock().is_some_and(|vote| vote.committed);
+        let has_leader = self
+            .network
+            .persisted_vote
+            .lock()
+            .is_some_and(|vote| vote.committed);
         self.last_heartbeat_at
             .lock()
             .filter(|_| has_leader)
@@ -183,7 +187,7 @@ impl GroupLiveness {
         self.time_since_leader_heartbeat()
             .filter(|leader_silence| *leader_silence <= self.lease_duration)?;
         let last_log_id = self.raft.data_metrics().borrow().last_log;
-        let vote = (*self.network.vote.lock())?;
+        let vote = (*self.network.persisted_vote.lock())?;
         Some(VoteResponse {
             vote,
             vote_granted: false,
@@ -195,14 +199,14 @@ impl GroupLiveness {
     /// openraft's own heartbeats are in use.
     pub(crate) fn has_quorum(&self, max_age: Duration) -> Option<bool> {
         let metrics = self.raft.server_metrics().borrow().clone();
-        let leadership = self.leadership.lock();
-        let leadership = leadership.as_ref()?;
+        let follower_acks = self.follower_acks.lock();
+        let follower_acks = follower_acks.as_ref()?;
         let has_recent_ack = |id: &u64| {
             *id == metrics.id
-                || leadership
+                || follower_acks
                     .acknowledged_at
                     .get(id)
-                    .unwrap_or(&leadership.started_at)
+                    .unwrap_or(&follower_acks.started_at)
                     .elapsed()
                     <= max_age
         };
@@ -214,19 +218,20 @@ impl GroupLiveness {
 
     /// Whether `leader_vote` belongs to an elected leader (openraft calls such a vote committed),
     /// and equals this replica's persisted vote.
-    pub(crate) fn follows(&self, leader_vote: Vote) -> bool {
-        leader_vote.committed && *self.network.vote.lock() == Some(leader_vote)
+    pub(crate) fn follows_leader(&self, leader_vote: Vote) -> bool {
+        leader_vote.committed && *self.network.persisted_vote.lock() == Some(leader_vote)
     }
 
     /// Handles a leader's heartbeat.
     fn on_heartbeat(&self, sender_id: u64, heartbeat: &GroupHeartbeat) -> FollowerStatus {
-        if heartbeat.vote.leader_id.voted_for() != Some(sender_id) || !self.follows(heartbeat.vote)
+        if heartbeat.vote.leader_id.voted_for() != Some(sender_id)
+            || !self.follows_leader(heartbeat.vote)
         {
             return FollowerStatus::NotFollowing;
         }
         *self.last_heartbeat_at.lock() = Some(Instant::now());
         self.raft.runtime_config().tick(false);
-        if *self.applied_index.borrow() < heartbeat.applied {
+        if *self.applied_index.borrow() < heartbeat.applied_index {
             FollowerStatus::Behind
         } else {
             FollowerStatus::UpToDate
@@ -235,11 +240,11 @@ impl GroupLiveness {
 
     /// Returns the reason if the group has failed in this process: openraft's core task has
     /// stopped, or another of the group's tasks has failed.
-    pub(crate) fn failure(&self) -> Option<String> {
+    pub(crate) fn failure_reason(&self) -> Option<String> {
         let task_failure = self
             .network
             .supervisor
-            .failure()
+            .first_failure()
             .filter(|_| !is_planted(Bug::DeadRaftCoreIgnored));
         let core_error = || {
             self.raft
@@ -256,14 +261,15 @@ impl GroupLiveness {
     /// Whether openraft is making no progress, because a log write is stuck or the group has
     /// failed. Even then, openraft still reports this replica as the leader.
     fn is_stalled(&self) -> bool {
-        self.network.log.stall_duration() > self.heartbeat_interval || self.failure().is_some()
+        self.network.log.stall_duration() > self.heartbeat_interval
+            || self.failure_reason().is_some()
     }
 
     /// Returns the heartbeat and its recipients, if this replica is the leader and all connected
     /// members support combined heartbeats. As a side effect, turns openraft's own heartbeats and
     /// timer ticks off while the group is quiet, and on otherwise.
-    fn prepare_heartbeat(&self) -> Option<(GroupHeartbeat, PeerLinkList)> {
-        if self.failure().is_some() {
+    fn prepare_heartbeat_and_timers(&self) -> Option<(GroupHeartbeat, PeerLinkList)> {
+        if self.failure_reason().is_some() {
             // openraft's core may still be running although a task has failed. Disable its ticks,
             // so that it sends no heartbeats and starts no election.
             self.raft.runtime_config().tick(false);
@@ -273,22 +279,24 @@ impl GroupLiveness {
         }
         let metrics = self.raft.server_metrics().borrow().clone();
         let is_leading = is_leader(&metrics);
-        let peers = is_leading.then(|| self.peers(&metrics)).flatten();
-        let mut leadership = self.leadership.lock();
+        let peers = is_leading
+            .then(|| self.heartbeat_recipients(&metrics))
+            .flatten();
+        let mut follower_acks = self.follower_acks.lock();
         let Some(peers) = peers else {
             // Fall back to openraft's own timers. A new leader's ticks may still be disabled from
             // when it was a follower.
-            if leadership.take().is_some() || is_leading {
+            if follower_acks.take().is_some() || is_leading {
                 self.raft.runtime_config().heartbeat(true);
                 self.raft.runtime_config().tick(true);
             }
             return None;
         };
-        if leadership
+        if follower_acks
             .as_ref()
-            .is_none_or(|leadership| leadership.vote != metrics.vote)
+            .is_none_or(|follower_acks| follower_acks.vote != metrics.vote)
         {
-            *leadership = Some(FollowerAcks {
+            *follower_acks = Some(FollowerAcks {
                 vote: metrics.vote,
                 started_at: Instant::now(),
                 acknowledged_at: BTreeMap::new(),
@@ -307,23 +315,27 @@ impl GroupLiveness {
         self.raft.runtime_config().tick(!is_quiet);
         Some((
             GroupHeartbeat {
-                group: self.network.group,
+                group_id: self.network.group_id,
                 vote: metrics.vote,
-                applied: applied_index,
+                applied_index,
             },
             peers,
         ))
     }
 
     /// Returns the other members, or `None` if one of them does not support combined heartbeats.
-    fn peers(&self, metrics: &RaftServerMetrics<u64, Replica>) -> Option<PeerLinkList> {
+    fn heartbeat_recipients(
+        &self,
+        metrics: &RaftServerMetrics<u64, Replica>,
+    ) -> Option<PeerLinkList> {
         let other_members = metrics
             .membership_config
             .membership()
             .nodes()
             .filter(|(id, _)| **id != metrics.id);
-        let links = other_members
-            .filter_map(|(id, replica)| Some((*id, self.network.links.link(*id, replica).ok()?)));
+        let links = other_members.filter_map(|(id, replica)| {
+            Some((*id, self.network.links.control_link(*id, replica).ok()?))
+        });
         let links: PeerLinkList = links.collect();
         let lacks_group_heartbeats = |link: &Link| {
             link.current_connection()
@@ -333,13 +345,13 @@ impl GroupLiveness {
     }
 
     fn record_ack(&self, peer_id: u64, vote: Vote, sent_at: Instant) {
-        if let Some(leadership) = self
-            .leadership
+        if let Some(follower_acks) = self
+            .follower_acks
             .lock()
             .as_mut()
-            .filter(|leadership| leadership.vote == vote)
+            .filter(|acks| acks.vote == vote)
         {
-            leadership.acknowledged_at.insert(peer_id, sent_at);
+            follower_acks.acknowledged_at.insert(peer_id, sent_at);
         }
     }
 }
@@ -349,8 +361,8 @@ fn is_leader(metrics: &RaftServerMetrics<u64, Replica>) -> bool {
 }
 
 /// Whether no membership change is in progress and the leader is a voter.
-fn has_stable_membership(membership: &Membership<u64, Replica>, leader: u64) -> bool {
-    matches!(&membership.get_joint_config()[..], [voters] if voters.contains(&leader))
+fn has_stable_membership(membership: &Membership<u64, Replica>, leader_id: u64) -> bool {
+    matches!(&membership.get_joint_config()[..], [voters] if voters.contains(&leader_id))
 }
 
 /// Whether a majority of the voters has acknowledged. A joint configuration needs a majority of
@@ -371,21 +383,21 @@ impl PeerLinks {
         sender_id: u64,
         heartbeats: &[GroupHeartbeat],
     ) -> GroupsNeedingAppend {
-        let fallback_groups = heartbeats.iter().filter_map(|heartbeat| {
+        let groups_needing_append = heartbeats.iter().filter_map(|heartbeat| {
             let follower_status = self
-                .liveness(heartbeat.group)
+                .liveness(heartbeat.group_id)
                 .map(|liveness| liveness.on_heartbeat(sender_id, heartbeat));
             let is_up_to_date = follower_status == Some(FollowerStatus::UpToDate);
             (!is_up_to_date).then_some((
-                heartbeat.group,
+                heartbeat.group_id,
                 follower_status == Some(FollowerStatus::Behind),
             ))
         });
-        fallback_groups.collect()
+        groups_needing_append.collect()
     }
 
-    fn liveness(&self, group: u16) -> Option<Arc<GroupLiveness>> {
-        self.liveness_registry.0.lock().get(&group)?.upgrade()
+    fn liveness(&self, group_id: u16) -> Option<Arc<GroupLiveness>> {
+        self.liveness_registry.0.lock().get(&group_id)?.upgrade()
     }
 
     /// Collects the heartbeats by peer id and address. The address is part of the key because
@@ -401,7 +413,7 @@ impl PeerLinks {
         let mut heartbeats_by_destination = BTreeMap::new();
         for (heartbeat, peers) in groups
             .iter()
-            .filter_map(|liveness| liveness.prepare_heartbeat())
+            .filter_map(|liveness| liveness.prepare_heartbeat_and_timers())
         {
             for (peer_id, link) in peers {
                 let destination = (peer_id, link.address().clone());
@@ -425,39 +437,43 @@ impl PeerLinks {
         let connection = match link.get_or_connect().await {
             Ok(connection) if connection.max_feature_level >= GROUP_HEARTBEATS_LEVEL => connection,
             Ok(_) => return,
-            Err(error) => return error.log(Instant::now()),
+            Err(error) => return error.log_rate_limited(Instant::now()),
         };
         let sent_at = Instant::now();
         let timeout_logger = TimeoutLogger::new(link.address(), timeout);
         let response = connection
             .request_with_timeout(
                 timeout,
-                Kind::GroupHeartbeats,
+                FrameKind::GroupHeartbeats,
                 0,
                 postcard_encoder(&heartbeats),
             )
             .await;
         drop(timeout_logger);
-        let Some(fallback_groups) = response.ok().as_ref().and_then(decode_fallback_groups) else {
+        let Some(groups_needing_append) = response
+            .ok()
+            .as_ref()
+            .and_then(decode_groups_needing_append)
+        else {
             return;
         };
         for heartbeat in heartbeats {
-            let Some(liveness) = self.liveness(heartbeat.group) else {
+            let Some(liveness) = self.liveness(heartbeat.group_id) else {
                 continue;
             };
-            let is_following_if_append_needed = fallback_groups.get(&heartbeat.group);
-            if is_following_if_append_needed.is_none_or(|is_following| *is_following) {
+            let append_request = groups_needing_append.get(&heartbeat.group_id);
+            if append_request.is_none_or(|is_following| *is_following) {
                 liveness.record_ack(peer_id, heartbeat.vote, sent_at);
             }
-            if is_following_if_append_needed.is_some() {
+            if append_request.is_some() {
                 let _ = liveness.raft.trigger().heartbeat().await;
             }
         }
     }
 }
 
-fn decode_fallback_groups(response: &Frame) -> Option<BTreeMap<u16, bool>> {
-    let groups = (response.kind == Kind::Success)
+fn decode_groups_needing_append(response: &Frame) -> Option<BTreeMap<u16, bool>> {
+    let groups = (response.kind == FrameKind::Success)
         .then(|| response.decode::<GroupsNeedingAppend>())
         .flatten()?;
     Some(groups.into_iter().collect())
@@ -471,10 +487,10 @@ pub(crate) async fn send_heartbeats(links: Arc<PeerLinks>, timing: RaftTiming) {
     }
     let heartbeat_interval = timing.heartbeat_interval.scaled();
     let mut send_tasks: BTreeMap<(u64, HostPort), JoinHandle<()>> = BTreeMap::new();
-    let mut ticks = tokio::time::interval(heartbeat_interval);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut ticker = tokio::time::interval(heartbeat_interval);
+    ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
-        ticks.tick().await;
+        ticker.tick().await;
         send_tasks.retain(|_, task| !task.is_finished());
         for (destination, (link, heartbeats)) in links.heartbeats_by_peer() {
             let (peer_id, links) = (destination.0, Arc::clone(&links));
@@ -494,7 +510,7 @@ mod tests {
     use super::*;
     use std::collections::BTreeSet;
 
-    fn membership(voter_sets: &[&[u64]]) -> Membership<u64, Replica> {
+    fn build_membership(voter_sets: &[&[u64]]) -> Membership<u64, Replica> {
         let voter_sets: Vec<BTreeSet<u64>> = voter_sets
             .iter()
             .map(|voter_ids| voter_ids.iter().copied().collect())
@@ -509,8 +525,10 @@ mod tests {
 
     #[test]
     fn joint_membership_needs_majority_of_each_voter_set() {
-        let has_quorum = |voter_sets: &[&[u64]], ids: &[u64]| {
-            has_majority(&membership(voter_sets), |id| ids.contains(id))
+        let has_quorum = |voter_sets: &[&[u64]], acknowledged_ids: &[u64]| {
+            has_majority(&build_membership(voter_sets), |id| {
+                acknowledged_ids.contains(id)
+            })
         };
         assert!(
             has_quorum(&[&[1, 2, 3]], &[1, 2])
@@ -524,8 +542,9 @@ mod tests {
 
     #[test]
     fn membership_is_unstable_during_change() {
-        let is_membership_stable =
-            |voter_sets: &[&[u64]], leader| has_stable_membership(&membership(voter_sets), leader);
+        let is_membership_stable = |voter_sets: &[&[u64]], leader| {
+            has_stable_membership(&build_membership(voter_sets), leader)
+        };
         assert!(is_membership_stable(&[&[1, 2, 3]], 1));
         assert!(
             !is_membership_stable(&[&[2, 3]], 1),

@@ -37,7 +37,7 @@ pub(super) struct OutgoingTableCopy {
 impl OutgoingTableCopy {
     /// Resumes at the offset that the replica reports. Returns `false` unless that offset is the
     /// start or end of the pending chunk.
-    pub(super) fn resume(&mut self, received_bytes: u64) -> bool {
+    pub(super) fn try_resume_at(&mut self, received_bytes: u64) -> bool {
         let pending_bytes = self
             .pending_chunk
             .as_ref()
@@ -53,13 +53,13 @@ impl OutgoingTableCopy {
 type InterruptedCopies = BTreeMap<(u16, u64), (Instant, OutgoingTableCopy)>;
 
 /// The outgoing catch-up transfers of all groups in this process.
-pub(super) struct Transfers {
+pub(super) struct OutgoingTransfers {
     pub(super) permits: Semaphore,
     /// `None` after `close`.
     interrupted_copies: Mutex<Option<InterruptedCopies>>,
 }
 
-impl Default for Transfers {
+impl Default for OutgoingTransfers {
     fn default() -> Self {
         Self {
             permits: Semaphore::new(CONCURRENT_TRANSFERS_MAX),
@@ -68,11 +68,11 @@ impl Default for Transfers {
     }
 }
 
-impl Transfers {
+impl OutgoingTransfers {
     /// Keeps an interrupted copy for up to `RESUME_TIMEOUT`.
     pub(super) fn keep_interrupted(
         self: &Arc<Self>,
-        group: u16,
+        group_id: u16,
         peer_id: u64,
         table_copy: OutgoingTableCopy,
     ) {
@@ -80,11 +80,11 @@ impl Transfers {
         let Some(copies) = &mut *interrupted_copies else {
             return;
         };
-        copies.insert((group, peer_id), (Instant::now(), table_copy));
+        copies.insert((group_id, peer_id), (Instant::now(), table_copy));
         if copies.len() > INTERRUPTED_COPIES_MAX
             && let Some(oldest_key) = copies
                 .iter()
-                .min_by_key(|(_, (suspended_at, _))| *suspended_at)
+                .min_by_key(|(_, (interrupted_at, _))| *interrupted_at)
                 .map(|(key, _)| *key)
         {
             copies.remove(&oldest_key);
@@ -102,7 +102,7 @@ impl Transfers {
     /// term (under the same `vote`).
     pub(super) fn take_interrupted(
         &self,
-        group: u16,
+        group_id: u16,
         peer_id: u64,
         vote: Vote,
     ) -> Option<OutgoingTableCopy> {
@@ -110,7 +110,7 @@ impl Transfers {
             .interrupted_copies
             .lock()
             .as_mut()?
-            .remove(&(group, peer_id))?;
+            .remove(&(group_id, peer_id))?;
         (copy.vote == vote).then_some(copy)
     }
 
@@ -121,8 +121,8 @@ impl Transfers {
 
     fn drop_expired_copies(&self, now: Instant) {
         if let Some(copies) = &mut *self.interrupted_copies.lock() {
-            copies.retain(|_, (suspended_at, _)| {
-                now.saturating_duration_since(*suspended_at) < RESUME_TIMEOUT.scaled()
+            copies.retain(|_, (interrupted_at, _)| {
+                now.saturating_duration_since(*interrupted_at) < RESUME_TIMEOUT.scaled()
             });
         }
     }
@@ -132,13 +132,13 @@ impl Transfers {
 mod tests {
     use super::*;
 
-    fn table_copy(session: u64) -> OutgoingTableCopy {
+    fn table_copy(session_id: u64) -> OutgoingTableCopy {
         let (_, chunk_receiver) = tokio::sync::mpsc::channel(1);
         OutgoingTableCopy {
             vote: Vote::new(1, 1),
             meta: SnapshotMeta::default(),
             stream: SnapshotStream::from_chunks(chunk_receiver),
-            session,
+            session: session_id,
             acknowledged_bytes: 100,
             pending_chunk: Some(Bytes::from_static(b"next")),
             is_fully_sent: false,
@@ -148,19 +148,22 @@ mod tests {
     #[test]
     fn copy_resumes_from_received_offset() {
         let mut interrupted_copy = table_copy(1);
-        assert!(interrupted_copy.resume(100) && interrupted_copy.pending_chunk.is_some());
-        assert!(interrupted_copy.resume(104) && interrupted_copy.pending_chunk.is_none());
+        assert!(interrupted_copy.try_resume_at(100) && interrupted_copy.pending_chunk.is_some());
+        assert!(interrupted_copy.try_resume_at(104) && interrupted_copy.pending_chunk.is_none());
         assert_eq!(interrupted_copy.acknowledged_bytes, 104);
         assert!(
-            !table_copy(1).resume(99) && !table_copy(1).resume(103) && !table_copy(1).resume(0)
+            !table_copy(1).try_resume_at(99)
+                && !table_copy(1).try_resume_at(103)
+                && !table_copy(1).try_resume_at(0)
         );
     }
 
     #[tokio::test]
     async fn interrupted_copies_are_bounded_and_expire() {
-        let transfers = Arc::<Transfers>::default();
+        let transfers = Arc::<OutgoingTransfers>::default();
         let peer_count = INTERRUPTED_COPIES_MAX as u64 + 1;
-        (1..=peer_count).for_each(|peer| transfers.keep_interrupted(1, peer, table_copy(peer)));
+        (1..=peer_count)
+            .for_each(|peer_id| transfers.keep_interrupted(1, peer_id, table_copy(peer_id)));
         assert!(
             transfers.take_interrupted(1, 1, Vote::new(1, 1)).is_none(),
             "the oldest copy must be evicted"

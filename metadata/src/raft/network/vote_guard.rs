@@ -22,7 +22,7 @@ use openraft::raft::{VoteRequest, VoteResponse};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tenfour_metadata_client::net::Kind;
+use tenfour_metadata_client::net::FrameKind;
 use tenfour_types::Scaled;
 
 /// For this many election timeouts after startup, a replica denies its vote to any candidate whose
@@ -31,10 +31,10 @@ const STARTUP_POLL_ELECTION_TIMEOUTS: u32 = 10;
 
 /// Denies votes to candidates whose logs are known to be out of date. One per group.
 #[derive(Default)]
-pub(in crate::raft) struct VoteGuard(Mutex<PeerLogs>);
+pub(in crate::raft) struct VoteGuard(Mutex<KnownLogPositions>);
 
 #[derive(Default)]
-struct PeerLogs {
+struct KnownLogPositions {
     /// The highest commit position that a leader has sent since startup.
     committed_log_id: Option<LogId>,
     /// The highest last log id found by polling the other voters (`poll_peer_logs`).
@@ -44,21 +44,21 @@ struct PeerLogs {
 
 impl VoteGuard {
     pub(in crate::raft) fn record_leader_commit(&self, committed_log_id: Option<LogId>) {
-        let mut logs = self.0.lock();
-        logs.committed_log_id = logs.committed_log_id.max(committed_log_id);
+        let mut positions = self.0.lock();
+        positions.committed_log_id = positions.committed_log_id.max(committed_log_id);
     }
 
     /// Returns a rejection if the candidate's log is known to be out of date. Rejects every
     /// candidate until this replica has polled the other voters or heard from a leader. `None`
     /// leaves the decision to openraft. `vote` is this replica's current vote.
-    pub(in crate::raft) fn rejection(
+    pub(in crate::raft) fn reject_if_outdated(
         &self,
         request: &VoteRequest<u64>,
         vote: Vote,
     ) -> Option<VoteResponse<u64>> {
-        let logs = self.0.lock();
-        let required_log_id = logs.committed_log_id.or(logs.newest_peer_log_id);
-        let knows_peer_logs = logs.has_polled_peers || logs.committed_log_id.is_some();
+        let positions = self.0.lock();
+        let required_log_id = positions.committed_log_id.or(positions.newest_peer_log_id);
+        let knows_peer_logs = positions.has_polled_peers || positions.committed_log_id.is_some();
         (!knows_peer_logs || request.last_log_id < required_log_id).then_some(VoteResponse {
             vote,
             vote_granted: false,
@@ -82,28 +82,28 @@ pub(in crate::raft) async fn poll_peer_logs(
         && vote_guard.0.lock().committed_log_id.is_none()
         && network.log.last_committed().is_none()
     {
-        let members = raft
+        let membership = raft
             .with_raft_state(|state| Arc::clone(state.membership_state.effective()))
             .await;
-        let Ok(members) = members else { break };
-        let other_voters = members.voter_ids().filter(|voter| *voter != own_id);
+        let Ok(membership) = membership else { break };
+        let other_voters = membership.voter_ids().filter(|voter| *voter != own_id);
         let other_voters: Vec<(u64, Replica)> = other_voters
-            .filter_map(|voter| Some((voter, members.get_node(&voter)?.clone())))
+            .filter_map(|voter| Some((voter, membership.get_node(&voter)?.clone())))
             .collect();
         let probes = other_voters
             .iter()
-            .map(|(voter, replica)| fetch_last_log_id(&network, *voter, replica, interval));
+            .map(|(voter_id, replica)| fetch_last_log_id(&network, *voter_id, replica, interval));
         let newest_log_id = join_all(probes).await.into_iter().max().flatten();
         {
-            let mut logs = vote_guard.0.lock();
-            (logs.newest_peer_log_id, logs.has_polled_peers) =
-                (logs.newest_peer_log_id.max(newest_log_id), true);
+            let mut positions = vote_guard.0.lock();
+            (positions.newest_peer_log_id, positions.has_polled_peers) =
+                (positions.newest_peer_log_id.max(newest_log_id), true);
         }
         tokio::time::sleep(interval).await;
     }
     {
-        let mut logs = vote_guard.0.lock();
-        (logs.newest_peer_log_id, logs.has_polled_peers) = (None, true);
+        let mut positions = vote_guard.0.lock();
+        (positions.newest_peer_log_id, positions.has_polled_peers) = (None, true);
     }
     std::future::pending::<()>().await;
 }
@@ -118,7 +118,7 @@ async fn fetch_last_log_id(
     timeout: Duration,
 ) -> Option<LogId> {
     let probe = async {
-        let link = network.links.link(peer_id, replica).ok()?;
+        let link = network.links.control_link(peer_id, replica).ok()?;
         let (connection, request) = (
             link.get_or_connect().await.ok()?,
             VoteRequest::new(Vote::default(), None),
@@ -126,8 +126,8 @@ async fn fetch_last_log_id(
         let frame = connection
             .request_with_timeout(
                 timeout,
-                Kind::Vote,
-                network.group,
+                FrameKind::Vote,
+                network.group_id,
                 postcard_encoder(&request),
             )
             .await

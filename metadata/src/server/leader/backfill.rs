@@ -6,7 +6,7 @@
 //! stored in the group's tables, so a new leader resumes where the old one stopped. In a new
 //! cluster the tables are empty, and a backfill takes only a few commands.
 
-use crate::raft::Group;
+use crate::raft::RaftGroup;
 use crate::server::ReplicaCore;
 use crate::state::{is_stripe_index_complete, is_usage_counted};
 use crate::table::{Table, TableError};
@@ -23,52 +23,52 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const BATCH_ROWS: u32 = 512;
 
 #[derive(Clone, Copy)]
-struct Backfill {
+struct BackfillKind {
     is_done: fn(&dyn Table) -> Result<bool, TableError>,
     /// Builds the command that processes the next batch, given the maximum number of rows.
     make_command: fn(u32) -> IndexCommand,
 }
 
-const BACKFILLS: [(&str, Backfill); 2] = [
+const BACKFILLS: [(&str, BackfillKind); 2] = [
     (
         "stripe listing backfill",
-        Backfill {
+        BackfillKind {
             is_done: is_stripe_index_complete,
             make_command: |max_rows| IndexCommand::BuildStripeIndex { limit: max_rows },
         },
     ),
     (
         "bucket usage backfill",
-        Backfill {
+        BackfillKind {
             is_done: is_usage_counted,
             make_command: |max_rows| IndexCommand::CountUsage { limit: max_rows },
         },
     ),
 ];
 
-pub(in crate::server) fn spawn(core: &Arc<ReplicaCore>, tasks: &mut JoinSet<()>) {
-    for group in core.index_groups() {
-        for (name, backfill) in BACKFILLS {
-            let task = backfill.run(Arc::clone(core), group.0);
-            tasks.spawn(Arc::clone(core).supervise(name, task));
+pub(in crate::server) fn spawn_backfills(core: &Arc<ReplicaCore>, tasks: &mut JoinSet<()>) {
+    for group_id in core.startup_object_groups() {
+        for (task_name, backfill) in BACKFILLS {
+            let task = backfill.run_until_done(Arc::clone(core), group_id.0);
+            tasks.spawn(Arc::clone(core).run_with_panic_guard(task_name, task));
         }
     }
 }
 
-impl Backfill {
-    async fn run(self, core: Arc<ReplicaCore>, group_id: u16) {
+impl BackfillKind {
+    async fn run_until_done(self, core: Arc<ReplicaCore>, group_id: u16) {
         let required_level = INDEX_COMMAND_COUNTS.level_of(&(self.make_command)(0));
         loop {
             // Wait until the cluster's feature level supports the command, since older replicas
             // cannot decode it.
             let is_supported = || {
-                core.cluster
+                core.cluster_state
                     .local_view()
-                    .is_ok_and(|view| view.overview.level >= required_level)
+                    .is_ok_and(|view| view.overview.feature_level >= required_level)
             };
             // Look up the group on every iteration, since it may move to other replicas and back.
             let Some(group) = core
-                .group(group_id)
+                .group_id(group_id)
                 .filter(|_| core.is_leader(group_id) && is_supported())
             else {
                 tokio::time::sleep(POLL_INTERVAL.scaled()).await;
@@ -77,13 +77,13 @@ impl Backfill {
             match self.is_done_in_group(&group).await {
                 Some(true) => return,
                 Some(false) => {
-                    let started = Instant::now();
+                    let batch_started_at = Instant::now();
                     if !self.commit_batch(&group).await {
                         tokio::time::sleep(POLL_INTERVAL.scaled()).await;
                     }
                     // Pause for twice as long as the batch took, to leave two thirds of the time to
                     // clients.
-                    tokio::time::sleep(started.elapsed() * 2).await;
+                    tokio::time::sleep(batch_started_at.elapsed() * 2).await;
                 }
                 None => tokio::time::sleep(POLL_INTERVAL.scaled()).await,
             }
@@ -92,13 +92,13 @@ impl Backfill {
 
     /// Returns whether the backfill is complete, or `None` if the table cannot be read. The local
     /// table may lag, but a redundant backfill command is harmless.
-    async fn is_done_in_group(self, group: &Group) -> Option<bool> {
+    async fn is_done_in_group(self, group: &RaftGroup) -> Option<bool> {
         let state_machine = group.state_machine.clone();
         let read_is_done = move || state_machine.read(|table, _| (self.is_done)(table));
         tokio::task::spawn_blocking(read_is_done).await.ok()?.ok()
     }
 
-    async fn commit_batch(self, group: &Group) -> bool {
+    async fn commit_batch(self, group: &RaftGroup) -> bool {
         let envelope = Envelope {
             id: CommandId {
                 lease: LeaseId(0),
@@ -107,9 +107,12 @@ impl Backfill {
             config: ConfigVersion(u64::MAX),
             command: (self.make_command)(BATCH_ROWS),
         };
-        let Ok(envelope) = postcard::to_stdvec(&envelope) else {
+        let Ok(envelope_bytes) = postcard::to_stdvec(&envelope) else {
             return false;
         };
-        group.commit_and_wait(Bytes::from(envelope)).await.is_ok()
+        group
+            .commit_and_wait(Bytes::from(envelope_bytes))
+            .await
+            .is_ok()
     }
 }

@@ -27,34 +27,36 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// fits in a Raft log entry.
 const SLOT_MOVES_PER_STEP_MAX: usize = 32 << 10;
 
-pub(in crate::server) async fn run(core: Arc<ReplicaCore>) {
-    let mut last_inputs_without_moves = None;
+pub(in crate::server) async fn run_balancer(core: Arc<ReplicaCore>) {
+    let mut last_idle_plan_inputs = None;
     let mut ticks = tokio::time::interval(POLL_INTERVAL.scaled());
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
         if !core.is_leader(0) {
-            (last_inputs_without_moves, *core.cluster.repair_rate.lock()) =
-                (None, RepairRate::default());
+            (
+                last_idle_plan_inputs,
+                *core.cluster_state.repair_rate.lock(),
+            ) = (None, RepairRate::default());
             continue;
         }
         {
-            let heartbeats = core.cluster.heartbeats.lock();
+            let heartbeats = core.cluster_state.heartbeats.lock();
             let bytes_rebuilt = heartbeats
                 .iter()
-                .map(|(node, heartbeat)| (*node, heartbeat.repair.bytes_rebuilt));
-            core.cluster
+                .map(|(node_id, heartbeat)| (*node_id, heartbeat.repair.bytes_rebuilt));
+            core.cluster_state
                 .repair_rate
                 .lock()
                 .record_sample(Instant::now(), bytes_rebuilt);
         }
-        let Ok(view) = core.cluster.local_view() else {
+        let Ok(view) = core.cluster_state.local_view() else {
             continue;
         };
-        let current_inputs = Some((view.map.epoch, view.rebalance_rate));
+        let plan_inputs = Some((view.map.epoch, view.rebalance_rate));
         // At feature level 1, a replica may not support `MoveSlots`, and its map would diverge.
-        let is_feature_level_too_low = view.overview.level == Level::FIRST;
-        if last_inputs_without_moves == current_inputs
+        let is_feature_level_too_low = view.overview.feature_level == Level::FIRST;
+        if last_idle_plan_inputs == plan_inputs
             || is_feature_level_too_low
             || !view.overview.groups_with_pending_fences.is_empty()
         {
@@ -67,42 +69,42 @@ pub(in crate::server) async fn run(core: Arc<ReplicaCore>) {
             continue;
         };
         let Some(command) = command else {
-            last_inputs_without_moves = current_inputs;
+            last_idle_plan_inputs = plan_inputs;
             continue;
         };
-        let Ok(envelope) = postcard::to_stdvec(&ClusterEnvelope { id: None, command }) else {
+        let Ok(envelope_bytes) = postcard::to_stdvec(&ClusterEnvelope { id: None, command }) else {
             continue;
         };
         let _ = core
             .cluster_group()
-            .commit_and_wait(Bytes::from(envelope))
+            .commit_and_wait(Bytes::from(envelope_bytes))
             .await;
     }
 }
 
 /// Plans the next slot moves, if any.
 fn plan_step(map: &ClusterMap, rate_limits: RebalanceRate) -> Option<ClusterCommand> {
-    let max_concurrent_moves = rate_limits.slots.map_or_else(
+    let max_concurrent_moves = rate_limits.max_moving_slots.map_or_else(
         || map.max_concurrent_moves(),
-        |slots| (slots as usize).min(SLOT_MOVES_PER_STEP_MAX),
+        |slot_limit| (slot_limit as usize).min(SLOT_MOVES_PER_STEP_MAX),
     );
     if max_concurrent_moves == 0 || map.groups.is_empty() {
         return None;
     }
     let has_many_moves_in_progress = map.moving_slot_count() > max_concurrent_moves / 2;
-    let plan = if has_many_moves_in_progress {
+    let move_plan = if has_many_moves_in_progress {
         moves_beyond_limit(map, max_concurrent_moves)
     } else {
         next_moves(map, max_concurrent_moves)
     };
-    let moves: Vec<SlotMove> = plan
+    let moves: Vec<SlotMove> = move_plan
         .next
         .iter()
         .map(|planned_move| SlotMove {
-            group: planned_move.group,
+            placement_group: planned_move.group_id,
             index: planned_move.index,
             from: planned_move.from,
-            to: planned_move.to,
+            destination_disk: planned_move.to_disk,
         })
         .collect();
     if moves.is_empty() {
@@ -110,7 +112,7 @@ fn plan_step(map: &ClusterMap, rate_limits: RebalanceRate) -> Option<ClusterComm
     }
     tracing::info!(
         slots = moves.len(),
-        remaining = plan.unstarted_count,
+        remaining = move_plan.unstarted_count,
         epoch = %map.epoch,
         "rebalancing: started moving placement group slots to other disks"
     );
@@ -128,7 +130,7 @@ mod tests {
     use tenfour_types::{DiskId, Epoch, NodeId};
 
     #[test]
-    fn step_fits_log_entry_at_any_rate() {
+    fn move_command_fits_log_entry_at_any_rate() {
         let make_node = |state| Node {
             endpoints: Vec::new(),
             rack: "r".to_owned(),
@@ -169,16 +171,16 @@ mod tests {
         let command = plan_step(
             &map,
             RebalanceRate {
-                slots: Some(u32::MAX),
-                bytes_per_second: None,
+                max_moving_slots: Some(u32::MAX),
+                max_bytes_per_second: None,
             },
         )
         .unwrap();
-        let envelope = postcard::to_stdvec(&ClusterEnvelope { id: None, command }).unwrap();
+        let envelope_bytes = postcard::to_stdvec(&ClusterEnvelope { id: None, command }).unwrap();
         assert!(
-            (100_000..ENVELOPE_BYTES_MAX).contains(&envelope.len()),
+            (100_000..ENVELOPE_BYTES_MAX).contains(&envelope_bytes.len()),
             "{}",
-            envelope.len()
+            envelope_bytes.len()
         );
     }
 }

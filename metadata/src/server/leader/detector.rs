@@ -39,7 +39,7 @@ use tenfour_types::limits::DATA_SHARDS;
 use tenfour_types::{DiskId, LeaseId, Level, NodeId, Scaled};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Factor applied to `HeartbeatTimeouts::out_after` for a node that is opening its disks and
+/// Factor applied to `HeartbeatTimeouts::out_timeout` for a node that is opening its disks and
 /// reports no per-disk status. Such a node must still be marked out eventually, since one of its
 /// disks may be hung.
 const OPENING_TIMEOUT_FACTOR: u32 = 6;
@@ -53,7 +53,7 @@ pub(in crate::server) struct HeartbeatTimeouts {
     /// Time without a heartbeat after which a node is marked down.
     pub(in crate::server) down_timeout: Duration,
     /// Time without a heartbeat after which a node is marked out; `None` disables this.
-    pub(in crate::server) out_after: Option<Duration>,
+    pub(in crate::server) out_timeout: Option<Duration>,
     /// Time without a heartbeat after which a gateway's lease is ended; `None` disables this.
     pub(in crate::server) lease_timeout: Option<Duration>,
 }
@@ -66,16 +66,16 @@ pub(in crate::server) async fn run(core: Arc<ReplicaCore>) {
         ticks.tick().await;
         if !core.is_leader(0) {
             elected_at = None;
-            core.cluster.heartbeats.lock().clear();
-            core.cluster.lease_heartbeats.lock().clear();
+            core.cluster_state.heartbeats.lock().clear();
+            core.cluster_state.lease_heartbeats.lock().clear();
             continue;
         }
         let leadership_started_at = *elected_at.get_or_insert_with(Instant::now);
-        let Ok(view) = core.cluster.local_view() else {
+        let Ok(view) = core.cluster_state.local_view() else {
             continue;
         };
         let mut commands = {
-            let heartbeats = core.cluster.heartbeats.lock();
+            let heartbeats = core.cluster_state.heartbeats.lock();
             plan_node_and_disk_changes(
                 &view.map,
                 &HeartbeatObservations {
@@ -90,9 +90,9 @@ pub(in crate::server) async fn run(core: Arc<ReplicaCore>) {
         let lease_timeout = core
             .heartbeat_timeouts
             .lease_timeout
-            .filter(|_| view.overview.level > Level::FIRST);
+            .filter(|_| view.overview.feature_level > Level::FIRST);
         commands.extend(plan_lease_expiries(
-            &mut core.cluster.lease_heartbeats.lock(),
+            &mut core.cluster_state.lease_heartbeats.lock(),
             &view.overview.leases,
             Instant::now(),
             lease_timeout,
@@ -102,12 +102,13 @@ pub(in crate::server) async fn run(core: Arc<ReplicaCore>) {
                 ?command,
                 "the failure detector is proposing to change the state of a node or disk"
             );
-            let Ok(envelope) = postcard::to_stdvec(&ClusterEnvelope { id: None, command }) else {
+            let Ok(envelope_bytes) = postcard::to_stdvec(&ClusterEnvelope { id: None, command })
+            else {
                 continue;
             };
             let _ = core
                 .cluster_group()
-                .commit_and_wait(Bytes::from(envelope))
+                .commit_and_wait(Bytes::from(envelope_bytes))
                 .await;
         }
     }
@@ -121,9 +122,9 @@ struct HeartbeatObservations<'a> {
 }
 
 impl HeartbeatObservations<'_> {
-    fn elapsed_since_or_since_election(&self, last_seen: Option<Instant>) -> Duration {
+    fn silence_duration(&self, last_seen_at: Option<Instant>) -> Duration {
         self.now
-            .saturating_duration_since(last_seen.unwrap_or(self.leadership_started_at))
+            .saturating_duration_since(last_seen_at.unwrap_or(self.leadership_started_at))
     }
 }
 
@@ -138,27 +139,25 @@ fn plan_node_and_disk_changes(
         LazyCell::new(|| enough_shards_remain(map, observations.heartbeats));
     // `map.nodes` and the heartbeats are both sorted by node id, so they can be joined in one pass.
     let mut heartbeats = observations.heartbeats.iter().peekable();
-    for (&node, node_info) in &map.nodes {
+    for (&node_id, node_info) in &map.nodes {
         while heartbeats
-            .next_if(|(other_node_id, _)| **other_node_id < node)
+            .next_if(|(other_node_id, _)| **other_node_id < node_id)
             .is_some()
         {}
         let last_heartbeat = heartbeats
-            .next_if(|(other_node_id, _)| **other_node_id == node)
+            .next_if(|(other_node_id, _)| **other_node_id == node_id)
             .map(|(_, last_heartbeat)| last_heartbeat);
         let last_serving_at = last_heartbeat.and_then(|heartbeat| heartbeat.last_serving_at);
         let (time_since_heartbeat, time_not_serving) = (
-            observations.elapsed_since_or_since_election(
-                last_heartbeat.map(|heartbeat| heartbeat.received_at),
-            ),
-            observations.elapsed_since_or_since_election(last_serving_at),
+            observations.silence_duration(last_heartbeat.map(|heartbeat| heartbeat.received_at)),
+            observations.silence_duration(last_serving_at),
         );
         let reports_disk_status =
             last_heartbeat.is_some_and(|heartbeat| !heartbeat.offline_disks.is_empty());
         let is_stuck_opening = |out_timeout: Duration| {
             !reports_disk_status && time_not_serving > out_timeout * OPENING_TIMEOUT_FACTOR
         };
-        let is_past_out_timeout = timeouts.out_after.is_some_and(|out_timeout| {
+        let is_past_out_timeout = timeouts.out_timeout.is_some_and(|out_timeout| {
             time_since_heartbeat > out_timeout || is_stuck_opening(out_timeout)
         });
         let down_timeout = if last_heartbeat.is_some() {
@@ -178,17 +177,21 @@ fn plan_node_and_disk_changes(
             }
             _ => None,
         };
-        commands.extend(new_state.map(|state| ClusterCommand::SetNodeState { node, state }));
+        commands.extend(new_state.map(|state| ClusterCommand::SetNodeState {
+            node: node_id,
+            state,
+        }));
         let poisoned_disks = last_heartbeat
             .into_iter()
             .flat_map(|heartbeat| &heartbeat.poisoned_disks)
-            .filter(|disk| {
-                let disk_info = map.disks.get(disk);
+            .filter(|disk_id| {
+                let disk_info = map.disks.get(disk_id);
                 disk_info.is_some_and(|disk_info| {
-                    disk_info.node == node && disk_info.state != DiskState::Poisoned
+                    disk_info.node == node_id && disk_info.state != DiskState::Poisoned
                 })
             });
-        commands.extend(poisoned_disks.map(|&disk| ClusterCommand::PoisonDisk { disk }));
+        commands
+            .extend(poisoned_disks.map(|&disk_id| ClusterCommand::PoisonDisk { disk: disk_id }));
     }
     commands
 }
@@ -222,8 +225,8 @@ fn plan_lease_expiries(
 ) -> Vec<ClusterCommand> {
     last_heartbeats.retain(|lease, _| leases.iter().any(|(id, _)| id == lease));
     let is_expired = |lease: &LeaseId| {
-        let last_seen = *last_heartbeats.entry(*lease).or_insert(now);
-        timeout.is_some_and(|timeout| now.saturating_duration_since(last_seen) > timeout)
+        let last_seen_at = *last_heartbeats.entry(*lease).or_insert(now);
+        timeout.is_some_and(|timeout| now.saturating_duration_since(last_seen_at) > timeout)
     };
     let lease_ids = leases.iter().map(|(lease, _)| *lease);
     lease_ids
@@ -242,13 +245,17 @@ fn enough_shards_remain(map: &ClusterMap, heartbeats: &BTreeMap<NodeId, LastHear
     let serving_disks = serving_disks(map, heartbeats);
     // A slot that is being moved counts only if all its disks are serving: shards written since the
     // move started are only on the new disk, and older shards may be on any of the source disks.
-    let is_available = |slot: &&Slot| {
+    let is_slot_available = |slot: &&Slot| {
         iter::once(&slot.disk)
             .chain(&slot.sources)
             .all(|disk| serving_disks.contains(disk))
     };
     let available_shard_count = |placement_group: &PlacementGroup| {
-        placement_group.slots.iter().filter(is_available).count()
+        placement_group
+            .slots
+            .iter()
+            .filter(is_slot_available)
+            .count()
     };
     map.groups
         .iter()
@@ -264,17 +271,19 @@ fn serving_disks(
     map: &ClusterMap,
     heartbeats: &BTreeMap<NodeId, LastHeartbeat>,
 ) -> HashSet<DiskId> {
-    let reported_disks = heartbeats.values().flat_map(|heartbeat| &heartbeat.disks);
+    let reported_disks = heartbeats
+        .values()
+        .flat_map(|heartbeat| &heartbeat.disk_statuses);
     let unhealthy_disks: HashSet<DiskId> = reported_disks
         .filter(|disk_status| !disk_status.healthy)
         .map(|disk_status| disk_status.disk)
         .collect();
-    let is_available =
+    let is_node_available =
         |(id, node): &(&NodeId, &Node)| node.state == NodeState::Up && heartbeats.contains_key(id);
     let available_nodes: HashSet<NodeId> = map
         .nodes
         .iter()
-        .filter(is_available)
+        .filter(is_node_available)
         .map(|(id, _)| *id)
         .collect();
     let is_serving = |(id, disk): &(&DiskId, &Disk)| {
@@ -300,7 +309,7 @@ mod tests {
 
     const TIMEOUTS: HeartbeatTimeouts = HeartbeatTimeouts {
         down_timeout: Duration::from_secs(3),
-        out_after: Some(Duration::from_secs(60)),
+        out_timeout: Some(Duration::from_secs(60)),
         lease_timeout: None,
     };
 
@@ -339,13 +348,13 @@ mod tests {
             }
         }
 
-        fn receive_heartbeat(&mut self, node: u32, poisoned_disks: &[u32]) {
+        fn receive_heartbeat(&mut self, node_id: u32, poisoned_disks: &[u32]) {
             let poisoned_disks = poisoned_disks.iter().map(|id| DiskId(*id)).collect();
             let (repair, gc) = (RepairProgress::default(), GcProgress::default());
             let scrub = ScrubProgress::default();
             let (received_at, last_serving_at, disks, offline_disks) =
                 (self.now, Some(self.now), Vec::new(), Vec::new());
-            let clock = None;
+            let clock_reading = None;
             let heartbeat = LastHeartbeat {
                 received_at,
                 last_serving_at,
@@ -353,43 +362,43 @@ mod tests {
                 repair,
                 gc,
                 scrub,
-                disks,
+                disk_statuses: disks,
                 offline_disks,
-                metrics: Vec::new(),
-                clock_reading: clock,
+                disk_metrics: Vec::new(),
+                clock_reading,
             };
-            self.heartbeats.insert(NodeId(node), heartbeat);
+            self.heartbeats.insert(NodeId(node_id), heartbeat);
         }
 
-        /// Advances the clock while `node` is opening its disks and reports `offline_disks`.
+        /// Advances the clock while `node_id` is opening its disks and reports `offline_disks`.
         fn advance_while_opening(
             &mut self,
             seconds: u64,
-            node: u32,
+            node_id: u32,
             offline_disks: &[OfflineDisk],
         ) {
             for _ in 0..seconds {
-                self.advance(1, &[node]);
-                let heartbeat = self.heartbeats.get_mut(&NodeId(node)).unwrap();
+                self.advance_clock(1, &[node_id]);
+                let heartbeat = self.heartbeats.get_mut(&NodeId(node_id)).unwrap();
                 (heartbeat.received_at, heartbeat.offline_disks) =
                     (self.now, offline_disks.to_vec());
             }
         }
 
         /// Advances the clock while all nodes except `silent_nodes` send heartbeats.
-        fn advance(&mut self, seconds: u64, silent_nodes: &[u32]) {
+        fn advance_clock(&mut self, seconds: u64, silent_nodes: &[u32]) {
             for _ in 0..seconds * 2 {
                 self.now += Duration::from_millis(500);
-                let nodes: Vec<u32> = self.map.nodes.keys().map(|node| node.0).collect();
-                nodes
+                let node_ids: Vec<u32> = self.map.nodes.keys().map(|node| node.0).collect();
+                node_ids
                     .into_iter()
                     .filter(|node| !silent_nodes.contains(node))
                     .for_each(|node| self.receive_heartbeat(node, &[]));
-                self.detect();
+                self.detect_and_apply();
             }
         }
 
-        fn detect(&mut self) {
+        fn detect_and_apply(&mut self) {
             let observations = HeartbeatObservations {
                 heartbeats: &self.heartbeats,
                 leadership_started_at: self.leadership_started_at,
@@ -413,8 +422,8 @@ mod tests {
             }
         }
 
-        fn state(&self, node: u32) -> NodeState {
-            self.map.nodes[&NodeId(node)].state
+        fn node_state(&self, node_id: u32) -> NodeState {
+            self.map.nodes[&NodeId(node_id)].state
         }
 
         fn count_in_state(&self, state: NodeState) -> usize {
@@ -429,25 +438,25 @@ mod tests {
     #[test]
     fn silent_node_is_marked_down_then_out() {
         let mut leader = MockLeader::new(14);
-        leader.advance(10, &[]);
+        leader.advance_clock(10, &[]);
         assert_eq!(leader.count_in_state(NodeState::Up), 14);
-        leader.advance(3, &[5]);
-        assert_eq!(leader.state(5), NodeState::Up);
-        leader.advance(1, &[5]);
-        assert_eq!(leader.state(5), NodeState::Down);
-        leader.advance(1, &[]);
+        leader.advance_clock(3, &[5]);
+        assert_eq!(leader.node_state(5), NodeState::Up);
+        leader.advance_clock(1, &[5]);
+        assert_eq!(leader.node_state(5), NodeState::Down);
+        leader.advance_clock(1, &[]);
         assert_eq!(
-            leader.state(5),
+            leader.node_state(5),
             NodeState::Up,
             "a briefly silent node is up again"
         );
-        leader.advance(60, &[5]);
-        assert_eq!(leader.state(5), NodeState::Down);
-        leader.advance(1, &[5]);
-        assert_eq!(leader.state(5), NodeState::Out);
-        leader.advance(10, &[]);
+        leader.advance_clock(60, &[5]);
+        assert_eq!(leader.node_state(5), NodeState::Down);
+        leader.advance_clock(1, &[5]);
+        assert_eq!(leader.node_state(5), NodeState::Out);
+        leader.advance_clock(10, &[]);
         assert_eq!(
-            leader.state(5),
+            leader.node_state(5),
             NodeState::Out,
             "only an operator can bring back a node that is out"
         );
@@ -456,20 +465,20 @@ mod tests {
     #[test]
     fn opening_node_is_down_with_longer_out_timeout() {
         let mut leader = MockLeader::new(14);
-        leader.advance(10, &[]);
+        leader.advance_clock(10, &[]);
         leader.advance_while_opening(3, 5, &[]);
         assert_eq!(
-            leader.state(5),
+            leader.node_state(5),
             NodeState::Up,
             "a short delay does not mark the node down"
         );
         leader.advance_while_opening(350, 5, &[]);
-        assert_eq!(leader.state(5), NodeState::Down);
-        leader.advance(1, &[]);
-        assert_eq!(leader.state(5), NodeState::Up);
+        assert_eq!(leader.node_state(5), NodeState::Down);
+        leader.advance_clock(1, &[]);
+        assert_eq!(leader.node_state(5), NodeState::Up);
         leader.advance_while_opening(361, 5, &[]);
         assert_eq!(
-            leader.state(5),
+            leader.node_state(5),
             NodeState::Out,
             "a node that never finishes opening its disks is marked out"
         );
@@ -478,7 +487,7 @@ mod tests {
     #[test]
     fn opening_node_that_reports_disks_is_never_marked_out() {
         let mut leader = MockLeader::new(14);
-        leader.advance(10, &[]);
+        leader.advance_clock(10, &[]);
         leader.advance_while_opening(
             7200,
             5,
@@ -488,10 +497,10 @@ mod tests {
                 ..OfflineDisk::default()
             }],
         );
-        assert_eq!(leader.state(5), NodeState::Down);
-        leader.advance(61, &[5]);
+        assert_eq!(leader.node_state(5), NodeState::Down);
+        leader.advance_clock(61, &[5]);
         assert_eq!(
-            leader.state(5),
+            leader.node_state(5),
             NodeState::Out,
             "a silent node is marked out"
         );
@@ -500,7 +509,7 @@ mod tests {
     #[test]
     fn no_node_is_marked_out_if_too_few_shards_would_remain() {
         let mut leader = MockLeader::new(14);
-        leader.advance(120, &[1, 2, 3, 4, 5]);
+        leader.advance_clock(120, &[1, 2, 3, 4, 5]);
         assert_eq!(
             (
                 leader.count_in_state(NodeState::Down),
@@ -508,24 +517,24 @@ mod tests {
             ),
             (5, 0)
         );
-        leader.advance(1, &[1, 2, 3, 4]);
+        leader.advance_clock(1, &[1, 2, 3, 4]);
         assert_eq!(
-            (leader.state(5), leader.count_in_state(NodeState::Out)),
+            (leader.node_state(5), leader.count_in_state(NodeState::Out)),
             (NodeState::Up, 4),
             "ten shards remain"
         );
         // Nothing has been rebuilt yet, so marking a fifth node out would remove shards that repair
         // needs.
-        leader.advance(120, &[1, 2, 3, 4, 6]);
-        assert_eq!(leader.state(6), NodeState::Down);
+        leader.advance_clock(120, &[1, 2, 3, 4, 6]);
+        assert_eq!(leader.node_state(6), NodeState::Down);
         leader
             .map
             .groups
             .iter_mut()
             .flat_map(|placement_group| &mut placement_group.slots)
             .for_each(|slot| slot.sources.clear());
-        leader.advance(1, &[1, 2, 3, 4, 6]);
-        assert_eq!(leader.state(6), NodeState::Out);
+        leader.advance_clock(1, &[1, 2, 3, 4, 6]);
+        assert_eq!(leader.node_state(6), NodeState::Out);
     }
 
     #[test]
@@ -538,20 +547,24 @@ mod tests {
             capacity_bytes: 9,
             flushes: 0,
         };
-        for (disks, expected_state) in [
+        for (disk_statuses, expected_state) in [
             (vec![], NodeState::Out),
             (vec![unhealthy_disk], NodeState::Down),
         ] {
             let mut leader = MockLeader::new(14);
-            leader.advance(10, &[1, 2, 3, 4]);
+            leader.advance_clock(10, &[1, 2, 3, 4]);
             let silent_since = leader.now;
             leader.now += Duration::from_secs(61);
             (5..=14).for_each(|node| leader.receive_heartbeat(node, &[]));
-            leader.heartbeats.get_mut(&NodeId(14)).unwrap().disks = disks;
+            leader
+                .heartbeats
+                .get_mut(&NodeId(14))
+                .unwrap()
+                .disk_statuses = disk_statuses;
             assert!(leader.heartbeats[&NodeId(13)].received_at > silent_since);
-            leader.detect();
+            leader.detect_and_apply();
             assert!(
-                (1..=4).all(|node| leader.state(node) == expected_state),
+                (1..=4).all(|node| leader.node_state(node) == expected_state),
                 "{expected_state:?}"
             );
         }
@@ -560,11 +573,11 @@ mod tests {
     #[test]
     fn node_lost_with_previous_leader_is_not_a_repair_source() {
         let mut leader = MockLeader::new(14);
-        leader.advance(10, &[1, 2, 3, 4]);
+        leader.advance_clock(10, &[1, 2, 3, 4]);
         (leader.leadership_started_at, leader.heartbeats) = (leader.now, BTreeMap::new());
         leader.now += Duration::from_secs(61);
         (6..=14).for_each(|node| leader.receive_heartbeat(node, &[]));
-        leader.detect();
+        leader.detect_and_apply();
         assert_eq!(
             (
                 leader.count_in_state(NodeState::Down),
@@ -578,8 +591,12 @@ mod tests {
     #[test]
     fn three_node_cluster_marks_no_node_out() {
         let mut leader = MockLeader::new(3);
-        leader.advance(120, &[3]);
-        assert_eq!(leader.state(3), NodeState::Down, "nine shards are left");
+        leader.advance_clock(120, &[3]);
+        assert_eq!(
+            leader.node_state(3),
+            NodeState::Down,
+            "nine shards are left"
+        );
     }
 
     #[test]
@@ -591,43 +608,43 @@ mod tests {
         for slot in &mut placement_group.slots[..5] {
             (slot.disk, slot.sources) = (new_disk, vec![source_disk]);
         }
-        leader.advance(120, &[new_disk.0]);
-        assert_eq!(leader.state(new_disk.0), NodeState::Down);
+        leader.advance_clock(120, &[new_disk.0]);
+        assert_eq!(leader.node_state(new_disk.0), NodeState::Down);
     }
 
     #[test]
     fn new_leader_restarts_all_timeouts() {
         let mut leader = MockLeader::new(14);
-        leader.advance(59, &[5]);
-        assert_eq!(leader.state(5), NodeState::Down);
+        leader.advance_clock(59, &[5]);
+        assert_eq!(leader.node_state(5), NodeState::Down);
         (leader.leadership_started_at, leader.heartbeats) = (leader.now, BTreeMap::new());
-        leader.detect();
+        leader.detect_and_apply();
         assert_eq!(
-            leader.state(5),
+            leader.node_state(5),
             NodeState::Down,
             "the node has sent no heartbeat"
         );
-        leader.advance(60, &[5]);
-        assert_eq!(leader.state(5), NodeState::Down);
-        leader.advance(1, &[5]);
-        assert_eq!(leader.state(5), NodeState::Out);
+        leader.advance_clock(60, &[5]);
+        assert_eq!(leader.node_state(5), NodeState::Down);
+        leader.advance_clock(1, &[5]);
+        assert_eq!(leader.node_state(5), NodeState::Out);
     }
 
     #[test]
     fn new_leader_waits_for_discovery_before_marking_nodes_down() {
         let mut leader = MockLeader::new(14);
         let all_nodes: Vec<u32> = (1..=14).collect();
-        leader.advance(5, &all_nodes);
+        leader.advance_clock(5, &all_nodes);
         assert_eq!(leader.count_in_state(NodeState::Up), 14);
-        leader.advance(2, &[5]);
+        leader.advance_clock(2, &[5]);
         assert_eq!(
-            (leader.state(5), leader.count_in_state(NodeState::Up)),
+            (leader.node_state(5), leader.count_in_state(NodeState::Up)),
             (NodeState::Down, 13),
             "a node that never contacts the new leader is marked down"
         );
-        leader.advance(4, &[6]);
+        leader.advance_clock(4, &[6]);
         assert_eq!(
-            leader.state(6),
+            leader.node_state(6),
             NodeState::Down,
             "the normal timeout applies after the first heartbeat"
         );
@@ -635,10 +652,10 @@ mod tests {
 
     #[test]
     fn only_silent_gateway_loses_its_lease() {
-        let (started, timeout) = (Instant::now(), Some(Duration::from_secs(60)));
-        let instant_at = |seconds| started + Duration::from_secs(seconds);
+        let (started_at, timeout) = (Instant::now(), Some(Duration::from_secs(60)));
+        let instant_at = |seconds| started_at + Duration::from_secs(seconds);
         let leases = [(LeaseId(1), "a".to_owned()), (LeaseId(2), "b".to_owned())];
-        let mut last_heartbeats = BTreeMap::from([(LeaseId(9), started)]);
+        let mut last_heartbeats = BTreeMap::from([(LeaseId(9), started_at)]);
         assert_eq!(
             plan_lease_expiries(&mut last_heartbeats, &leases, instant_at(0), timeout),
             []
@@ -664,7 +681,7 @@ mod tests {
     fn node_can_poison_only_its_own_disks() {
         let mut leader = MockLeader::new(14);
         leader.receive_heartbeat(5, &[5, 6, 99]);
-        leader.detect();
+        leader.detect_and_apply();
         let poisoned_disks = leader
             .map
             .disks

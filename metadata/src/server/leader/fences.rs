@@ -23,35 +23,35 @@ const FENCES_PER_BATCH_MAX: usize = 64;
 /// Timeout for committing one fence, after which it is retried.
 const FENCE_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(in crate::server) fn spawn(core: &Arc<ReplicaCore>, tasks: &mut JoinSet<()>) {
-    let metadata = metadata_client(core);
-    for group in core.index_groups() {
-        let task = run_driver(Arc::clone(core), metadata.clone(), group);
-        tasks.spawn(Arc::clone(core).supervise("fence driver", task));
+pub(in crate::server) fn spawn_fence_drivers(core: &Arc<ReplicaCore>, tasks: &mut JoinSet<()>) {
+    let metadata = new_metadata_client(core);
+    for group_id in core.startup_object_groups() {
+        let task = run_driver(Arc::clone(core), metadata.clone(), group_id);
+        tasks.spawn(Arc::clone(core).run_with_panic_guard("fence driver", task));
     }
 }
 
 /// Runs the fence driver for a group that was created after startup.
-pub(in crate::server) async fn drive_new_group(core: Arc<ReplicaCore>, group: MetaGroupId) {
-    let metadata = metadata_client(&core);
-    run_driver(core, metadata, group).await;
+pub(in crate::server) async fn drive_new_group(core: Arc<ReplicaCore>, group_id: MetaGroupId) {
+    let metadata = new_metadata_client(&core);
+    run_driver(core, metadata, group_id).await;
 }
 
-fn metadata_client(core: &ReplicaCore) -> Metadata {
+fn new_metadata_client(core: &ReplicaCore) -> Metadata {
     Metadata::unconnected(&MetadataConfig {
         cluster: core.hello.cluster,
         cluster_key: core.link_identity.key.clone(),
-        peers: core.peers.values().cloned().collect(),
+        replica_addresses: core.peers.values().cloned().collect(),
         timeout: FENCE_TIMEOUT,
     })
 }
 
-async fn run_driver(core: Arc<ReplicaCore>, metadata: Metadata, group: MetaGroupId) {
+async fn run_driver(core: Arc<ReplicaCore>, metadata: Metadata, group_id: MetaGroupId) {
     let mut applied_index_receiver = core.cluster_group().state_machine.subscribe_applied();
     loop {
         applied_index_receiver.mark_unchanged();
         let made_progress =
-            core.is_leader(0) && commit_pending_fences(&core, &metadata, group).await;
+            core.is_leader(0) && commit_pending_fences(&core, &metadata, group_id).await;
         if !made_progress {
             let _ = tokio::time::timeout(RETRY_INTERVAL, applied_index_receiver.changed()).await;
         }
@@ -102,21 +102,21 @@ async fn commit_pending_fences(
             }
         }
     }
-    let Some(last_fence) = last_committed_fence else {
+    let Some(last_fence_number) = last_committed_fence else {
         return false;
     };
     let done_envelope = ClusterEnvelope {
         id: None,
         command: ClusterCommand::FenceDone {
             group,
-            number: last_fence,
+            number: last_fence_number,
         },
     };
-    let Ok(done_envelope) = postcard::to_stdvec(&done_envelope) else {
+    let Ok(envelope_bytes) = postcard::to_stdvec(&done_envelope) else {
         return false;
     };
     core.cluster_group()
-        .commit_and_wait(Bytes::from(done_envelope))
+        .commit_and_wait(Bytes::from(envelope_bytes))
         .await
         .is_ok()
 }

@@ -6,7 +6,7 @@
 //! task or the leader fails in between, the group would keep depending on removed replicas. This
 //! module then makes the group's leader take the second step.
 
-use crate::raft::Group;
+use crate::raft::RaftGroup;
 use crate::raft_types::LogId;
 use crate::server::ReplicaCore;
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,12 +33,12 @@ impl JointConsensusMonitor {
                 self.0.remove(&group.id.0);
                 continue;
             };
-            let first_seen = self.0.entry(group.id.0).or_insert((log_id, now));
-            if first_seen.0 != log_id {
-                *first_seen = (log_id, now);
+            let log_id_and_first_seen = self.0.entry(group.id.0).or_insert((log_id, now));
+            if log_id_and_first_seen.0 != log_id {
+                *log_id_and_first_seen = (log_id, now);
             }
-            if now.duration_since(first_seen.1) > SECOND_STEP_TIMEOUT.scaled() {
-                *first_seen = (log_id, now);
+            if now.duration_since(log_id_and_first_seen.1) > SECOND_STEP_TIMEOUT.scaled() {
+                *log_id_and_first_seen = (log_id, now);
                 tokio::spawn(complete_membership_change(Arc::clone(core), group.id));
             }
         }
@@ -48,26 +48,27 @@ impl JointConsensusMonitor {
 /// Makes the group leave joint consensus, and returns whether that succeeded. Does nothing while
 /// another membership change is running, since that change starts from the current configuration
 /// anyway.
-async fn complete_membership_change(core: Arc<ReplicaCore>, group: MetaGroupId) -> bool {
-    let lock_result = core
+async fn complete_membership_change(core: Arc<ReplicaCore>, group_id: MetaGroupId) -> bool {
+    let membership_lock_attempt = core
         .membership_locks
-        .get(usize::from(group.0))
+        .get(usize::from(group_id.0))
         .map(Mutex::try_lock);
-    let (Some(group), Some(Ok(_guard))) = (core.group(group.0), lock_result) else {
+    let (Some(group_id), Some(Ok(_guard))) = (core.group_id(group_id.0), membership_lock_attempt)
+    else {
         return false;
     };
-    let Some((_, voters)) = committed_joint_config(&group) else {
+    let Some((_, voters)) = committed_joint_config(&group_id) else {
         return false;
     };
-    tracing::warn!(group = %group.id, ?voters, "completing an interrupted membership change of a metadata group");
-    group.raft.change_membership(voters, false).await.is_ok()
+    tracing::warn!(group = %group_id.id, ?voters, "completing an interrupted membership change of a metadata group");
+    group_id.raft.change_membership(voters, false).await.is_ok()
 }
 
 /// If the group is in a committed joint configuration, returns its log id and the new voters.
 /// Returns `None` unless this replica is the leader and majorities of both the old and the new
 /// voters have recently acknowledged it. Without those majorities, the operator may still choose to
 /// roll the change back.
-fn committed_joint_config(group: &Group) -> Option<(LogId, BTreeSet<u64>)> {
+fn committed_joint_config(group: &RaftGroup) -> Option<(LogId, BTreeSet<u64>)> {
     if !group.has_quorum() {
         return None;
     }
@@ -140,25 +141,30 @@ mod tests {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn interrupted_leader_removal_is_completed_and_reported() {
         let dir = tempfile::tempdir().unwrap();
-        let peers = BTreeMap::from([(1, free_address()), (2, free_address())]);
-        let (first, second) =
-            futures::join!(start(1, &peers, dir.path()), start(2, &peers, dir.path()));
-        let [removed, remaining] = timeout(TIMEOUT, start_leader_removal([&first, &second]))
-            .await
-            .unwrap();
+        let replica_addresses = BTreeMap::from([(1, free_address()), (2, free_address())]);
+        let (first, second) = futures::join!(
+            start(1, &replica_addresses, dir.path()),
+            start(2, &replica_addresses, dir.path())
+        );
+        let [removed_replica, remaining_replica] =
+            timeout(TIMEOUT, start_leader_removal([&first, &second]))
+                .await
+                .unwrap();
 
         // The change is not completed while an operator holds the membership lock.
-        let guard = removed.core.membership_locks[0].lock().await;
-        assert!(!complete_membership_change(Arc::clone(&removed.core), MetaGroupId(0)).await);
+        let guard = removed_replica.core.membership_locks[0].lock().await;
+        assert!(
+            !complete_membership_change(Arc::clone(&removed_replica.core), MetaGroupId(0)).await
+        );
         drop(guard);
 
-        let completion = async {
+        let poll_until_completed = async {
             let mut monitors = [
                 JointConsensusMonitor::default(),
                 JointConsensusMonitor::default(),
             ];
-            let voters = || {
-                let metrics = remaining.core.cluster_group().raft.metrics();
+            let current_voter_sets = || {
+                let metrics = remaining_replica.core.cluster_group().raft.metrics();
                 metrics
                     .borrow()
                     .membership_config
@@ -166,8 +172,11 @@ mod tests {
                     .get_joint_config()
                     .clone()
             };
-            while voters() != [BTreeSet::from([remaining.core.id])] {
-                for (server, monitor) in [removed, remaining].into_iter().zip(&mut monitors) {
+            while current_voter_sets() != [BTreeSet::from([remaining_replica.core.id])] {
+                for (server, monitor) in [removed_replica, remaining_replica]
+                    .into_iter()
+                    .zip(&mut monitors)
+                {
                     monitor.poll(&server.core, Instant::now());
                     monitor.poll(
                         &server.core,
@@ -184,7 +193,7 @@ mod tests {
             };
             let envelope = postcard::to_stdvec(&ClusterEnvelope { id: None, command }).unwrap();
             loop {
-                let outcome = removed
+                let outcome = removed_replica
                     .core
                     .cluster_group()
                     .commit_and_wait(envelope.clone().into())
@@ -194,14 +203,14 @@ mod tests {
                 }
             }
         };
-        let redirect_leader = timeout(TIMEOUT, async {
-            futures::join!(completion, commit_until_redirected).1
+        let redirect_leader_id = timeout(TIMEOUT, async {
+            futures::join!(poll_until_completed, commit_until_redirected).1
         })
         .await
         .unwrap();
-        assert_ne!(redirect_leader, Some(removed.core.id));
+        assert_ne!(redirect_leader_id, Some(removed_replica.core.id));
         let wait_for_step_down = async {
-            while removed.core.is_leader(0) {
+            while removed_replica.core.is_leader(0) {
                 sleep(POLL_INTERVAL).await;
             }
         };

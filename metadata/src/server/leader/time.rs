@@ -54,7 +54,7 @@ const SKEW_WARNING_THRESHOLD: Duration = Duration::from_secs(3600);
 const ENCRYPTION_KEY_PREFIX: &str = "key/";
 const SCHEDULED_KEY_DELETION_FIELD: &str = "\"delete_at_s\"";
 
-pub(in crate::server) async fn run(core: Arc<ReplicaCore>) {
+pub(in crate::server) async fn maintain_cluster_time(core: Arc<ReplicaCore>) {
     let (mut tracker, mut log_limiter) = (TimeTracker::default(), LogLimiter::default());
     let mut ticks = tokio::time::interval(POLL_INTERVAL.scaled());
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -62,7 +62,7 @@ pub(in crate::server) async fn run(core: Arc<ReplicaCore>) {
     loop {
         let time_request = async {
             sleep_until(next_request_allowed_at).await;
-            core.cluster.time_requested.notified().await;
+            core.cluster_state.time_requested.notified().await;
         };
         let is_commit_requested = tokio::select! {
             biased;
@@ -72,25 +72,25 @@ pub(in crate::server) async fn run(core: Arc<ReplicaCore>) {
         if is_commit_requested {
             next_request_allowed_at = tokio::time::Instant::now() + REQUESTED_COMMIT_INTERVAL_MIN;
         }
-        let Ok(view) = core.cluster.local_view() else {
+        let Ok(view) = core.cluster_state.local_view() else {
             continue;
         };
         let now = Instant::now();
-        tracker.observe(view.overview.time_ms, now);
+        tracker.record_applied_time(view.overview.time_ms, now);
         if !core.is_leader(0)
             || !(is_commit_requested || tracker.is_commit_due(now))
             || !is_time_needed(&view.config)
         {
             continue;
         }
-        let majority_ms = majority_time(
+        let majority_ms = majority_time_ms(
             &view.map,
-            &core.cluster.heartbeats.lock(),
+            &core.cluster_state.heartbeats.lock(),
             now,
             core.heartbeat_timeouts.down_timeout,
         );
         let Some(next_time_ms) =
-            majority_ms.and_then(|majority_ms| tracker.next_commit_time(majority_ms, now))
+            majority_ms.and_then(|majority_ms| tracker.next_commit_time_ms(majority_ms, now))
         else {
             continue;
         };
@@ -100,7 +100,9 @@ pub(in crate::server) async fn run(core: Arc<ReplicaCore>) {
                 .saturating_sub(next_time_ms),
         );
         if clock_skew > SKEW_WARNING_THRESHOLD
-            && log_limiter.should_log("clocks are ahead", now).is_some()
+            && log_limiter
+                .record_occurrence("clocks are ahead", now)
+                .is_some()
         {
             tracing::warn!(
                 ahead_s = clock_skew.as_secs(),
@@ -113,15 +115,15 @@ pub(in crate::server) async fn run(core: Arc<ReplicaCore>) {
             now_ms: next_time_ms,
         };
         // Below the command's feature level, some replicas may be unable to decode it.
-        if view.overview.level < CLUSTER_COMMAND_COUNTS.level_of(&command) {
+        if view.overview.feature_level < CLUSTER_COMMAND_COUNTS.level_of(&command) {
             continue;
         }
-        let Ok(envelope) = postcard::to_stdvec(&ClusterEnvelope { id: None, command }) else {
+        let Ok(envelope_bytes) = postcard::to_stdvec(&ClusterEnvelope { id: None, command }) else {
             continue;
         };
         if core
             .cluster_group()
-            .commit_and_wait(Bytes::from(envelope))
+            .commit_and_wait(Bytes::from(envelope_bytes))
             .await
             .is_ok()
         {
@@ -132,26 +134,27 @@ pub(in crate::server) async fn run(core: Arc<ReplicaCore>) {
 
 /// Returns whether any bucket or scheduled key deletion depends on cluster time.
 fn is_time_needed(config: &Config) -> bool {
-    let is_used_by_any_bucket = |setting: &str| !config.buckets_with_document(setting).is_empty();
+    let is_used_by_any_bucket =
+        |setting_name: &str| !config.buckets_with_document(setting_name).is_empty();
     let mut key_documents = config
         .identities
         .documents
         .range(ENCRYPTION_KEY_PREFIX.to_owned()..)
         .take_while(|(name, _)| name.starts_with(ENCRYPTION_KEY_PREFIX));
-    is_used_by_any_bucket(BucketSettings::OBJECT_LOCK)
+    is_used_by_any_bucket(BucketSettings::OBJECT_LOCK_DOCUMENT_NAME)
         || is_used_by_any_bucket("lifecycle")
         || is_used_by_any_bucket("replication")
         || key_documents.any(|(_, text)| text.contains(SCHEDULED_KEY_DELETION_FIELD))
 }
 
 /// Returns the latest time that the clocks of a majority of nodes have reached, in Unix
-/// milliseconds. A node without a heartbeat within `max_age` counts as not having reached any time.
+/// milliseconds. A node without a heartbeat within `max_heartbeat_age` counts as not having reached any time.
 /// Nodes that are marked out are ignored.
-fn majority_time(
+fn majority_time_ms(
     map: &ClusterMap,
     heartbeats: &BTreeMap<NodeId, LastHeartbeat>,
     now: Instant,
-    max_age: Duration,
+    max_heartbeat_age: Duration,
 ) -> Option<u64> {
     let estimated_clock_ms = |node: &NodeId| {
         let (clock_ms, reported_at) = heartbeats
@@ -159,18 +162,18 @@ fn majority_time(
             .clock_reading
             .filter(|(clock_ms, _)| *clock_ms >= CLOCK_VALID_FROM_MS)?;
         let age = now.saturating_duration_since(reported_at);
-        (age <= max_age).then(|| clock_ms.saturating_add(age.as_millis() as u64))
+        (age <= max_heartbeat_age).then(|| clock_ms.saturating_add(age.as_millis() as u64))
     };
     let member_nodes = map
         .nodes
         .iter()
         .filter(|(_, node)| node.state != NodeState::Out);
-    let mut clocks: Vec<Option<u64>> = member_nodes
+    let mut clocks_ms: Vec<Option<u64>> = member_nodes
         .map(|(node, _)| estimated_clock_ms(node))
         .collect();
-    clocks.sort_unstable();
-    let majority_count = clocks.len() / 2 + 1;
-    clocks
+    clocks_ms.sort_unstable();
+    let majority_count = clocks_ms.len() / 2 + 1;
+    clocks_ms
         .iter()
         .rev()
         .nth(majority_count - 1)
@@ -191,7 +194,7 @@ struct TimeTracker {
 
 impl TimeTracker {
     /// Records the cluster time that is currently in this replica's state.
-    fn observe(&mut self, time_ms: u64, now: Instant) {
+    fn record_applied_time(&mut self, time_ms: u64, now: Instant) {
         match self.latest_time {
             Some((latest_ms, _)) if time_ms <= latest_ms => {}
             Some((latest_ms, observed_at)) => {
@@ -222,7 +225,7 @@ impl TimeTracker {
 
     /// Returns the next time to commit: the nodes' majority time, capped by the rate limit. Returns
     /// `None` if that would not advance cluster time.
-    fn next_commit_time(&self, majority_ms: u64, now: Instant) -> Option<u64> {
+    fn next_commit_time_ms(&self, majority_ms: u64, now: Instant) -> Option<u64> {
         let (latest_ms, observed_at) = self.latest_time?;
         let max_ms = if self.has_seen_live_advance {
             latest_ms.saturating_add(max_advance_ms(now.saturating_duration_since(observed_at)))
@@ -250,17 +253,17 @@ mod tests {
     /// Noon on an arbitrary day.
     const NOON_MS: u64 = CLOCK_VALID_FROM_MS + 400 * DAY_MS + DAY_MS / 2;
     const DAY_MS: u64 = 86_400_000;
-    const MAX_AGE: Duration = Duration::from_secs(3);
+    const MAX_HEARTBEAT_AGE: Duration = Duration::from_secs(3);
 
     fn secs(seconds: u64) -> Duration {
         Duration::from_secs(seconds)
     }
 
     /// Returns the majority time for these node clocks; `None` is a silent node.
-    fn majority_time_of(clocks: &[Option<u64>]) -> Option<u64> {
+    fn majority_time_of(clocks_ms: &[Option<u64>]) -> Option<u64> {
         let now = Instant::now() + secs(100);
         let (mut map, mut heartbeats) = (ClusterMap::default(), BTreeMap::new());
-        for (id, clock) in (1..).map(NodeId).zip(clocks) {
+        for (id, clock) in (1..).map(NodeId).zip(clocks_ms) {
             let node = Node {
                 endpoints: Vec::new(),
                 rack: "r".to_owned(),
@@ -279,14 +282,14 @@ mod tests {
                 repair: RepairProgress::default(),
                 gc: GcProgress::default(),
                 scrub: ScrubProgress::default(),
-                disks: Vec::new(),
+                disk_statuses: Vec::new(),
                 offline_disks: Vec::new(),
-                metrics: Vec::new(),
+                disk_metrics: Vec::new(),
                 clock_reading: Some((clock.unwrap_or(NOON_MS), received_at)),
             };
             heartbeats.insert(id, heartbeat);
         }
-        majority_time(&map, &heartbeats, now, MAX_AGE)
+        majority_time_ms(&map, &heartbeats, now, MAX_HEARTBEAT_AGE)
     }
 
     #[test]
@@ -353,70 +356,71 @@ mod tests {
 
     #[test]
     fn time_advances_at_most_twice_as_fast_after_clock_jump() {
-        let started = Instant::now();
-        let instant_at = |seconds| started + secs(seconds);
+        let started_at = Instant::now();
+        let instant_at = |seconds| started_at + secs(seconds);
         let mut tracker = TimeTracker::default();
-        tracker.observe(0, started);
-        assert!(tracker.is_commit_due(started));
+        tracker.record_applied_time(0, started_at);
+        assert!(tracker.is_commit_due(started_at));
         assert_eq!(
-            tracker.next_commit_time(NOON_MS, started),
+            tracker.next_commit_time_ms(NOON_MS, started_at),
             Some(NOON_MS),
             "the first time is taken from the nodes"
         );
-        tracker.record_commit(NOON_MS, started);
+        tracker.record_commit(NOON_MS, started_at);
         assert!(!tracker.is_commit_due(instant_at(29)) && tracker.is_commit_due(instant_at(30)));
         let future_ms = NOON_MS + 3650 * DAY_MS;
         let mut time_ms = NOON_MS;
         for commit_number in 1..=120 {
             time_ms = tracker
-                .next_commit_time(future_ms, instant_at(30 * commit_number))
+                .next_commit_time_ms(future_ms, instant_at(30 * commit_number))
                 .unwrap();
             tracker.record_commit(time_ms, instant_at(30 * commit_number));
         }
         assert_eq!(time_ms, NOON_MS + 2 * 3_600_000, "one hour later");
         // After the nodes' clocks are corrected, cluster time stops until the clocks reach it.
         assert_eq!(
-            tracker.next_commit_time(NOON_MS + 3_630_000, instant_at(3630)),
+            tracker.next_commit_time_ms(NOON_MS + 3_630_000, instant_at(3630)),
             None
         );
         assert_eq!(
-            tracker.next_commit_time(NOON_MS + 7_230_000, instant_at(7230)),
+            tracker.next_commit_time_ms(NOON_MS + 7_230_000, instant_at(7230)),
             Some(NOON_MS + 7_230_000)
         );
     }
 
     #[test]
     fn new_leader_uses_observed_time_or_else_node_clocks() {
-        let start_time = Instant::now();
-        let instant_at = |seconds| start_time + secs(seconds);
+        let started_at = Instant::now();
+        let instant_at = |seconds| started_at + secs(seconds);
         let (mut follower_tracker, mut restarted_tracker) =
             (TimeTracker::default(), TimeTracker::default());
         for commit_number in 0..3u64 {
-            follower_tracker.observe(
+            follower_tracker.record_applied_time(
                 NOON_MS + 30_000 * commit_number,
                 instant_at(30 * commit_number),
             );
-            follower_tracker.observe(
+            follower_tracker.record_applied_time(
                 NOON_MS + 30_000 * commit_number,
                 instant_at(30 * commit_number + 1),
             );
         }
         let future_ms = NOON_MS + DAY_MS;
         assert_eq!(
-            follower_tracker.next_commit_time(future_ms, instant_at(90)),
+            follower_tracker.next_commit_time_ms(future_ms, instant_at(90)),
             Some(NOON_MS + 60_000 + 60_000)
         );
         // Replay a log whose last entry is a month old.
         for commit_number in 0..3u64 {
-            restarted_tracker.observe(NOON_MS + 30_000 * commit_number, instant_at(commit_number));
+            restarted_tracker
+                .record_applied_time(NOON_MS + 30_000 * commit_number, instant_at(commit_number));
         }
         let month_later_ms = NOON_MS + 30 * DAY_MS;
         assert_eq!(
-            restarted_tracker.next_commit_time(month_later_ms, instant_at(40)),
+            restarted_tracker.next_commit_time_ms(month_later_ms, instant_at(40)),
             Some(month_later_ms)
         );
         assert_eq!(
-            restarted_tracker.next_commit_time(NOON_MS - DAY_MS, instant_at(40)),
+            restarted_tracker.next_commit_time_ms(NOON_MS - DAY_MS, instant_at(40)),
             None,
             "cluster time must never decrease"
         );
@@ -470,11 +474,14 @@ mod tests {
 
     #[test]
     fn rate_limit_stays_in_effect_when_a_commit_is_observed_late() {
-        let (mut tracker, started) = (TimeTracker::default(), Instant::now());
-        for (step, observed_at_s) in [(0, 0), (1, 30), (2, 63), (3, 90)] {
-            tracker.observe(NOON_MS + step * 60_000, started + secs(observed_at_s));
+        let (mut tracker, started_at) = (TimeTracker::default(), Instant::now());
+        for (commit_number, observed_at_s) in [(0, 0), (1, 30), (2, 63), (3, 90)] {
+            tracker.record_applied_time(
+                NOON_MS + commit_number * 60_000,
+                started_at + secs(observed_at_s),
+            );
         }
-        let next_ms = tracker.next_commit_time(NOON_MS + 40 * DAY_MS, started + secs(120));
+        let next_ms = tracker.next_commit_time_ms(NOON_MS + 40 * DAY_MS, started_at + secs(120));
         assert!(
             next_ms.is_some_and(|time_ms| time_ms <= NOON_MS + 4 * 60_000),
             "{next_ms:?}"

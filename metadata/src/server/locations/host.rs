@@ -12,7 +12,7 @@
 //! the replica's acknowledgements precede that query. A leader that still relies on them lists the
 //! replica as a member, so no data that a leader relies on is ever removed.
 
-use crate::raft::Group;
+use crate::raft::RaftGroup;
 use crate::server::ReplicaCore;
 use crate::server::cluster::ClusterView;
 use crate::server::splits::{GroupFactory, GroupFactoryError};
@@ -33,7 +33,10 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 /// hold the tables for long.
 const TABLES_IN_USE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-pub(in crate::server) async fn run(core: Arc<ReplicaCore>, factory: Arc<GroupFactory>) {
+pub(in crate::server) async fn manage_hosted_groups(
+    core: Arc<ReplicaCore>,
+    factory: Arc<GroupFactory>,
+) {
     futures::join!(
         start_incoming_groups(&core, &factory),
         remove_departed_groups(&core, &factory)
@@ -47,7 +50,7 @@ async fn start_incoming_groups(core: &ReplicaCore, factory: &GroupFactory) {
         tokio::time::sleep(POLL_INTERVAL.scaled()).await;
         let requested_groups = core.groups.startable_groups();
         let Some(view) = core
-            .cluster
+            .cluster_state
             .local_view()
             .ok()
             .filter(|_| !requested_groups.is_empty())
@@ -56,11 +59,11 @@ async fn start_incoming_groups(core: &ReplicaCore, factory: &GroupFactory) {
         };
         for group in requested_groups
             .into_iter()
-            .filter(|group| view.overview.index_groups.contains(group))
+            .filter(|group| view.overview.object_groups.contains(group))
         {
             if let Err(error) = start_empty_group(core, factory, &view, group).await
                 && let Some(suppressed_count) =
-                    log_limiter.should_log(&error.to_string(), Instant::now())
+                    log_limiter.record_occurrence(&error.to_string(), Instant::now())
             {
                 tracing::warn!(
                     %group,
@@ -78,16 +81,16 @@ async fn remove_departed_groups(core: &Arc<ReplicaCore>, factory: &Arc<GroupFact
     let metadata = Metadata::unconnected(&MetadataConfig {
         cluster: core.hello.cluster,
         cluster_key: core.link_identity.key.clone(),
-        peers: core.peers.values().cloned().collect(),
+        replica_addresses: core.peers.values().cloned().collect(),
         timeout: QUERY_TIMEOUT,
     });
     // Resume removals that a restart interrupted.
     let mut removal_tasks = JoinSet::new();
-    for group in core.groups.groups_pending_cleanup() {
+    for group_id in core.groups.groups_pending_cleanup() {
         removal_tasks.spawn(remove_group(
             Arc::clone(core),
             Arc::clone(factory),
-            group,
+            group_id,
             None,
         ));
     }
@@ -102,14 +105,14 @@ async fn remove_departed_groups(core: &Arc<ReplicaCore>, factory: &Arc<GroupFact
             }
         }
         let Some(view) = core
-            .cluster
+            .cluster_state
             .local_view()
             .ok()
             .filter(|view| view.locations.is_some())
         else {
             continue;
         };
-        let is_hosted_elsewhere = |group: &Arc<Group>| {
+        let is_hosted_elsewhere = |group: &Arc<RaftGroup>| {
             let locations = view.locations.as_ref();
             group.id.0 > 0
                 && locations
@@ -159,7 +162,7 @@ async fn start_empty_group(
 async fn leave_if_not_member(
     core: &ReplicaCore,
     metadata: &Metadata,
-    group: &Group,
+    group: &RaftGroup,
 ) -> Result<Option<u64>, MetadataError> {
     if membership_index_if_removed(core, metadata, group.id)
         .await?
@@ -179,9 +182,9 @@ async fn leave_if_not_member(
 async fn membership_index_if_removed(
     core: &ReplicaCore,
     metadata: &Metadata,
-    group: MetaGroupId,
+    group_id: MetaGroupId,
 ) -> Result<Option<u64>, MetadataError> {
-    let members = metadata.confirmed_members(group).await?;
+    let members = metadata.confirmed_members(group_id).await?;
     Ok(members
         .filter(|members| !members.contains(core.id))
         .map(|members| members.membership_index))
@@ -194,7 +197,7 @@ async fn remove_group(
     core: Arc<ReplicaCore>,
     factory: Arc<GroupFactory>,
     group_id: MetaGroupId,
-    departed_group: Option<(Arc<Group>, u64)>,
+    departed_group: Option<(Arc<RaftGroup>, u64)>,
 ) {
     let membership_index = match departed_group {
         Some((group, membership_index)) => {

@@ -11,32 +11,32 @@ mod mover;
 mod plan;
 mod stalled;
 
-pub(super) use host::run as host;
-pub(super) use mover::run as lead;
+pub(super) use host::manage_hosted_groups as host;
+pub(super) use mover::run_mover as lead;
 
 use crate::raft::RequestError;
 use crate::server::ReplicaCore;
 use rand::seq::IndexedRandom;
 use tenfour_metadata_client::api::cluster::METADATA_GROUPS_MAX;
-use tenfour_metadata_client::net::Kind;
+use tenfour_metadata_client::net::FrameKind;
 use tenfour_types::MetaGroupId;
 
 /// Returns the error for a request to a group that this replica does not host. If a peer is
 /// replicating the group to this replica, also requests that the group be started here.
-pub(super) fn not_hosted_error(
+pub(super) fn handle_unhosted_group_request(
     core: &ReplicaCore,
-    kind: Kind,
-    group: u16,
+    request_kind: FrameKind,
+    group_id: u16,
     is_from_peer: bool,
 ) -> RequestError {
-    if group > METADATA_GROUPS_MAX {
+    if group_id > METADATA_GROUPS_MAX {
         return RequestError::Rejected("no such metadata group".to_owned());
     }
     if !is_from_peer {
-        return RequestError::NotLeader(pick_other_hosting_replica(core, MetaGroupId(group)));
+        return RequestError::NotLeader(pick_other_hosting_replica(core, MetaGroupId(group_id)));
     }
-    if matches!(kind, Kind::Append | Kind::SnapshotBegin) {
-        core.groups.request_start(group);
+    if matches!(request_kind, FrameKind::Append | FrameKind::SnapshotBegin) {
+        core.groups.request_start(group_id);
     }
     RequestError::NotLeader(None)
 }
@@ -44,13 +44,13 @@ pub(super) fn not_hosted_error(
 /// Picks a random replica, other than this one, that hosts the group according to group 0. Returns
 /// its id and address. May return `None` during a split, since the new group starts on some
 /// replicas before others.
-fn pick_other_hosting_replica(core: &ReplicaCore, group: MetaGroupId) -> Option<(u64, String)> {
-    let view = core.cluster.local_view().ok()?;
-    let location = view.locations.as_ref()?.groups.get(&group)?;
+fn pick_other_hosting_replica(core: &ReplicaCore, group_id: MetaGroupId) -> Option<(u64, String)> {
+    let view = core.cluster_state.local_view().ok()?;
+    let location = view.locations.as_ref()?.groups.get(&group_id)?;
     let other_ids = location
         .replicas
         .iter()
-        .filter(|replica| **replica != core.id);
+        .filter(|replica_id| **replica_id != core.id);
     let other_hosts: Vec<(u64, String)> = other_ids
         .filter_map(|id| Some((*id, core.member(*id)?.address)))
         .collect();

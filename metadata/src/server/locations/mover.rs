@@ -15,7 +15,7 @@ use bytes::Bytes;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tenfour_metadata_client::api::cluster::{GroupMove, Locations};
+use tenfour_metadata_client::api::cluster::{GroupLocations, GroupMove};
 use tenfour_metadata_client::api::{ClusterCommand, ClusterEnvelope};
 use tenfour_metadata_client::client::{GroupStatus, Metadata, MetadataConfig, MetadataError};
 use tenfour_types::{HostPort, LogLimiter, MetaGroupId, Scaled};
@@ -28,11 +28,11 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause between automatic moves, so that the replicas have capacity for client requests.
 const MOVE_COOLDOWN: Duration = Duration::from_secs(10);
 
-pub(in crate::server) async fn run(core: Arc<ReplicaCore>) {
+pub(in crate::server) async fn run_mover(core: Arc<ReplicaCore>) {
     let metadata = Metadata::unconnected(&MetadataConfig {
         cluster: core.hello.cluster,
         cluster_key: core.link_identity.key.clone(),
-        peers: core.peers.values().cloned().collect(),
+        replica_addresses: core.peers.values().cloned().collect(),
         timeout: QUERY_TIMEOUT,
     });
     let (mut last_sync_at, mut idle_since, mut log_limiter) =
@@ -40,7 +40,7 @@ pub(in crate::server) async fn run(core: Arc<ReplicaCore>) {
     let mut stalled_moves = StalledMoves::default();
     loop {
         tokio::time::sleep(MOVER_POLL_INTERVAL.scaled()).await;
-        let Ok(view) = core.cluster.local_view() else {
+        let Ok(view) = core.cluster_state.local_view() else {
             continue;
         };
         let Some(locations) = view.locations.as_ref().filter(|_| core.is_leader(0)) else {
@@ -55,7 +55,7 @@ pub(in crate::server) async fn run(core: Arc<ReplicaCore>) {
             .is_none_or(|synced_at: Instant| synced_at.elapsed() >= LOCATION_SYNC_INTERVAL.scaled())
         {
             last_sync_at = Some(Instant::now());
-            sync_locations(&core, &metadata, &view, locations).await
+            update_recorded_locations(&core, &metadata, &view, locations).await
         } else if idle_since.elapsed() >= MOVE_COOLDOWN.scaled() {
             idle_since = Instant::now();
             start_move_if_unbalanced(&core, &metadata, &view, locations, &stalled_moves).await
@@ -63,7 +63,7 @@ pub(in crate::server) async fn run(core: Arc<ReplicaCore>) {
             Ok(())
         };
         if let Err(reason) = result.map_err(|error| error.to_string())
-            && let Some(suppressed_count) = log_limiter.should_log(&reason, Instant::now())
+            && let Some(suppressed_count) = log_limiter.record_occurrence(&reason, Instant::now())
         {
             tracing::warn!(
                 reason,
@@ -83,31 +83,37 @@ async fn advance_move(
     stalled_moves: &mut StalledMoves,
     now: Instant,
 ) -> Result<(), MetadataError> {
-    let result = execute_step(core, metadata, group_move, stalled_moves).await;
+    let result = execute_next_step(core, metadata, group_move, stalled_moves).await;
     if stalled_moves.record_step_and_check_abort(group_move, &result, now)
         && is_move_active(core, group_move)
         && let Err(reason) = &result
     {
         let GroupMove {
-            group, from, to, ..
+            group,
+            from,
+            destination_replica: to,
+            ..
         } = *group_move;
         tracing::warn!(
             %group, from, to, %reason,
             "aborting the move of a metadata group: its next step has been rejected for ten minutes"
         );
-        commit_command(core, ClusterCommand::CancelGroupMove).await;
+        commit_ignoring_errors(core, ClusterCommand::CancelGroupMove).await;
     }
     result
 }
 
-async fn execute_step(
+async fn execute_next_step(
     core: &ReplicaCore,
     metadata: &Metadata,
     group_move: &GroupMove,
     stalled_moves: &StalledMoves,
 ) -> Result<(), MetadataError> {
     let GroupMove {
-        group, from, to, ..
+        group,
+        from,
+        destination_replica: to,
+        ..
     } = *group_move;
     // `confirmed_members` returns `None` during a membership change. Wait until the change's
     // requester or the group's leader completes it.
@@ -116,7 +122,7 @@ async fn execute_step(
     };
     match plan::next_step(&members, group_move) {
         MoveStep::AddReplica => {
-            let address = address_of(core, to)?;
+            let address = replica_address(core, to)?;
             if !stalled_moves.was_last_step_rejected() {
                 tracing::info!(%group, from, to, "moving a metadata group");
             }
@@ -158,11 +164,11 @@ async fn execute_step(
                 "finished the move of a metadata group"
             );
             let (replicas, membership_index) = (members.voters, members.membership_index);
-            commit_command(
+            commit_ignoring_errors(
                 core,
                 ClusterCommand::GroupLocated {
                     group,
-                    replicas,
+                    voters: replicas,
                     membership_index,
                 },
             )
@@ -172,7 +178,7 @@ async fn execute_step(
     Ok(())
 }
 
-fn address_of(core: &ReplicaCore, replica_id: u64) -> Result<HostPort, MetadataError> {
+fn replica_address(core: &ReplicaCore, replica_id: u64) -> Result<HostPort, MetadataError> {
     let unknown_replica_error = || {
         MetadataError::Rejected(format!(
             "replica {replica_id} is not a member of metadata group 0: add it with `tenfour admin \
@@ -192,7 +198,7 @@ fn is_move_active(core: &ReplicaCore, group_move: &GroupMove) -> bool {
             .and_then(|locations| locations.current_move.as_ref())
             == Some(group_move)
     };
-    core.is_leader(0) && core.cluster.local_view().is_ok_and(is_same_move)
+    core.is_leader(0) && core.cluster_state.local_view().is_ok_and(is_same_move)
 }
 
 async fn wait_until_move_ends(core: &ReplicaCore, group_move: &GroupMove) {
@@ -203,15 +209,15 @@ async fn wait_until_move_ends(core: &ReplicaCore, group_move: &GroupMove) {
 
 /// Updates group 0's record of which replicas host each group. The record becomes stale if an
 /// operator changes a group's members, or a replica is replaced after losing its store.
-async fn sync_locations(
+async fn update_recorded_locations(
     core: &ReplicaCore,
     metadata: &Metadata,
     view: &ClusterView,
-    locations: &Locations,
+    locations: &GroupLocations,
 ) -> Result<(), MetadataError> {
     let mut result = Ok(());
-    for group in view.overview.index_groups.iter().copied() {
-        let members = match metadata.confirmed_members(group).await {
+    for group_id in view.overview.object_groups.iter().copied() {
+        let members = match metadata.confirmed_members(group_id).await {
             Ok(Some(members)) => members,
             Ok(None) => continue,
             Err(error) => {
@@ -221,15 +227,15 @@ async fn sync_locations(
         };
         if locations
             .groups
-            .get(&group)
+            .get(&group_id)
             .is_none_or(|location| location.replicas != members.voters)
         {
             let (replicas, membership_index) = (members.voters, members.membership_index);
-            commit_command(
+            commit_ignoring_errors(
                 core,
                 ClusterCommand::GroupLocated {
-                    group,
-                    replicas,
+                    group: group_id,
+                    voters: replicas,
                     membership_index,
                 },
             )
@@ -244,12 +250,12 @@ async fn start_move_if_unbalanced(
     core: &ReplicaCore,
     metadata: &Metadata,
     view: &ClusterView,
-    locations: &Locations,
+    locations: &GroupLocations,
     stalled_moves: &StalledMoves,
 ) -> Result<(), MetadataError> {
     let has_all_locations = view
         .overview
-        .index_groups
+        .object_groups
         .iter()
         .all(|group| locations.groups.contains_key(group));
     if !locations.is_auto_spread_enabled || !has_all_locations || view.splits.current.is_some() {
@@ -258,7 +264,7 @@ async fn start_move_if_unbalanced(
     let status = metadata.status().await?;
     // A replica may receive a group if it responds and has caught up with group 0.
     let purged_index = status
-        .group(MetaGroupId(0))
+        .group_status(MetaGroupId(0))
         .map_or(0, |group_status| group_status.purged_index);
     let has_caught_up_with_group_0 = |groups: &[GroupStatus]| {
         groups.iter().any(|group_status| {
@@ -271,23 +277,32 @@ async fn start_move_if_unbalanced(
         .replicas
         .iter()
         .filter(|(_, replica)| has_caught_up_with_group_0(&replica.groups));
-    let is_eligible =
-        |id: &u64| core.member(*id).is_some() && !stalled_moves.should_avoid(*id, Instant::now());
-    let eligible_hosts: BTreeSet<u64> = ready_replicas
-        .map(|(_, replica)| replica.replica)
+    let is_eligible = |id: &u64| {
+        core.member(*id).is_some() && !stalled_moves.should_avoid_destination(*id, Instant::now())
+    };
+    let eligible_replicas: BTreeSet<u64> = ready_replicas
+        .map(|(_, replica)| replica.replica_id)
         .filter(is_eligible)
         .collect();
-    if let Some((group, from, to)) = plan::next_move(&locations.groups, &eligible_hosts) {
-        commit_command(core, ClusterCommand::MoveGroup { group, from, to }).await;
+    if let Some((group, from, to)) = plan::next_move(&locations.groups, &eligible_replicas) {
+        commit_ignoring_errors(
+            core,
+            ClusterCommand::MoveGroup {
+                group,
+                from,
+                destination_replica: to,
+            },
+        )
+        .await;
     }
     Ok(())
 }
 
-async fn commit_command(core: &ReplicaCore, command: ClusterCommand) {
-    if let Ok(envelope) = postcard::to_stdvec(&ClusterEnvelope { id: None, command }) {
+async fn commit_ignoring_errors(core: &ReplicaCore, command: ClusterCommand) {
+    if let Ok(envelope_bytes) = postcard::to_stdvec(&ClusterEnvelope { id: None, command }) {
         let _ = core
             .cluster_group()
-            .commit_and_wait(Bytes::from(envelope))
+            .commit_and_wait(Bytes::from(envelope_bytes))
             .await;
     }
 }
@@ -299,8 +314,8 @@ mod tests {
     use std::collections::BTreeMap;
     use tokio::time::{sleep, timeout};
 
-    fn locations(core: &ReplicaCore) -> Locations {
-        core.cluster
+    fn locations(core: &ReplicaCore) -> GroupLocations {
+        core.cluster_state
             .local_view()
             .unwrap()
             .locations
@@ -311,19 +326,19 @@ mod tests {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn move_to_unresponsive_replica_is_aborted_after_ten_minutes() {
         let dir = tempfile::tempdir().unwrap();
-        let peers = BTreeMap::from([(1, free_address()), (2, free_address())]);
-        let server_1 = start(1, &BTreeMap::from([(1, peers[&1])]), dir.path()).await;
-        let server_2 = start(2, &peers, dir.path()).await;
-        let (core, group) = (&server_1.core, MetaGroupId(1));
-        let key = core.link_identity.key.clone();
+        let replica_addresses = BTreeMap::from([(1, free_address()), (2, free_address())]);
+        let server_1 = start(1, &BTreeMap::from([(1, replica_addresses[&1])]), dir.path()).await;
+        let server_2 = start(2, &replica_addresses, dir.path()).await;
+        let (core, group_id) = (&server_1.core, MetaGroupId(1));
+        let cluster_key = core.link_identity.key.clone();
         let metadata = Metadata::unconnected(&MetadataConfig::new(
             core.hello.cluster,
-            key,
-            vec![peers[&1]],
+            cluster_key,
+            vec![replica_addresses[&1]],
         ));
         let scenario = async {
             while metadata
-                .add_learner_to_group(MetaGroupId(0), 2, peers[&2].into())
+                .add_learner_to_group(MetaGroupId(0), 2, replica_addresses[&2].into())
                 .await
                 .is_err()
             {
@@ -331,12 +346,12 @@ mod tests {
             }
             server_2.shutdown().await;
             let group_move = loop {
-                commit_command(
+                commit_ignoring_errors(
                     core,
                     ClusterCommand::MoveGroup {
-                        group,
+                        group: group_id,
                         from: 1,
-                        to: 2,
+                        destination_replica: 2,
                     },
                 )
                 .await;
@@ -345,10 +360,10 @@ mod tests {
                     None => sleep(POLL_INTERVAL).await,
                 }
             };
-            let (mut stalled_moves, started, mut elapsed_minutes) =
+            let (mut stalled_moves, started_at, mut elapsed_minutes) =
                 (StalledMoves::default(), Instant::now(), 0u32);
             while locations(core).current_move.as_ref() == Some(&group_move) {
-                let now = started + elapsed_minutes * Duration::from_secs(60);
+                let now = started_at + elapsed_minutes * Duration::from_secs(60);
                 let _step_result =
                     advance_move(core, &metadata, &group_move, &mut stalled_moves, now).await;
                 elapsed_minutes += 1;
@@ -362,7 +377,10 @@ mod tests {
         };
         let elapsed_minutes = timeout(TIMEOUT, scenario).await.unwrap();
         assert!(elapsed_minutes > 10, "after {elapsed_minutes} minutes");
-        assert_eq!(locations(core).groups[&group].replicas, BTreeSet::from([1]));
+        assert_eq!(
+            locations(core).groups[&group_id].replicas,
+            BTreeSet::from([1])
+        );
         server_1.shutdown().await;
     }
 }

@@ -1,7 +1,7 @@
 //! Pure planning functions for moving metadata Raft groups between replicas.
 
 use std::collections::{BTreeMap, BTreeSet};
-use tenfour_metadata_client::api::cluster::{GroupMove, Location};
+use tenfour_metadata_client::api::cluster::{GroupLocation, GroupMove};
 use tenfour_metadata_client::net::Members;
 use tenfour_types::MetaGroupId;
 
@@ -20,7 +20,7 @@ pub(super) enum MoveStep {
 pub(super) fn next_step(members: &Members, group_move: &GroupMove) -> MoveStep {
     let GroupMove {
         from,
-        to,
+        destination_replica: to,
         is_cancelled,
         ..
     } = group_move;
@@ -37,41 +37,41 @@ pub(super) fn next_step(members: &Members, group_move: &GroupMove) -> MoveStep {
 /// `eligible_replicas`. A move is planned only if the source hosts at least two more groups than
 /// the destination. Among the groups that can move, picks the one with the highest id.
 pub(super) fn next_move(
-    group_locations: &BTreeMap<MetaGroupId, Location>,
+    group_locations: &BTreeMap<MetaGroupId, GroupLocation>,
     eligible_replicas: &BTreeSet<u64>,
 ) -> Option<(MetaGroupId, u64, u64)> {
-    let group_count = |host: u64| {
+    let hosted_group_count = |replica_id: u64| {
         group_locations
             .values()
-            .filter(|location| location.replicas.contains(&host))
+            .filter(|location| location.replicas.contains(&replica_id))
             .count()
     };
-    let mut hosts_by_load: Vec<(usize, u64)> = eligible_replicas
+    let mut replicas_by_load: Vec<(usize, u64)> = eligible_replicas
         .iter()
-        .map(|host| (group_count(*host), *host))
+        .map(|replica_id| (hosted_group_count(*replica_id), *replica_id))
         .collect();
-    hosts_by_load.sort_unstable();
-    for (destination_load, destination) in &hosts_by_load {
-        for (source_load, source) in hosts_by_load
+    replicas_by_load.sort_unstable();
+    for (destination_load, destination_id) in &replicas_by_load {
+        for (source_load, source_id) in replicas_by_load
             .iter()
             .rev()
             .take_while(|(source_load, _)| *source_load > destination_load + 1)
         {
-            let may_move = |location: &Location| {
-                location.replicas.contains(source) && !location.replicas.contains(destination)
+            let may_move = |location: &GroupLocation| {
+                location.replicas.contains(source_id) && !location.replicas.contains(destination_id)
             };
-            if let Some((group, _)) = group_locations
+            if let Some((group_id, _)) = group_locations
                 .iter()
                 .rev()
                 .find(|(_, location)| may_move(location))
             {
                 tracing::debug!(
-                    %group,
+                    group = %group_id,
                     source_load,
                     destination_load,
                     "planned the move of a metadata group"
                 );
-                return Some((*group, *source, *destination));
+                return Some((*group_id, *source_id, *destination_id));
             }
         }
     }
@@ -81,7 +81,7 @@ pub(super) fn next_move(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::{apply_cluster, locations};
+    use crate::state::{apply_cluster_command, load_locations};
     use crate::table::MemoryTable;
     use rand::rngs::StdRng;
     use rand::{RngExt, SeedableRng};
@@ -94,58 +94,62 @@ mod tests {
         AddLearner(GroupMove),
         ChangeVoters {
             membership_index: u64,
-            added: Option<u64>,
-            removed: u64,
+            added_id: Option<u64>,
+            removed_id: u64,
         },
         Finish(Members),
     }
 
-    struct Simulation {
+    struct MoveSimulation {
         cluster_table: MemoryTable,
         members: Members,
     }
 
-    impl Simulation {
+    impl MoveSimulation {
         fn new() -> Self {
             let mut simulation = Self {
                 cluster_table: MemoryTable::default(),
-                members: members(&[1, 2, 3], &[]),
+                members: make_members(&[1, 2, 3], &[]),
             };
             simulation.apply_command(&ClusterCommand::Bootstrap {
                 cluster: ClusterId([1; 16]),
-                index_groups: 1,
-                root: None,
+                metadata_group_count: 1,
+                root_user: None,
             });
             simulation
         }
 
         fn apply_command(&mut self, command: &ClusterCommand) {
-            let _reply = apply_cluster(&mut self.cluster_table, None, command)
+            let _reply = apply_cluster_command(&mut self.cluster_table, None, command)
                 .unwrap()
                 .reply;
         }
 
         fn current_move(&self) -> Option<GroupMove> {
-            locations(&self.cluster_table).unwrap()?.current_move
+            load_locations(&self.cluster_table).unwrap()?.current_move
         }
 
         /// Returns the request that a leader with an up-to-date view would send.
         fn next_request(&self) -> Option<DelayedRequest> {
             let (group_move, members) = (self.current_move()?, self.members.clone());
-            let GroupMove { from, to, .. } = group_move;
+            let GroupMove {
+                from,
+                destination_replica: to,
+                ..
+            } = group_move;
             Some(match next_step(&members, &group_move) {
                 MoveStep::AddReplica if !members.learners.contains(&to) => {
                     DelayedRequest::AddLearner(group_move)
                 }
                 MoveStep::AddReplica => DelayedRequest::ChangeVoters {
                     membership_index: members.membership_index,
-                    added: Some(to),
-                    removed: from,
+                    added_id: Some(to),
+                    removed_id: from,
                 },
                 MoveStep::RollBack => DelayedRequest::ChangeVoters {
                     membership_index: members.membership_index,
-                    added: None,
-                    removed: to,
+                    added_id: None,
+                    removed_id: to,
                 },
                 MoveStep::Finish => DelayedRequest::Finish(members),
             })
@@ -153,14 +157,17 @@ mod tests {
 
         fn apply_request(&mut self, request: DelayedRequest) {
             match request {
-                DelayedRequest::AddLearner(GroupMove { to, .. }) if !self.members.contains(to) => {
+                DelayedRequest::AddLearner(GroupMove {
+                    destination_replica: to,
+                    ..
+                }) if !self.members.contains(to) => {
                     self.members.learners.insert(to);
                     self.members.membership_index += 1;
                 }
                 DelayedRequest::ChangeVoters {
                     membership_index,
-                    added,
-                    removed,
+                    added_id: added,
+                    removed_id: removed,
                 } if membership_index == self.members.membership_index => {
                     self.members.voters.remove(&removed);
                     self.members.voters.extend(added);
@@ -176,7 +183,7 @@ mod tests {
                 }) => {
                     self.apply_command(&ClusterCommand::GroupLocated {
                         group: MetaGroupId(1),
-                        replicas,
+                        voters: replicas,
                         membership_index,
                     });
                 }
@@ -190,7 +197,7 @@ mod tests {
     fn voter_count_is_preserved_across_leader_changes_during_move() {
         for seed in 0..500 {
             let mut rng = StdRng::seed_from_u64(seed);
-            let (mut simulation, mut delayed_requests) = (Simulation::new(), Vec::new());
+            let (mut simulation, mut delayed_requests) = (MoveSimulation::new(), Vec::new());
             for _ in 0..200 {
                 match rng.random_range(0..10) {
                     0 => {
@@ -198,7 +205,7 @@ mod tests {
                         simulation.apply_command(&ClusterCommand::MoveGroup {
                             group: MetaGroupId(1),
                             from,
-                            to,
+                            destination_replica: to,
                         });
                     }
                     1 if rng.random_ratio(1, 4) => {
@@ -221,7 +228,7 @@ mod tests {
                     .for_each(|request| simulation.apply_request(request));
             }
             assert_eq!(simulation.current_move(), None, "seed {seed}");
-            let recorded_locations = locations(&simulation.cluster_table)
+            let recorded_locations = load_locations(&simulation.cluster_table)
                 .unwrap()
                 .unwrap_or_default();
             let recorded_replicas = recorded_locations
@@ -235,12 +242,12 @@ mod tests {
         }
     }
 
-    fn members(voters: &[u64], learners: &[u64]) -> Members {
+    fn make_members(voter_ids: &[u64], learner_ids: &[u64]) -> Members {
         let to_set = |ids: &[u64]| ids.iter().copied().collect();
         Members {
             membership_index: 9,
-            voters: to_set(voters),
-            learners: to_set(learners),
+            voters: to_set(voter_ids),
+            learners: to_set(learner_ids),
         }
     }
 
@@ -249,7 +256,7 @@ mod tests {
         let active_move = GroupMove {
             group: MetaGroupId(2),
             from: 1,
-            to: 4,
+            destination_replica: 4,
             is_cancelled: false,
         };
         let cancelled_move = GroupMove {
@@ -258,25 +265,33 @@ mod tests {
         };
         for (membership, step_if_active, step_if_cancelled) in [
             (
-                members(&[1, 2, 3], &[]),
+                make_members(&[1, 2, 3], &[]),
                 MoveStep::AddReplica,
                 MoveStep::Finish,
             ),
             (
-                members(&[1, 2, 3], &[4]),
+                make_members(&[1, 2, 3], &[4]),
                 MoveStep::AddReplica,
                 MoveStep::RollBack,
             ),
-            (members(&[2, 3, 4], &[]), MoveStep::Finish, MoveStep::Finish),
+            (
+                make_members(&[2, 3, 4], &[]),
+                MoveStep::Finish,
+                MoveStep::Finish,
+            ),
             // An operator has meanwhile replaced the old replica with another one.
             (
-                members(&[2, 3, 5], &[4]),
+                make_members(&[2, 3, 5], &[4]),
                 MoveStep::RollBack,
                 MoveStep::RollBack,
             ),
-            (members(&[2, 3, 5], &[]), MoveStep::Finish, MoveStep::Finish),
             (
-                members(&[1, 2, 3, 4], &[]),
+                make_members(&[2, 3, 5], &[]),
+                MoveStep::Finish,
+                MoveStep::Finish,
+            ),
+            (
+                make_members(&[1, 2, 3, 4], &[]),
                 MoveStep::Finish,
                 MoveStep::Finish,
             ),
@@ -294,18 +309,18 @@ mod tests {
 
     #[test]
     fn groups_rebalance_until_loads_differ_by_at_most_one() {
-        for (host_count, total_group_count) in [(4, 2), (4, 8), (7, 5), (100, 64), (3, 9)] {
-            let hosts: BTreeSet<u64> = (1..=host_count).collect();
-            let initial_location = || Location {
+        for (replica_count, total_group_count) in [(4, 2), (4, 8), (7, 5), (100, 64), (3, 9)] {
+            let replica_ids: BTreeSet<u64> = (1..=replica_count).collect();
+            let initial_location = || GroupLocation {
                 replicas: [1, 2, 3].into(),
                 membership_index: 1,
             };
-            let mut groups: BTreeMap<_, _> = (1..=total_group_count)
-                .map(|group| (MetaGroupId(group), initial_location()))
+            let mut group_locations: BTreeMap<_, _> = (1..=total_group_count)
+                .map(|group_id| (MetaGroupId(group_id), initial_location()))
                 .collect();
             let mut move_count = 0;
-            while let Some((group, from, to)) = next_move(&groups, &hosts) {
-                let replicas = &mut groups.get_mut(&group).unwrap().replicas;
+            while let Some((group_id, from, to)) = next_move(&group_locations, &replica_ids) {
+                let replicas = &mut group_locations.get_mut(&group_id).unwrap().replicas;
                 assert!(replicas.remove(&from) && replicas.insert(to));
                 move_count += 1;
                 assert!(
@@ -313,22 +328,26 @@ mod tests {
                     "rebalancing does not converge"
                 );
             }
-            let group_count = |host: &u64| {
-                groups
+            let hosted_group_count = |replica_id: &u64| {
+                group_locations
                     .values()
-                    .filter(|location| location.replicas.contains(host))
+                    .filter(|location| location.replicas.contains(replica_id))
                     .count()
             };
             let (min_load, max_load) = (
-                hosts.iter().map(group_count).min().unwrap(),
-                hosts.iter().map(group_count).max().unwrap(),
+                replica_ids.iter().map(hosted_group_count).min().unwrap(),
+                replica_ids.iter().map(hosted_group_count).max().unwrap(),
             );
             assert!(
                 max_load <= min_load + 1,
                 "{total_group_count} groups on {} hosts: {min_load} to {max_load}",
-                hosts.len()
+                replica_ids.len()
             );
-            assert!(groups.values().all(|group| group.replicas.len() == 3));
+            assert!(
+                group_locations
+                    .values()
+                    .all(|group| group.replicas.len() == 3)
+            );
         }
     }
 }

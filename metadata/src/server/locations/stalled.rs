@@ -50,7 +50,8 @@ impl StalledMoves {
         let should_abort =
             now.saturating_duration_since(first_rejected_at) >= ABORT_TIMEOUT.scaled();
         if should_abort {
-            self.aborted_destinations.insert(group_move.to, now);
+            self.aborted_destinations
+                .insert(group_move.destination_replica, now);
         }
         should_abort
     }
@@ -59,9 +60,9 @@ impl StalledMoves {
         self.rejected_move.is_some()
     }
 
-    /// Returns whether automatic moves should avoid `replica`.
-    pub(super) fn should_avoid(&self, replica: u64, now: Instant) -> bool {
-        let aborted_at = self.aborted_destinations.get(&replica);
+    /// Returns whether automatic moves should avoid `replica_id`.
+    pub(super) fn should_avoid_destination(&self, replica_id: u64, now: Instant) -> bool {
+        let aborted_at = self.aborted_destinations.get(&replica_id);
         aborted_at.is_some_and(|aborted_at| {
             now.saturating_duration_since(*aborted_at) < DESTINATION_AVOIDANCE_PERIOD.scaled()
         })
@@ -75,37 +76,41 @@ mod tests {
 
     const MINUTE: Duration = Duration::from_secs(60);
 
-    fn move_to(replica: u64) -> GroupMove {
+    fn move_to(replica_id: u64) -> GroupMove {
         GroupMove {
             group: MetaGroupId(1),
             from: 1,
-            to: replica,
+            destination_replica: replica_id,
             is_cancelled: false,
         }
     }
 
-    fn rejection() -> Result<(), MetadataError> {
+    fn rejected_step() -> Result<(), MetadataError> {
         Err(MetadataError::Rejected("cannot reach it".to_owned()))
     }
 
     #[test]
     fn stalled_move_aborts_and_destination_is_avoided() {
-        let (mut stalled_moves, start) = (StalledMoves::default(), Instant::now());
+        let (mut stalled_moves, started_at) = (StalledMoves::default(), Instant::now());
         for minute in 0u32..10 {
             assert!(
                 !stalled_moves.record_step_and_check_abort(
                     &move_to(4),
-                    &rejection(),
-                    start + minute * MINUTE
+                    &rejected_step(),
+                    started_at + minute * MINUTE
                 ),
                 "after {minute} minutes"
             );
         }
-        assert!(!stalled_moves.should_avoid(4, start + 9 * MINUTE));
-        let abort_time = start + 10 * MINUTE;
-        assert!(stalled_moves.record_step_and_check_abort(&move_to(4), &rejection(), abort_time));
+        assert!(!stalled_moves.should_avoid_destination(4, started_at + 9 * MINUTE));
+        let aborted_at = started_at + 10 * MINUTE;
+        assert!(stalled_moves.record_step_and_check_abort(
+            &move_to(4),
+            &rejected_step(),
+            aborted_at
+        ));
         assert!(
-            stalled_moves.record_step_and_check_abort(&move_to(4), &rejection(), abort_time),
+            stalled_moves.record_step_and_check_abort(&move_to(4), &rejected_step(), aborted_at),
             "the abort is requested again, since group 0 may not have committed it"
         );
         let aborted_move = GroupMove {
@@ -113,38 +118,38 @@ mod tests {
             ..move_to(4)
         };
         assert!(
-            !stalled_moves.record_step_and_check_abort(&aborted_move, &rejection(), abort_time),
+            !stalled_moves.record_step_and_check_abort(&aborted_move, &rejected_step(), aborted_at),
             "a rollback is never aborted"
         );
         // An operator requests the same move again.
         assert!(!stalled_moves.record_step_and_check_abort(
             &move_to(4),
-            &rejection(),
-            abort_time + MINUTE
+            &rejected_step(),
+            aborted_at + MINUTE
         ));
         assert!(
-            stalled_moves.should_avoid(4, abort_time + 59 * MINUTE)
-                && !stalled_moves.should_avoid(5, abort_time)
+            stalled_moves.should_avoid_destination(4, aborted_at + 59 * MINUTE)
+                && !stalled_moves.should_avoid_destination(5, aborted_at)
         );
-        assert!(!stalled_moves.should_avoid(4, abort_time + 60 * MINUTE));
+        assert!(!stalled_moves.should_avoid_destination(4, aborted_at + 60 * MINUTE));
     }
 
     #[test]
     fn slow_copy_is_not_aborted_while_destination_responds() {
-        let (mut stalled_moves, start) = (StalledMoves::default(), Instant::now());
+        let (mut stalled_moves, started_at) = (StalledMoves::default(), Instant::now());
         for minute in 0u32..3000 {
             // Steps time out while the learner is catching up, and are rejected while it restarts,
             // but never for ten minutes in a row.
             let step_result = if minute % 9 == 0 {
                 Err(MetadataError::OutcomeUnknown)
             } else {
-                rejection()
+                rejected_step()
             };
             assert!(
                 !stalled_moves.record_step_and_check_abort(
                     &move_to(4),
                     &step_result,
-                    start + minute * MINUTE
+                    started_at + minute * MINUTE
                 ),
                 "after {minute} minutes"
             );
@@ -156,18 +161,18 @@ mod tests {
         assert!(!stalled_moves.record_step_and_check_abort(
             &move_to(4),
             &no_leader_error,
-            start + 4000 * MINUTE
+            started_at + 4000 * MINUTE
         ));
         assert!(!stalled_moves.record_step_and_check_abort(
             &move_to(4),
-            &rejection(),
-            start + 4001 * MINUTE
+            &rejected_step(),
+            started_at + 4001 * MINUTE
         ));
         assert!(
             !stalled_moves.record_step_and_check_abort(
                 &move_to(5),
-                &rejection(),
-                start + 4020 * MINUTE
+                &rejected_step(),
+                started_at + 4020 * MINUTE
             ),
             "another move restarts the timeout"
         );

@@ -13,10 +13,10 @@
 //! An export ends when its connection closes, when the client ends it, or after a day without
 //! requests.
 
-use crate::raft::{RequestError, Tables};
+use crate::raft::{GroupTables, RequestError};
 use crate::raft_types::SnapshotStream;
 use crate::server::ReplicaCore;
-use crate::server::service::request::Request;
+use crate::server::service::request::InboundRequest;
 use crate::state::{cluster_overview, last_fence};
 use crate::table::{TableError, write_increment};
 use parking_lot::Mutex;
@@ -33,21 +33,21 @@ const EXPORTS_MAX: usize = 256;
 /// in sequence, and a large group takes hours.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 /// Timeout for confirming leadership, or for catching up with the leader.
-const CONFIRM_TIMEOUT: Duration = Duration::from_millis(1500);
+const FRESHNESS_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// Active exports by id. Each channel forwards chunk requests to the task that serves the export.
 #[derive(Default)]
-pub(crate) struct ActiveExports(Mutex<HashMap<u64, mpsc::Sender<Request>>>);
+pub(crate) struct ActiveExports(Mutex<HashMap<u64, mpsc::Sender<InboundRequest>>>);
 
-pub(in crate::server) async fn serve_export_request(request: Request) {
+pub(in crate::server) async fn serve_export_request(request: InboundRequest) {
     match request.frame.decode::<ExportRequest>() {
         Some(ExportRequest::Begin) => start_export_on_leader(request).await,
-        Some(ExportRequest::Next(export_id)) => {
-            let task_sender = request.core.exports.0.lock().get(&export_id).cloned();
-            match task_sender {
-                Some(task_sender) => {
-                    if let Err(error) = task_sender.try_send(request) {
-                        error.into_inner().fail(&RequestError::Busy);
+        Some(ExportRequest::NextChunk(export_id)) => {
+            let chunk_request_tx = request.core.exports.0.lock().get(&export_id).cloned();
+            match chunk_request_tx {
+                Some(chunk_request_tx) => {
+                    if let Err(error) = chunk_request_tx.try_send(request) {
+                        error.into_inner().respond_with_error(&RequestError::Busy);
                     }
                 }
                 None => request.reject("the metadata export has ended or expired: start a new one"),
@@ -64,11 +64,11 @@ pub(in crate::server) async fn serve_export_request(request: Request) {
         Some(ExportRequest::TrimChangeLog(last_log_index)) => {
             let tables = request
                 .core
-                .group(request.frame.group)
+                .group_id(request.frame.group)
                 .map(|group| group.state_machine.tables());
             // Ignore errors: the next trim request removes the remaining change log entries.
             tokio::task::spawn_blocking(move || {
-                if let Some(Tables::Index(store)) = tables.as_deref() {
+                if let Some(GroupTables::Index(store)) = tables.as_deref() {
                     let _ = store.trim_change_log(last_log_index);
                 }
             });
@@ -79,24 +79,24 @@ pub(in crate::server) async fn serve_export_request(request: Request) {
 }
 
 /// Freezes the group's tables on the leader, and serves the snapshot until the export ends.
-async fn start_export_on_leader(request: Request) {
-    let (core, group) = (Arc::clone(&request.core), request.frame.group);
-    let Some(raft_group) = core.group(group) else {
+async fn start_export_on_leader(request: InboundRequest) {
+    let (core, group_id) = (Arc::clone(&request.core), request.frame.group);
+    let Some(raft_group) = core.group_id(group_id) else {
         return;
     };
-    let confirmation = raft_group.raft.ensure_linearizable();
+    let leadership_check = raft_group.raft.ensure_linearizable();
     if !matches!(
-        tokio::time::timeout(CONFIRM_TIMEOUT.scaled(), confirmation).await,
+        tokio::time::timeout(FRESHNESS_TIMEOUT.scaled(), leadership_check).await,
         Ok(Ok(_))
     ) {
-        let leader = core.leader_of(group).filter(|(id, _)| *id != core.id);
-        return request.fail(&RequestError::NotLeader(leader));
+        let leader = core.leader_of(group_id).filter(|(id, _)| *id != core.id);
+        return request.respond_with_error(&RequestError::NotLeader(leader));
     }
     let state_machine = raft_group.state_machine.clone();
     let freeze_task = tokio::task::spawn_blocking(move || {
         let (table, applied_index) = state_machine.freeze()?;
-        let fence_number = if group == 0 {
-            cluster_overview(&*table)?.last_fence
+        let fence_number = if group_id == 0 {
+            cluster_overview(&*table)?.last_fence_number
         } else {
             last_fence(&*table)?
         };
@@ -115,23 +115,23 @@ async fn start_export_on_leader(request: Request) {
 
 /// Like `start_export_on_leader`, but followers can serve it too, once they have applied
 /// `options.min_applied_index`. Only for groups 1..n.
-async fn start_export_with_options(request: Request, options: ExportOptions) {
-    let (core, group) = (Arc::clone(&request.core), request.frame.group);
-    let Some(raft_group) = core.group(group).filter(|_| group != 0) else {
+async fn start_export_with_options(request: InboundRequest, options: ExportOptions) {
+    let (core, group_id) = (Arc::clone(&request.core), request.frame.group);
+    let Some(raft_group) = core.group_id(group_id).filter(|_| group_id != 0) else {
         return request.reject("this replica does not host that metadata group");
     };
-    if !options.allow_leader && core.leader_of(group).is_none_or(|(id, _)| id == core.id) {
+    if !options.allow_leader && core.leader_of(group_id).is_none_or(|(id, _)| id == core.id) {
         return request.reject("the export must be served by a follower, but this replica is the group's leader or does not know the leader");
     }
     let state_machine = raft_group.state_machine.clone();
-    let mut applied_receiver = state_machine.subscribe_applied();
+    let mut applied_index_rx = state_machine.subscribe_applied();
     let catch_up_future =
-        applied_receiver.wait_for(|applied_index| *applied_index >= options.min_applied_index);
+        applied_index_rx.wait_for(|applied_index| *applied_index >= options.min_applied_index);
     if !matches!(
-        tokio::time::timeout(CONFIRM_TIMEOUT.scaled(), catch_up_future).await,
+        tokio::time::timeout(FRESHNESS_TIMEOUT.scaled(), catch_up_future).await,
         Ok(Ok(_))
     ) {
-        return request.fail(&RequestError::Busy);
+        return request.respond_with_error(&RequestError::Busy);
     }
     let freeze_task = tokio::task::spawn_blocking(move || {
         // Do not export damaged tables: rows lost to the damage would be mistaken for deleted rows.
@@ -148,8 +148,8 @@ async fn start_export_with_options(request: Request, options: ExportOptions) {
             )));
         };
         let changed_keys = match &*state_machine.tables() {
-            Tables::Index(store) => store.changed_keys(base_log_index, applied_index)?,
-            Tables::Cluster(_) => None,
+            GroupTables::Index(store) => store.changed_keys(base_log_index, applied_index)?,
+            GroupTables::Cluster(_) => None,
         };
         let stream = changed_keys.map(|changed_keys| {
             SnapshotStream::from_writer(move |out| {
@@ -168,23 +168,24 @@ async fn start_export_with_options(request: Request, options: ExportOptions) {
 
 /// Responds with the export's id, applied index and last fence number, then serves its chunks.
 async fn stream_export(
-    request: Request,
+    request: InboundRequest,
     (mut stream, applied_index, fence_number): (SnapshotStream, u64, u64),
 ) {
     let core = Arc::clone(&request.core);
-    let (sender, mut chunk_requests) = mpsc::channel(1);
+    let (chunk_request_tx, mut chunk_request_rx) = mpsc::channel(1);
     let export_id = rand::random_range(1..=u64::MAX);
-    let Some(_registration) = ExportRegistration::register(&core, export_id, sender) else {
-        return request.fail(&RequestError::Busy);
+    let Some(_registration) = ExportRegistration::try_register(&core, export_id, chunk_request_tx)
+    else {
+        return request.respond_with_error(&RequestError::Busy);
     };
     request.respond(&ExportStarted {
         export_id,
-        applied: applied_index,
-        last_fence: fence_number,
+        applied_index,
+        last_fence_number: fence_number,
     });
     drop(request);
     while let Ok(Some(chunk_request)) =
-        tokio::time::timeout(IDLE_TIMEOUT.scaled(), chunk_requests.recv()).await
+        tokio::time::timeout(IDLE_TIMEOUT.scaled(), chunk_request_rx.recv()).await
     {
         match stream.next_chunk().await {
             Ok(Some(chunk)) => chunk_request.respond(&&chunk[..]),
@@ -202,16 +203,16 @@ struct ExportRegistration {
 }
 
 impl ExportRegistration {
-    fn register(
+    fn try_register(
         core: &Arc<ReplicaCore>,
         export_id: u64,
-        task_sender: mpsc::Sender<Request>,
+        chunk_request_tx: mpsc::Sender<InboundRequest>,
     ) -> Option<Self> {
         let mut exports = core.exports.0.lock();
         if exports.len() >= EXPORTS_MAX {
             return None;
         }
-        exports.insert(export_id, task_sender);
+        exports.insert(export_id, chunk_request_tx);
         Some(Self {
             core: Arc::clone(core),
             export_id,
@@ -233,7 +234,7 @@ mod tests {
     use std::io::ErrorKind;
     use std::time::Instant;
     use tenfour_metadata_client::net::{
-        Connection, ExpectedPeer, Frame, Hello, Identity, Kind, Link, Role,
+        Connection, ExpectedPeer, Frame, FrameKind, Hello, Identity, Link, Role,
     };
     use tenfour_rdma::ClusterKey;
     use tenfour_types::ClusterId;
@@ -245,7 +246,7 @@ mod tests {
                 .map_err(|_| ErrorKind::InvalidInput.into())
         };
         connection
-            .request_with_timeout(TIMEOUT, Kind::Export, 1, write_body)
+            .request_with_timeout(TIMEOUT, FrameKind::Export, 1, write_body)
             .await
             .unwrap()
     }
@@ -253,18 +254,18 @@ mod tests {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn export_ends_when_its_connection_closes() {
         let dir = tempfile::tempdir().unwrap();
-        let peers = BTreeMap::from([(1, free_address())]);
-        let server = start(1, &peers, dir.path()).await;
+        let replica_addresses = BTreeMap::from([(1, free_address())]);
+        let server = start(1, &replica_addresses, dir.path()).await;
         let hello = Hello::new(ClusterId([1; 16]), Role::Client);
         let identity = Identity::new(ClusterKey::from_bytes([7; 32]), hello);
-        let link = Link::new(peers[&1], identity, ExpectedPeer::AnyReplica);
+        let link = Link::new(replica_addresses[&1], identity, ExpectedPeer::AnyReplica);
         let connection = link.open_dedicated_connection().await.unwrap();
         let test_started_at = Instant::now();
         // Start two exports: one unread, and one partly read.
         for should_read in [false, true] {
             let export_started: ExportStarted = loop {
                 let response = send_request(&connection, ExportRequest::Begin).await;
-                if response.kind == Kind::Success {
+                if response.kind == FrameKind::Success {
                     break response.decode().unwrap();
                 }
                 assert!(
@@ -275,18 +276,21 @@ mod tests {
             };
             if should_read {
                 assert_eq!(
-                    send_request(&connection, ExportRequest::Next(export_started.export_id))
-                        .await
-                        .kind,
-                    Kind::Success
+                    send_request(
+                        &connection,
+                        ExportRequest::NextChunk(export_started.export_id)
+                    )
+                    .await
+                    .kind,
+                    FrameKind::Success
                 );
             }
         }
         assert_eq!(server.core.exports.0.lock().len(), 2);
         // Disconnect without sending `Cancel`.
         drop(connection);
-        let tables = server.core.group(1).unwrap().state_machine.tables();
-        let has_readers = || matches!(&*tables, Tables::Index(store) if store.has_readers());
+        let tables = server.core.group_id(1).unwrap().state_machine.tables();
+        let has_readers = || matches!(&*tables, GroupTables::Index(store) if store.has_readers());
         while !server.core.exports.0.lock().is_empty() || has_readers() {
             assert!(
                 test_started_at.elapsed() < TIMEOUT,

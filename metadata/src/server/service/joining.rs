@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tenfour_metadata_client::api::Config;
 use tenfour_metadata_client::client::{ConfigScope, Metadata, MetadataConfig, MetadataError};
-use tenfour_metadata_client::net::{ConnectionKeys, Kind};
+use tenfour_metadata_client::net::{ConnectionKeys, FrameKind};
 use tenfour_rdma::handshake::Session;
 use tenfour_types::Scaled;
 use tokio::net::TcpStream;
@@ -43,13 +43,13 @@ pub(super) async fn serve_join_request(
     session: Session,
     token_id: u64,
 ) -> Result<(), ConnectionError> {
-    let (outbox, mut frames) = ConnectionKeys::always_encrypted(session, &mut stream)
+    let (outbox, mut frame_reader) = ConnectionKeys::always_encrypted(session, &mut stream)
         .await?
-        .split(stream);
+        .split_stream(stream);
     let join_exchange = async {
-        let request = frames.next().await?;
+        let request = frame_reader.next().await?;
         let request = request
-            .filter(|frame| frame.kind == Kind::Join)
+            .filter(|frame| frame.kind == FrameKind::Join)
             .ok_or(ConnectionError::NotAJoinRequest)?;
         match build_join_response(core, token_id, request.body.to_vec()).await {
             Ok(payload) => {
@@ -59,7 +59,7 @@ pub(super) async fn serve_join_request(
                 );
                 enqueue_response(
                     &outbox,
-                    request.id,
+                    request.request_id,
                     0,
                     &payload,
                     &RequestError::response_too_large(),
@@ -72,14 +72,16 @@ pub(super) async fn serve_join_request(
                     reason,
                     "rejected a join request"
                 );
-                outbox.enqueue(|out| RequestError::Rejected(reason).write(out, request.id, 0));
+                outbox.enqueue(|out| {
+                    RequestError::Rejected(reason).write(out, request.request_id, 0)
+                });
             }
         }
         outbox.schedule_flush();
         // The client disconnects once it has the response.
         tokio::select! {
-            () = outbox.run() => {}
-            _ = frames.next() => {}
+            () = outbox.run_writer() => {}
+            _ = frame_reader.next() => {}
         }
         Ok::<(), ConnectionError>(())
     };
@@ -110,9 +112,9 @@ async fn build_join_response(
         .join_handler
         .clone()
         .ok_or(JoinResponseError::Disabled)?;
-    let (cluster, key) = (core.hello.cluster, core.link_identity.key.clone());
+    let (cluster_id, cluster_key) = (core.hello.cluster, core.link_identity.key.clone());
     let metadata = Metadata::unconnected_with_scope(
-        &MetadataConfig::new(cluster, key, core.replica_addresses()),
+        &MetadataConfig::new(cluster_id, cluster_key, core.replica_addresses()),
         ConfigScope::Full,
     );
     // Fetch the latest configuration, since this replica's copy may not yet show that the token was

@@ -7,11 +7,11 @@
 //! its store rejoins as a new learner. A single change then promotes its new id to voter and
 //! removes its old id.
 
-use crate::raft::{Group, RequestError};
+use crate::raft::{RaftGroup, RequestError};
 use crate::raft_types::{LogId, Replica};
 use crate::server::ReplicaCore;
-use crate::server::greeting::{self, GreetedPeer};
-use crate::server::service::request::Request;
+use crate::server::greeting::{self, PeerGreeting};
+use crate::server::service::request::InboundRequest;
 use futures::future::{OptionFuture, join_all};
 use openraft::error::{ChangeMembershipError, ClientWriteError, Fatal, RaftError};
 use openraft::{ChangeMembers, RaftMetrics, ServerState};
@@ -29,11 +29,11 @@ const PENDING_CHANGE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Timeout for a membership change. Clients keep retrying, so without a timeout their requests
 /// would pile up behind a replica that never catches up.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(120);
-const CONFIRM_TIMEOUT: Duration = Duration::from_millis(1500);
+const CONFIRM_LEADERSHIP_TIMEOUT: Duration = Duration::from_millis(1500);
 
 type ChangeError = RaftError<u64, ClientWriteError<u64, Replica>>;
 
-fn members_with_addresses(group: &Group) -> Vec<(u64, String)> {
+fn members_with_addresses(group: &RaftGroup) -> Vec<(u64, String)> {
     let metrics = group.raft.metrics();
     let metrics = metrics.borrow();
     let members = metrics.membership_config.membership().nodes();
@@ -43,7 +43,7 @@ fn members_with_addresses(group: &Group) -> Vec<(u64, String)> {
 }
 
 /// Returns the term and index of the current membership entry.
-fn membership_log_id(group: &Group) -> (u64, u64) {
+fn membership_log_id(group: &RaftGroup) -> (u64, u64) {
     let metrics = group.raft.metrics();
     let log_id = *metrics.borrow().membership_config.log_id();
     log_id.map_or((0, 0), |log_id| (log_id.leader_id.term, log_id.index))
@@ -51,7 +51,7 @@ fn membership_log_id(group: &Group) -> (u64, u64) {
 
 /// Returns the current voter sets. There is normally one. There are two, old and new (Raft joint
 /// consensus), during a membership change or after an interrupted one.
-fn current_voter_sets(group: &Group) -> Vec<BTreeSet<u64>> {
+fn current_voter_sets(group: &RaftGroup) -> Vec<BTreeSet<u64>> {
     group
         .raft
         .metrics()
@@ -89,22 +89,22 @@ fn voters_after_change(
 }
 
 /// Returns whether this replica leads the group and is still a member.
-fn is_leader(group: &Group) -> bool {
+fn is_leader(group: &RaftGroup) -> bool {
     group.raft.metrics().borrow().state == ServerState::Leader
 }
 
-pub(in crate::server) async fn handle_members_request(peer_request: &Request) {
-    let Some(members_request) = peer_request.frame.decode::<MembersRequest>() else {
-        return peer_request.reject("failed to decode the membership change request");
+pub(in crate::server) async fn handle_members_request(request: &InboundRequest) {
+    let Some(members_request) = request.frame.decode::<MembersRequest>() else {
+        return request.reject("failed to decode the membership change request");
     };
-    let Some(group) = peer_request.core.group(peer_request.frame.group) else {
+    let Some(group) = request.core.group_id(request.frame.group) else {
         return;
     };
     let group = &*group;
     match members_request {
-        MembersRequest::List => return peer_request.respond(&members_with_addresses(group)),
+        MembersRequest::List => return request.respond(&members_with_addresses(group)),
         MembersRequest::ListVersioned => {
-            return peer_request.respond(&VersionedMembers {
+            return request.respond(&VersionedMembers {
                 membership_log_id: membership_log_id(group),
                 members: members_with_addresses(group),
             });
@@ -112,44 +112,43 @@ pub(in crate::server) async fn handle_members_request(peer_request: &Request) {
         _ => {}
     }
     // Only the leader validates changes: a follower's membership may be stale.
-    let not_leader_error =
-        || RequestError::NotLeader(peer_request.core.leader_of(peer_request.frame.group));
+    let not_leader_error = || RequestError::NotLeader(request.core.leader_of(request.frame.group));
     if !is_leader(group) {
-        return peer_request.fail(&not_leader_error());
+        return request.respond_with_error(&not_leader_error());
     }
     let change_future = tokio::time::timeout(
         CHANGE_TIMEOUT.scaled(),
-        apply_membership_change(&peer_request.core, group, members_request),
+        apply_membership_change(&request.core, group, members_request),
     );
     match change_future
         .await
         .unwrap_or(Err(RequestError::OutcomeUnknown))
     {
-        Ok(()) => peer_request.respond(&()),
+        Ok(()) => request.respond(&()),
         Err(RequestError::Rejected(_)) if !is_leader(group) => {
-            peer_request.fail(&not_leader_error());
+            request.respond_with_error(&not_leader_error());
         }
-        Err(error) => peer_request.fail(&error),
+        Err(error) => request.respond_with_error(&error),
     }
 }
 
 /// Responds with the current membership, read linearizably.
-pub(in crate::server) async fn handle_confirm_members(peer_request: &Request) {
-    let Some(group) = peer_request.core.group(peer_request.frame.group) else {
+pub(in crate::server) async fn handle_confirm_members(request: &InboundRequest) {
+    let Some(group) = request.core.group_id(request.frame.group) else {
         return;
     };
     match confirmed_members(&group).await {
-        Ok(members) => peer_request.respond(&members),
-        Err(()) => peer_request.fail(&RequestError::NotLeader(
-            peer_request.core.leader_of(peer_request.frame.group),
+        Ok(members) => request.respond(&members),
+        Err(()) => request.respond_with_error(&RequestError::NotLeader(
+            request.core.leader_of(request.frame.group),
         )),
     }
 }
 
 /// Returns the membership as confirmed by a majority, or `None` during a change. Fails if this
 /// replica is not the leader.
-async fn confirmed_members(group: &Group) -> Result<Option<Members>, ()> {
-    let confirmation = async {
+async fn confirmed_members(group: &RaftGroup) -> Result<Option<Members>, ()> {
+    let read_committed_membership = async {
         group.raft.ensure_linearizable().await.map_err(drop)?;
         // Query the Raft core directly, since openraft's metrics may not yet show entries that the
         // core has already sent to followers. A stale result is dangerous: a replica that is
@@ -162,9 +161,12 @@ async fn confirmed_members(group: &Group) -> Result<Option<Members>, ()> {
         });
         effective_membership.await.map_err(drop)
     };
-    let Some(effective_membership) = tokio::time::timeout(CONFIRM_TIMEOUT.scaled(), confirmation)
-        .await
-        .map_err(drop)??
+    let Some(effective_membership) = tokio::time::timeout(
+        CONFIRM_LEADERSHIP_TIMEOUT.scaled(),
+        read_committed_membership,
+    )
+    .await
+    .map_err(drop)??
     else {
         return Ok(None);
     };
@@ -183,27 +185,27 @@ async fn confirmed_members(group: &Group) -> Result<Option<Members>, ()> {
 
 async fn apply_membership_change(
     core: &ReplicaCore,
-    group: &Group,
-    request: MembersRequest,
+    group: &RaftGroup,
+    members_request: MembersRequest,
 ) -> Result<(), RequestError> {
-    let result = match request {
+    let result = match members_request {
         MembersRequest::AddLearner { id, address } => {
             let learner = validate_new_member(core, group, id, &address.into()).await?;
-            add_learner(group, id, learner).await
+            add_learner_and_wait(group, id, learner).await
         }
         MembersRequest::AddLearnerByName { id, address } => {
             let learner = validate_new_member(core, group, id, &address).await?;
-            add_learner(group, id, learner).await
+            add_learner_and_wait(group, id, learner).await
         }
         MembersRequest::SetVoters(voters) => set_voters(core, group, voters).await,
         MembersRequest::ChangeVoters {
-            added: added_voter,
-            removed: removed_ids,
+            added_voter,
+            removed_replica: removed_ids,
         } => change_voters(core, group, added_voter, removed_ids.into_iter().collect()).await,
         MembersRequest::ChangeVotersIfUnchanged {
             membership_index: expected_index,
-            added: added_voter,
-            removed: removed_id,
+            added_voter,
+            removed_replica: removed_id,
         } => {
             let _guard = lock_membership(core, group).await;
             match membership_log_id(group) {
@@ -232,20 +234,20 @@ async fn apply_membership_change(
     })
 }
 
-/// Checks that the replica at `address` has the id `id` and may join the group. Returns its address
+/// Checks that the replica at `address` has the id `replica_id` and may join the group. Returns its address
 /// and incarnation (the id of its store).
 async fn validate_new_member(
     core: &ReplicaCore,
-    group: &Group,
-    id: u64,
+    group: &RaftGroup,
+    replica_id: u64,
     address: &HostPort,
 ) -> Result<Replica, RequestError> {
-    let learner = identify_and_validate_replica(core, id, address).await?;
+    let learner = identify_and_validate_replica(core, replica_id, address).await?;
     if group
-        .member(id)
+        .member(replica_id)
         .is_some_and(|member| member.incarnation != learner.incarnation)
     {
-        return Err(MemberError::IdInUse(id).into());
+        return Err(MemberError::IdInUse(replica_id).into());
     }
     Ok(learner)
 }
@@ -253,7 +255,7 @@ async fn validate_new_member(
 /// Retries while openraft rejects the change because an earlier change is uncommitted. The earlier
 /// change may come from another operator, or from the previous leader's log.
 async fn retry_while_change_pending<T, F: Future<Output = Result<T, ChangeError>>>(
-    group: &Group,
+    group: &RaftGroup,
     attempt_change: impl Fn() -> F,
 ) -> Result<(), ChangeError> {
     let deadline = Instant::now() + PENDING_CHANGE_TIMEOUT.scaled();
@@ -270,7 +272,7 @@ async fn retry_while_change_pending<T, F: Future<Output = Result<T, ChangeError>
 }
 
 async fn change_members(
-    group: &Group,
+    group: &RaftGroup,
     change: impl Into<ChangeMembers<u64, Replica>>,
 ) -> Result<(), ChangeError> {
     let change = change.into();
@@ -282,12 +284,12 @@ async fn change_members(
 
 async fn set_voters(
     core: &ReplicaCore,
-    group: &Group,
-    voters: BTreeSet<u64>,
+    group: &RaftGroup,
+    voter_ids: BTreeSet<u64>,
 ) -> Result<(), ChangeError> {
     let _guard = lock_membership(core, group).await;
-    change_members(group, voters).await?;
-    let learners = group
+    change_members(group, voter_ids).await?;
+    let learner_ids = group
         .raft
         .metrics()
         .borrow()
@@ -295,12 +297,12 @@ async fn set_voters(
         .membership()
         .learner_ids()
         .collect();
-    remove_learners(group, learners).await
+    remove_learners(group, learner_ids).await
 }
 
 async fn change_voters(
     core: &ReplicaCore,
-    group: &Group,
+    group: &RaftGroup,
     added_voter: Option<u64>,
     removed_ids: BTreeSet<u64>,
 ) -> Result<(), ChangeError> {
@@ -310,7 +312,7 @@ async fn change_voters(
 
 /// Applies a voter change. The caller must hold the membership lock.
 async fn change_voters_locked(
-    group: &Group,
+    group: &RaftGroup,
     added_voter: Option<u64>,
     removed_ids: BTreeSet<u64>,
 ) -> Result<(), ChangeError> {
@@ -324,7 +326,10 @@ async fn change_voters_locked(
 
 /// Serializes a group's membership changes, so that each starts from the result of the previous
 /// one.
-async fn lock_membership<'a>(core: &'a ReplicaCore, group: &Group) -> Option<MutexGuard<'a, ()>> {
+async fn lock_membership<'a>(
+    core: &'a ReplicaCore,
+    group: &RaftGroup,
+) -> Option<MutexGuard<'a, ()>> {
     OptionFuture::from(
         core.membership_locks
             .get(usize::from(group.id.0))
@@ -335,7 +340,10 @@ async fn lock_membership<'a>(core: &'a ReplicaCore, group: &Group) -> Option<Mut
 
 /// Removes the replicas in `removed_ids` that are learners, since a voter change leaves learners in
 /// place.
-async fn remove_learners(group: &Group, mut removed_ids: BTreeSet<u64>) -> Result<(), ChangeError> {
+async fn remove_learners(
+    group: &RaftGroup,
+    mut removed_ids: BTreeSet<u64>,
+) -> Result<(), ChangeError> {
     removed_ids.retain(|id| group.member(*id).is_some());
     if removed_ids.is_empty() {
         return Ok(());
@@ -344,21 +352,21 @@ async fn remove_learners(group: &Group, mut removed_ids: BTreeSet<u64>) -> Resul
 }
 
 /// A new replica, and the members whose stores were lost and that it replaces.
-struct Replacement {
-    replica: Replica,
+struct MemberReplacement {
+    new_replica: Replica,
     lost_member_ids: BTreeSet<u64>,
 }
 
 async fn apply_replacement(
     core: &ReplicaCore,
-    group: &Group,
-    id: u64,
-    replacement: Replacement,
+    group: &RaftGroup,
+    new_replica_id: u64,
+    replacement: MemberReplacement,
 ) -> Result<(), ChangeError> {
-    add_learner(group, id, replacement.replica.clone()).await?;
+    add_learner_and_wait(group, new_replica_id, replacement.new_replica.clone()).await?;
     if group
-        .member(id)
-        .is_some_and(|member| member != replacement.replica)
+        .member(new_replica_id)
+        .is_some_and(|member| member != replacement.new_replica)
     {
         // Another replica claimed the same id first. The replica that asked to rejoin detects this
         // on its own.
@@ -375,12 +383,18 @@ async fn apply_replacement(
     {
         return remove_learners(group, replacement.lost_member_ids).await;
     }
-    change_voters(core, group, Some(id), replacement.lost_member_ids).await
+    change_voters(
+        core,
+        group,
+        Some(new_replica_id),
+        replacement.lost_member_ids,
+    )
+    .await
 }
 
 /// Returns whether groups may be hosted on a subset of the replicas.
 fn allows_partial_group_hosting(core: &ReplicaCore) -> bool {
-    core.cluster
+    core.cluster_state
         .local_view()
         .is_ok_and(|view| view.locations.is_some())
 }
@@ -394,13 +408,17 @@ fn allows_partial_group_hosting(core: &ReplicaCore) -> bool {
 /// Raft instance for the group, or before it is allowed to vote. One more failure would then cost
 /// the group its majority. This function therefore also waits until the learner has the log entry
 /// that added it.
-async fn add_learner(group: &Group, id: u64, learner: Replica) -> Result<(), ChangeError> {
-    let max_lag = group.raft.config().replication_lag_threshold;
+async fn add_learner_and_wait(
+    group: &RaftGroup,
+    learner_id: u64,
+    learner: Replica,
+) -> Result<(), ChangeError> {
+    let max_lag_entries = group.raft.config().replication_lag_threshold;
     loop {
-        if !is_leader(group) || group.member(id).as_ref() != Some(&learner) {
+        if !is_leader(group) || group.member(learner_id).as_ref() != Some(&learner) {
             // On a follower, this fails with a redirect to the leader.
             retry_while_change_pending(group, || {
-                group.raft.add_learner(id, learner.clone(), false)
+                group.raft.add_learner(learner_id, learner.clone(), false)
             })
             .await?;
         }
@@ -413,15 +431,16 @@ async fn add_learner(group: &Group, id: u64, learner: Replica) -> Result<(), Cha
             let Some(replication_progress) = &metrics.replication else {
                 return true;
             };
-            let Some(matched_log_id) = replication_progress.get(&id) else {
+            let Some(matched_log_id) = replication_progress.get(&learner_id) else {
                 // Either the metrics do not show the learner yet, or it has since been removed.
                 // Stop waiting only in the latter case.
                 return *metrics.membership_config.log_id() >= added_log_id;
             };
             let last_index = metrics.last_log_index.unwrap_or(0);
             *matched_log_id >= added_log_id
-                && matched_log_id
-                    .is_some_and(|matched_log_id| matched_log_id.index + max_lag >= last_index)
+                && matched_log_id.is_some_and(|matched_log_id| {
+                    matched_log_id.index + max_lag_entries >= last_index
+                })
         };
         let wait_result = group
             .raft
@@ -493,10 +512,10 @@ impl From<MemberError> for RequestError {
 /// removed replica keeps trying to rejoin for as long as it runs.
 async fn find_replacement(
     core: &ReplicaCore,
-    group: &Group,
+    group: &RaftGroup,
     id: u64,
-) -> Result<Option<Replacement>, MemberError> {
-    let responses = find_addresses_used_by_replica(core, group, id).await;
+) -> Result<Option<MemberReplacement>, MemberError> {
+    let responses = find_members_answering_as(core, group, id).await;
     let is_object_metadata_group = group.id != MetaGroupId(0);
     let incarnation_in_group_zero = core.member(id).map(|member| member.incarnation);
     if is_object_metadata_group && incarnation_in_group_zero.is_none() {
@@ -505,18 +524,18 @@ async fn find_replacement(
             reporter_id: core.id,
         });
     }
-    let is_admitted = |response: &GreetedPeer| {
+    let is_admitted = |response: &PeerGreeting| {
         incarnation_in_group_zero.is_none_or(|incarnation| incarnation == response.incarnation)
     };
-    let responses_at_other_members_addresses =
+    let responses_at_foreign_addresses =
         || responses.iter().filter(|(member_id, ..)| *member_id != id);
     let Some((_, lost_member, new_member)) =
-        responses_at_other_members_addresses().find(|(.., response)| is_admitted(response))
+        responses_at_foreign_addresses().find(|(.., response)| is_admitted(response))
     else {
         let response_at_own_address = responses
             .iter()
             .find(|(member_id, _, response)| *member_id == id && is_admitted(response));
-        return if responses_at_other_members_addresses().next().is_some() {
+        return if responses_at_foreign_addresses().next().is_some() {
             Err(MemberError::IdInUse(id))
         } else if (is_object_metadata_group && allows_partial_group_hosting(core))
             || current_voter_sets(group)
@@ -529,8 +548,8 @@ async fn find_replacement(
         } else if let Some((_, replica, _)) =
             response_at_own_address.filter(|_| is_object_metadata_group)
         {
-            Ok(Some(Replacement {
-                replica: replica.clone(),
+            Ok(Some(MemberReplacement {
+                new_replica: replica.clone(),
                 lost_member_ids: BTreeSet::new(),
             }))
         } else {
@@ -549,24 +568,24 @@ async fn find_replacement(
         address: lost_member.address.clone(),
         incarnation: new_member.incarnation,
     };
-    let matching_responses = responses_at_other_members_addresses()
+    let matching_responses = responses_at_foreign_addresses()
         .filter(|(.., response)| response.incarnation == new_member.incarnation);
-    let lost_ids = matching_responses
+    let lost_member_ids = matching_responses
         .map(|(member_id, ..)| *member_id)
         .collect();
-    Ok(Some(Replacement {
-        replica,
-        lost_member_ids: lost_ids,
+    Ok(Some(MemberReplacement {
+        new_replica: replica,
+        lost_member_ids,
     }))
 }
 
 /// Asks the process at each member's address to identify itself, and returns the members whose
-/// address is now used by replica `id`. Also tries the address that group 0 has recorded for `id`.
-async fn find_addresses_used_by_replica(
+/// address is now used by replica `replica_id`. Also tries the address that group 0 has recorded for `replica_id`.
+async fn find_members_answering_as(
     core: &ReplicaCore,
-    group: &Group,
-    id: u64,
-) -> Vec<(u64, Replica, GreetedPeer)> {
+    group: &RaftGroup,
+    replica_id: u64,
+) -> Vec<(u64, Replica, PeerGreeting)> {
     let membership = group
         .raft
         .metrics()
@@ -578,27 +597,31 @@ async fn find_addresses_used_by_replica(
         .nodes()
         .map(|(member_id, replica)| (*member_id, replica.clone()));
     let mut members: BTreeMap<u64, Replica> = members.collect();
-    members.extend(core.member(id).map(|replica| (id, replica)));
+    members.extend(core.member(replica_id).map(|replica| (replica_id, replica)));
     members.remove(&core.id);
-    let greetings = members.into_iter().map(|(member_id, replica)| async move {
+    let greeting_futures = members.into_iter().map(|(member_id, replica)| async move {
         let response =
             greeting::fetch_greeting(&core.link_identity, &replica.address.parse().ok()?)
                 .await
                 .ok()?;
-        (response.id == id).then_some((member_id, replica, response))
+        (response.id == replica_id).then_some((member_id, replica, response))
     });
-    join_all(greetings).await.into_iter().flatten().collect()
+    join_all(greeting_futures)
+        .await
+        .into_iter()
+        .flatten()
+        .collect()
 }
 
 async fn identify_and_validate_replica(
     core: &ReplicaCore,
-    id: u64,
+    expected_id: u64,
     address: &HostPort,
 ) -> Result<Replica, MemberError> {
     let response = greeting::fetch_greeting(&core.link_identity, address).await?;
-    if response.id != id {
+    if response.id != expected_id {
         return Err(MemberError::WrongReplica {
-            id,
+            id: expected_id,
             actual_id: response.id,
             address: address.clone(),
         });
@@ -606,12 +629,12 @@ async fn identify_and_validate_replica(
     // The replica may have fewer groups than the cluster: after it joins, it starts any groups that
     // splits have created.
     let known_group_count = core
-        .cluster
+        .cluster_state
         .local_view()
-        .map_or(0, |view| view.overview.index_groups.len());
+        .map_or(0, |view| view.overview.object_groups.len());
     let (replica_group_count, cluster_group_count) = (
         response.greeting.index_group_count,
-        core.index_groups().count().max(known_group_count),
+        core.startup_object_groups().count().max(known_group_count),
     );
     if usize::from(replica_group_count) > cluster_group_count {
         return Err(MemberError::TooManyGroups {
@@ -668,10 +691,10 @@ mod tests {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn other_groups_admit_only_members_of_group_0() {
         let dir = tempfile::tempdir().unwrap();
-        let peers = BTreeMap::from([(1, free_address()), (3, free_address())]);
-        let server_1 = start(1, &BTreeMap::from([(1, peers[&1])]), dir.path()).await;
-        let server_3 = start(3, &peers, dir.path()).await;
-        let group_handle = server_1.core.group(1).unwrap();
+        let replica_addresses = BTreeMap::from([(1, free_address()), (3, free_address())]);
+        let server_1 = start(1, &BTreeMap::from([(1, replica_addresses[&1])]), dir.path()).await;
+        let server_3 = start(3, &replica_addresses, dir.path()).await;
+        let group_handle = server_1.core.group_id(1).unwrap();
         let (core, group) = (&server_1.core, &*group_handle);
         let scenario = async {
             while !is_leader(core.cluster_group()) || !is_leader(group) {
@@ -679,7 +702,7 @@ mod tests {
             }
             // Replica 3 responds at the address of a member whose store was lost.
             let lost_member = Replica {
-                address: peers[&3].to_string(),
+                address: replica_addresses[&3].to_string(),
                 incarnation: 1,
             };
             retry_while_change_pending(group, || {
@@ -695,7 +718,7 @@ mod tests {
 
             let add_request = MembersRequest::AddLearner {
                 id: 3,
-                address: peers[&3],
+                address: replica_addresses[&3],
             };
             while apply_membership_change(core, core.cluster_group(), add_request.clone())
                 .await
@@ -719,7 +742,7 @@ mod tests {
                 .unwrap();
             let replacement = wait_for_replacement().await;
             assert_eq!(
-                (Some(replacement.replica), replacement.lost_member_ids),
+                (Some(replacement.new_replica), replacement.lost_member_ids),
                 (core.member(3), BTreeSet::new())
             );
         };
@@ -731,48 +754,66 @@ mod tests {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn replica_is_replaced_in_groups_unknown_to_client() {
         let dir = tempfile::tempdir().unwrap();
-        let peers: BTreeMap<u64, SocketAddr> = (1..=3).map(|id| (id, free_address())).collect();
-        let initial_peers = BTreeMap::from([(1, peers[&1]), (2, peers[&2])]);
+        let replica_addresses: BTreeMap<u64, SocketAddr> =
+            (1..=3).map(|id| (id, free_address())).collect();
+        let initial_addresses =
+            BTreeMap::from([(1, replica_addresses[&1]), (2, replica_addresses[&2])]);
         let (server_1, server_2) = futures::join!(
-            start(1, &initial_peers, dir.path()),
-            start(2, &initial_peers, dir.path())
+            start(1, &initial_addresses, dir.path()),
+            start(2, &initial_addresses, dir.path())
         );
-        let server_3 = start(3, &peers, dir.path()).await;
+        let server_3 = start(3, &replica_addresses, dir.path()).await;
         let core = &server_1.core;
-        let (cluster, key) = (core.hello.cluster, core.link_identity.key.clone());
-        let config = MetadataConfig::new(cluster, key, peers.values().copied().collect());
+        let (cluster_id, cluster_key) = (core.hello.cluster, core.link_identity.key.clone());
+        let config = MetadataConfig::new(
+            cluster_id,
+            cluster_key,
+            replica_addresses.values().copied().collect(),
+        );
         // `metadata` caches its list of groups before the split, so it does not know the new group.
-        let (metadata, other_client) = (
+        let (stale_client, other_client) = (
             Metadata::unconnected(&config),
             Metadata::unconnected(&config),
         );
         let scenario = async {
-            while metadata.refresh_config().await.is_err() || metadata.index_groups().is_empty() {
+            while stale_client.refresh_config().await.is_err()
+                || stale_client.index_groups().is_empty()
+            {
                 sleep(POLL_INTERVAL).await;
             }
             let split_command = ClusterCommand::SplitGroup {
                 group: MetaGroupId(1),
             };
-            let groups = loop {
+            let group_ids = loop {
                 let _result = other_client.cluster_command(split_command.clone()).await;
-                let view = core.cluster.local_view().unwrap();
-                if view.overview.index_groups.len() > metadata.index_groups().len() {
-                    break view.overview.index_groups.clone();
+                let view = core.cluster_state.local_view().unwrap();
+                if view.overview.object_groups.len() > stale_client.index_groups().len() {
+                    break view.overview.object_groups.clone();
                 }
                 sleep(POLL_INTERVAL).await;
             };
-            while core.cluster.local_view().unwrap().splits.current.is_some() {
+            while core
+                .cluster_state
+                .local_view()
+                .unwrap()
+                .splits
+                .current
+                .is_some()
+            {
                 sleep(POLL_INTERVAL).await;
             }
-            metadata.replace_replica(2, 3, peers[&3]).await.unwrap();
-            for group in groups {
+            stale_client
+                .replace_replica(2, 3, replica_addresses[&3])
+                .await
+                .unwrap();
+            for group_id in group_ids {
                 let members = loop {
-                    match other_client.confirmed_members(group).await {
+                    match other_client.confirmed_members(group_id).await {
                         Ok(Some(members)) => break members,
                         _ => sleep(POLL_INTERVAL).await,
                     }
                 };
-                assert_eq!(members.voters, BTreeSet::from([1, 3]), "{group}");
+                assert_eq!(members.voters, BTreeSet::from([1, 3]), "{group_id}");
             }
         };
         timeout(TIMEOUT, scenario).await.unwrap();

@@ -16,11 +16,11 @@ mod request;
 use crate::raft::{CommandReply, GroupHeartbeat, ReadQuery, ReadReplyTo, ReplyTo, RequestError};
 use crate::raft_types::Vote;
 use crate::server::cluster::LastHeartbeat;
-use crate::server::levels::OldClientGuard;
+use crate::server::levels::OlderClientGuard;
 use crate::server::{ReplicaCore, greeting, locations};
 use error::ConnectionError;
 use parking_lot::Mutex;
-use request::Request;
+use request::InboundRequest;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tenfour_metadata_client::api::cluster::{
@@ -32,7 +32,8 @@ use tenfour_metadata_client::api::{
 };
 use tenfour_metadata_client::client::status::{GroupStatus, ReplicaStatus};
 use tenfour_metadata_client::net::{
-    ConnectionKeys, Frame, FrameReader, Hello, JoinToken, Kind, METRICS_REQUEST_BODY, Outbox, Role,
+    ConnectionKeys, Frame, FrameKind, FrameReader, Hello, JoinToken, METRICS_REQUEST_BODY, Outbox,
+    Role,
 };
 use tenfour_placement::NodeState;
 use tenfour_rdma::{
@@ -62,25 +63,28 @@ const FENCE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Pause after a failed accept, such as when file descriptors run out.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 
-pub(super) async fn listen(core: Arc<ReplicaCore>, listener: TcpListener) {
+pub(super) async fn accept_connections(core: Arc<ReplicaCore>, listener: TcpListener) {
     let connection_permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     let unauthenticated_peers = UnauthenticatedPeers::new(UNAUTHENTICATED_CONNECTIONS_MAX);
-    let (mut connections, log_limiter) = (JoinSet::new(), Arc::<Mutex<LogLimiter>>::default());
+    let (mut connection_tasks, log_limiter) = (JoinSet::new(), Arc::<Mutex<LogLimiter>>::default());
     loop {
-        while connections.try_join_next().is_some() {}
+        while connection_tasks.try_join_next().is_some() {}
         match listener.accept().await {
             Ok((stream, peer_address)) => {
-                let (core, permits, peer) = (
+                let (core, connection_permits, unauthenticated_peer) = (
                     Arc::clone(&core),
                     Arc::clone(&connection_permits),
                     unauthenticated_peers.admit(),
                 );
                 let log_limiter = Arc::clone(&log_limiter);
-                connections.spawn(async move {
-                    if let Err(error) = serve_connection(&core, stream, peer, &permits).await
-                        && let Some(suppressed_count) = log_limiter
-                            .lock()
-                            .should_log(&format!("{}: {error}", peer_address.ip()), Instant::now())
+                connection_tasks.spawn(async move {
+                    if let Err(error) =
+                        serve_connection(&core, stream, unauthenticated_peer, &connection_permits)
+                            .await
+                        && let Some(suppressed_count) = log_limiter.lock().record_occurrence(
+                            &format!("{}: {error}", peer_address.ip()),
+                            Instant::now(),
+                        )
                     {
                         tracing::info!(
                             from = %peer_address,
@@ -111,10 +115,10 @@ async fn serve_connection(
         .hello
         .with_encryption(EncryptionOffer::for_stream(&stream, encryption)?);
     let encoded_hello = local_hello.to_bytes();
-    let key = &core.link_identity.key;
-    let key_for_hello = |hello: &[u8]| match JoinToken::id_from_hello(hello) {
-        Some(token_id) => JoinToken::new(key, token_id).key(),
-        None => key.clone(),
+    let cluster_key = &core.link_identity.key;
+    let key_for_hello = |hello_bytes: &[u8]| match JoinToken::id_from_hello(hello_bytes) {
+        Some(token_id) => JoinToken::new(cluster_key, token_id).key(),
+        None => cluster_key.clone(),
     };
     let handshake_future =
         handshake::accept_session_with(&mut stream, key_for_hello, &encoded_hello);
@@ -124,36 +128,37 @@ async fn serve_connection(
             handshake_future,
         ))
         .await;
-    let session = handshake_result
+    let session_result = handshake_result
         .ok_or(ConnectionError::Evicted)?
         .map_err(|_| ConnectionError::HandshakeTimeout)?;
     drop(unauthenticated_peer);
     let _permit = connection_permits
         .try_acquire()
         .map_err(|_| ConnectionError::TooManyConnections)?;
-    let session = session?;
-    if let Some(token_id) = JoinToken::id_from_hello(session.peer_hello()) {
-        return joining::serve_join_request(core, stream, session, token_id).await;
+    let session_result = session_result?;
+    if let Some(token_id) = JoinToken::id_from_hello(session_result.peer_hello()) {
+        return joining::serve_join_request(core, stream, session_result, token_id).await;
     }
-    let peer_hello = local_hello.check(session.peer_hello())?;
-    let keys = ConnectionKeys::negotiate(session, &mut stream, &local_hello, &peer_hello).await?;
+    let peer_hello = local_hello.decode_and_check_peer(session_result.peer_hello())?;
+    let keys =
+        ConnectionKeys::negotiate(session_result, &mut stream, &local_hello, &peer_hello).await?;
     let role = connection_role(core, &peer_hello);
-    let (outbox, frame_reader) = keys.split(stream);
+    let (outbox, frame_reader) = keys.split_stream(stream);
     let outbox = Arc::new(outbox);
     let mut tasks = JoinSet::new();
-    let writer = Arc::clone(&outbox);
-    tasks.spawn(async move { writer.run().await });
-    let max_feature_level = peer_hello.max_feature_level;
+    let writer_outbox = Arc::clone(&outbox);
+    tasks.spawn(async move { writer_outbox.run_writer().await });
+    let peer_max_feature_level = peer_hello.max_feature_level;
     let _client_guard =
-        matches!(role, Role::Client).then(|| OldClientGuard::new(core, max_feature_level));
-    let mut connection = Connection {
+        matches!(role, Role::Client).then(|| OlderClientGuard::new(core, peer_max_feature_level));
+    let mut connection = InboundConnection {
         core: Arc::clone(core),
         role,
-        peer_max_feature_level: max_feature_level,
+        peer_max_feature_level,
         outbox: Arc::clone(&outbox),
         tasks,
     };
-    let result = connection.run(frame_reader).await;
+    let result = connection.serve_requests(frame_reader).await;
     outbox.close();
     result
 }
@@ -178,7 +183,7 @@ fn connection_role(core: &ReplicaCore, peer_hello: &Hello) -> Role {
     }
 }
 
-struct Connection {
+struct InboundConnection {
     core: Arc<ReplicaCore>,
     role: Role,
     peer_max_feature_level: Level,
@@ -186,8 +191,11 @@ struct Connection {
     tasks: JoinSet<()>,
 }
 
-impl Connection {
-    async fn run(&mut self, mut frame_reader: FrameReader) -> Result<(), ConnectionError> {
+impl InboundConnection {
+    async fn serve_requests(
+        &mut self,
+        mut frame_reader: FrameReader,
+    ) -> Result<(), ConnectionError> {
         loop {
             self.outbox.wait_for_capacity().await;
             match frame_reader.next().await {
@@ -200,113 +208,118 @@ impl Connection {
 
     fn dispatch(&mut self, frame: Frame) {
         let Frame {
-            id, kind, group, ..
+            request_id,
+            kind,
+            group: group_id,
+            ..
         } = frame;
         if let Some(reason) = self
             .core
-            .cluster
+            .cluster_state
             .feature_levels
             .rejection_reason(self.peer_max_feature_level)
         {
-            return self.reject(id, group, &reason);
+            return self.reject(request_id, group_id, &reason);
         }
-        if let (Kind::GroupHeartbeats, Role::Replica { id: peer_id, .. }) = (kind, self.role) {
+        if let (FrameKind::GroupHeartbeats, Role::Replica { id: peer_id, .. }) = (kind, self.role) {
             return self.handle_group_heartbeats(peer_id, &frame);
         }
         let is_from_peer = matches!(self.role, Role::Replica { .. });
-        let Some(raft_group) = self.core.group(group) else {
-            let error = locations::not_hosted_error(&self.core, kind, group, is_from_peer);
-            self.outbox.enqueue(|out| error.write(out, id, group));
+        let Some(raft_group) = self.core.group_id(group_id) else {
+            let error =
+                locations::handle_unhosted_group_request(&self.core, kind, group_id, is_from_peer);
+            self.outbox
+                .enqueue(|out| error.write(out, request_id, group_id));
             return self.outbox.schedule_flush();
         };
         match kind {
-            Kind::Commit if group > 0 => {
-                raft_group.commit(
+            FrameKind::Commit if group_id > 0 => {
+                raft_group.enqueue_command(
                     frame.body,
                     ReplyTo::Connection {
                         outbox: Arc::clone(&self.outbox),
-                        id,
+                        request_id,
                     },
                 );
             }
-            Kind::Query if group > 0 => match frame.decode::<IndexQuery>() {
+            FrameKind::Query if group_id > 0 => match frame.decode::<IndexQuery>() {
                 Some(query) => self.submit_read(&frame, ReadQuery::Index(query)),
-                None => self.reject(id, group, "the metadata replica failed to decode the query"),
+                None => self.reject(request_id, group_id, "the metadata replica failed to decode the query"),
             },
-            Kind::ClusterQuery if group == 0 => match frame.decode::<ClusterQuery>() {
+            FrameKind::ClusterQuery if group_id == 0 => match frame.decode::<ClusterQuery>() {
                 Some(query) => self.submit_read(&frame, ReadQuery::Cluster(query)),
-                None => self.reject(id, group, "the metadata replica failed to decode the query"),
+                None => self.reject(request_id, group_id, "the metadata replica failed to decode the query"),
             },
             // Respond without spawning a task, since every batch of linearizable reads on the
             // leader waits for this confirmation.
-            Kind::ConfirmLeader if is_from_peer => match frame.decode::<Vote>() {
+            FrameKind::ConfirmLeader if is_from_peer => match frame.decode::<Vote>() {
                 _ if raft_group.is_paused() => {
-                    self.reject(id, group, "this replica is leaving the group");
+                    self.reject(request_id, group_id, "this replica is leaving the group");
                 }
                 Some(leader_vote) => {
-                    let is_following = raft_group.follows(leader_vote);
+                    let is_following = raft_group.follows_leader(leader_vote);
                     self.outbox
-                        .enqueue(|out| Frame::write(out, id, Kind::Success, group, &is_following));
+                        .enqueue(|out| Frame::write(out, request_id, FrameKind::Success, group_id, &is_following));
                     self.outbox.try_flush();
                 }
-                None => self.reject(id, group, "failed to decode the vote"),
+                None => self.reject(request_id, group_id, "failed to decode the vote"),
             },
-            Kind::Append
-            | Kind::Vote
-            | Kind::SnapshotBegin
-            | Kind::SnapshotChunk
-            | Kind::SnapshotResume
-            | Kind::SnapshotEnd
+            FrameKind::Append
+            | FrameKind::Vote
+            | FrameKind::SnapshotBegin
+            | FrameKind::SnapshotChunk
+            | FrameKind::SnapshotResume
+            | FrameKind::SnapshotEnd
                 if is_from_peer =>
             {
-                self.spawn(frame, |request| async move { peers::serve_peer_request(&request).await });
+                self.spawn_handler(frame, |request| async move { peers::serve_peer_request(&request).await });
             }
-            Kind::Initialise if is_from_peer => {
-                self.spawn(
+            FrameKind::Initialise if is_from_peer => {
+                self.spawn_handler(
                     frame,
                     |request| async move { peers::handle_initialise(&request).await },
                 );
             }
-            Kind::Identify => {
-                self.spawn(frame, |request| async move {
+            FrameKind::Identify => {
+                self.spawn_handler(frame, |request| async move {
                     request.respond(&greeting::local_greeting(&request.core));
                 });
             }
-            Kind::ClusterCommand if group == 0 => {
-                self.spawn(frame, |request| async move {
+            FrameKind::ClusterCommand if group_id == 0 => {
+                self.spawn_handler(frame, |request| async move {
                     handle_cluster_command(&request).await;
                 });
             }
-            Kind::Heartbeat if group == 0 => match frame.decode_extensible::<Heartbeat>() {
-                Some(heartbeat) => self.handle_node_heartbeat(id, heartbeat),
-                None => self.reject(id, group, "failed to decode the heartbeat"),
+            FrameKind::Heartbeat if group_id == 0 => match frame.decode_extensible::<Heartbeat>() {
+                Some(heartbeat) => self.handle_node_heartbeat(request_id, heartbeat),
+                None => self.reject(request_id, group_id, "failed to decode the heartbeat"),
             },
-            Kind::Watch if group == 0 => {
-                self.spawn(frame, |request| async move { handle_watch(&request).await });
+            FrameKind::Watch if group_id == 0 => {
+                self.spawn_handler(frame, |request| async move { handle_watch(&request).await });
             }
-            Kind::Status => self.spawn(frame, |request| async move { handle_status(&request) }),
-            Kind::Digest => self.spawn(
+            FrameKind::Status => self.spawn_handler(frame, |request| async move { handle_status(&request) }),
+            FrameKind::Digest => self.spawn_handler(
                 frame,
                 |request| async move { handle_digest(&request).await },
             ),
-            Kind::Export => self.spawn(frame, export::serve_export_request),
-            Kind::Members => self.spawn(frame, |request| async move {
+            FrameKind::Export => self.spawn_handler(frame, export::serve_export_request),
+            FrameKind::Members => self.spawn_handler(frame, |request| async move {
                 members::handle_members_request(&request).await;
             }),
-            Kind::ConfirmMembers => {
-                self.spawn(frame, |request| async move {
+            FrameKind::ConfirmMembers => {
+                self.spawn_handler(frame, |request| async move {
                     members::handle_confirm_members(&request).await;
                 });
             }
-            _ => self.reject(id, group, "the metadata replica does not support this kind of request from this peer or for this group"),
+            _ => self.reject(request_id, group_id, "the metadata replica does not support this kind of request from this peer or for this group"),
         }
     }
 
     fn submit_read(&self, frame: &Frame, query: ReadQuery) {
-        if let Some(group) = self.core.group(frame.group) {
+        if let Some(group) = self.core.group_id(frame.group) {
             let reply_to = ReadReplyTo {
                 outbox: Arc::clone(&self.outbox),
-                id: frame.id,
+                request_id: frame.request_id,
                 max_feature_level: self.peer_max_feature_level,
             };
             group.read(query, reply_to);
@@ -318,35 +331,42 @@ impl Connection {
     fn handle_group_heartbeats(&self, peer_id: u64, frame: &Frame) {
         match frame.decode::<Vec<GroupHeartbeat>>() {
             Some(heartbeats) => {
-                let fallback_groups = self.core.links.on_heartbeats(peer_id, &heartbeats);
+                let fallback_groups = self.core.peer_links.on_heartbeats(peer_id, &heartbeats);
                 self.outbox.enqueue(|out| {
-                    Frame::write(out, frame.id, Kind::Success, frame.group, &fallback_groups)
+                    Frame::write(
+                        out,
+                        frame.request_id,
+                        FrameKind::Success,
+                        frame.group,
+                        &fallback_groups,
+                    )
                 });
                 self.outbox.schedule_flush();
             }
             None => self.reject(
-                frame.id,
+                frame.request_id,
                 frame.group,
                 "failed to decode the group heartbeats",
             ),
         }
     }
 
-    fn reject(&self, request_id: u64, group: u16, reason: &str) {
-        self.outbox
-            .enqueue(|out| RequestError::Rejected(reason.to_owned()).write(out, request_id, group));
+    fn reject(&self, request_id: u64, group_id: u16, reason: &str) {
+        self.outbox.enqueue(|out| {
+            RequestError::Rejected(reason.to_owned()).write(out, request_id, group_id)
+        });
         self.outbox.schedule_flush();
     }
 
-    fn spawn<F: Future<Output = ()> + Send + 'static>(
+    fn spawn_handler<F: Future<Output = ()> + Send + 'static>(
         &mut self,
         frame: Frame,
-        handler: impl FnOnce(Request) -> F,
+        handler: impl FnOnce(InboundRequest) -> F,
     ) {
         while self.tasks.try_join_next().is_some() {}
-        let request = Request::new(&self.core, &self.outbox, frame);
+        let request = InboundRequest::new(&self.core, &self.outbox, frame);
         if self.tasks.len() > TASKS_PER_CONNECTION_MAX {
-            return request.fail(&RequestError::Busy);
+            return request.respond_with_error(&RequestError::Busy);
         }
         self.tasks.spawn(handler(request));
     }
@@ -365,9 +385,9 @@ impl Connection {
                 disks,
                 offline_disks,
                 clock_ms,
-                metrics,
+                disk_metrics: metrics,
             } = heartbeat;
-            let (now, mut heartbeats) = (Instant::now(), self.core.cluster.heartbeats.lock());
+            let (now, mut heartbeats) = (Instant::now(), self.core.cluster_state.heartbeats.lock());
             let last_serving_at = if is_opening {
                 heartbeats
                     .get(&node)
@@ -375,7 +395,7 @@ impl Connection {
             } else {
                 Some(now)
             };
-            let node_clock_sample = Some((clock_ms, now));
+            let clock_reading = Some((clock_ms, now));
             let last_heartbeat = LastHeartbeat {
                 received_at: now,
                 last_serving_at,
@@ -383,29 +403,29 @@ impl Connection {
                 repair,
                 gc: gc_progress,
                 scrub,
-                disks,
+                disk_statuses: disks,
                 offline_disks,
-                metrics,
-                clock_reading: node_clock_sample,
+                disk_metrics: metrics,
+                clock_reading,
             };
             heartbeats.insert(node, last_heartbeat);
             drop(heartbeats);
             self.core
-                .cluster
+                .cluster_state
                 .feature_levels
                 .set_node_level(node, self.peer_max_feature_level);
         }
         if is_leader && self.core.cluster_group().has_quorum() {
-            let versions = *self.core.cluster.subscribe_versions().borrow();
+            let versions = *self.core.cluster_state.subscribe_versions().borrow();
             let response = HeartbeatResponse {
-                epoch: versions.epoch,
+                epoch: versions.map_epoch,
                 latest_scrub_request: versions.last_scrub_request,
             };
             self.outbox.enqueue(|out| {
                 Frame::write(
                     out,
                     request_id,
-                    Kind::Success,
+                    FrameKind::Success,
                     0,
                     &AtLevel(self.peer_max_feature_level, &response),
                 )
@@ -424,7 +444,7 @@ impl Connection {
 
 /// Commits a group 0 command. If the other metadata groups must also commit the change (a fence),
 /// responds only once they all have.
-async fn handle_cluster_command(request: &Request) {
+async fn handle_cluster_command(request: &InboundRequest) {
     let command = request
         .frame
         .decode::<ClusterEnvelope>()
@@ -434,12 +454,12 @@ async fn handle_cluster_command(request: &Request) {
         .is_some_and(|command| quota::would_exceed_config_size_limit(&request.core, command))
     {
         let is_bucket_change = matches!(command, Some(ClusterCommand::ChangeBucket { .. }));
-        let error = if is_bucket_change {
-            ClusterRejection::SettingTooLong
+        let rejection = if is_bucket_change {
+            ClusterRejection::ConfigTooLarge
         } else {
             ClusterRejection::TooManyBuckets
         };
-        return request.respond(&ClusterReply::Err(error));
+        return request.respond(&ClusterReply::Err(rejection));
     }
     let node_coming_up = match command {
         Some(
@@ -463,19 +483,19 @@ async fn handle_cluster_command(request: &Request) {
     {
         Ok(CommandReply::Cluster(reply, fence_number)) => {
             reset_heartbeat_timer(&request.core, node_coming_up);
-            let mut versions_receiver = request.core.cluster.subscribe_versions();
-            let fence_wait = versions_receiver.wait_for(|versions| {
+            let mut versions_receiver = request.core.cluster_state.subscribe_versions();
+            let fence_completion = versions_receiver.wait_for(|versions| {
                 fence_number == 0 || versions.last_completed_fence >= fence_number
             });
-            match tokio::time::timeout(FENCE_TIMEOUT.scaled(), fence_wait).await {
+            match tokio::time::timeout(FENCE_TIMEOUT.scaled(), fence_completion).await {
                 Ok(Ok(_)) => request.respond(&reply),
-                _ => request.fail(&RequestError::OutcomeUnknown),
+                _ => request.respond_with_error(&RequestError::OutcomeUnknown),
             }
         }
         Ok(CommandReply::Index(_)) => {
             request.reject("the command is not valid for metadata group 0 (cluster configuration)");
         }
-        Err(error) => request.fail(&error),
+        Err(error) => request.respond_with_error(&error),
     }
 }
 
@@ -485,7 +505,7 @@ fn reset_heartbeat_timer(core: &ReplicaCore, node: Option<NodeId>) {
     if let Some(node) = node
         && core.is_leader(0)
     {
-        let (now, mut heartbeats) = (Instant::now(), core.cluster.heartbeats.lock());
+        let (now, mut heartbeats) = (Instant::now(), core.cluster_state.heartbeats.lock());
         let empty_heartbeat = || LastHeartbeat {
             received_at: now,
             last_serving_at: None,
@@ -493,9 +513,9 @@ fn reset_heartbeat_timer(core: &ReplicaCore, node: Option<NodeId>) {
             repair: RepairProgress::default(),
             gc: GcProgress::default(),
             scrub: ScrubProgress::default(),
-            disks: Vec::new(),
+            disk_statuses: Vec::new(),
             offline_disks: Vec::new(),
-            metrics: Vec::new(),
+            disk_metrics: Vec::new(),
             clock_reading: None,
         };
         let last_heartbeat = heartbeats.entry(node).or_insert_with(empty_heartbeat);
@@ -505,29 +525,32 @@ fn reset_heartbeat_timer(core: &ReplicaCore, node: Option<NodeId>) {
 
 /// Responds when the cluster map or the configuration is newer than the client's, or after
 /// `WATCH_TIMEOUT`. The response is only a hint, since this replica may lag behind the leader.
-async fn handle_watch(request: &Request) {
-    let Some((epoch, config_version)) = request.frame.decode::<(Epoch, ConfigVersion)>() else {
+async fn handle_watch(request: &InboundRequest) {
+    let Some((known_epoch, known_config_version)) =
+        request.frame.decode::<(Epoch, ConfigVersion)>()
+    else {
         return request.reject("failed to decode the watch request");
     };
-    let mut versions_receiver = request.core.cluster.subscribe_versions();
-    let next_change = versions_receiver
-        .wait_for(|versions| versions.epoch > epoch || versions.config > config_version);
+    let mut versions_receiver = request.core.cluster_state.subscribe_versions();
+    let next_change = versions_receiver.wait_for(|versions| {
+        versions.map_epoch > known_epoch || versions.config > known_config_version
+    });
     let _ = tokio::time::timeout(WATCH_TIMEOUT.scaled(), next_change).await;
-    let current_versions = *request.core.cluster.subscribe_versions().borrow();
-    request.respond(&(current_versions.epoch, current_versions.config));
+    let current_versions = *request.core.cluster_state.subscribe_versions().borrow();
+    request.respond(&(current_versions.map_epoch, current_versions.config));
 }
 
 /// Responds with a digest of this replica's tables and their applied index. Also works on
 /// followers.
-async fn handle_digest(request: &Request) {
+async fn handle_digest(request: &InboundRequest) {
     let Some(state_machine) = request
         .core
-        .group(request.frame.group)
+        .group_id(request.frame.group)
         .map(|group| group.state_machine.clone())
     else {
         return request.reject("no such metadata group");
     };
-    match tokio::task::spawn_blocking(move || state_machine.digest()).await {
+    match tokio::task::spawn_blocking(move || state_machine.applied_index_and_digest()).await {
         Ok(Ok(digest)) => request.respond(&digest),
         Ok(Err(error)) => request.reject(error.to_string()),
         Err(_) => {
@@ -542,13 +565,13 @@ async fn handle_digest(request: &Request) {
 /// - Empty: the status.
 /// - `METRICS_REQUEST_BODY`: the metrics.
 /// - Anything else: the status, and how long each group's full memtables have waited for a flush.
-fn handle_status(request: &Request) {
+fn handle_status(request: &InboundRequest) {
     let status = replica_status(&request.core);
     if request.frame.body.is_empty() {
         return request.respond(&status);
     }
     if request.frame.decode::<u8>() == Some(METRICS_REQUEST_BODY) {
-        return request.respond(&(status.replica, replica_metrics(&request.core)));
+        return request.respond(&(status.replica_id, replica_metrics(&request.core)));
     }
     let (now, groups) = (Instant::now(), &request.core.groups);
     let flush_stall_durations = groups.iter().map(|group| {
@@ -572,14 +595,14 @@ fn replica_metrics(core: &ReplicaCore) -> ReplicaMetrics {
 }
 
 fn replica_status(core: &ReplicaCore) -> ReplicaStatus {
-    let groups = core.groups.iter().map(|group| {
-        let leader = group.leader();
+    let group_statuses = core.groups.iter().map(|group| {
+        let leader_id = group.leader();
         let metrics = group.raft.metrics();
         let metrics = metrics.borrow();
         let membership = metrics.membership_config.membership();
         GroupStatus {
             group: group.id,
-            leader,
+            leader_id,
             term: metrics.current_term,
             voters: membership.voter_ids().collect(),
             learners: membership.learner_ids().collect(),
@@ -589,7 +612,7 @@ fn replica_status(core: &ReplicaCore) -> ReplicaStatus {
         }
     });
     ReplicaStatus {
-        replica: core.id,
-        groups: groups.collect(),
+        replica_id: core.id,
+        groups: group_statuses.collect(),
     }
 }

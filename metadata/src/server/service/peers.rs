@@ -3,7 +3,7 @@
 
 use crate::raft::{RESUME_TIMEOUT, SnapshotBegin};
 use crate::raft_types::{Replica, SnapshotStream};
-use crate::server::service::request::Request;
+use crate::server::service::request::InboundRequest;
 use openraft::Snapshot;
 use openraft::raft::{AppendEntriesRequest, VoteRequest};
 use std::collections::BTreeMap;
@@ -11,7 +11,7 @@ use std::io::{self, ErrorKind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
-use tenfour_metadata_client::net::Kind;
+use tenfour_metadata_client::net::FrameKind;
 use tenfour_types::Scaled;
 use tokio::sync::Mutex;
 
@@ -44,12 +44,15 @@ struct SpaceReservation {
 }
 
 impl SpaceReservation {
-    /// Reserves `bytes` more. Fails unless `free_disk_bytes` can hold a second copy of all incoming
+    /// Reserves `additional_bytes` more. Fails unless `free_disk_bytes` can hold a second copy of all incoming
     /// snapshots. Installing a snapshot writes tables of about the snapshot's size, and openraft
     /// stops the group if the installation fails.
-    fn reserve(&mut self, bytes: u64, free_disk_bytes: u64) -> io::Result<()> {
-        self.bytes += bytes;
-        let total_bytes = self.total_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
+    fn reserve(&mut self, additional_bytes: u64, free_disk_bytes: u64) -> io::Result<()> {
+        self.bytes += additional_bytes;
+        let total_bytes = self
+            .total_bytes
+            .fetch_add(additional_bytes, Ordering::Relaxed)
+            + additional_bytes;
         if total_bytes + FREE_BYTES_MIN > free_disk_bytes {
             Err(disk_full_error())
         } else {
@@ -120,28 +123,28 @@ impl IncomingSnapshots {
     }
 }
 
-pub(in crate::server) async fn serve_peer_request(peer_request: &Request) {
-    let Some(group) = peer_request.core.group(peer_request.frame.group) else {
+pub(in crate::server) async fn serve_peer_request(peer_request: &InboundRequest) {
+    let Some(group) = peer_request.core.group_id(peer_request.frame.group) else {
         return;
     };
     if group.is_paused() {
         return peer_request.reject("this replica is leaving the metadata group");
     }
     match peer_request.frame.kind {
-        Kind::Vote if !group.may_vote() => {
+        FrameKind::Vote if !group.may_vote() => {
             peer_request.reject(
                 "this replica rejoined the metadata group and cannot vote until it has caught up",
             );
         }
-        Kind::Append => match peer_request.frame.decode::<AppendEntriesRequest<_>>() {
-            Some(request) => match group.handle_append_entries(request).await {
+        FrameKind::Append => match peer_request.frame.decode::<AppendEntriesRequest<_>>() {
+            Some(append_request) => match group.handle_append_entries(append_request).await {
                 Ok(response) => peer_request.respond(&response),
                 Err(error) => peer_request.reject(error.to_string()),
             },
             None => peer_request.reject("failed to decode the log entries"),
         },
-        Kind::Vote => match peer_request.frame.decode::<VoteRequest<u64>>() {
-            Some(request) => match group.vote(request).await {
+        FrameKind::Vote => match peer_request.frame.decode::<VoteRequest<u64>>() {
+            Some(vote_request) => match group.handle_vote_request(vote_request).await {
                 Ok(response) => peer_request.respond(&response),
                 Err(error) => peer_request.reject(error.to_string()),
             },
@@ -154,7 +157,7 @@ pub(in crate::server) async fn serve_peer_request(peer_request: &Request) {
     }
 }
 
-async fn handle_snapshot_request(request: &Request) -> io::Result<()> {
+async fn handle_snapshot_request(request: &InboundRequest) -> io::Result<()> {
     let unknown_transfer_error = || io::Error::other("no such snapshot transfer is in progress");
     let (group_id, snapshots) = (request.frame.group, &request.core.incoming_snapshots);
     let slot = snapshots.slots.get(usize::from(group_id));
@@ -163,7 +166,7 @@ async fn handle_snapshot_request(request: &Request) -> io::Result<()> {
     };
     let mut slot = Arc::clone(slot).lock_owned().await;
     match request.frame.kind {
-        Kind::SnapshotBegin => {
+        FrameKind::SnapshotBegin => {
             let header: SnapshotBegin =
                 request.frame.decode().ok_or_else(unknown_transfer_error)?;
             let local_vote = group.raft.metrics().borrow().vote;
@@ -193,7 +196,7 @@ async fn handle_snapshot_request(request: &Request) -> io::Result<()> {
             });
             request.respond(&session_id);
         }
-        Kind::SnapshotChunk => {
+        FrameKind::SnapshotChunk => {
             let body = request.frame.body.clone();
             let (session_id_bytes, _) = body
                 .split_first_chunk::<8>()
@@ -231,7 +234,7 @@ async fn handle_snapshot_request(request: &Request) -> io::Result<()> {
             append_result?;
             request.respond(&());
         }
-        Kind::SnapshotResume => {
+        FrameKind::SnapshotResume => {
             let session_id: u64 = request.frame.decode().ok_or_else(unknown_transfer_error)?;
             let incoming = slot
                 .as_mut()
@@ -263,7 +266,7 @@ async fn handle_snapshot_request(request: &Request) -> io::Result<()> {
 
 /// Handles a bootstrapping peer's request to initialize a group on this replica, which makes this
 /// replica the group's first leader.
-pub(in crate::server) async fn handle_initialise(request: &Request) {
+pub(in crate::server) async fn handle_initialise(request: &InboundRequest) {
     let Some(members) = request.frame.decode::<BTreeMap<u64, Replica>>() else {
         return request.reject("failed to decode the list of initial members");
     };
@@ -284,7 +287,7 @@ pub(in crate::server) async fn handle_initialise(request: &Request) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::Group;
+    use crate::raft::RaftGroup;
     use crate::raft_types::Vote;
     use crate::raft_types::{LogId, SnapshotMeta};
     use crate::server::MetadataServer;
@@ -304,13 +307,14 @@ mod tests {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn idle_group_keeps_leader_without_openraft_heartbeats() {
         let dir = tempfile::tempdir().unwrap();
-        let peers: BTreeMap<u64, SocketAddr> = (1..=3).map(|id| (id, free_address())).collect();
-        let start_futures = (1..=3).map(|id| start(id, &peers, dir.path()));
+        let replica_addresses: BTreeMap<u64, SocketAddr> =
+            (1..=3).map(|id| (id, free_address())).collect();
+        let start_futures = (1..=3).map(|id| start(id, &replica_addresses, dir.path()));
         let servers = futures::future::join_all(start_futures).await;
         let wait_for_idle_follower = async {
             loop {
                 for server in &servers {
-                    let group = server.core.group(1).unwrap();
+                    let group = server.core.group_id(1).unwrap();
                     let is_follower = group
                         .leader()
                         .is_some_and(|leader| leader != server.core.id);
@@ -319,10 +323,11 @@ mod tests {
                         .with_raft_state(RaftState::vote_last_modified)
                         .await
                         .unwrap();
-                    let silence = last_activity_at.map_or(Duration::ZERO, |last_activity_at| {
-                        last_activity_at.elapsed()
-                    });
-                    if is_follower && silence > Duration::from_secs(4).scaled() {
+                    let time_since_message = last_activity_at
+                        .map_or(Duration::ZERO, |last_activity_at| {
+                            last_activity_at.elapsed()
+                        });
+                    if is_follower && time_since_message > Duration::from_secs(4).scaled() {
                         return;
                     }
                 }
@@ -333,7 +338,7 @@ mod tests {
         let leaders = servers.iter().filter(|server| server.core.is_leader(1));
         assert!(
             leaders
-                .map(|server| server.core.group(1).unwrap().has_quorum())
+                .map(|server| server.core.group_id(1).unwrap().has_quorum())
                 .eq([true])
         );
         futures::future::join_all(servers.into_iter().map(MetadataServer::shutdown)).await;
@@ -341,15 +346,15 @@ mod tests {
 
     /// The test blocks every replica's Raft core, to simulate a slow log flush.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn leadership_check_works_with_blocked_raft_cores_and_fails_once_followers_vote_for_another()
-     {
+    async fn leadership_check_bypasses_raft_core_and_detects_new_vote() {
         let dir = tempfile::tempdir().unwrap();
-        let peers: BTreeMap<u64, SocketAddr> = (1..=3).map(|id| (id, free_address())).collect();
-        let start_futures = (1..=3).map(|id| start(id, &peers, dir.path()));
+        let replica_addresses: BTreeMap<u64, SocketAddr> =
+            (1..=3).map(|id| (id, free_address())).collect();
+        let start_futures = (1..=3).map(|id| start(id, &replica_addresses, dir.path()));
         let servers = futures::future::join_all(start_futures).await;
-        let groups: Vec<Arc<Group>> = servers
+        let groups: Vec<Arc<RaftGroup>> = servers
             .iter()
-            .map(|server| server.core.group(1).unwrap())
+            .map(|server| server.core.group_id(1).unwrap())
             .collect();
         let wait_for_confirmed_leader = async || loop {
             for group in &groups {
@@ -373,7 +378,7 @@ mod tests {
         }
         let leader = timeout(TIMEOUT, wait_for_confirmed_leader()).await.unwrap();
 
-        let (vote, other_vote) = (
+        let (leader_vote, other_vote) = (
             leader.raft.server_metrics().borrow().vote,
             Vote::new(100, 9),
         );
@@ -385,7 +390,7 @@ mod tests {
         {
             unblock_sender.send(()).unwrap();
             let vote_change = async {
-                while group.follows(vote) {
+                while group.follows_leader(leader_vote) {
                     group
                         .raft
                         .vote(VoteRequest::new(other_vote, last_log_id))
@@ -432,7 +437,7 @@ mod tests {
         assert!(snapshots.slots[1].lock().await.is_none());
     }
 
-    async fn send_request(connection: &Connection, kind: Kind, body: &[u8]) -> Frame {
+    async fn send_request(connection: &Connection, kind: FrameKind, body: &[u8]) -> Frame {
         let write_body = |out: &mut Vec<u8>| {
             out.extend_from_slice(body);
             Ok(())
@@ -445,23 +450,23 @@ mod tests {
 
     /// Starts a snapshot transfer for group 1 and sends its first chunk. Returns the kind of the
     /// response to the chunk, or `Err` if the transfer could not start.
-    async fn send_first_chunk(connection: &Connection) -> Result<Kind, Kind> {
+    async fn send_first_chunk(connection: &Connection) -> Result<FrameKind, FrameKind> {
         let header = SnapshotBegin {
             vote: Vote::new(100, 2),
             meta: SnapshotMeta::default(),
         };
         let response = send_request(
             connection,
-            Kind::SnapshotBegin,
+            FrameKind::SnapshotBegin,
             &postcard::to_stdvec(&header).unwrap(),
         )
         .await;
-        if response.kind != Kind::Success {
+        if response.kind != FrameKind::Success {
             return Err(response.kind);
         }
         let mut chunk = response.decode::<u64>().unwrap().to_le_bytes().to_vec();
         chunk.resize(1000, 7);
-        Ok(send_request(connection, Kind::SnapshotChunk, &chunk)
+        Ok(send_request(connection, FrameKind::SnapshotChunk, &chunk)
             .await
             .kind)
     }
@@ -469,8 +474,8 @@ mod tests {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn snapshot_exceeding_free_space_is_rejected_before_install() {
         let dir = tempfile::tempdir().unwrap();
-        let peers = BTreeMap::from([(1, free_address())]);
-        let server = start(1, &peers, dir.path()).await;
+        let replica_addresses = BTreeMap::from([(1, free_address())]);
+        let server = start(1, &replica_addresses, dir.path()).await;
         let hello = Hello::new(
             ClusterId([1; 16]),
             Role::Replica {
@@ -479,13 +484,13 @@ mod tests {
             },
         );
         let identity = Identity::new(ClusterKey::from_bytes([7; 32]), hello);
-        let link = Link::new(peers[&1], identity, ExpectedPeer::AnyReplica);
+        let link = Link::new(replica_addresses[&1], identity, ExpectedPeer::AnyReplica);
         let connection = link.open_dedicated_connection().await.unwrap();
         let snapshots = &server.core.incoming_snapshots;
         // Simulate incoming snapshots of other groups that are larger than any disk.
         let mut other_reservation = snapshots.new_reservation();
         other_reservation.reserve(1 << 60, u64::MAX).unwrap();
-        assert_eq!(send_first_chunk(&connection).await, Ok(Kind::Rejected));
+        assert_eq!(send_first_chunk(&connection).await, Ok(FrameKind::Rejected));
         assert_eq!(
             snapshots.total_bytes.load(Ordering::Relaxed),
             1 << 60,
@@ -493,12 +498,12 @@ mod tests {
         );
         assert_eq!(
             send_first_chunk(&connection).await,
-            Err(Kind::Rejected),
+            Err(FrameKind::Rejected),
             "an immediate retry is rejected"
         );
         drop(other_reservation);
         snapshots.disk_full_at.lock().clear();
-        assert_eq!(send_first_chunk(&connection).await, Ok(Kind::Success));
+        assert_eq!(send_first_chunk(&connection).await, Ok(FrameKind::Success));
         server.shutdown().await;
     }
 }

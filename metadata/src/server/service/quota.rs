@@ -33,8 +33,9 @@ pub(in crate::server) fn would_exceed_config_size_limit(
     );
     may_grow_config
         && core.is_leader(0)
-        && core.cluster.local_view().is_ok_and(|view| {
-            view.overview.level < CONFIG_ENTRIES_LEVEL && !fits_within_limit(&view.config, command)
+        && core.cluster_state.local_view().is_ok_and(|view| {
+            view.overview.feature_level < CONFIG_ENTRIES_LEVEL
+                && !fits_within_limit(&view.config, command)
         })
 }
 
@@ -54,17 +55,17 @@ fn fits_within_limit(config: &Config, command: &ClusterCommand) -> bool {
             (Some(name), None)
         }
         ClusterCommand::ChangeBucket {
-            bucket,
+            bucket: bucket_id,
             change:
                 BucketChange::Document {
-                    name,
+                    name: document_name,
                     text: Some(text),
                 },
         } => {
             let existing_text = config
                 .settings
-                .get(bucket)
-                .and_then(|settings| settings.documents.get(name));
+                .get(bucket_id)
+                .and_then(|settings| settings.documents.get(document_name));
             added_bytes = text
                 .len()
                 .saturating_sub(existing_text.map_or(0, String::len));
@@ -132,7 +133,7 @@ fn settings_bytes(settings: &BucketSettings) -> usize {
 
 /// Returns the size of the entries that `change` replaces or removes.
 fn replaced_bytes(config: &Config, change: &IdentityChange) -> usize {
-    let document_bytes = |name: &String| {
+    let existing_document_bytes = |name: &String| {
         config
             .identities
             .documents
@@ -142,11 +143,11 @@ fn replaced_bytes(config: &Config, change: &IdentityChange) -> usize {
     let document_sizes = change
         .documents
         .iter()
-        .filter_map(|(name, _)| document_bytes(name));
+        .filter_map(|(name, _)| existing_document_bytes(name));
     let removed_user_sizes = change
-        .removed_users
+        .removed_access_keys
         .iter()
-        .filter_map(|key| config.users.get(key))
+        .filter_map(|access_key| config.users.get(access_key))
         .map(user_bytes);
     let replaced_user_sizes = change
         .put_users
@@ -241,14 +242,14 @@ mod tests {
                 ..user("a", "short")
             })
         ));
-        let long_name = "long".repeat(100);
+        let long_display_name = "long".repeat(100);
         assert!(!fits_within_limit(
             &config,
-            &put_user_command(user("a", &long_name))
+            &put_user_command(user("a", &long_display_name))
         ));
         assert!(!fits_within_limit(
             &config,
-            &put_user_command(user("b", &long_name))
+            &put_user_command(user("b", &long_display_name))
         ));
     }
     #[test]

@@ -6,13 +6,13 @@ use serde::Serialize;
 use std::sync::Arc;
 use tenfour_metadata_client::net::{Frame, Outbox};
 
-pub(in crate::server) struct Request {
+pub(in crate::server) struct InboundRequest {
     pub(super) core: Arc<ReplicaCore>,
     outbox: Arc<Outbox>,
     pub(super) frame: Frame,
 }
 
-impl Request {
+impl InboundRequest {
     pub(super) fn new(core: &Arc<ReplicaCore>, outbox: &Arc<Outbox>, frame: Frame) -> Self {
         Self {
             core: Arc::clone(core),
@@ -24,7 +24,7 @@ impl Request {
     pub(super) fn respond<T: Serialize>(&self, value: &T) {
         enqueue_response(
             &self.outbox,
-            self.frame.id,
+            self.frame.request_id,
             self.frame.group,
             value,
             &RequestError::response_too_large(),
@@ -32,13 +32,13 @@ impl Request {
         self.outbox.schedule_flush();
     }
 
-    pub(super) fn fail(&self, error: &RequestError) {
+    pub(super) fn respond_with_error(&self, error: &RequestError) {
         self.outbox
-            .enqueue(|out| error.write(out, self.frame.id, self.frame.group));
+            .enqueue(|out| error.write(out, self.frame.request_id, self.frame.group));
         self.outbox.schedule_flush();
     }
 
     pub(super) fn reject(&self, reason: impl Into<String>) {
-        self.fail(&RequestError::Rejected(reason.into()));
+        self.respond_with_error(&RequestError::Rejected(reason.into()));
     }
 }

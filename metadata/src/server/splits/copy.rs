@@ -10,7 +10,7 @@
 
 use super::FREE_BYTES_MIN;
 use super::factory::{GroupFactory, remove_dir_if_exists};
-use crate::raft::{StateMachine, Tables, last_applied_id, tables_dir};
+use crate::raft::{GroupTables, StateMachine, last_applied_id, tables_dir};
 use crate::raft_types::{LogId, SnapshotStream};
 use crate::state::{convert_to_child_tables, group_of_tables, split_log_index};
 use crate::store::{Database, StoreError};
@@ -70,7 +70,7 @@ pub(super) enum ReplayProgress {
 pub(super) struct SplitCopy {
     pub(super) parent: MetaGroupId,
     pub(super) child: MetaGroupId,
-    tables: Tables,
+    tables: GroupTables,
     /// Log index of the last parent entry applied to the copy.
     applied_index: u64,
     /// Log index of the last applied entry whose changes are known to survive a power loss.
@@ -81,7 +81,7 @@ pub(super) struct SplitCopy {
 
 impl SplitCopy {
     /// Reopens a copy left in the data directory, if there is a usable one.
-    pub(super) fn resume(
+    pub(super) fn reopen(
         factory: &GroupFactory,
         parent: MetaGroupId,
         child: MetaGroupId,
@@ -89,7 +89,7 @@ impl SplitCopy {
         if !tables_dir(&factory.dir, child.0).exists() {
             return Ok(None);
         }
-        let open_result = Tables::open(child.0, &factory.database, &factory.dir);
+        let open_result = GroupTables::open(child.0, &factory.database, &factory.dir);
         let load_result = open_result.and_then(|tables| {
             if let Some(reason) = tables.repairable_damage() {
                 return Err(TableError::Damaged(reason));
@@ -98,14 +98,14 @@ impl SplitCopy {
                 tables.read(|table| Ok((group_of_tables(table)?, last_applied_id(table)?)))?;
             Ok((tables, group_and_last_applied))
         });
-        let (tables, (group, last_applied)) = match load_result {
+        let (tables, (owner_group_id, last_applied)) = match load_result {
             Err(TableError::Damaged(reason) | TableError::Corrupt(reason)) => {
                 tracing::warn!(%child, reason, "the copy made for a metadata group split is damaged; discarding it");
                 return Ok(None);
             }
             load_result => load_result?,
         };
-        let is_expected_group = group == parent || group == child;
+        let is_expected_group = owner_group_id == parent || owner_group_id == child;
         let build_copy = |last_applied: LogId| Self {
             parent,
             child,
@@ -127,19 +127,19 @@ impl SplitCopy {
         remove_dir_if_exists(&tables_dir(&factory.dir, child.0))?;
         // Check the free disk space before writing anything, since a failed copy is retried
         // indefinitely.
-        let required_bytes = dir_size(&tables_dir(&factory.dir, parent.0)) + FREE_BYTES_MIN;
+        let required_bytes = dir_size_bytes(&tables_dir(&factory.dir, parent.0)) + FREE_BYTES_MIN;
         if factory.database.free_disk_bytes().map_err(TableError::Io)? < required_bytes {
             return Err(TableError::Io(disk_full_error()).into());
         }
-        let tables = Tables::open(child.0, &factory.database, &factory.dir)?;
+        let tables = GroupTables::open(child.0, &factory.database, &factory.dir)?;
         let (frozen_table, applied_index) = parent_state_machine.freeze()?;
-        let snapshot = SnapshotStream::from_frozen_table(frozen_table)
+        let snapshot_reader = SnapshotStream::from_frozen_table(frozen_table)
             .into_reader()
             .map_err(TableError::Io)?;
         let database = Arc::clone(&factory.database);
         tables.install(&mut ThrottledReader {
-            snapshot,
-            should_stop: stop_flag,
+            snapshot_reader,
+            stop_flag,
             database,
             last_pause_ended_at: Instant::now(),
             bytes_since_pause: 0,
@@ -154,15 +154,15 @@ impl SplitCopy {
         })
     }
 
-    /// Applies to the copy the parent's log entries that it lacks. `purged_index` returns the last
+    /// Applies to the copy the parent's log entries that it lacks. `last_purged_index` returns the last
     /// index purged from the parent's log.
     pub(super) fn replay(
         &mut self,
         parent_state_machine: &StateMachine,
         database: &Database,
-        purged_index: impl Fn() -> u64,
+        last_purged_index: impl Fn() -> u64,
     ) -> Result<ReplayProgress, CopyError> {
-        let started = Instant::now();
+        let started_at = Instant::now();
         loop {
             let (replay_until_index, is_split_applied) =
                 parent_state_machine.read(|table, applied_index| {
@@ -183,7 +183,7 @@ impl SplitCopy {
                     ReplayProgress::CaughtUp
                 });
             }
-            if started.elapsed() > REPLAY_TIME_SLICE.scaled() {
+            if started_at.elapsed() > REPLAY_TIME_SLICE.scaled() {
                 return Ok(ReplayProgress::Behind);
             }
             let next_index = self.applied_index + 1;
@@ -192,7 +192,7 @@ impl SplitCopy {
             // Check for a purge only after reading. If the parent installed a snapshot during the
             // read, the entries just read may be uncommitted leftovers of the log that the snapshot
             // replaced.
-            if next_index <= purged_index() {
+            if next_index <= last_purged_index() {
                 return Err(CopyError::LogGap);
             }
             let (Some((first_entry, _)), Some((last_entry, _))) = (entries.first(), entries.last())
@@ -203,8 +203,10 @@ impl SplitCopy {
                 return Ok(ReplayProgress::Behind);
             }
             let last_index = last_entry.log_id.index;
-            self.bytes_since_checkpoint +=
-                entries.iter().map(|(_, bytes)| *bytes as u64).sum::<u64>();
+            self.bytes_since_checkpoint += entries
+                .iter()
+                .map(|(_, entry_bytes)| *entry_bytes as u64)
+                .sum::<u64>();
             self.tables
                 .apply(entries.into_iter().map(|(entry, _)| entry).collect())?;
             self.applied_index = last_index;
@@ -230,7 +232,7 @@ impl SplitCopy {
     }
 
     /// Turns the copy into the child group's tables.
-    pub(super) fn split_off(self) -> Result<Tables, CopyError> {
+    pub(super) fn into_child_tables(self) -> Result<GroupTables, CopyError> {
         let changes = self.tables.read(|table| {
             let mut overlay = Overlay::new(table);
             convert_to_child_tables(&mut overlay, self.child)?;
@@ -249,10 +251,10 @@ fn disk_full_error() -> io::Error {
 }
 
 /// Returns the total size of the files under `dir`, ignoring those deleted during the scan.
-fn dir_size(dir: &Path) -> u64 {
+fn dir_size_bytes(dir: &Path) -> u64 {
     let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
     let sizes = entries.map(|entry| match entry.metadata() {
-        Ok(metadata) if metadata.is_dir() => dir_size(&entry.path()),
+        Ok(metadata) if metadata.is_dir() => dir_size_bytes(&entry.path()),
         Ok(metadata) => metadata.len(),
         Err(_) => 0,
     });
@@ -261,8 +263,8 @@ fn dir_size(dir: &Path) -> u64 {
 
 /// A rate-limited snapshot reader that fails on cancellation or when the disk fills up.
 struct ThrottledReader {
-    snapshot: Box<dyn Read + Send>,
-    should_stop: Arc<AtomicBool>,
+    snapshot_reader: Box<dyn Read + Send>,
+    stop_flag: Arc<AtomicBool>,
     database: Arc<Database>,
     last_pause_ended_at: Instant,
     bytes_since_pause: u64,
@@ -270,7 +272,7 @@ struct ThrottledReader {
 
 impl Read for ThrottledReader {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
-        if self.should_stop.load(Ordering::Relaxed) {
+        if self.stop_flag.load(Ordering::Relaxed) {
             return Err(io::Error::other(
                 "copying the metadata group for a split was cancelled",
             ));
@@ -278,7 +280,7 @@ impl Read for ThrottledReader {
         if self.database.free_disk_bytes()? < FREE_BYTES_MIN {
             return Err(disk_full_error());
         }
-        let bytes_read = self.snapshot.read(out)?;
+        let bytes_read = self.snapshot_reader.read(out)?;
         self.bytes_since_pause += bytes_read as u64;
         if self.bytes_since_pause >= BYTES_BETWEEN_PAUSES {
             let busy_time = self.last_pause_ended_at.elapsed();
@@ -299,12 +301,12 @@ mod tests {
     use openraft::{CommittedLeaderId, EntryPayload};
 
     #[test]
-    fn few_large_entries_trigger_a_checkpoint() {
+    fn byte_threshold_triggers_a_checkpoint() {
         let dir = tempfile::tempdir().unwrap();
         let database = Arc::new(Database::open(&dir.path().join("log")).unwrap());
         let [parent, child] = [1, 2].map(MetaGroupId);
         let open_tables =
-            |group: MetaGroupId| Tables::open(group.0, &database, dir.path()).unwrap();
+            |group: MetaGroupId| GroupTables::open(group.0, &database, dir.path()).unwrap();
         let state_machine = StateMachine::open(parent, open_tables(parent), dir.path()).unwrap();
         // One byte short of the checkpoint threshold.
         let bytes_since_checkpoint = CHECKPOINT_BYTES - 1;

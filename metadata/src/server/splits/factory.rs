@@ -1,8 +1,8 @@
 //! Starts and removes Raft groups, both at replica startup and later.
 
 use crate::raft::{
-    ClusterQueryHandler, Group, GroupConfig, GroupError, PeerLinks, RaftTiming, StateMachine,
-    Tables, tables_dir,
+    ClusterQueryHandler, GroupConfig, GroupError, GroupTables, PeerLinks, RaftGroup, RaftTiming,
+    StateMachine, tables_dir,
 };
 use crate::raft_types::Vote;
 use crate::store::{Database, Departure, LogStore, StoreError, Writer};
@@ -37,7 +37,7 @@ pub(in crate::server) struct GroupFactory {
     pub(in crate::server) timing: RaftTiming,
     pub(in crate::server) log_retained_entries: u64,
     pub(in crate::server) log_archive_bytes: u64,
-    pub(in crate::server) links: Arc<PeerLinks>,
+    pub(in crate::server) peer_links: Arc<PeerLinks>,
     pub(in crate::server) cluster_query_handler: ClusterQueryHandler,
     pub(in crate::server) database: Arc<Database>,
     pub(in crate::server) log_writer: Writer,
@@ -48,22 +48,22 @@ pub(in crate::server) struct GroupFactory {
 impl GroupFactory {
     pub(in crate::server) async fn start(
         &self,
-        group: MetaGroupId,
-        log: LogStore,
+        group_id: MetaGroupId,
+        log_store: LogStore,
         state_machine: StateMachine,
-    ) -> Result<Group, GroupFactoryError> {
+    ) -> Result<RaftGroup, GroupFactoryError> {
         let config = GroupConfig {
-            group,
+            group: group_id,
             local_replica_id: self.replica_id,
             timing: self.timing,
             log_retained_entries: self.log_retained_entries,
             log_archive_bytes: self.log_archive_bytes,
-            links: Arc::clone(&self.links),
-            log,
+            peer_links: Arc::clone(&self.peer_links),
+            log: log_store,
             state_machine,
             cluster_query_handler: Arc::clone(&self.cluster_query_handler),
         };
-        Ok(Group::start(config).await?)
+        Ok(RaftGroup::start(config).await?)
     }
 
     /// Starts a group from tables that already hold its full state. The group's log continues after
@@ -74,41 +74,42 @@ impl GroupFactory {
     /// then, it calls this function again after the restart.
     pub(super) async fn start_from_tables(
         &self,
-        group: MetaGroupId,
-        tables: Tables,
-    ) -> Result<Group, GroupFactoryError> {
-        let (state_machine, last_applied) =
-            self.open_state_machine(group, move |_| Ok(tables)).await?;
+        group_id: MetaGroupId,
+        tables: GroupTables,
+    ) -> Result<RaftGroup, GroupFactoryError> {
+        let (state_machine, last_applied) = self
+            .open_state_machine(group_id, move |_| Ok(tables))
+            .await?;
         let last_applied = last_applied.ok_or(GroupFactoryError::NothingApplied)?;
-        let mut log = self.new_log(group)?;
-        log.purge(last_applied).await.map_err(Box::new)?;
+        let mut log_store = self.new_log_store(group_id)?;
+        log_store.purge(last_applied).await.map_err(Box::new)?;
         let vote = Vote::new(last_applied.leader_id.term, last_applied.leader_id.node_id);
-        log.save_vote(&vote).await.map_err(Box::new)?;
-        self.start(group, log, state_machine).await
+        log_store.save_vote(&vote).await.map_err(Box::new)?;
+        self.start(group_id, log_store, state_machine).await
     }
 
     /// Starts an empty group that receives its state from the other replicas. The group has no
     /// membership yet, so it never starts an election.
     pub(in crate::server) async fn start_empty(
         &self,
-        group: MetaGroupId,
-    ) -> Result<Group, GroupFactoryError> {
+        group_id: MetaGroupId,
+    ) -> Result<RaftGroup, GroupFactoryError> {
         let (database, dir) = (Arc::clone(&self.database), self.dir.clone());
-        let open_empty_tables = move |path: PathBuf| {
-            remove_dir_if_exists(&path)?;
-            Tables::open(group.0, &database, &dir)
+        let open_empty_tables = move |tables_path: PathBuf| {
+            remove_dir_if_exists(&tables_path)?;
+            GroupTables::open(group_id.0, &database, &dir)
         };
-        let (state_machine, _) = self.open_state_machine(group, open_empty_tables).await?;
-        let log = self.new_log(group)?;
-        self.start(group, log, state_machine).await
+        let (state_machine, _) = self.open_state_machine(group_id, open_empty_tables).await?;
+        let log_store = self.new_log_store(group_id)?;
+        self.start(group_id, log_store, state_machine).await
     }
 
     /// Creates an empty log store. If this replica hosted the group before, its previous Raft vote
     /// is preserved.
-    fn new_log(&self, group: MetaGroupId) -> Result<LogStore, StoreError> {
-        let retained_log_state = self.database.load_departed(group.0)?;
+    fn new_log_store(&self, group_id: MetaGroupId) -> Result<LogStore, StoreError> {
+        let retained_log_state = self.database.load_departed(group_id.0)?;
         Ok(LogStore::new(
-            group.0,
+            group_id.0,
             Arc::clone(&self.database),
             self.log_writer.clone(),
             retained_log_state,
@@ -120,7 +121,7 @@ impl GroupFactory {
     /// is repeated if a crash interrupts it.
     pub(in crate::server) async fn remove_group(
         &self,
-        group: MetaGroupId,
+        group_id: MetaGroupId,
         left_at_index: u64,
     ) -> Result<(), GroupFactoryError> {
         let (pending_departure, completed_departure) = (
@@ -134,24 +135,25 @@ impl GroupFactory {
             },
         );
         self.log_writer
-            .record_departure(group.0, pending_departure)
+            .record_departure(group_id.0, pending_departure)
             .await?;
-        let dir = tables_dir(&self.dir, group.0);
-        let removal_result = tokio::task::spawn_blocking(move || remove_dir_if_exists(&dir)).await;
+        let tables_path = tables_dir(&self.dir, group_id.0);
+        let removal_result =
+            tokio::task::spawn_blocking(move || remove_dir_if_exists(&tables_path)).await;
         removal_result??;
         Ok(self
             .log_writer
-            .record_departure(group.0, completed_departure)
+            .record_departure(group_id.0, completed_departure)
             .await?)
     }
 
-    /// Returns the log index at which this replica stopped being a member of `group`, or 0 if it
+    /// Returns the log index at which this replica stopped being a member of `group_id`, or 0 if it
     /// never left the group.
     pub(in crate::server) fn departure_index(
         &self,
-        group: MetaGroupId,
+        group_id: MetaGroupId,
     ) -> Result<u64, GroupFactoryError> {
-        let retained_log_state = self.database.load_departed(group.0)?;
+        let retained_log_state = self.database.load_departed(group_id.0)?;
         Ok(retained_log_state
             .departure
             .map_or(0, |departure| departure.left_at_index))
@@ -159,13 +161,13 @@ impl GroupFactory {
 
     async fn open_state_machine(
         &self,
-        group: MetaGroupId,
-        open_tables: impl FnOnce(PathBuf) -> Result<Tables, TableError> + Send + 'static,
+        group_id: MetaGroupId,
+        open_tables: impl FnOnce(PathBuf) -> Result<GroupTables, TableError> + Send + 'static,
     ) -> Result<(StateMachine, Option<crate::raft_types::LogId>), GroupFactoryError> {
         let dir = self.dir.clone();
         let open_task = tokio::task::spawn_blocking(move || {
             let state_machine =
-                StateMachine::open(group, open_tables(tables_dir(&dir, group.0))?, &dir)?;
+                StateMachine::open(group_id, open_tables(tables_dir(&dir, group_id.0))?, &dir)?;
             let last_applied = state_machine.last_applied()?;
             Ok::<_, TableError>((state_machine, last_applied))
         });

@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
-use tenfour_metadata_client::api::cluster::{Split, SplitPhase, Splits};
+use tenfour_metadata_client::api::cluster::{Split, SplitPhase, SplitStatus};
 use tenfour_metadata_client::api::{
     ClusterCommand, ClusterQuery, ClusterRejection, ClusterResponse,
 };
@@ -29,19 +29,22 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// copy. A report that times out is retried.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(in crate::server) async fn run(core: Arc<ReplicaCore>, factory: Arc<GroupFactory>) {
+pub(in crate::server) async fn run_split_worker(
+    core: Arc<ReplicaCore>,
+    factory: Arc<GroupFactory>,
+) {
     let config = MetadataConfig {
         cluster: core.hello.cluster,
         cluster_key: core.link_identity.key.clone(),
-        peers: core.peers.values().cloned().collect(),
+        replica_addresses: core.peers.values().cloned().collect(),
         timeout: REPORT_TIMEOUT,
     };
     let mut split_worker = SplitWorker {
-        groups_with_fence_driver: core.index_groups().collect(),
+        groups_with_fence_driver: core.startup_object_groups().collect(),
         core,
         factory,
         metadata: Metadata::unconnected(&config),
-        copy: None,
+        parent_copy: None,
         last_copy_failed: false,
         has_removed_stale_copies: false,
         fence_drivers: JoinSet::new(),
@@ -53,7 +56,7 @@ pub(in crate::server) async fn run(core: Arc<ReplicaCore>, factory: Arc<GroupFac
         split_worker.update_log_pin();
         let Err(error) = result else { continue };
         let reason = error.to_string();
-        if let Some(suppressed_count) = log_limiter.should_log(&reason, Instant::now()) {
+        if let Some(suppressed_count) = log_limiter.record_occurrence(&reason, Instant::now()) {
             tracing::warn!(
                 reason,
                 suppressed = suppressed_count,
@@ -85,7 +88,7 @@ struct SplitWorker {
     core: Arc<ReplicaCore>,
     factory: Arc<GroupFactory>,
     metadata: Metadata,
-    copy: Option<SplitCopy>,
+    parent_copy: Option<SplitCopy>,
     /// Whether the last attempt to create a copy failed, for example because the disk is full.
     last_copy_failed: bool,
     /// Whether all copies left on disk by aborted splits or moved groups have been removed.
@@ -109,23 +112,24 @@ impl Drop for StopOnDrop {
 
 impl SplitWorker {
     async fn advance_splits(&mut self) -> Result<(), SplitError> {
-        let view = self.core.cluster.local_view()?;
+        let view = self.core.cluster_state.local_view()?;
         view.overview
-            .index_groups
+            .object_groups
             .iter()
-            .for_each(|group| self.spawn_fence_driver(*group));
+            .for_each(|group| self.ensure_fence_driver(*group));
         let needs_local_start = |group: &&MetaGroupId| {
-            self.core.will_be_created_by_split(&view, **group) && self.core.group(group.0).is_none()
+            self.core.will_be_created_by_split(&view, **group)
+                && self.core.group_id(group.0).is_none()
         };
-        let missing_groups: Vec<MetaGroupId> = view
+        let missing_group_ids: Vec<MetaGroupId> = view
             .overview
-            .index_groups
+            .object_groups
             .iter()
             .filter(needs_local_start)
             .copied()
             .collect();
-        for group in missing_groups {
-            self.start_child(&view, group).await?;
+        for group_id in missing_group_ids {
+            self.start_child(&view, group_id).await?;
         }
         match &view.splits.current {
             Some(split) if split.phase == SplitPhase::Copying => self.maintain_copy(split).await,
@@ -136,7 +140,7 @@ impl SplitWorker {
     /// Publishes which part of the parent's log the copy still needs, so that this part is not
     /// purged.
     fn update_log_pin(&self) {
-        self.core.split_log_pin.set(match &self.copy {
+        self.core.split_log_pin.set(match &self.parent_copy {
             Some(copy) => {
                 LogRequirement::EntriesAfter(copy.parent, copy.child, copy.durable_index())
             }
@@ -148,11 +152,11 @@ impl SplitWorker {
     /// Starts a fence driver for a newly added group. The leader of group 0 must run the driver
     /// even if it cannot start that group locally, since every bucket and user change waits until
     /// all groups have committed its fence.
-    fn spawn_fence_driver(&mut self, group: MetaGroupId) {
-        if self.groups_with_fence_driver.insert(group) {
-            let driver = fences::drive_new_group(Arc::clone(&self.core), group);
+    fn ensure_fence_driver(&mut self, group_id: MetaGroupId) {
+        if self.groups_with_fence_driver.insert(group_id) {
+            let driver = fences::drive_new_group(Arc::clone(&self.core), group_id);
             self.fence_drivers
-                .spawn(Arc::clone(&self.core).supervise("fence driver", driver));
+                .spawn(Arc::clone(&self.core).run_with_panic_guard("fence driver", driver));
         }
     }
 
@@ -171,21 +175,21 @@ impl SplitWorker {
         // fetches the whole group from other replicas.
         let parent = view.config.split_history.parents.get(&child).copied();
         match parent {
-            Some(parent) => self.resume_copy(parent, child).await?,
-            None => self.copy = None,
+            Some(parent) => self.reopen_copy(parent, child).await?,
+            None => self.parent_copy = None,
         }
-        let group = match self.replay().await {
+        let child_group = match self.replay_into_copy().await {
             // The local parent or its copy has not reached the split entry yet.
             Ok(Some(ReplayProgress::CaughtUp | ReplayProgress::Behind)) => return Ok(()),
             Ok(Some(ReplayProgress::ReachedSplitEntry)) => {
-                let Some(copy) = self.copy.take() else {
+                let Some(copy) = self.parent_copy.take() else {
                     return Ok(());
                 };
-                let tables = run_blocking(move || copy.split_off()).await?;
+                let tables = run_blocking(move || copy.into_child_tables()).await?;
                 self.factory.start_from_tables(child, tables).await?
             }
             Ok(None) | Err(CopyError::LogGap) => {
-                self.copy = None;
+                self.parent_copy = None;
                 tracing::warn!(
                     %child,
                     "this replica has no data for the metadata group created by a split; fetching \
@@ -196,12 +200,12 @@ impl SplitWorker {
             Err(error) => return Err(error.into()),
         };
         tracing::info!(%child, "started a new metadata group on this replica");
-        self.core.groups.add(group);
+        self.core.groups.add(child_group);
         Ok(())
     }
 
     /// Reopens the copy on disk, if there is one and it is not open yet.
-    async fn resume_copy(
+    async fn reopen_copy(
         &mut self,
         parent: MetaGroupId,
         child: MetaGroupId,
@@ -209,13 +213,14 @@ impl SplitWorker {
         // Compare the parent too. If a split is aborted, the next split reuses its child id,
         // possibly with a different parent.
         if self
-            .copy
+            .parent_copy
             .as_ref()
             .is_none_or(|copy| (copy.parent, copy.child) != (parent, child))
         {
             let factory = Arc::clone(&self.factory);
-            self.copy = None;
-            self.copy = run_blocking(move || SplitCopy::resume(&factory, parent, child)).await?;
+            self.parent_copy = None;
+            self.parent_copy =
+                run_blocking(move || SplitCopy::reopen(&factory, parent, child)).await?;
         }
         Ok(())
     }
@@ -223,50 +228,53 @@ impl SplitWorker {
     /// Replays new entries into the copy; returns `None` if there is no copy. An error closes the
     /// copy, because tables that have failed once keep failing until they are reopened. The next
     /// call to `advance_splits` reopens the copy and checks whether it is still usable.
-    async fn replay(&mut self) -> Result<Option<ReplayProgress>, CopyError> {
-        let Some(mut copy) = self.copy.take() else {
+    async fn replay_into_copy(&mut self) -> Result<Option<ReplayProgress>, CopyError> {
+        let Some(mut copy) = self.parent_copy.take() else {
             return Ok(None);
         };
-        let Some(group) = self.core.group(copy.parent.0) else {
+        let Some(parent_group) = self.core.group_id(copy.parent.0) else {
             return Ok(None);
         };
-        let metrics = group.raft.metrics();
-        let (state_machine, factory) = (group.state_machine.clone(), Arc::clone(&self.factory));
+        let metrics = parent_group.raft.metrics();
+        let (state_machine, factory) = (
+            parent_group.state_machine.clone(),
+            Arc::clone(&self.factory),
+        );
         let replay_task = spawn_blocking(move || {
             let purged_index = || metrics.borrow().purged.map_or(0, |log_id| log_id.index);
-            let progress = copy.replay(&state_machine, &factory.database, purged_index);
-            (progress.is_ok().then_some(copy), progress)
+            let replay_result = copy.replay(&state_machine, &factory.database, purged_index);
+            (replay_result.is_ok().then_some(copy), replay_result)
         });
-        let (copy, progress) = replay_task.await.map_err(|_| CopyError::Panicked)?;
-        self.copy = copy;
-        progress.map(Some)
+        let (copy, replay_result) = replay_task.await.map_err(|_| CopyError::Panicked)?;
+        self.parent_copy = copy;
+        replay_result.map(Some)
     }
 
     /// Creates the copy of the parent group, and keeps it up to date.
     async fn maintain_copy(&mut self, split: &Split) -> Result<(), SplitError> {
         let (parent, child, core) = (split.parent, split.child, Arc::clone(&self.core));
         // A replica that has not received the parent group yet has nothing to copy.
-        let Some(group) = core
-            .group(parent.0)
+        let Some(parent_group) = core
+            .group_id(parent.0)
             .filter(|group| group.member(core.id).is_some())
         else {
             return Ok(());
         };
         self.has_removed_stale_copies = false;
-        self.resume_copy(parent, child).await?;
+        self.reopen_copy(parent, child).await?;
         let has_reported_copy = split.replicas_with_copy.contains(&core.id);
         let has_space =
             self.factory.database.free_disk_bytes().unwrap_or(u64::MAX) > FREE_BYTES_MIN;
-        if has_reported_copy && (self.copy.is_none() || !has_space) {
+        if has_reported_copy && (self.parent_copy.is_none() || !has_space) {
             return self.report_copy(child, false).await;
         }
-        if self.copy.is_none() {
+        if self.parent_copy.is_none() {
             self.last_copy_failed = false;
             self.update_log_pin();
             tracing::info!(%parent, %child, "copying a metadata group for a split");
             let (stop_guard, state_machine, factory) = (
                 StopOnDrop::default(),
-                group.state_machine.clone(),
+                parent_group.state_machine.clone(),
                 Arc::clone(&self.factory),
             );
             let stop_flag = Arc::clone(&stop_guard.0);
@@ -279,15 +287,20 @@ impl SplitWorker {
             };
             drop(stop_guard);
             self.last_copy_failed = copy_result.is_err();
-            self.copy = copy_result?;
+            self.parent_copy = copy_result?;
         }
-        match self.replay().await {
+        match self.replay_into_copy().await {
             Ok(Some(ReplayProgress::CaughtUp)) if !has_reported_copy && has_space => {
-                self.checkpoint().await?;
+                self.checkpoint_copy().await?;
                 self.report_copy(child, true).await
             }
-            Ok(_) if self.copy.as_ref().is_some_and(SplitCopy::is_checkpoint_due) => {
-                self.checkpoint().await
+            Ok(_)
+                if self
+                    .parent_copy
+                    .as_ref()
+                    .is_some_and(SplitCopy::is_checkpoint_due) =>
+            {
+                self.checkpoint_copy().await
             }
             Ok(_) => Ok(()),
             Err(CopyError::LogGap) => self.remove_copy_files(child).await,
@@ -296,11 +309,11 @@ impl SplitWorker {
     }
 
     /// Makes the copy's current state durable.
-    async fn checkpoint(&mut self) -> Result<(), SplitError> {
-        let Some(mut copy) = self.copy.take() else {
+    async fn checkpoint_copy(&mut self) -> Result<(), SplitError> {
+        let Some(mut copy) = self.parent_copy.take() else {
             return Ok(());
         };
-        self.copy = Some(run_blocking(move || copy.checkpoint().map(|()| copy)).await?);
+        self.parent_copy = Some(run_blocking(move || copy.checkpoint().map(|()| copy)).await?);
         Ok(())
     }
 
@@ -317,8 +330,8 @@ impl SplitWorker {
     /// Reports to group 0 whether this replica has a durable copy.
     async fn report_copy(&self, child: MetaGroupId, has_copy: bool) -> Result<(), SplitError> {
         let command = ClusterCommand::ReportSplitCopy {
-            group: child,
-            replica: self.core.id,
+            child_group: child,
+            replica_id: self.core.id,
             has_copy,
         };
         let reply = self.metadata.cluster_command_with_id(None, command).await?;
@@ -335,25 +348,25 @@ impl SplitWorker {
         let is_stale = |group: &&MetaGroupId| !self.core.will_be_created_by_split(view, **group);
         let stale_groups: Vec<MetaGroupId> = view
             .overview
-            .index_groups
+            .object_groups
             .iter()
             .filter(is_stale)
             .copied()
             .collect();
-        for group in stale_groups {
-            self.remove_copy_files(group).await?;
+        for group_id in stale_groups {
+            self.remove_copy_files(group_id).await?;
         }
         // Remove the copy for a split that was aborted while the copy was being created, or while
         // this replica was down. The local view of group 0 may be stale, so first confirm with its
         // leader that no split is in progress.
-        let next_child_id = MetaGroupId(view.overview.index_groups.len() as u16 + 1);
-        if self.core.group(next_child_id.0).is_none()
+        let next_child_id = MetaGroupId(view.overview.object_groups.len() as u16 + 1);
+        if self.core.group_id(next_child_id.0).is_none()
             && tables_dir(&self.factory.dir, next_child_id.0).exists()
         {
             let response = self.metadata.cluster_query(ClusterQuery::Splits).await?;
             if !matches!(
                 response,
-                ClusterResponse::Splits(Splits { current: None, .. })
+                ClusterResponse::Splits(SplitStatus { current: None, .. })
             ) {
                 return Ok(());
             }
@@ -367,10 +380,10 @@ impl SplitWorker {
     /// replicas. Otherwise removes any stale copies from disk.
     async fn remove_unneeded_copies(&mut self, view: &ClusterView) -> Result<(), SplitError> {
         let is_unneeded = |copy: &mut SplitCopy| {
-            let child_exists = view.overview.index_groups.contains(&copy.child);
+            let child_exists = view.overview.object_groups.contains(&copy.child);
             !child_exists || !self.core.will_be_created_by_split(view, copy.child)
         };
-        let Some(copy) = self.copy.take_if(is_unneeded) else {
+        let Some(copy) = self.parent_copy.take_if(is_unneeded) else {
             return self.remove_stale_copies(view).await;
         };
         let child = copy.child;
@@ -394,7 +407,7 @@ async fn wait_until_copying_phase_ends(
         };
         view.splits.current.as_ref().is_some_and(is_same_split)
     };
-    while core.cluster.local_view().is_ok_and(is_copying) {
+    while core.cluster_state.local_view().is_ok_and(is_copying) {
         tokio::time::sleep(RETRY_INTERVAL.scaled()).await;
     }
 }

@@ -12,8 +12,8 @@
 use crate::server::ReplicaCore;
 use crate::server::cluster::ClusterView;
 use crate::state::{
-    cluster_level, is_moving_usage_counted, is_stripe_index_complete, is_trimmed, is_usage_counted,
-    object_count,
+    cluster_level, is_leaving_usage_counted, is_stripe_index_complete, is_trimmed,
+    is_usage_counted, object_count,
 };
 use crate::table::{Table, TableError};
 use bytes::Bytes;
@@ -43,22 +43,22 @@ const PIPELINE_DEPTH: usize = 4;
 /// have already reported to group 0. The delay gives those replicas time to report the loss.
 const LEADER_TENURE_MIN: Duration = Duration::from_secs(3);
 
-pub(in crate::server) async fn run(core: Arc<ReplicaCore>) {
+pub(in crate::server) async fn coordinate_splits(core: Arc<ReplicaCore>) {
     let metadata = Metadata::unconnected(&MetadataConfig {
         cluster: core.hello.cluster,
         cluster_key: core.link_identity.key.clone(),
-        peers: core.peers.values().cloned().collect(),
+        replica_addresses: core.peers.values().cloned().collect(),
         timeout: COMMIT_TIMEOUT,
     });
-    let (mut last_size_check, mut elected_at_by_group) = (Instant::now(), BTreeMap::new());
-    let mut cluster_leader_and_election_time = (None, last_size_check);
+    let (mut last_size_check_at, mut elected_at_by_group) = (Instant::now(), BTreeMap::new());
+    let mut cluster_leader_and_election_time = (None, last_size_check_at);
     loop {
         let iteration_started_at = Instant::now();
-        let Ok(view) = core.cluster.local_view() else {
+        let Ok(view) = core.cluster_state.local_view() else {
             tokio::time::sleep(POLL_INTERVAL.scaled()).await;
             continue;
         };
-        elected_at_by_group.retain(|group, _| core.is_leader(*group));
+        elected_at_by_group.retain(|group_id, _| core.is_leader(*group_id));
         for group in core
             .groups
             .iter()
@@ -68,15 +68,15 @@ pub(in crate::server) async fn run(core: Arc<ReplicaCore>) {
                 .entry(group.id.0)
                 .or_insert(iteration_started_at);
         }
-        let cluster_leader = core.leader_of(0).map(|(leader, _)| leader);
-        if cluster_leader != cluster_leader_and_election_time.0 {
-            cluster_leader_and_election_time = (cluster_leader, iteration_started_at);
+        let cluster_leader_id = core.leader_of(0).map(|(leader, _)| leader);
+        if cluster_leader_id != cluster_leader_and_election_time.0 {
+            cluster_leader_and_election_time = (cluster_leader_id, iteration_started_at);
         }
         let made_progress = match &view.splits.current {
             Some(split) => {
                 let parent_elected_at = elected_at_by_group
                     .get(&split.parent.0)
-                    .filter(|_| cluster_leader.is_some());
+                    .filter(|_| cluster_leader_id.is_some());
                 let are_leaders_stable = parent_elected_at.is_some_and(|parent_elected_at| {
                     iteration_started_at
                         - cluster_leader_and_election_time.1.max(*parent_elected_at)
@@ -84,9 +84,9 @@ pub(in crate::server) async fn run(core: Arc<ReplicaCore>) {
                 });
                 advance_split(&core, &metadata, &view, split, are_leaders_stable).await
             }
-            None if last_size_check.elapsed() >= SIZE_CHECK_INTERVAL.scaled() => {
-                last_size_check = Instant::now();
-                split_largest_group(&core, &metadata, &view).await;
+            None if last_size_check_at.elapsed() >= SIZE_CHECK_INTERVAL.scaled() => {
+                last_size_check_at = Instant::now();
+                split_largest_if_oversized(&core, &metadata, &view).await;
                 false
             }
             None => false,
@@ -118,7 +118,7 @@ async fn advance_split(
         SplitPhase::Bootstrapping => false,
         SplitPhase::Copying => {
             let is_usage_count_complete = check_local_tables(core, parent, move |table| {
-                is_moving_usage_counted(table, child)
+                is_leaving_usage_counted(table, child)
             })
             .await;
             if is_usage_count_complete == Some(false) && core.is_leader(parent.0) {
@@ -132,10 +132,10 @@ async fn advance_split(
             let are_usage_and_stripe_index_complete = |table: &dyn Table| {
                 Ok(is_usage_counted(table)? && is_stripe_index_complete(table)?)
             };
-            let voters = local_voter_ids(core, parent);
+            let voter_ids = local_voter_ids(core, parent);
             // With a copy on every voter, the child is as redundant as its parent from the start.
             let all_voters_have_copies =
-                !voters.is_empty() && voters.is_subset(&split.replicas_with_copy);
+                !voter_ids.is_empty() && voter_ids.is_subset(&split.replicas_with_copy);
             let is_ready_to_divide = are_leaders_stable
                 && is_usage_count_complete == Some(true)
                 && all_voters_have_copies;
@@ -146,9 +146,9 @@ async fn advance_split(
                 tracing::info!(%parent, %child, "splitting a metadata group: assigning half of its keys to the new group");
                 commit_cluster_command(
                     metadata,
-                    ClusterCommand::DivideGroup {
-                        group: child,
-                        voters,
+                    ClusterCommand::TransferKeysToChild {
+                        child_group: child,
+                        voters: voter_ids,
                     },
                 )
                 .await;
@@ -157,29 +157,31 @@ async fn advance_split(
         }
         SplitPhase::Trimming => {
             let (mut commit_futures, mut is_done) = (Vec::new(), true);
-            for group in [parent, child] {
-                let is_trimmed =
-                    check_local_tables(core, group, move |table| is_trimmed(table, split_version))
-                        .await
-                        == Some(true);
+            for group_id in [parent, child] {
+                let is_trimmed = check_local_tables(core, group_id, move |table| {
+                    is_trimmed(table, split_version)
+                })
+                .await
+                    == Some(true);
                 // If the usage that moves to the child was not counted before the split, both
                 // groups must recount their usage.
                 let is_usage_count_complete =
-                    check_local_tables(core, group, is_usage_counted).await == Some(true);
+                    check_local_tables(core, group_id, is_usage_counted).await == Some(true);
                 is_done &= is_trimmed && is_usage_count_complete;
                 let command = match (is_trimmed, is_usage_count_complete) {
-                    (false, _) => IndexCommand::Trim { limit: BATCH_ROWS },
+                    (false, _) => IndexCommand::TrimAfterSplit { limit: BATCH_ROWS },
                     (true, false) => IndexCommand::CountUsage { limit: BATCH_ROWS },
                     (true, true) => continue,
                 };
-                if core.is_leader(group.0) {
-                    commit_futures.push(commit_batches(core, group, command));
+                if core.is_leader(group_id.0) {
+                    commit_futures.push(commit_batches(core, group_id, command));
                 }
             }
             let made_progress = join_all(commit_futures).await.contains(&true);
             if is_done && core.is_leader(parent.0) {
                 tracing::info!(%parent, %child, "finished splitting a metadata group");
-                commit_cluster_command(metadata, ClusterCommand::SplitDone { group: child }).await;
+                commit_cluster_command(metadata, ClusterCommand::SplitDone { child_group: child })
+                    .await;
             }
             made_progress
         }
@@ -187,11 +189,11 @@ async fn advance_split(
 }
 
 /// Returns a group's voters according to the local membership.
-fn local_voter_ids(core: &ReplicaCore, group: MetaGroupId) -> BTreeSet<u64> {
-    let Some(group) = core.group(group.0) else {
+fn local_voter_ids(core: &ReplicaCore, group_id: MetaGroupId) -> BTreeSet<u64> {
+    let Some(group_id) = core.group_id(group_id.0) else {
         return BTreeSet::new();
     };
-    group
+    group_id
         .raft
         .metrics()
         .borrow()
@@ -205,10 +207,10 @@ fn local_voter_ids(core: &ReplicaCore, group: MetaGroupId) -> BTreeSet<u64> {
 /// hosted here or the read fails.
 async fn check_local_tables(
     core: &ReplicaCore,
-    group: MetaGroupId,
+    group_id: MetaGroupId,
     predicate: impl FnOnce(&dyn Table) -> Result<bool, TableError> + Send + 'static,
 ) -> Option<bool> {
-    let state_machine = core.group(group.0)?.state_machine.clone();
+    let state_machine = core.group_id(group_id.0)?.state_machine.clone();
     tokio::task::spawn_blocking(move || state_machine.read(|table, _| predicate(table)))
         .await
         .ok()?
@@ -219,25 +221,26 @@ async fn check_local_tables(
 /// the next batch of rows, or does nothing if none are left. The log entries then share one flush;
 /// otherwise, splitting a large group would spend most of its time waiting for flushes. Returns
 /// whether any command was committed.
-async fn commit_batches(core: &ReplicaCore, group: MetaGroupId, command: IndexCommand) -> bool {
+async fn commit_batches(core: &ReplicaCore, group_id: MetaGroupId, command: IndexCommand) -> bool {
     let id = CommandId {
         lease: LeaseId(0),
         sequence: 0,
     };
-    let envelope = postcard::to_stdvec(&Envelope {
+    let encode_result = postcard::to_stdvec(&Envelope {
         id,
         config: ConfigVersion(u64::MAX),
         command,
     });
-    let (Some(group), Ok(envelope)) = (core.group(group.0), envelope) else {
+    let (Some(group_id), Ok(encode_result)) = (core.group_id(group_id.0), encode_result) else {
         return false;
     };
-    let envelope = Bytes::from(envelope);
-    let commit_futures = (0..PIPELINE_DEPTH).map(|_| group.commit_and_wait(envelope.clone()));
+    let encode_result = Bytes::from(encode_result);
+    let commit_futures =
+        (0..PIPELINE_DEPTH).map(|_| group_id.commit_and_wait(encode_result.clone()));
     join_all(commit_futures).await.iter().any(Result::is_ok)
 }
 
-/// Sends a command to the leader of group 0. Errors are ignored: a later iteration of `run` resends
+/// Sends a command to the leader of group 0. Errors are ignored: a later iteration of `coordinate_splits` resends
 /// a command that did not take effect.
 async fn commit_cluster_command(metadata: &Metadata, command: ClusterCommand) {
     let _ = metadata.cluster_command_with_id(None, command).await;
@@ -245,11 +248,11 @@ async fn commit_cluster_command(metadata: &Metadata, command: ClusterCommand) {
 
 /// Starts splitting the largest group that this replica leads, if its object count exceeds the
 /// split threshold.
-async fn split_largest_group(core: &ReplicaCore, metadata: &Metadata, view: &ClusterView) {
+async fn split_largest_if_oversized(core: &ReplicaCore, metadata: &Metadata, view: &ClusterView) {
     let Some(split_threshold_objects) = view.splits.objects_max else {
         return;
     };
-    if view.overview.index_groups.len() >= usize::from(METADATA_GROUPS_MAX) {
+    if view.overview.object_groups.len() >= usize::from(METADATA_GROUPS_MAX) {
         return;
     }
     // Split only once the cluster's feature level supports it: older releases cannot locate keys
@@ -266,9 +269,11 @@ async fn split_largest_group(core: &ReplicaCore, metadata: &Metadata, view: &Clu
         return;
     }
     let mut largest_group = None;
-    for group in &view.overview.index_groups {
-        let led_group = core.group(group.0).filter(|_| core.is_leader(group.0));
-        let Some(state_machine) = led_group.map(|group| group.state_machine.clone()) else {
+    for group_id in &view.overview.object_groups {
+        let led_group = core
+            .group_id(group_id.0)
+            .filter(|_| core.is_leader(group_id.0));
+        let Some(state_machine) = led_group.map(|group_id| group_id.state_machine.clone()) else {
             continue;
         };
         let count_task =
@@ -276,17 +281,17 @@ async fn split_largest_group(core: &ReplicaCore, metadata: &Metadata, view: &Clu
         let Ok(Ok(group_object_count)) = count_task.await else {
             return;
         };
-        largest_group = largest_group.max(Some((group_object_count, *group)));
+        largest_group = largest_group.max(Some((group_object_count, *group_id)));
     }
-    if let Some((object_count, group)) =
+    if let Some((object_count, group_id)) =
         largest_group.filter(|(object_count, _)| *object_count > split_threshold_objects)
     {
         tracing::info!(
-            %group,
+            group = %group_id,
             objects = object_count,
             objects_max = split_threshold_objects,
             "splitting a metadata group whose object count exceeds the split threshold"
         );
-        commit_cluster_command(metadata, ClusterCommand::SplitGroup { group }).await;
+        commit_cluster_command(metadata, ClusterCommand::SplitGroup { group: group_id }).await;
     }
 }

@@ -13,10 +13,10 @@ mod follow;
 mod lead;
 
 pub(super) use factory::{GroupFactory, GroupFactoryError};
-pub(super) use follow::run as follow;
-pub(super) use lead::run as lead;
+pub(super) use follow::run_split_worker as follow;
+pub(super) use lead::coordinate_splits as lead;
 
-use crate::raft::Group;
+use crate::raft::RaftGroup;
 use crate::server::ReplicaCore;
 use parking_lot::Mutex;
 use tenfour_metadata_client::api::cluster::SplitPhase;
@@ -50,7 +50,7 @@ impl SplitLogPin {
     }
 
     /// Returns the index after which the log of `parent` must be retained.
-    fn pinned_after(&self, parent: MetaGroupId, child: MetaGroupId) -> Option<u64> {
+    fn pinned_after_index(&self, parent: MetaGroupId, child: MetaGroupId) -> Option<u64> {
         match *self.0.lock() {
             LogRequirement::Nothing => None,
             LogRequirement::EntriesAfter(pinned_parent, pinned_child, checkpoint_index)
@@ -71,13 +71,13 @@ impl SplitLogPin {
 /// configuration group (group 0) that it no longer has a copy.
 pub(super) fn pinned_log_index(
     core: &ReplicaCore,
-    group: &Group,
+    group: &RaftGroup,
     free_disk_bytes: u64,
 ) -> Option<u64> {
     if group.id.0 == 0 {
         return None;
     }
-    let view = core.cluster.local_view().ok()?;
+    let view = core.cluster_state.local_view().ok()?;
     let split = view
         .splits
         .current
@@ -85,10 +85,11 @@ pub(super) fn pinned_log_index(
         .filter(|split| split.parent == group.id)?;
     let is_copy_relied_on =
         split.phase != SplitPhase::Copying || split.replicas_with_copy.contains(&core.id);
-    let is_needed = core.group(split.child.0).is_none()
+    let is_needed = core.group_id(split.child.0).is_none()
         && (is_copy_relied_on || free_disk_bytes > FREE_BYTES_MIN);
     if is_needed {
-        core.split_log_pin.pinned_after(split.parent, split.child)
+        core.split_log_pin
+            .pinned_after_index(split.parent, split.child)
     } else {
         None
     }
@@ -102,18 +103,18 @@ mod tests {
     fn entire_log_is_pinned_until_copy_position_is_known() {
         let (log_pin, [parent, other_parent, child]) =
             (SplitLogPin::default(), [1, 2, 3].map(MetaGroupId));
-        assert_eq!(log_pin.pinned_after(parent, child), Some(0));
+        assert_eq!(log_pin.pinned_after_index(parent, child), Some(0));
         log_pin.set(LogRequirement::EntriesAfter(parent, child, 70));
         assert_eq!(
             (
-                log_pin.pinned_after(parent, child),
-                log_pin.pinned_after(other_parent, child)
+                log_pin.pinned_after_index(parent, child),
+                log_pin.pinned_after_index(other_parent, child)
             ),
             (Some(70), Some(0))
         );
         log_pin.set(LogRequirement::Nothing);
         assert_eq!(
-            log_pin.pinned_after(parent, child),
+            log_pin.pinned_after_index(parent, child),
             None,
             "the log must not fill a disk that has no space for a copy"
         );

@@ -10,8 +10,8 @@
 
 use crate::raft::InvalidAddress;
 use crate::raft_types::Replica;
-use crate::server::greeting::{GREET_TIMEOUT, RETRY_INTERVAL, fetch_greeting};
-use crate::server::start::bootstrap_marker::{self, EmptyStoreOutcome};
+use crate::server::greeting::{GREET_RETRY_INTERVAL, GREET_TIMEOUT, fetch_greeting};
+use crate::server::start::bootstrap_marker::{self, EmptyStoreReason};
 use crate::server::start::error::StartError;
 use crate::server::start::lost_store::{EmptyStorePolicy, check_for_lost_store};
 use crate::server::{InitialiseError, MetadataServerConfig, ReplicaCore, levels};
@@ -20,7 +20,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tenfour_metadata_client::api::{ClusterCommand, ClusterRejection};
 use tenfour_metadata_client::client::{Metadata, MetadataConfig, MetadataError};
-use tenfour_metadata_client::net::{Kind, LinkError};
+use tenfour_metadata_client::net::{FrameKind, LinkError};
 use tenfour_types::{CommandId, LeaseId, Level, Scaled};
 use tokio::task::JoinSet;
 
@@ -32,33 +32,34 @@ const BOOTSTRAP_COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 /// Bootstraps the cluster if this replica is configured to. Call this after the Raft groups have
 /// started. Fails if the replica's store was lost: the cluster knows this replica's id, but with a
 /// different incarnation.
-pub(in crate::server) async fn run(
+pub(in crate::server) async fn bootstrap_if_configured(
     core: &Arc<ReplicaCore>,
     config: &MetadataServerConfig,
     is_bootstrapped: bool,
-    policy: EmptyStorePolicy,
+    empty_store_policy: EmptyStorePolicy,
     tasks: &mut JoinSet<()>,
 ) -> Result<(), StartError> {
-    if policy == EmptyStorePolicy::AlreadyReplaced {
+    if empty_store_policy == EmptyStorePolicy::AlreadyReplaced {
         return Ok(());
     }
     if is_bootstrapped {
         // Resume an interrupted bootstrap. This has no effect on a running cluster.
-        if config.bootstrap && core.cluster.local_view()?.overview.cluster.is_none() {
+        if config.may_bootstrap && core.cluster_state.local_view()?.overview.cluster.is_none() {
             bootstrap_marker::require_root_user(config)?;
             spawn_bootstrap(core, config, tasks);
         }
         return Ok(());
     }
     if bootstrap_marker::has_marker(config) {
-        let outcome = bootstrap_marker::resolve_empty_store(core, config, policy).await?;
+        let outcome =
+            bootstrap_marker::resolve_empty_store(core, config, empty_store_policy).await?;
         // If this replica is configured to bootstrap but the cluster exists without it,
         // `collect_initial_members` fails below.
-        if outcome == EmptyStoreOutcome::Member || !config.bootstrap {
+        if outcome == EmptyStoreReason::JustBootstrapped || !config.may_bootstrap {
             return Ok(());
         }
-    } else if !config.bootstrap {
-        return check_for_lost_store(core, policy, tasks).await;
+    } else if !config.may_bootstrap {
+        return check_for_lost_store(core, empty_store_policy, tasks).await;
     }
     let members = collect_initial_members(core, config).await?;
     bootstrap_marker::require_root_user(config)?;
@@ -72,8 +73,8 @@ pub(in crate::server) async fn run(
 /// Returns the members in the first log entry of group 0 (the cluster configuration group), waiting
 /// until Raft has loaded that entry.
 async fn wait_for_initial_members(core: &ReplicaCore) -> BTreeMap<u64, Replica> {
-    let mut metrics = core.cluster_group().raft.metrics();
-    let membership_wait = metrics.wait_for(|current_metrics| {
+    let mut metrics_rx = core.cluster_group().raft.metrics();
+    let membership_wait = metrics_rx.wait_for(|current_metrics| {
         current_metrics
             .membership_config
             .membership()
@@ -81,10 +82,10 @@ async fn wait_for_initial_members(core: &ReplicaCore) -> BTreeMap<u64, Replica> 
             .next()
             .is_some()
     });
-    let Ok(metrics) = membership_wait.await else {
+    let Ok(metrics_rx) = membership_wait.await else {
         return BTreeMap::new();
     };
-    metrics
+    metrics_rx
         .membership_config
         .membership()
         .nodes()
@@ -100,10 +101,10 @@ async fn collect_initial_members(
 ) -> Result<BTreeMap<u64, Replica>, StartError> {
     let deadline = Instant::now() + PEER_GREETING_TIMEOUT.scaled();
     let mut members = BTreeMap::new();
-    for (&id, address) in &config.peers {
-        if id == core.id {
+    for (&replica_id, address) in &config.peers {
+        if replica_id == core.id {
             members.insert(
-                id,
+                replica_id,
                 Replica {
                     address: address.to_string(),
                     incarnation: core.incarnation,
@@ -115,12 +116,12 @@ async fn collect_initial_members(
             match fetch_greeting(&core.link_identity, address).await {
                 // A peer that already belongs to a cluster may have rejoined under a new id, so a
                 // mismatch is not a configuration error. The existing cluster is reported below.
-                Ok(response) if response.id == id || response.greeting.is_bootstrapped => {
+                Ok(response) if response.id == replica_id || response.greeting.is_bootstrapped => {
                     break (response.incarnation, response.greeting);
                 }
                 Ok(response) => {
                     let reason = format!(
-                        "found replica {} at {address}, expected replica {id}",
+                        "found replica {} at {address}, expected replica {replica_id}",
                         response.id
                     );
                     return Err(StartError::Config(reason));
@@ -132,7 +133,7 @@ async fn collect_initial_members(
                     );
                     return Err(StartError::PeersUnreachable(reason));
                 }
-                Err(_) => tokio::time::sleep(RETRY_INTERVAL).await,
+                Err(_) => tokio::time::sleep(GREET_RETRY_INTERVAL).await,
             }
         };
         if let Some((_, member_incarnation)) = greeting
@@ -145,18 +146,18 @@ async fn collect_initial_members(
         }
         if greeting.is_bootstrapped {
             return Err(StartError::ClusterExists {
-                peer: id,
+                peer: replica_id,
                 address: address.clone(),
             });
         }
         if greeting.index_group_count != config.index_group_count {
             return Err(StartError::Config(format!(
-                "replica {id} is configured with {} metadata groups for objects, but this replica is configured with a different number",
+                "replica {replica_id} is configured with {} metadata groups for objects, but this replica is configured with a different number",
                 greeting.index_group_count
             )));
         }
         members.insert(
-            id,
+            replica_id,
             Replica {
                 address: address.to_string(),
                 incarnation,
@@ -173,22 +174,24 @@ fn spawn_bootstrap(
     config: &MetadataServerConfig,
     tasks: &mut JoinSet<()>,
 ) {
-    let command = ClusterCommand::Bootstrap {
+    let bootstrap_command = ClusterCommand::Bootstrap {
         cluster: config.cluster,
-        index_groups: config.index_group_count,
-        root: config.root_user.clone(),
+        metadata_group_count: config.index_group_count,
+        root_user: config.root_user.clone(),
     };
     let core = Arc::clone(core);
-    tasks.spawn(Arc::clone(&core).supervise("bootstrap", async move {
-        let members = wait_for_initial_members(&core).await;
-        while let Err(error) = finish_bootstrap(&core, &members, &command).await {
-            tracing::warn!(
-                reason = error.to_string(),
-                "cluster bootstrap is not complete yet; will retry"
-            );
-            tokio::time::sleep(RETRY_INTERVAL).await;
-        }
-    }));
+    tasks.spawn(
+        Arc::clone(&core).run_with_panic_guard("bootstrap", async move {
+            let members = wait_for_initial_members(&core).await;
+            while let Err(error) = finish_bootstrap(&core, &members, &bootstrap_command).await {
+                tracing::warn!(
+                    reason = error.to_string(),
+                    "cluster bootstrap is not complete yet; will retry"
+                );
+                tokio::time::sleep(GREET_RETRY_INTERVAL).await;
+            }
+        }),
+    );
 }
 
 /// Failure of an attempt to finish the bootstrap. The attempt is retried.
@@ -207,21 +210,25 @@ enum BootstrapError {
     #[error("{}", .0.as_deref().unwrap_or("another replica rejected the request to initialize a metadata group"))]
     PeerRejected(Option<String>),
     #[error("a metadata replica did not report its feature level")]
-    ReplicaUnreachable,
+    FeatureLevelUnknown,
 }
 
 async fn finish_bootstrap(
     core: &ReplicaCore,
     members: &BTreeMap<u64, Replica>,
-    command: &ClusterCommand,
+    bootstrap_command: &ClusterCommand,
 ) -> Result<(), BootstrapError> {
-    for group in core.index_groups() {
+    for group_id in core.startup_object_groups() {
         let initial_leader = members
             .iter()
-            .nth(usize::from(group.0) % members.len().max(1));
+            .nth(usize::from(group_id.0) % members.len().max(1));
         match initial_leader {
             Some((id, replica)) if *id != core.id => {
-                let connection = core.links.link(*id, replica)?.get_or_connect().await?;
+                let connection = core
+                    .peer_links
+                    .control_link(*id, replica)?
+                    .get_or_connect()
+                    .await?;
                 let write_body = |out: &mut Vec<u8>| {
                     postcard::to_io(members, out)
                         .map(drop)
@@ -230,29 +237,29 @@ async fn finish_bootstrap(
                 let response = connection
                     .request_with_timeout(
                         GREET_TIMEOUT.scaled(),
-                        Kind::Initialise,
-                        group.0,
+                        FrameKind::Initialise,
+                        group_id.0,
                         write_body,
                     )
                     .await?;
-                if response.kind != Kind::Success {
+                if response.kind != FrameKind::Success {
                     return Err(BootstrapError::PeerRejected(response.decode()));
                 }
             }
-            _ => core.initialise_group(group.0, members.clone()).await?,
+            _ => core.initialise_group(group_id.0, members.clone()).await?,
         }
     }
     let metadata = Metadata::unconnected(&MetadataConfig {
         cluster: core.hello.cluster,
         cluster_key: core.link_identity.key.clone(),
-        peers: core.peers.values().cloned().collect(),
+        replica_addresses: core.peers.values().cloned().collect(),
         timeout: BOOTSTRAP_COMMAND_TIMEOUT,
     });
     // Raise the feature level before the bootstrap command, so that no client sees the new cluster
     // at a lower level than all replicas support.
-    let feature_level = levels::highest_common_level(core, members)
+    let feature_level = levels::fetch_highest_common_level(core, members)
         .await
-        .ok_or(BootstrapError::ReplicaUnreachable)?;
+        .ok_or(BootstrapError::FeatureLevelUnknown)?;
     if feature_level > Level::FIRST {
         let result = metadata
             .cluster_command_with_id(
@@ -265,12 +272,12 @@ async fn finish_bootstrap(
         result??;
     }
     // Every attempt uses the same command id, so the command is applied only once.
-    let id = CommandId {
+    let command_id = CommandId {
         lease: LeaseId(0),
         sequence: 0,
     };
     match metadata
-        .cluster_command_with_id(Some(id), command.clone())
+        .cluster_command_with_id(Some(command_id), bootstrap_command.clone())
         .await
     {
         Ok(Ok(_)) => Ok(()),

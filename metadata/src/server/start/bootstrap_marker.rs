@@ -28,13 +28,13 @@ const REMAINING_PEERS_TIMEOUT: Duration = Duration::from_millis(1500);
 const REBOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Waits until this replica belongs to a cluster, then writes a marker to each writable location.
-pub(in crate::server) async fn write_when_bootstrapped(
+pub(in crate::server) async fn write_markers_when_bootstrapped(
     core: Arc<ReplicaCore>,
     config: MetadataServerConfig,
 ) {
     let mut applied_index_receiver = core.cluster_group().state_machine.subscribe_applied();
     while !core
-        .cluster
+        .cluster_state
         .local_view()
         .is_ok_and(|view| view.overview.cluster.is_some())
     {
@@ -87,11 +87,11 @@ pub(in crate::server) fn has_marker(config: &MetadataServerConfig) -> bool {
 
 /// Benign reasons for an empty store despite a bootstrap marker: in these cases, no data was lost.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(in crate::server) enum EmptyStoreOutcome {
+pub(in crate::server) enum EmptyStoreReason {
     /// The cluster has just been bootstrapped with this replica as a member.
-    Member,
+    JustBootstrapped,
     /// The cluster exists, and this replica has not been added yet.
-    NotMember,
+    NotAddedYet,
 }
 
 /// Determines why the data directory is empty although a bootstrap marker exists. There are three
@@ -101,7 +101,7 @@ pub(in crate::server) async fn resolve_empty_store(
     core: &ReplicaCore,
     config: &MetadataServerConfig,
     policy: EmptyStorePolicy,
-) -> Result<EmptyStoreOutcome, StartError> {
+) -> Result<EmptyStoreReason, StartError> {
     let (dir, marker_paths) = (config.dir.display(), existing_markers(config));
     let warning_loop = async {
         loop {
@@ -119,26 +119,26 @@ pub(in crate::server) async fn resolve_empty_store(
         () = warning_loop => PeerVerdict::NoCluster,
     };
     match verdict {
-        PeerVerdict::OtherIncarnation => Err(StartError::LostStore { id: core.id }),
-        PeerVerdict::SameIncarnation => Ok(EmptyStoreOutcome::Member),
+        PeerVerdict::StoreLost => Err(StartError::LostStore { id: core.id }),
+        PeerVerdict::SameIncarnation => Ok(EmptyStoreReason::JustBootstrapped),
         PeerVerdict::NotMember => {
             tracing::warn!(
                 id = core.id,
                 "this replica is not a member of the cluster: add it with `tenfour admin replica`"
             );
-            Ok(EmptyStoreOutcome::NotMember)
+            Ok(EmptyStoreReason::NotAddedYet)
         }
         PeerVerdict::NoCluster => {
             // If an operator removed another replica's markers, that replica may bootstrap the
             // cluster again, with this replica as a member.
-            let max_wait = if config.bootstrap {
+            let max_wait = if config.may_bootstrap {
                 Duration::ZERO
             } else {
                 REBOOTSTRAP_TIMEOUT.scaled()
             };
             let is_bootstrapped_again = timeout(max_wait, wait_until_member(core)).await.is_ok();
             if is_bootstrapped_again {
-                Ok(EmptyStoreOutcome::Member)
+                Ok(EmptyStoreReason::JustBootstrapped)
             } else {
                 Err(StartError::AlreadyBootstrapped {
                     markers: marker_paths,

@@ -19,7 +19,7 @@ use std::fmt::Display;
 use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tenfour_metadata_client::client::{Export, Metadata, MetadataConfig};
+use tenfour_metadata_client::client::{GroupExport, Metadata, MetadataConfig};
 use tenfour_rdma::ClusterKey;
 use tenfour_types::{ClusterId, HostPort, LogLimiter, MetaGroupId, Scaled};
 use tokio::sync::mpsc;
@@ -41,7 +41,7 @@ const QUEUED_CHUNKS_MAX: usize = 2;
 
 /// Watches for damaged tables, and then stops this replica as soon as the others have a majority
 /// without it.
-pub(in crate::server) async fn run(core: Arc<ReplicaCore>) {
+pub(in crate::server) async fn stop_when_tables_damaged(core: Arc<ReplicaCore>) {
     let sleep_random_duration =
         |max_pause| tokio::time::sleep(rand::random_range(Duration::ZERO..max_pause).scaled());
     let mut log_limiter = LogLimiter::default();
@@ -50,20 +50,20 @@ pub(in crate::server) async fn run(core: Arc<ReplicaCore>) {
     }
     loop {
         tokio::time::sleep(MONITOR_INTERVAL.scaled()).await;
-        let Some((group, reason)) = first_damaged_group(&core) else {
+        let Some((group_id, damage)) = first_damaged_group(&core) else {
             continue;
         };
         let reason_to_keep_running = match new_client_for_peers(
             core.hello.cluster,
             &core.link_identity.key,
-            core.other_peers.clone(),
+            core.other_peer_addresses.clone(),
         ) {
             Some(metadata) => metadata.status().await.map_or_else(
                 |error| Some(error.to_string()),
                 |mut status| {
                     status
                         .replicas
-                        .retain(|(_, replica)| replica.replica != core.id);
+                        .retain(|(_, replica)| replica.replica_id != core.id);
                     describe_missing_quorum(&status)
                 },
             ),
@@ -71,16 +71,16 @@ pub(in crate::server) async fn run(core: Arc<ReplicaCore>) {
         };
         let Some(reason_to_keep_running) = reason_to_keep_running else {
             return core.report_fatal_error(format!(
-                "the tables of metadata group {group} are damaged ({reason}); the replica will \
+                "the tables of metadata group {group_id} are damaged ({damage}); the replica will \
                  fetch them from the other replicas when it restarts"
             ));
         };
         if let Some(suppressed_count) =
-            log_limiter.should_log(&reason_to_keep_running, Instant::now())
+            log_limiter.record_occurrence(&reason_to_keep_running, Instant::now())
         {
             tracing::error!(
-                %group,
-                reason,
+                group = %group_id,
+                reason = damage,
                 missing = reason_to_keep_running,
                 suppressed = suppressed_count,
                 "this replica's metadata tables are damaged: some objects cannot be read. \
@@ -116,19 +116,23 @@ pub(in crate::server) fn add_table_damage_to_reason(core: &ReplicaCore, reason: 
 }
 
 /// Replaces a group's local tables with a copy from its leader.
-pub(in crate::server) async fn fetch_from_peers(
+pub(in crate::server) async fn replace_tables_from_peers(
     config: &MetadataServerConfig,
-    group: MetaGroupId,
+    group_id: MetaGroupId,
 ) -> Result<(), TableError> {
     let unavailable_error = |reason: &dyn Display| TableError::Store(reason.to_string());
-    let metadata = new_client_for_peers(config.cluster, &config.cluster_key, config.other_peers())
-        .ok_or_else(|| unavailable_error(&"the cluster has no other replica"))?;
+    let metadata = new_client_for_peers(
+        config.cluster,
+        &config.cluster_key,
+        config.other_peer_addresses(),
+    )
+    .ok_or_else(|| unavailable_error(&"the cluster has no other replica"))?;
     let deadline = Instant::now() + PEER_LEADER_TIMEOUT.scaled();
     loop {
         // Request the status first, since its response updates the client's list of replica
         // addresses.
         let export_result = match metadata.status().await {
-            Ok(_) => metadata.export_group(group).await,
+            Ok(_) => metadata.export_group(group_id).await,
             Err(error) => Err(error),
         };
         match export_result {
@@ -139,19 +143,19 @@ pub(in crate::server) async fn fetch_from_peers(
     }
 }
 
-/// Returns a client for `peers`, or `None` if there are none.
+/// Returns a client for `peer_addresses`, or `None` if there are none.
 fn new_client_for_peers(
-    cluster: ClusterId,
-    key: &ClusterKey,
-    peers: Vec<HostPort>,
+    cluster_id: ClusterId,
+    cluster_key: &ClusterKey,
+    peer_addresses: Vec<HostPort>,
 ) -> Option<Metadata> {
-    let config = MetadataConfig::new(cluster, key.clone(), peers);
-    (!config.peers.is_empty()).then(|| Metadata::unconnected(&config))
+    let config = MetadataConfig::new(cluster_id, cluster_key.clone(), peer_addresses);
+    (!config.replica_addresses.is_empty()).then(|| Metadata::unconnected(&config))
 }
 
 async fn install_export(
     config: &MetadataServerConfig,
-    mut export: Export,
+    mut export: GroupExport,
 ) -> Result<(), TableError> {
     let group = export.group;
     tracing::warn!(
@@ -161,7 +165,7 @@ async fn install_export(
     let (chunk_sender, chunk_receiver) = mpsc::channel(QUEUED_CHUNKS_MAX);
     let group_tables_dir = tables_dir(&config.dir, group.0);
     let install_task = tokio::task::spawn_blocking(move || {
-        FjallStore::replace(
+        FjallStore::replace_from_snapshot(
             &group_tables_dir,
             &mut *SnapshotStream::from_chunks(chunk_receiver).into_reader()?,
         )
@@ -192,32 +196,32 @@ mod tests {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn sole_replica_reports_damage_and_keeps_its_data() {
         let dir = tempfile::tempdir().unwrap();
-        let peers = BTreeMap::from([(1, free_address())]);
-        let server = start(1, &peers, dir.path()).await;
+        let replica_addresses = BTreeMap::from([(1, free_address())]);
+        let server = start(1, &replica_addresses, dir.path()).await;
         while !server
             .core
-            .cluster
+            .cluster_state
             .local_view()
             .is_ok_and(|view| view.overview.cluster.is_some())
         {
             sleep(POLL_INTERVAL).await;
         }
-        let mut snapshot = Vec::new();
+        let mut snapshot_bytes = Vec::new();
         write_snapshot(
             &*server
                 .core
-                .group(1)
+                .group_id(1)
                 .unwrap()
                 .state_machine
                 .freeze()
                 .unwrap()
                 .0,
-            &mut snapshot,
+            &mut snapshot_bytes,
         )
         .unwrap();
         server.shutdown().await;
         let tables_path = dir.path().join("1/group-1");
-        FjallStore::replace(&tables_path, &mut &snapshot[..]).unwrap();
+        FjallStore::replace_from_snapshot(&tables_path, &mut &snapshot_bytes[..]).unwrap();
         // Corrupt the keyspace that holds the group's own state, which every command reads.
         let state_tables_dir = tables_path.join("gen-2/keyspaces/2/tables");
         let table_file_path = std::fs::read_dir(&state_tables_dir)
@@ -233,8 +237,13 @@ mod tests {
         std::fs::write(&table_file_path, &corrupted_bytes).unwrap();
 
         for _ in 0..2 {
-            let server = start(1, &peers, dir.path()).await;
-            let result = server.core.group(1).unwrap().state_machine.digest();
+            let server = start(1, &replica_addresses, dir.path()).await;
+            let result = server
+                .core
+                .group_id(1)
+                .unwrap()
+                .state_machine
+                .applied_index_and_digest();
             assert!(result.is_err(), "{result:?}");
             assert!(super::first_damaged_group(&server.core).is_some());
             // The replica keeps serving readable data, and fails only when it must write to the

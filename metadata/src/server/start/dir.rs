@@ -1,10 +1,10 @@
 //! Opens a replica's data directory at startup: checks its identity, opens the log and tables, and
 //! verifies that they are consistent.
 
-use crate::raft::{StateMachine, Tables, tables_dir};
+use crate::raft::{GroupTables, StateMachine, tables_dir};
 use crate::raft_types::LogId;
 use crate::server::start::error::StartError;
-use crate::store::{Database, Identity, IdentityError, LogStore, StoreError, Writer};
+use crate::store::{Database, IdentityError, LogStore, ReplicaIdentity, StoreError, Writer};
 use crate::table::TableError;
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -12,9 +12,9 @@ use std::sync::Arc;
 use tenfour_types::MetaGroupId;
 
 pub(in crate::server) struct OpenReplicaDirectory {
-    pub(in crate::server) identity: Identity,
+    pub(in crate::server) identity: ReplicaIdentity,
     pub(in crate::server) database: Arc<Database>,
-    pub(in crate::server) writer: Writer,
+    pub(in crate::server) log_writer: Writer,
     /// The Raft groups that this replica hosts. A group created by a split is included only once it
     /// has started on this replica.
     pub(in crate::server) groups: Vec<GroupStorage>,
@@ -24,8 +24,8 @@ pub(in crate::server) struct OpenReplicaDirectory {
 
 /// A group's log and tables.
 pub(in crate::server) struct GroupStorage {
-    pub(in crate::server) group: MetaGroupId,
-    pub(in crate::server) log: LogStore,
+    pub(in crate::server) group_id: MetaGroupId,
+    pub(in crate::server) log_store: LogStore,
     pub(in crate::server) state_machine: StateMachine,
     /// The last entry applied to the tables.
     pub(in crate::server) last_applied: Option<LogId>,
@@ -36,12 +36,12 @@ impl OpenReplicaDirectory {
     /// Blocks.
     pub(in crate::server) fn open(
         dir: &Path,
-        expected_identity: Identity,
+        expected_identity: ReplicaIdentity,
         tolerated_damaged_groups: &BTreeSet<MetaGroupId>,
     ) -> Result<Self, StartError> {
         tenfour_metadata_client::dir::create_durably(dir)?;
         let log_dir = dir.join("log");
-        let stored_identity = Identity::read(dir, &expected_identity)?;
+        let stored_identity = ReplicaIdentity::read(dir, &expected_identity)?;
         if stored_identity.is_some() && !log_dir.join("db").exists() {
             return Err(IdentityError::LogStoreMissing {
                 dir: dir.to_owned(),
@@ -51,71 +51,76 @@ impl OpenReplicaDirectory {
         let database = Arc::new(Database::open(&log_dir)?);
         let identity = match stored_identity {
             Some(stored_identity) => {
-                stored_identity.check_store(dir, &database)?;
+                stored_identity.check_log_store(dir, &database)?;
                 stored_identity
             }
             None => expected_identity.create(dir, &database)?,
         };
-        let mut log_states = database.load()?;
-        let writer = Writer::start(Arc::clone(&database))?;
+        let mut log_states = database.recover_logs()?;
+        let log_writer = Writer::start(Arc::clone(&database))?;
         let mut groups = Vec::new();
         // A group created by a split counts as started once its Raft vote has been persisted.
-        let has_started = |group: &&u16| {
+        let has_started = |group_id: &&u16| {
             log_states
-                .get(*group)
+                .get(*group_id)
                 .is_some_and(|log_state| log_state.vote.is_some())
         };
-        let split_groups = log_states
+        let split_group_ids = log_states
             .keys()
-            .filter(|group| **group > identity.index_groups)
+            .filter(|group_id| **group_id > identity.index_groups)
             .filter(has_started);
-        let group_numbers: Vec<u16> = (0..=identity.index_groups)
-            .chain(split_groups.copied())
+        let group_ids: Vec<u16> = (0..=identity.index_groups)
+            .chain(split_group_ids.copied())
             .collect();
         // A departure record normally means that the group has moved off this replica. But the
         // group has moved back if the cleanup finished and the group has tables or a log again.
         // Even a log without tables counts, because the replica may have acknowledged entries in
         // that log.
-        let has_moved_away = |group: &u16| {
-            let Some(log_state) = log_states.get(group) else {
+        let has_moved_away = |group_id: &u16| {
+            let Some(log_state) = log_states.get(group_id) else {
                 return false;
             };
             let has_no_local_data = || {
                 let has_log = log_state.last_log_id.is_some() || log_state.last_purged.is_some();
-                !has_log && !tables_dir(dir, *group).exists()
+                !has_log && !tables_dir(dir, *group_id).exists()
             };
             log_state
                 .departure
                 .is_some_and(|departure| !departure.is_cleaned_up || has_no_local_data())
         };
         let (departed_groups, hosted_groups): (BTreeSet<u16>, BTreeSet<u16>) =
-            group_numbers.into_iter().partition(has_moved_away);
-        for group in hosted_groups.into_iter().map(MetaGroupId) {
-            let log_state = log_states.remove(&group.0).unwrap_or_default();
+            group_ids.into_iter().partition(has_moved_away);
+        for group_id in hosted_groups.into_iter().map(MetaGroupId) {
+            let log_state = log_states.remove(&group_id.0).unwrap_or_default();
             let damaged_tables_error = |reason| StartError::DamagedTables {
-                group,
+                group: group_id,
                 dir: dir.to_owned(),
                 reason,
             };
-            let open_result = open_state_machine(group, &database, dir, log_state.last_purged);
+            let open_result = open_state_machine(group_id, &database, dir, log_state.last_purged);
             let (state_machine, last_applied) =
                 open_result.map_err(|error| match error {
                     StartError::Table(
                         TableError::Damaged(reason) | TableError::Corrupt(reason),
-                    ) if group.0 > 0 => damaged_tables_error(reason),
+                    ) if group_id.0 > 0 => damaged_tables_error(reason),
                     error => error,
                 })?;
             if let Some(reason) = state_machine
                 .tables()
                 .repairable_damage()
-                .filter(|_| !tolerated_damaged_groups.contains(&group))
+                .filter(|_| !tolerated_damaged_groups.contains(&group_id))
             {
                 return Err(damaged_tables_error(reason));
             }
-            let log = LogStore::new(group.0, Arc::clone(&database), writer.clone(), log_state);
+            let log_store = LogStore::new(
+                group_id.0,
+                Arc::clone(&database),
+                log_writer.clone(),
+                log_state,
+            );
             groups.push(GroupStorage {
-                group,
-                log,
+                group_id,
+                log_store,
                 state_machine,
                 last_applied,
             });
@@ -123,7 +128,7 @@ impl OpenReplicaDirectory {
         Ok(Self {
             identity,
             database,
-            writer,
+            log_writer,
             groups,
             departed_groups,
         })
@@ -133,18 +138,19 @@ impl OpenReplicaDirectory {
 /// Opens a group's state machine, and checks that the log still holds every entry that has not been
 /// applied. Also returns the id of the last applied entry. Blocks.
 fn open_state_machine(
-    group: MetaGroupId,
+    group_id: MetaGroupId,
     database: &Arc<Database>,
     dir: &Path,
     last_purged: Option<LogId>,
 ) -> Result<(StateMachine, Option<LogId>), StartError> {
-    let state_machine = StateMachine::open(group, Tables::open(group.0, database, dir)?, dir)?;
+    let state_machine =
+        StateMachine::open(group_id, GroupTables::open(group_id.0, database, dir)?, dir)?;
     let last_applied = state_machine.last_applied()?;
     if last_applied.map(|id| id.index) >= last_purged.map(|id| id.index) {
         return Ok((state_machine, last_applied));
     }
     let reason = "the tables are older than the start of the retained log";
-    Err(match group.0 {
+    Err(match group_id.0 {
         0 => StoreError::Damaged {
             dir: dir.to_owned(),
             reason: format!("in the tables of metadata group 0, {reason}"),

@@ -37,7 +37,7 @@ pub(super) async fn check_for_lost_store(
         Some(false) => Ok(()),
         None => {
             let check_future = retry_lost_store_check(Arc::clone(core), policy);
-            tasks.spawn(Arc::clone(core).supervise("lost store check", check_future));
+            tasks.spawn(Arc::clone(core).run_with_panic_guard("lost store check", check_future));
             Ok(())
         }
     }
@@ -68,7 +68,7 @@ pub(super) async fn was_store_lost(core: &ReplicaCore, policy: EmptyStorePolicy)
     )
     .await
     .ok()?;
-    Some(verdict == PeerVerdict::OtherIncarnation)
+    Some(verdict == PeerVerdict::StoreLost)
 }
 
 /// What the peers know about a replica with an empty store.
@@ -76,7 +76,7 @@ pub(super) async fn was_store_lost(core: &ReplicaCore, policy: EmptyStorePolicy)
 pub(super) enum PeerVerdict {
     /// The store was lost: the id is a member with another incarnation, or a cluster exists and the
     /// policy is `AlwaysLost`.
-    OtherIncarnation,
+    StoreLost,
     /// The id is a member with this incarnation.
     SameIncarnation,
     /// A cluster exists, and the id is not a member.
@@ -94,7 +94,7 @@ pub(super) async fn query_peers(
 ) -> PeerVerdict {
     // Query concurrently, so that an unresponsive peer does not delay the others.
     let mut greeting_futures: FuturesUnordered<_> = core
-        .other_peers
+        .other_peer_addresses
         .iter()
         .map(|address| wait_for_greeting(&core.link_identity, address))
         .collect();
@@ -111,12 +111,12 @@ pub(super) async fn query_peers(
             return if is_same_incarnation {
                 PeerVerdict::SameIncarnation
             } else {
-                PeerVerdict::OtherIncarnation
+                PeerVerdict::StoreLost
             };
         }
         if greeting.is_bootstrapped {
             if policy == EmptyStorePolicy::AlwaysLost {
-                return PeerVerdict::OtherIncarnation;
+                return PeerVerdict::StoreLost;
             }
             (verdict, response_timeout) = (PeerVerdict::NotMember, grace_period);
         }

@@ -13,7 +13,7 @@ pub use error::StartError;
 
 use crate::raft::{ClusterQueryHandler, PeerLinks, send_heartbeats};
 use crate::server::cluster::ClusterGroupState;
-use crate::server::groups::Groups;
+use crate::server::groups::HostedGroups;
 use crate::server::leader::detector::HeartbeatTimeouts;
 use crate::server::leader::joint_consensus::JointConsensusMonitor;
 use crate::server::leader::{backfill, balancer, detector, fences, time};
@@ -25,7 +25,7 @@ use crate::server::{
     service, shrink,
 };
 use crate::state::cluster_level;
-use crate::store::{Database, Identity, Writer};
+use crate::store::{Database, ReplicaIdentity, Writer};
 use crate::table::Table;
 use dir::{GroupStorage, OpenReplicaDirectory};
 use lost_store::EmptyStorePolicy;
@@ -78,7 +78,7 @@ async fn start_with_table_repair(
 ) -> Result<MetadataServer, StartError> {
     let mut tolerated_damaged_groups = BTreeSet::new();
     loop {
-        match start_once(
+        match try_start_replica(
             config.clone(),
             empty_store_policy,
             tolerated_damaged_groups.clone(),
@@ -88,7 +88,8 @@ async fn start_with_table_repair(
             Err(StartError::DamagedTables { group, reason, .. })
                 if !tolerated_damaged_groups.contains(&group) =>
             {
-                if let Err(error) = damaged_tables::fetch_from_peers(&config, group).await {
+                if let Err(error) = damaged_tables::replace_tables_from_peers(&config, group).await
+                {
                     tracing::error!(
                         %group,
                         reason,
@@ -105,20 +106,20 @@ async fn start_with_table_repair(
 
 /// Makes one start attempt. The groups in `tolerated_damaged_groups` are served despite damaged
 /// tables.
-async fn start_once(
+async fn try_start_replica(
     config: MetadataServerConfig,
     empty_store_policy: EmptyStorePolicy,
     tolerated_damaged_groups: BTreeSet<MetaGroupId>,
 ) -> Result<MetadataServer, StartError> {
-    let listener = TcpListener::bind(config.listen)
+    let listener = TcpListener::bind(config.listen_address)
         .await
         .map_err(|error| StartError::Listen {
-            address: config.listen,
+            address: config.listen_address,
             error,
         })?;
     let local_addr = listener.local_addr()?;
     let replica_dir = {
-        let expected_identity = Identity {
+        let expected_identity = ReplicaIdentity {
             cluster: config.cluster,
             replica: config.id,
             incarnation: rand::random(),
@@ -134,7 +135,7 @@ async fn start_once(
     let OpenReplicaDirectory {
         identity,
         database,
-        writer,
+        log_writer: writer,
         groups: mut open_groups,
         departed_groups,
     } = replica_dir;
@@ -143,7 +144,7 @@ async fn start_once(
         .ok_or_else(|| io::Error::other("the replica's directory contains no metadata groups"))?;
     let (state_machine, is_bootstrapped) = (
         cluster_group.state_machine.clone(),
-        cluster_group.log.is_initialised(),
+        cluster_group.log_store.is_initialised(),
     );
     let (cluster_feature_level, max_supported_level) = (
         state_machine.read(|table, _| cluster_level(table))?,
@@ -157,7 +158,7 @@ async fn start_once(
     }
     for group in &mut open_groups {
         group
-            .log
+            .log_store
             .reconcile_with_copied_tables(group.last_applied)
             .await
             .map_err(|error| StartError::Raft(error.to_string()))?;
@@ -170,19 +171,19 @@ async fn start_once(
         },
     );
     let link_identity = LinkIdentity::new(config.cluster_key.clone(), hello.clone());
-    let mut other_peers = config.peers.clone();
-    other_peers.remove(&config.id);
-    let links = Arc::new(PeerLinks::new(link_identity.clone(), other_peers));
-    let cluster = Arc::new(ClusterGroupState::new(
+    let mut other_peer_addresses = config.peers.clone();
+    other_peer_addresses.remove(&config.id);
+    let peer_links = Arc::new(PeerLinks::new(link_identity.clone(), other_peer_addresses));
+    let cluster_state = Arc::new(ClusterGroupState::new(
         state_machine,
         config.node_suspect_after.scaled(),
         config.node_out_after.map(Scaled::scaled),
     ));
     let cluster_query_handler: ClusterQueryHandler = {
-        let cluster = Arc::clone(&cluster);
+        let cluster_state = Arc::clone(&cluster_state);
         Arc::new(
             move |table: &dyn Table, applied_index, query: ClusterQuery| {
-                cluster.evaluate_query(table, applied_index, query)
+                cluster_state.evaluate_query(table, applied_index, query)
             },
         )
     };
@@ -194,7 +195,7 @@ async fn start_once(
         timing: config.timing,
         log_retained_entries: config.log_retained_entries,
         log_archive_bytes: config.log_archive_bytes,
-        links: Arc::clone(&links),
+        peer_links: Arc::clone(&peer_links),
         cluster_query_handler,
         database: Arc::clone(&database),
         log_writer: writer.clone(),
@@ -202,8 +203,8 @@ async fn start_once(
     });
     let mut started_groups = Vec::new();
     for GroupStorage {
-        group,
-        log,
+        group_id: group,
+        log_store: log,
         state_machine,
         ..
     } in open_groups
@@ -215,48 +216,48 @@ async fn start_once(
                 .map_err(|error| StartError::Raft(error.to_string()))?,
         );
     }
-    let group_numbers = (1..=identity.index_groups).chain(departed_groups.iter().copied());
-    let group_numbers: BTreeSet<u16> = group_numbers
+    let known_group_ids = (1..=identity.index_groups).chain(departed_groups.iter().copied());
+    let known_group_ids: BTreeSet<u16> = known_group_ids
         .chain(started_groups.iter().map(|group| group.id.0))
         .collect();
-    let groups_known_at_startup = group_numbers
+    let groups_known_at_startup = known_group_ids
         .into_iter()
-        .filter(|group| *group > 0)
+        .filter(|group_id| *group_id > 0)
         .map(MetaGroupId)
         .collect();
-    let groups = Groups::new(started_groups.remove(0), started_groups, departed_groups);
+    let groups = HostedGroups::new(started_groups.remove(0), started_groups, departed_groups);
     let core = Arc::new(ReplicaCore {
         id: config.id,
         incarnation: identity.incarnation,
         peers: config.peers.clone(),
-        other_peers: config.other_peers(),
+        other_peer_addresses: config.other_peer_addresses(),
         heartbeat_timeouts: HeartbeatTimeouts {
             down_timeout: config.node_down_after.scaled(),
-            out_after: config.node_out_after.map(Scaled::scaled),
+            out_timeout: config.node_out_after.map(Scaled::scaled),
             lease_timeout: config.gateway_out_after.map(Scaled::scaled),
         },
         link_identity,
         hello,
-        links,
-        membership_locks: (0..Groups::max_group_count())
+        peer_links,
+        membership_locks: (0..HostedGroups::max_group_count())
             .map(|_| Mutex::default())
             .collect(),
-        incoming_snapshots: IncomingSnapshots::new(Groups::max_group_count()),
+        incoming_snapshots: IncomingSnapshots::new(HostedGroups::max_group_count()),
         exports: ActiveExports::default(),
         split_log_pin: splits::SplitLogPin::default(),
         join_handler: config.join_handler.clone(),
         groups,
-        startup_groups: groups_known_at_startup,
-        cluster,
-        fatal_error: watch::Sender::new(None),
+        startup_group_ids: groups_known_at_startup,
+        cluster_state,
+        fatal_error_tx: watch::Sender::new(None),
     });
     let mut tasks = JoinSet::new();
-    let supervise = |name, task: Pin<Box<dyn Future<Output = ()> + Send>>| {
-        Arc::clone(&core).supervise(name, task)
+    let supervise = |task_name, task: Pin<Box<dyn Future<Output = ()> + Send>>| {
+        Arc::clone(&core).run_with_panic_guard(task_name, task)
     };
     tasks.spawn(supervise(
         "listener",
-        Box::pin(service::listen(Arc::clone(&core), listener)),
+        Box::pin(service::accept_connections(Arc::clone(&core), listener)),
     ));
     tasks.spawn(supervise(
         "group monitor",
@@ -267,15 +268,15 @@ async fn start_once(
             config.dir.clone(),
         )),
     ));
-    let heartbeat_task = send_heartbeats(Arc::clone(&core.links), config.timing);
+    let heartbeat_task = send_heartbeats(Arc::clone(&core.peer_links), config.timing);
     tasks.spawn(supervise("heartbeats", Box::pin(heartbeat_task)));
     tasks.spawn(supervise(
         "table damage monitor",
-        Box::pin(damaged_tables::run(Arc::clone(&core))),
+        Box::pin(damaged_tables::stop_when_tables_damaged(Arc::clone(&core))),
     ));
     tasks.spawn(supervise(
         "group 0 view updater",
-        Box::pin(Arc::clone(&core.cluster).publish_applied_versions()),
+        Box::pin(Arc::clone(&core.cluster_state).publish_applied_versions()),
     ));
     tasks.spawn(supervise(
         "failure detector",
@@ -283,17 +284,17 @@ async fn start_once(
     ));
     tasks.spawn(supervise(
         "level monitor",
-        Box::pin(levels::run(Arc::clone(&core))),
+        Box::pin(levels::monitor_feature_levels(Arc::clone(&core))),
     ));
-    let shrink_task = shrink::run(Arc::clone(&core), Arc::clone(&database));
-    tasks.spawn(supervise("table compactor", Box::pin(shrink_task)));
+    let compaction_task = shrink::compact_periodically(Arc::clone(&core), Arc::clone(&database));
+    tasks.spawn(supervise("table compactor", Box::pin(compaction_task)));
     tasks.spawn(supervise(
         "balancer",
-        Box::pin(balancer::run(Arc::clone(&core))),
+        Box::pin(balancer::run_balancer(Arc::clone(&core))),
     ));
     tasks.spawn(supervise(
         "cluster clock",
-        Box::pin(time::run(Arc::clone(&core))),
+        Box::pin(time::maintain_cluster_time(Arc::clone(&core))),
     ));
     tasks.spawn(supervise(
         "split coordinator",
@@ -314,11 +315,12 @@ async fn start_once(
         "group mover",
         Box::pin(locations::lead(Arc::clone(&core))),
     ));
-    let marker_task = bootstrap_marker::write_when_bootstrapped(Arc::clone(&core), config.clone());
+    let marker_task =
+        bootstrap_marker::write_markers_when_bootstrapped(Arc::clone(&core), config.clone());
     tasks.spawn(supervise("bootstrap marker writer", Box::pin(marker_task)));
-    fences::spawn(&core, &mut tasks);
-    backfill::spawn(&core, &mut tasks);
-    let bootstrap_result = bootstrap::run(
+    fences::spawn_fence_drivers(&core, &mut tasks);
+    backfill::spawn_backfills(&core, &mut tasks);
+    let bootstrap_result = bootstrap::bootstrap_if_configured(
         &core,
         &config,
         is_bootstrapped,
@@ -333,7 +335,7 @@ async fn start_once(
     let server = MetadataServer {
         core,
         database,
-        writer,
+        log_writer: writer,
         local_addr,
         tasks,
     };
@@ -369,11 +371,11 @@ fn validate_config(config: &MetadataServerConfig) -> Result<(), StartError> {
 async fn monitor_groups(
     core: Arc<ReplicaCore>,
     database: Arc<Database>,
-    writer: Writer,
+    log_writer: Writer,
     dir: PathBuf,
 ) {
-    let writer_failure = writer.failure();
-    drop(writer);
+    let writer_failure = log_writer.failure();
+    drop(log_writer);
     let mut joint_consensus_monitor = JointConsensusMonitor::default();
     let mut ticks = tokio::time::interval(MONITOR_INTERVAL.scaled());
     loop {

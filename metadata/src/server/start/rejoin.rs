@@ -16,7 +16,7 @@ use crate::server::cluster::ClusterView;
 use crate::server::start::error::StartError;
 use crate::server::start::lost_store::{EmptyStorePolicy, was_store_lost};
 use crate::server::{MetadataServerConfig, ReplicaCore};
-use crate::store::Identity;
+use crate::store::ReplicaIdentity;
 use std::fs;
 use std::io::{self, Write};
 use std::path::Path;
@@ -62,7 +62,7 @@ pub(in crate::server) async fn reset_with_new_id(
         id = new_id,
         "this metadata replica's store was lost; rejoining the cluster under a new replica id"
     );
-    config.bootstrap = false;
+    config.may_bootstrap = false;
     set_replica_id(config, new_id);
     Ok(())
 }
@@ -77,7 +77,7 @@ pub(in crate::server) async fn reset_with_new_id(
 /// Earlier releases did not write `CONFIGURED_ID_FILE`. If the file is missing, the id is adopted
 /// only if `replace_lost` is set. This function then creates the file.
 pub(in crate::server) fn adopt_stored_id(config: &mut MetadataServerConfig) -> bool {
-    let stored_identity = Identity::read_unchecked(&config.dir)
+    let stored_identity = ReplicaIdentity::read_unchecked(&config.dir)
         .filter(|stored_identity| stored_identity.cluster == config.cluster);
     let Some(stored_id) = stored_identity
         .map(|stored_identity| stored_identity.replica)
@@ -129,10 +129,10 @@ fn write_configured_id(dir: &Path, configured_id: u64) -> io::Result<()> {
     fs::File::open(dir)?.sync_all()
 }
 
-fn set_replica_id(config: &mut MetadataServerConfig, id: u64) {
+fn set_replica_id(config: &mut MetadataServerConfig, new_id: u64) {
     if let Some(address) = config.peers.remove(&config.id) {
-        config.id = id;
-        config.peers.insert(id, address);
+        config.id = new_id;
+        config.peers.insert(new_id, address);
     }
 }
 
@@ -142,7 +142,7 @@ async fn wait_for_quorum_and_choose_id(config: &MetadataServerConfig) -> Result<
     let metadata = Metadata::unconnected(&MetadataConfig {
         cluster: config.cluster,
         cluster_key: config.cluster_key.clone(),
-        peers: config.other_peers(),
+        replica_addresses: config.other_peer_addresses(),
         timeout: PEER_MAJORITY_TIMEOUT,
     });
     let deadline = Instant::now() + PEER_MAJORITY_TIMEOUT.scaled();
@@ -171,9 +171,9 @@ async fn wait_for_quorum_and_choose_id(config: &MetadataServerConfig) -> Result<
 /// if any. Learners and removed replicas do not count.
 pub(in crate::server) fn describe_missing_quorum(status: &MetadataStatus) -> Option<String> {
     let caught_up_voter_count =
-        |group: &GroupStatus| status.count_current_and_lagging_voters(group).0;
+        |group_status: &GroupStatus| status.count_current_and_lagging_voters(group_status).0;
     let group_status = status
-        .groups()
+        .group_statuses()
         .find(|group| caught_up_voter_count(group) <= group.voters.len() / 2)?;
     Some(format!(
         "{} of {} voters of {} are reachable and up to date",
@@ -184,13 +184,13 @@ pub(in crate::server) fn describe_missing_quorum(status: &MetadataStatus) -> Opt
 }
 
 fn next_free_id(status: &MetadataStatus, config: &MetadataServerConfig) -> u64 {
-    let replicas = status.replicas.iter().map(|(_, replica)| replica);
-    let group_statuses = replicas.clone().flat_map(|replica| &replica.groups);
+    let replica_statuses = status.replicas.iter().map(|(_, replica)| replica);
+    let group_statuses = replica_statuses.clone().flat_map(|replica| &replica.groups);
     let member_ids = group_statuses.flat_map(|group| group.voters.iter().chain(&group.learners));
     let known_ids = member_ids
         .chain(config.peers.keys())
         .copied()
-        .chain(replicas.map(|replica| replica.replica));
+        .chain(replica_statuses.map(|replica| replica.replica_id));
     known_ids.max().unwrap_or(0) + 1
 }
 
@@ -215,16 +215,18 @@ fn move_store_to_lost_dir(dir: &Path) -> io::Result<()> {
     // process crashes midway.
     let (identity_files, other_entries): (Vec<_>, Vec<_>) = store_entries
         .into_iter()
-        .partition(|entry| Identity::is_identity_file(&entry.file_name()));
+        .partition(|entry| ReplicaIdentity::is_identity_file(&entry.file_name()));
     for entry in other_entries.into_iter().chain(identity_files) {
         fs::rename(entry.path(), lost_dir.join(entry.file_name()))?;
     }
     fs::File::open(dir)?.sync_all()
 }
 
-fn is_known_group(core: &ReplicaCore, group: MetaGroupId) -> bool {
-    let is_listed_in_view = |view: Arc<ClusterView>| view.overview.index_groups.contains(&group);
-    core.group(group.0).is_some() || core.cluster.local_view().is_ok_and(is_listed_in_view)
+fn is_known_group(core: &ReplicaCore, group_id: MetaGroupId) -> bool {
+    let is_listed_in_view =
+        |view: Arc<ClusterView>| view.overview.object_groups.contains(&group_id);
+    core.group_id(group_id.0).is_some()
+        || core.cluster_state.local_view().is_ok_and(is_listed_in_view)
 }
 
 /// Asks every group to admit this replica in place of the lost member that had the same address.
@@ -233,20 +235,20 @@ pub(in crate::server) async fn rejoin_groups(core: Arc<ReplicaCore>) {
     let metadata = Metadata::unconnected(&MetadataConfig {
         cluster: core.hello.cluster,
         cluster_key: core.link_identity.key.clone(),
-        peers: core
+        replica_addresses: core
             .peers
             .get(&core.id)
             .into_iter()
-            .chain(&core.other_peers)
+            .chain(&core.other_peer_addresses)
             .cloned()
             .collect(),
         timeout: ADMISSION_TIMEOUT,
     });
-    let mut next_group_number = 0;
+    let mut next_group_id = 0;
     // Rejoin the cluster configuration group (group 0) first, since it lists the groups that were
     // created by splits.
     while let Some(group) =
-        Some(MetaGroupId(next_group_number)).filter(|group| is_known_group(&core, *group))
+        Some(MetaGroupId(next_group_id)).filter(|group| is_known_group(&core, *group))
     {
         let mut last_logged_reason = String::new();
         loop {
@@ -269,7 +271,7 @@ pub(in crate::server) async fn rejoin_groups(core: Arc<ReplicaCore>) {
             }
             tokio::time::sleep(REJECTION_BACKOFF.scaled()).await;
         }
-        next_group_number += 1;
+        next_group_id += 1;
     }
     tracing::info!(
         id = core.id,
@@ -285,11 +287,11 @@ mod tests {
 
     #[test]
     fn quorum_of_voters_is_required_in_every_group() {
-        let group_status = |group, voters: &[u64]| GroupStatus {
-            group: MetaGroupId(group),
-            leader: Some(1),
+        let group_status = |group_id, voter_ids: &[u64]| GroupStatus {
+            group: MetaGroupId(group_id),
+            leader_id: Some(1),
             term: 1,
-            voters: voters.to_vec(),
+            voters: voter_ids.to_vec(),
             learners: vec![8, 9],
             last_log_index: 9,
             applied_index: 9,
@@ -297,18 +299,18 @@ mod tests {
         };
         let quorum_problem_with = |group_1_voters: &[u64]| {
             let groups = vec![group_status(0, &[1, 2, 3]), group_status(1, group_1_voters)];
-            let address_and_status = |replica| {
+            let address_and_status = |replica_id| {
                 (
                     ([127, 0, 0, 1], 9).into(),
                     ReplicaStatus {
-                        replica,
+                        replica_id,
                         groups: groups.clone(),
                     },
                 )
             };
             describe_missing_quorum(&MetadataStatus {
                 replicas: [1, 2].map(address_and_status).into(),
-                unreachable: Vec::new(),
+                unreachable_addresses: Vec::new(),
             })
         };
         assert_eq!(quorum_problem_with(&[1, 2, 3]), None);

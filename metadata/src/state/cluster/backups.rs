@@ -13,22 +13,22 @@ use crate::state::keys::{self, tag};
 use crate::state::rows;
 use crate::table::{Space, Table, TableError, TableMut};
 use tenfour_metadata_client::api::backup::{
-    BACKUPS_RETAINED, BackupInfo, BackupSeries, Backups, FULL_BACKUPS_RETAINED_MAX,
+    BACKUPS_RETAINED, BackupCatalog, BackupInfo, BackupSeries, FULL_BACKUPS_RETAINED_MAX,
     FULL_BACKUPS_RETAINED_MIN, FinishedBackup, FullBackup, FullBackups,
 };
 use tenfour_metadata_client::api::cluster::{ClusterRejection, ClusterReply, ClusterSuccess};
 
-pub fn backups(table: &dyn Table) -> Result<Backups, TableError> {
+pub fn load_backups(table: &dyn Table) -> Result<BackupCatalog, TableError> {
     Ok(rows::get(table, Space::State, &keys::state(tag::BACKUPS))?.unwrap_or_default())
 }
 
 /// Returns all backups, together with the record of which ones are full backups.
-pub fn backup_series(table: &dyn Table) -> Result<BackupSeries, TableError> {
+pub fn load_backup_series(table: &dyn Table) -> Result<BackupSeries, TableError> {
     let full_backups =
         rows::get(table, Space::State, &keys::state(tag::FULL_BACKUPS))?.unwrap_or_default();
     Ok(BackupSeries {
-        backups: backups(table)?,
-        full: full_backups,
+        backups: load_backups(table)?,
+        full_backups,
     })
 }
 
@@ -51,10 +51,10 @@ pub fn reset_series_after_restore(
 ) -> Result<(), TableError> {
     let BackupSeries {
         backups: mut stored_backups,
-        full: mut full_backups,
-    } = backup_series(table)?;
+        full_backups: mut full_backups,
+    } = load_backup_series(table)?;
     if full_backups != FullBackups::default() {
-        (full_backups.last_started, full_backups.series) = (0, 0);
+        (full_backups.last_started_number, full_backups.series_id) = (0, 0);
         save_full_backups(table, &full_backups)?;
     }
     let missing_backups = required_backups.iter().filter(|required_backup| {
@@ -65,10 +65,13 @@ pub fn reset_series_after_restore(
     });
     let missing_backups: Vec<BackupInfo> = missing_backups.cloned().collect();
     stored_backups.retained.splice(..0, missing_backups);
-    save(table, &stored_backups)
+    save_backups(table, &stored_backups)
 }
 
-pub(super) fn save(table: &mut dyn TableMut, backups: &Backups) -> Result<(), TableError> {
+pub(super) fn save_backups(
+    table: &mut dyn TableMut,
+    backups: &BackupCatalog,
+) -> Result<(), TableError> {
     rows::put(table, Space::State, keys::state(tag::BACKUPS), backups)
 }
 
@@ -90,13 +93,15 @@ pub(super) fn start(
     txn: &mut ClusterTxn<'_>,
     last_known_number: u64,
 ) -> Result<ClusterReply, TableError> {
-    let mut stored_backups = backups(txn.table)?;
-    if stored_backups.last_started != last_known_number {
+    let mut stored_backups = load_backups(txn.table)?;
+    if stored_backups.last_started_number != last_known_number {
         return Ok(Err(ClusterRejection::BackupAlreadyStarted));
     }
-    stored_backups.last_started += 1;
-    save(txn.table, &stored_backups)?;
-    Ok(Ok(ClusterSuccess::Backup(stored_backups.last_started)))
+    stored_backups.last_started_number += 1;
+    save_backups(txn.table, &stored_backups)?;
+    Ok(Ok(ClusterSuccess::BackupNumber(
+        stored_backups.last_started_number,
+    )))
 }
 
 /// Like `start`, for a full backup. A full backup stays valid even if later backups finish first.
@@ -106,13 +111,15 @@ pub(super) fn start_full_backup(
     last_known_number: u64,
 ) -> Result<ClusterReply, TableError> {
     let reply = start(txn, last_known_number)?;
-    if let Ok(ClusterSuccess::Backup(number)) = reply {
+    if let Ok(ClusterSuccess::BackupNumber(backup_number)) = reply {
         let BackupSeries {
             backups,
-            full: mut full_backups,
-        } = backup_series(txn.table)?;
-        (full_backups.last_started, full_backups.started_after) =
-            (number, backups.highest_number());
+            full_backups: mut full_backups,
+        } = load_backup_series(txn.table)?;
+        (
+            full_backups.last_started_number,
+            full_backups.started_after_number,
+        ) = (backup_number, backups.highest_number());
         save_full_backups(txn.table, &full_backups)?;
     }
     Ok(reply)
@@ -126,15 +133,15 @@ pub(super) fn finish(
 ) -> Result<ClusterReply, TableError> {
     let BackupSeries {
         backups: mut stored_backups,
-        full: full_backups,
-    } = backup_series(txn.table)?;
+        full_backups,
+    } = load_backup_series(txn.table)?;
     // If a full backup has been recorded, the cluster reached feature level 3 while this backup
     // ran. Reject this backup in that case: the code below expires backups by count, and could
     // remove a full backup that incremental backups depend on.
     let has_full_backups = !full_backups.retained.is_empty();
     if has_full_backups
         || stored_backups.highest_number() >= backup.number
-        || backup.number > stored_backups.last_started
+        || backup.number > stored_backups.last_started_number
     {
         return Ok(Err(ClusterRejection::BackupSuperseded));
     }
@@ -144,29 +151,29 @@ pub(super) fn finish(
         .len()
         .saturating_sub(BACKUPS_RETAINED);
     stored_backups.retained.drain(..surplus_count);
-    save(txn.table, &stored_backups)?;
+    save_backups(txn.table, &stored_backups)?;
     Ok(Ok(ClusterSuccess::Done))
 }
 
 /// Like `finish`, for feature level 3 and later, where the backup may be incremental.
 /// `finished_backup.lost_disks` is `Some` only for a full backup.
-pub(super) fn finish_in_series(
+pub(super) fn finish_backup_in_series(
     txn: &mut ClusterTxn<'_>,
     finished_backup: &FinishedBackup,
 ) -> Result<ClusterReply, TableError> {
     let BackupSeries {
         backups: mut stored_backups,
-        full: mut full_backups,
-    } = backup_series(txn.table)?;
+        full_backups: mut full_backups,
+    } = load_backup_series(txn.table)?;
     let FinishedBackup {
         backup,
-        series,
+        series_id,
         lost_disks,
-        keep_from_ms,
+        retention_start_ms: keep_from_ms,
     } = finished_backup;
     let is_still_current = match lost_disks {
         Some(_) => {
-            backup.number == full_backups.last_started
+            backup.number == full_backups.last_started_number
                 && stored_backups
                     .retained
                     .iter()
@@ -174,11 +181,11 @@ pub(super) fn finish_in_series(
         }
         None => {
             backup.number > stored_backups.highest_number()
-                && *series == full_backups.series
-                && *series != 0
+                && *series_id == full_backups.series_id
+                && *series_id != 0
         }
     };
-    if !is_still_current || backup.number > stored_backups.last_started {
+    if !is_still_current || backup.number > stored_backups.last_started_number {
         return Ok(Err(ClusterRejection::BackupSuperseded));
     }
     if let Some(lost_disk_ids) = lost_disks {
@@ -190,7 +197,7 @@ pub(super) fn finish_in_series(
         } = *backup;
         full_backups.retained.push(FullBackup {
             number,
-            started_after: full_backups.started_after,
+            started_after_number: full_backups.started_after_number,
             taken_ms,
             bytes,
             lost_disks: lost_disk_ids.clone(),
@@ -201,16 +208,16 @@ pub(super) fn finish_in_series(
     // while it was being stored. Compare the backups by their applied Raft log indexes.
     let sum_of_log_indexes = |backup: &BackupInfo| {
         backup
-            .applied
+            .applied_indexes
             .iter()
             .map(|(_, applied_index)| u128::from(*applied_index))
             .sum::<u128>()
     };
-    let is_newest = full_backups.series != *series
+    let is_newest = full_backups.series_id != *series_id
         || stored_backups.newest().is_none_or(|newest_backup| {
             sum_of_log_indexes(newest_backup) <= sum_of_log_indexes(backup)
         });
-    full_backups.series = *series;
+    full_backups.series_id = *series_id;
     stored_backups.retained.push(backup.clone());
     if !is_newest {
         let last_position = stored_backups.retained.len() - 1;
@@ -221,21 +228,21 @@ pub(super) fn finish_in_series(
     if let Some((_, older_backups)) = stored_backups.retained.split_last_mut() {
         older_backups
             .iter_mut()
-            .for_each(|older_backup| older_backup.applied = Vec::new());
+            .for_each(|older_backup| older_backup.applied_indexes = Vec::new());
     }
     let expired_count = count_expired(&full_backups.retained, *keep_from_ms);
     full_backups.retained.drain(..expired_count);
     if let Some(oldest_full_backup) = full_backups.retained.first().filter(|_| expired_count > 0) {
-        stored_backups
-            .retained
-            .retain(|retained_backup| retained_backup.number > oldest_full_backup.started_after);
+        stored_backups.retained.retain(|retained_backup| {
+            retained_backup.number > oldest_full_backup.started_after_number
+        });
     }
-    save(txn.table, &stored_backups)?;
+    save_backups(txn.table, &stored_backups)?;
     save_full_backups(txn.table, &full_backups)?;
     Ok(Ok(ClusterSuccess::Done))
 }
 
-/// Returns how many of the oldest full backups are not needed to restore to the time `keep_from_ms`
+/// Returns how many of the oldest full backups are not needed to restore to the time `retention_start_ms`
 /// or later. The result is clamped so that at least `FULL_BACKUPS_RETAINED_MIN` and at most
 /// `FULL_BACKUPS_RETAINED_MAX` full backups remain.
 fn count_expired(full_backups: &[FullBackup], keep_from_ms: u64) -> usize {

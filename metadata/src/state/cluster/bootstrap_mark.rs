@@ -10,20 +10,19 @@ use crate::state::rows;
 use crate::table::{Space, Table, TableError};
 use tenfour_metadata_client::api::cluster::{ClusterReply, ClusterSuccess, StateMark};
 
-pub(super) fn load(table: &dyn Table) -> Result<Option<StateMark>, TableError> {
+pub(super) fn load_mark(table: &dyn Table) -> Result<Option<StateMark>, TableError> {
     rows::get(table, Space::State, &keys::state(tag::STATE_MARK))
 }
 
 /// Sets the mark if none exists or the current mark is `expected_mark`. Returns the mark that is in
 /// effect afterwards.
-pub(super) fn set_mark(
+pub(super) fn compare_and_swap_mark(
     txn: &mut ClusterTxn<'_>,
     expected_mark: Option<u128>,
     new_mark: StateMark,
 ) -> Result<ClusterReply, TableError> {
-    let current_mark = load(txn.table)?;
-    if let Some(existing_mark) = current_mark.filter(|current| Some(current.mark) != expected_mark)
-    {
+    let current_mark = load_mark(txn.table)?;
+    if let Some(existing_mark) = current_mark.filter(|current| Some(current.id) != expected_mark) {
         return Ok(Ok(ClusterSuccess::StateMark(existing_mark)));
     }
     rows::put(

@@ -34,52 +34,57 @@ pub(super) struct BucketRow {
 pub(super) fn create(
     txn: &mut ClusterTxn<'_>,
     name: &BucketName,
-    owner: &str,
+    owner_access_key: &str,
     created_ms: u64,
     initial_settings: &BucketSettings,
 ) -> Result<ClusterReply, TableError> {
-    if let Err(error) = settings::check(txn, owner, None, initial_settings)? {
+    if let Err(error) =
+        settings::check_settings_change(txn, owner_access_key, None, initial_settings)?
+    {
         return Ok(Err(error));
     }
     if txn
         .table
-        .get(Space::State, &keys::state_text(tag::USER, owner))?
+        .get(
+            Space::State,
+            &keys::state_with_text(tag::USER, owner_access_key),
+        )?
         .is_none()
     {
         return Ok(Err(ClusterRejection::NoSuchUser));
     }
-    let key = keys::state_text(tag::BUCKET_NAME, name.as_str());
-    if let Some(row) = rows::get::<BucketRow>(txn.table, Space::State, &key)? {
-        let is_same_owner = row.bucket.owner == owner;
+    let name_key = keys::state_with_text(tag::BUCKET_NAME, name.as_str());
+    if let Some(row) = rows::get::<BucketRow>(txn.table, Space::State, &name_key)? {
+        let is_same_owner = row.bucket.owner == owner_access_key;
         return Ok(Err(if is_same_owner {
             ClusterRejection::BucketOwnedByYou
         } else {
             ClusterRejection::BucketExists
         }));
     }
-    if !is_below_bucket_limit(txn, owner)?
+    if !is_below_bucket_limit(txn, owner_access_key)?
         || txn.would_exceed_entry_limit([ConfigKey::Bucket(name.clone())])?
     {
         return Ok(Err(ClusterRejection::TooManyBuckets));
     }
-    txn.counters.bucket += 1;
-    let id = BucketId(txn.counters.bucket);
+    txn.counters.last_bucket_id += 1;
+    let id = BucketId(txn.counters.last_bucket_id);
     let bucket = Bucket {
         id,
         name: name.clone(),
-        owner: owner.to_owned(),
+        owner: owner_access_key.to_owned(),
         created_ms,
         state: BucketState::Open,
     };
-    save(
+    save_bucket_row(
         txn,
         &BucketRow {
             bucket: bucket.clone(),
             closing_round: 0,
         },
     )?;
-    settings::save(txn, id, initial_settings)?;
-    add_to_id_index(txn, &bucket)?;
+    settings::save_settings(txn, id, initial_settings)?;
+    index_and_count_bucket(txn, &bucket)?;
     txn.bump_config_version()?;
     Ok(Ok(ClusterSuccess::Bucket(bucket)))
 }
@@ -96,18 +101,18 @@ pub(super) fn change_settings(
 }
 
 /// Stores each metadata group's share of a bucket's quota. Rejected if the bucket's quota no longer
-/// equals `quota`, the value from which the shares were computed.
+/// equals `expected_quota`, the value from which the shares were computed.
 pub(super) fn allocate_quota(
     txn: &mut ClusterTxn<'_>,
     bucket_id: BucketId,
-    quota: Quota,
+    expected_quota: Quota,
     revision: u64,
     shares: &[(MetaGroupId, QuotaShare)],
 ) -> Result<ClusterReply, TableError> {
     if find_by_id(txn, bucket_id)?.is_none() {
         return Ok(Err(ClusterRejection::NoSuchBucket));
     }
-    if Quota::from_settings(&settings::load(txn.table, bucket_id)?) != quota {
+    if Quota::from_settings(&settings::load_settings(txn.table, bucket_id)?) != expected_quota {
         return Ok(Err(ClusterRejection::QuotaChanged));
     }
     shares::distribute_quota(txn, bucket_id, revision, shares)
@@ -123,41 +128,41 @@ pub(super) fn close_for_removal(
     if row.bucket.state == BucketState::Closing {
         txn.wait_for_all_fences();
         return Ok(Ok(ClusterSuccess::Closing {
-            round: row.closing_round,
+            deletion_attempt: row.closing_round,
         }));
     }
     txn.counters.last_bucket_closing_round += 1;
     row.closing_round = txn.counters.last_bucket_closing_round;
     row.bucket.state = BucketState::Closing;
-    save(txn, &row)?;
+    save_bucket_row(txn, &row)?;
     txn.append_fence(&Fence::BucketClosed(bucket_id))?;
     txn.bump_config_version()?;
     Ok(Ok(ClusterSuccess::Closing {
-        round: row.closing_round,
+        deletion_attempt: row.closing_round,
     }))
 }
 
 pub(super) fn remove_or_reopen(
     txn: &mut ClusterTxn<'_>,
     bucket_id: BucketId,
-    round: u64,
+    closing_round: u64,
     is_empty: bool,
 ) -> Result<ClusterReply, TableError> {
     let Some(mut row) = find_by_id(txn, bucket_id)? else {
         return Ok(Err(ClusterRejection::NoSuchBucket));
     };
-    if row.bucket.state != BucketState::Closing || row.closing_round != round {
+    if row.bucket.state != BucketState::Closing || row.closing_round != closing_round {
         return Ok(Err(ClusterRejection::DeletionAttemptSuperseded));
     }
     if is_empty {
-        remove_from_id_index(txn, &row.bucket)?;
+        unindex_and_uncount_bucket(txn, &row.bucket)?;
         txn.remove_entry(ConfigKey::Bucket(row.bucket.name))?;
-        settings::save(txn, bucket_id, &BucketSettings::default())?;
-        shares::remove(txn, bucket_id);
+        settings::save_settings(txn, bucket_id, &BucketSettings::default())?;
+        shares::remove_revision(txn, bucket_id);
         txn.append_fence(&Fence::BucketRemoved(bucket_id))?;
     } else {
         row.bucket.state = BucketState::Open;
-        save(txn, &row)?;
+        save_bucket_row(txn, &row)?;
         txn.append_fence(&Fence::BucketReopened(bucket_id))?;
     }
     txn.bump_config_version()?;
@@ -172,10 +177,10 @@ pub(super) fn transfer_ownership(
     new_owner: &str,
 ) -> Result<(), TableError> {
     for mut row in scan_buckets(txn.table, |bucket| bucket.owner == old_owner)? {
-        remove_from_id_index(txn, &row.bucket)?;
+        unindex_and_uncount_bucket(txn, &row.bucket)?;
         new_owner.clone_into(&mut row.bucket.owner);
-        save(txn, &row)?;
-        add_to_id_index(txn, &row.bucket)?;
+        save_bucket_row(txn, &row)?;
+        index_and_count_bucket(txn, &row.bucket)?;
     }
     Ok(())
 }
@@ -185,57 +190,59 @@ pub(super) fn transfer_ownership(
 pub(super) fn add_all_to_id_index(txn: &mut ClusterTxn<'_>) -> Result<(), TableError> {
     scan_buckets(txn.table, |_| true)?
         .iter()
-        .try_for_each(|row| add_to_id_index(txn, &row.bucket))
+        .try_for_each(|row| index_and_count_bucket(txn, &row.bucket))
 }
 
 /// Adds a bucket to the index that maps bucket ids to names, and counts it in its owner's usage.
-fn add_to_id_index(txn: &mut ClusterTxn<'_>, bucket: &Bucket) -> Result<(), TableError> {
+fn index_and_count_bucket(txn: &mut ClusterTxn<'_>, bucket: &Bucket) -> Result<(), TableError> {
     if !txn.tracks_config_entries() {
         return Ok(());
     }
     rows::put(
         txn.table,
         Space::State,
-        keys::state_number(tag::BUCKET_ID, bucket.id.0),
+        keys::state_with_number(tag::BUCKET_ID, bucket.id.0),
         &bucket.name,
     )?;
-    let usage = OwnerUsage::for_bucket(&settings::load(txn.table, bucket.id)?);
+    let usage = OwnerUsage::for_bucket(&settings::load_settings(txn.table, bucket.id)?);
     owners::update_owner_usage(txn, &bucket.owner, OwnerUsage::default(), usage)
 }
 
-fn remove_from_id_index(txn: &mut ClusterTxn<'_>, bucket: &Bucket) -> Result<(), TableError> {
+fn unindex_and_uncount_bucket(txn: &mut ClusterTxn<'_>, bucket: &Bucket) -> Result<(), TableError> {
     if !txn.tracks_config_entries() {
         return Ok(());
     }
     txn.table.remove(
         Space::State,
-        &keys::state_number(tag::BUCKET_ID, bucket.id.0),
+        &keys::state_with_number(tag::BUCKET_ID, bucket.id.0),
     );
-    let usage = OwnerUsage::for_bucket(&settings::load(txn.table, bucket.id)?);
+    let usage = OwnerUsage::for_bucket(&settings::load_settings(txn.table, bucket.id)?);
     owners::update_owner_usage(txn, &bucket.owner, usage, OwnerUsage::default())
 }
 
-fn is_below_bucket_limit(txn: &ClusterTxn<'_>, owner: &str) -> Result<bool, TableError> {
-    let limit = identities::quota(txn.table, owner)?
-        .buckets
+fn is_below_bucket_limit(txn: &ClusterTxn<'_>, owner_access_key: &str) -> Result<bool, TableError> {
+    let bucket_limit = identities::load_user_quota(txn.table, owner_access_key)?
+        .max_buckets
         .unwrap_or(BUCKETS_PER_USER_MAX as u64);
     if txn.tracks_config_entries() {
-        return Ok(owners::usage(txn.table, owner)?.buckets < limit);
+        return Ok(
+            owners::load_owner_usage(txn.table, owner_access_key)?.bucket_count < bucket_limit,
+        );
     }
-    let bucket_count = scan_buckets(txn.table, |bucket| bucket.owner == owner)?.len();
-    Ok(bucket_count < BUCKETS_PER_USER_MAX && (bucket_count as u64) < limit)
+    let bucket_count = scan_buckets(txn.table, |bucket| bucket.owner == owner_access_key)?.len();
+    Ok(bucket_count < BUCKETS_PER_USER_MAX && (bucket_count as u64) < bucket_limit)
 }
 
 fn find_by_id(txn: &ClusterTxn<'_>, bucket_id: BucketId) -> Result<Option<BucketRow>, TableError> {
     if !txn.tracks_config_entries() {
         return Ok(scan_buckets(txn.table, |candidate| candidate.id == bucket_id)?.pop());
     }
-    let key = keys::state_number(tag::BUCKET_ID, bucket_id.0);
-    match rows::get::<BucketName>(txn.table, Space::State, &key)? {
+    let id_key = keys::state_with_number(tag::BUCKET_ID, bucket_id.0);
+    match rows::get::<BucketName>(txn.table, Space::State, &id_key)? {
         Some(name) => rows::get(
             txn.table,
             Space::State,
-            &keys::state_text(tag::BUCKET_NAME, name.as_str()),
+            &keys::state_with_text(tag::BUCKET_NAME, name.as_str()),
         ),
         None => Ok(None),
     }
@@ -256,6 +263,6 @@ fn scan_buckets(
     Ok(matching_rows)
 }
 
-fn save(txn: &mut ClusterTxn<'_>, row: &BucketRow) -> Result<(), TableError> {
+fn save_bucket_row(txn: &mut ClusterTxn<'_>, row: &BucketRow) -> Result<(), TableError> {
     txn.set_entry(ConfigKey::Bucket(row.bucket.name.clone()), Some(row))
 }

@@ -4,7 +4,7 @@
 
 use super::buckets::BucketRow;
 use super::entries::{CONFIG_ENTRY_TAGS, row_key};
-use super::{Counters, identities, parse_key_number, splitting};
+use super::{ClusterCounters, identities, parse_key_number, splitting};
 use crate::state::keys::{self, tag};
 use crate::state::rows;
 use crate::table::{ScanControl, Space, Table, TableError};
@@ -67,8 +67,10 @@ pub fn key_slots_batch(table: &dyn Table) -> Result<ConfigBatch, TableError> {
 }
 
 fn empty_batch(table: &dyn Table) -> Result<ConfigBatch, TableError> {
-    let (version, identities_revision) =
-        (Counters::load(table)?.config, identities::revision(table)?);
+    let (version, identities_revision) = (
+        ClusterCounters::load(table)?.config_version,
+        identities::load_revision(table)?,
+    );
     Ok(ConfigBatch {
         version,
         identities_revision,
@@ -78,8 +80,9 @@ fn empty_batch(table: &dyn Table) -> Result<ConfigBatch, TableError> {
 }
 
 fn key_slots_entry(table: &dyn Table) -> Result<ConfigEntry, TableError> {
-    splitting::key_slot_owners_and_split_history(table)
-        .map(|(slots, grouping)| ConfigEntry::Slots(slots, grouping))
+    splitting::key_slot_owners_and_split_history(table).map(|(key_slot_owners, split_history)| {
+        ConfigEntry::KeySlots(key_slot_owners, split_history)
+    })
 }
 
 fn read_page(
@@ -92,16 +95,16 @@ fn read_page(
     } else {
         empty_batch(table)?
     };
-    let start_after_key = start_after
-        .filter(|key| **key != ConfigKey::Slots)
+    let start_after_row_key = start_after
+        .filter(|key| **key != ConfigKey::KeySlots)
         .map(row_key);
     let mut batch_bytes = 0;
     for tag in CONFIG_ENTRY_TAGS.into_iter().skip_while(|tag| {
-        start_after_key
+        start_after_row_key
             .as_ref()
             .is_some_and(|key| key.first() != Some(tag))
     }) {
-        let start_key = match &start_after_key {
+        let start_key = match &start_after_row_key {
             Some(key) if key.first() == Some(&tag) => [&key[..], &[0]].concat(),
             _ => vec![tag],
         };
@@ -128,8 +131,9 @@ fn read_updates(
     let (mut seen_keys, mut batch_bytes) = (BTreeSet::new(), 0);
     while batch.version < newest_version && batch_bytes < max_bytes {
         batch.version.0 += 1;
-        let log_key = keys::state_number(tag::CONFIG_LOG, batch.version.0);
-        let Some(changed_keys) = rows::get::<Vec<ConfigKey>>(table, Space::State, &log_key)? else {
+        let change_log_key = keys::state_with_number(tag::CONFIG_LOG, batch.version.0);
+        let Some(changed_keys) = rows::get::<Vec<ConfigKey>>(table, Space::State, &change_log_key)?
+        else {
             return Ok(None);
         };
         for key in changed_keys
@@ -140,12 +144,12 @@ fn read_updates(
             let row = table.get(Space::State, &row_key)?;
             batch_bytes += row_key.len() + row.as_ref().map_or(0, Vec::len);
             batch.entries.push(match (key, row) {
-                (ConfigKey::Slots, _) => key_slots_entry(table)?,
+                (ConfigKey::KeySlots, _) => key_slots_entry(table)?,
                 (_, Some(row)) => decode_entry(&row_key, &row)?,
                 (ConfigKey::Bucket(name), None) => ConfigEntry::Bucket(name, None),
-                (ConfigKey::Settings(bucket), None) => ConfigEntry::Settings(bucket, None),
+                (ConfigKey::Settings(bucket_id), None) => ConfigEntry::Settings(bucket_id, None),
                 (ConfigKey::User(access_key), None) => ConfigEntry::User(access_key, None),
-                (ConfigKey::Document(name), None) => ConfigEntry::Document(name, None),
+                (ConfigKey::IamDocument(name), None) => ConfigEntry::IamDocument(name, None),
             });
         }
     }
@@ -154,22 +158,23 @@ fn read_updates(
 }
 
 /// Decodes a row whose key starts with one of [`CONFIG_ENTRY_TAGS`].
-fn decode_entry(key: &[u8], row: &[u8]) -> Result<ConfigEntry, TableError> {
-    Ok(match key.first() {
+fn decode_entry(row_key: &[u8], row: &[u8]) -> Result<ConfigEntry, TableError> {
+    Ok(match row_key.first() {
         Some(&tag::BUCKET_NAME) => {
             let bucket = rows::decode::<BucketRow>(row)?.bucket;
             ConfigEntry::Bucket(bucket.name.clone(), Some(bucket))
         }
-        Some(&tag::SETTINGS) => {
-            ConfigEntry::Settings(BucketId(parse_key_number(key)?), Some(rows::decode(row)?))
-        }
+        Some(&tag::BUCKET_SETTINGS) => ConfigEntry::Settings(
+            BucketId(parse_key_number(row_key)?),
+            Some(rows::decode(row)?),
+        ),
         Some(&tag::USER) => {
             let user: User = rows::decode(row)?;
             ConfigEntry::User(user.access_key.clone(), Some(user))
         }
         _ => {
             let (name, text) = rows::decode(row)?;
-            ConfigEntry::Document(name, Some(text))
+            ConfigEntry::IamDocument(name, Some(text))
         }
     })
 }

@@ -12,25 +12,27 @@ use tenfour_types::level::CONFIG_ENTRIES_LEVEL;
 use tenfour_types::limits::{CONFIG_ENTRIES_MAX, CONFIG_LOG_VERSIONS};
 
 /// The first byte (tag) of the row key for each kind of config entry, in the order of the variants
-/// of [`ConfigKey`]. `ConfigKey::Slots` is not included.
+/// of [`ConfigKey`]. `ConfigKey::KeySlots` is not included.
 pub(super) const CONFIG_ENTRY_TAGS: [u8; 4] = [
     tag::BUCKET_NAME,
-    tag::SETTINGS,
+    tag::BUCKET_SETTINGS,
     tag::USER,
     tag::IDENTITY_DOCUMENT,
 ];
 
 pub(super) fn row_key(key: &ConfigKey) -> Vec<u8> {
     match key {
-        ConfigKey::Slots => keys::state(tag::SLOT_ASSIGNMENT),
-        ConfigKey::Bucket(name) => keys::state_text(tag::BUCKET_NAME, name.as_str()),
-        ConfigKey::Settings(bucket) => keys::state_number(tag::SETTINGS, bucket.0),
-        ConfigKey::User(access_key) => keys::state_text(tag::USER, access_key),
-        ConfigKey::Document(name) => keys::state_text(tag::IDENTITY_DOCUMENT, name),
+        ConfigKey::KeySlots => keys::state(tag::KEY_SLOT_ASSIGNMENT),
+        ConfigKey::Bucket(name) => keys::state_with_text(tag::BUCKET_NAME, name.as_str()),
+        ConfigKey::Settings(bucket_id) => {
+            keys::state_with_number(tag::BUCKET_SETTINGS, bucket_id.0)
+        }
+        ConfigKey::User(access_key) => keys::state_with_text(tag::USER, access_key),
+        ConfigKey::IamDocument(name) => keys::state_with_text(tag::IDENTITY_DOCUMENT, name),
     }
 }
 
-fn entry_count(table: &dyn Table) -> Result<u64, TableError> {
+fn load_entry_count(table: &dyn Table) -> Result<u64, TableError> {
     Ok(rows::get(table, Space::State, &keys::state(tag::CONFIG_ENTRY_COUNT))?.unwrap_or(0))
 }
 
@@ -52,10 +54,10 @@ impl ClusterTxn<'_> {
     ) -> Result<(), TableError> {
         let row_key = row_key(&key);
         if self.tracks_config_entries() {
-            let existed = self.has_entry(&key)?;
-            if existed != row.is_some() && key != ConfigKey::Slots {
-                let old_count = entry_count(self.table)?;
-                let new_count = if existed {
+            let entry_existed = self.has_entry(&key)?;
+            if entry_existed != row.is_some() && key != ConfigKey::KeySlots {
+                let old_count = load_entry_count(self.table)?;
+                let new_count = if entry_existed {
                     old_count.saturating_sub(1)
                 } else {
                     old_count + 1
@@ -93,11 +95,12 @@ impl ClusterTxn<'_> {
         if !self.tracks_config_entries() {
             return Ok(false);
         }
-        let mut new_entry_count = 0;
+        let mut added_entry_count = 0;
         for key in keys {
-            new_entry_count += u64::from(!self.has_entry(&key)?);
+            added_entry_count += u64::from(!self.has_entry(&key)?);
         }
-        Ok(new_entry_count > 0 && entry_count(self.table)? + new_entry_count > CONFIG_ENTRIES_MAX)
+        Ok(added_entry_count > 0
+            && load_entry_count(self.table)? + added_entry_count > CONFIG_ENTRIES_MAX)
     }
 
     /// Initializes the entry count by counting the entries that were written before the feature
@@ -124,14 +127,14 @@ impl ClusterTxn<'_> {
         if !self.tracks_config_entries() {
             return Ok(());
         }
-        let (version, changed_keys) = (
-            self.counters.config.0,
+        let (config_version, changed_keys) = (
+            self.counters.config_version.0,
             std::mem::take(&mut self.changed_keys),
         );
         rows::put(
             self.table,
             Space::State,
-            keys::state_number(tag::CONFIG_LOG, version),
+            keys::state_with_number(tag::CONFIG_LOG, config_version),
             &changed_keys,
         )?;
         let mut expired_keys = Vec::new();
@@ -141,7 +144,7 @@ impl ClusterTxn<'_> {
             &[tag::CONFIG_LOG],
             &[tag::CONFIG_LOG],
             &mut |key, _| {
-                if parse_key_number(key)? + CONFIG_LOG_VERSIONS > version {
+                if parse_key_number(key)? + CONFIG_LOG_VERSIONS > config_version {
                     return Ok(ScanControl::Stop);
                 }
                 expired_keys.push(key.to_vec());

@@ -2,7 +2,7 @@
 //! every other metadata group must commit in order. Group 0 keeps each fence until all groups have
 //! committed it.
 
-use super::{ClusterTxn, Counters, parse_key_number, splitting};
+use super::{ClusterCounters, ClusterTxn, parse_key_number, splitting};
 use crate::state::keys::{self, tag};
 use crate::state::rows;
 use crate::table::{ScanControl, Space, Table, TableError, TableMut};
@@ -10,15 +10,15 @@ use tenfour_metadata_client::api::cluster::{ClusterReply, ClusterSuccess};
 use tenfour_metadata_client::api::index::Fence;
 use tenfour_types::MetaGroupId;
 
-/// Returns up to `limit` fences that `group` has not committed, in order. The leader of group 0
+/// Returns up to `max_fences` fences that `group` has not committed, in order. The leader of group 0
 /// commits each one to `group` as `IndexCommand::Fence`, and then reports the last one with
 /// `ClusterCommand::FenceDone`.
 pub fn pending_fences(
     table: &dyn Table,
     group: MetaGroupId,
-    limit: usize,
+    max_fences: usize,
 ) -> Result<Vec<(u64, Fence)>, TableError> {
-    let start_key = keys::state_number(tag::FENCE, last_committed_fence(table, group)? + 1);
+    let start_key = keys::state_with_number(tag::FENCE, last_committed_fence(table, group)? + 1);
     let mut fences = Vec::new();
     rows::scan_prefix(
         table,
@@ -26,7 +26,7 @@ pub fn pending_fences(
         &[tag::FENCE],
         &start_key,
         &mut |key, value| {
-            if fences.len() == limit {
+            if fences.len() == max_fences {
                 return Ok(ScanControl::Stop);
             }
             fences.push((parse_key_number(key)?, rows::decode(value)?));
@@ -53,18 +53,18 @@ pub fn resume_fences(
     table: &mut dyn TableMut,
     committed_fences: &[(MetaGroupId, u64)],
 ) -> Result<Option<MetaGroupId>, TableError> {
-    let last_fence = Counters::load(table)?.last_fence_number;
+    let last_fence_number = ClusterCounters::load(table)?.last_fence_number;
     for &(group, committed_fence) in committed_fences {
-        let mut next_fence = committed_fence.saturating_add(1);
-        let start_key = keys::state_number(tag::FENCE, next_fence);
+        let mut next_fence_number = committed_fence.saturating_add(1);
+        let start_key = keys::state_with_number(tag::FENCE, next_fence_number);
         rows::scan_prefix(
             table,
             Space::State,
             &[tag::FENCE],
             &start_key,
             &mut |key, _| {
-                let is_next_fence = parse_key_number(key)? == next_fence;
-                next_fence += u64::from(is_next_fence);
+                let is_next_fence = parse_key_number(key)? == next_fence_number;
+                next_fence_number += u64::from(is_next_fence);
                 Ok(if is_next_fence {
                     ScanControl::Continue
                 } else {
@@ -72,7 +72,7 @@ pub fn resume_fences(
                 })
             },
         )?;
-        if next_fence != last_fence + 1 {
+        if next_fence_number != last_fence_number + 1 {
             return Ok(Some(group));
         }
         rows::put(
@@ -106,9 +106,9 @@ pub(super) fn mark_committed(
         &fence_number,
     )?;
     let mut min_committed_fence = fence_number;
-    for group in 1..=group_count {
+    for group_id in 1..=group_count {
         min_committed_fence =
-            min_committed_fence.min(last_committed_fence(txn.table, MetaGroupId(group))?);
+            min_committed_fence.min(last_committed_fence(txn.table, MetaGroupId(group_id))?);
     }
     let mut obsolete_keys = Vec::new();
     rows::scan_prefix(
@@ -135,10 +135,9 @@ impl ClusterTxn<'_> {
     /// when an earlier command has already made the requested change, but its fences may still be
     /// pending.
     pub(super) fn wait_for_all_fences(&mut self) {
-        let Counters {
-            last_fence_number: fence,
-            ..
+        let ClusterCounters {
+            last_fence_number, ..
         } = self.counters;
-        self.awaited_fence = fence;
+        self.awaited_fence_number = last_fence_number;
     }
 }

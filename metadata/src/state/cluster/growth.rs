@@ -11,7 +11,7 @@
 //!   still reference them.
 
 use super::ClusterTxn;
-use super::map::{load, publish};
+use super::map::{load, publish_map};
 use crate::state::keys::{self, tag};
 use crate::state::rows;
 use crate::table::{ScanControl, Space, Table, TableError};
@@ -26,39 +26,39 @@ use tenfour_types::{DiskId, Epoch, NodeId};
 /// cancels the drain of any of these nodes.
 pub(super) fn admit_nodes(
     txn: &mut ClusterTxn<'_>,
-    nodes: &[NodeId],
+    node_ids: &[NodeId],
 ) -> Result<ClusterReply, TableError> {
     let old_map = load(txn.table)?;
     let mut map = old_map.clone();
-    for &node in nodes {
-        let Some(node_info) = map.nodes.get(&node) else {
+    for &node_id in node_ids {
+        let Some(node_info) = map.nodes.get(&node_id) else {
             return Ok(Err(ClusterRejection::NoSuchNode));
         };
         if node_info.state == NodeState::Out {
-            return Ok(Err(ClusterRejection::NodeIsOut(node)));
+            return Ok(Err(ClusterRejection::NodeIsOut(node_id)));
         }
         transition_disks(
             &mut map,
-            node,
+            node_id,
             &[DiskState::Held, DiskState::Draining],
             DiskState::Up,
         );
     }
-    reopen_nodes(txn, &old_map, nodes)?;
-    publish(txn, &old_map, map)
+    allow_commits_to_nodes(txn, &old_map, node_ids)?;
+    publish_map(txn, &old_map, map)
 }
 
 /// Makes the metadata groups accept commits that reference shards on these nodes again. An
 /// unfinished node removal (see [`prepare_node_removal`]) may have made the groups reject such commits.
-pub(super) fn reopen_nodes(
+pub(super) fn allow_commits_to_nodes(
     txn: &mut ClusterTxn<'_>,
     map: &ClusterMap,
-    nodes: &[NodeId],
+    node_ids: &[NodeId],
 ) -> Result<(), TableError> {
     let node_disks = map
         .disks
         .iter()
-        .filter(|(_, disk)| nodes.contains(&disk.node));
+        .filter(|(_, disk)| node_ids.contains(&disk.node));
     let disk_ids: Vec<DiskId> = node_disks.map(|(id, _)| *id).collect();
     if disk_ids.is_empty() {
         Ok(())
@@ -87,12 +87,12 @@ pub(super) fn drain_node(
     if !has_eligible_disk(&map) {
         return Ok(Err(ClusterRejection::LastNode));
     }
-    publish(txn, &old_map, map)
+    publish_map(txn, &old_map, map)
 }
 
 /// Moves the slots of `old_node` to `new_node`, which must not have been admitted yet. This admits
 /// `new_node` and drains `old_node`.
-pub(super) fn replace(
+pub(super) fn start_node_replacement(
     txn: &mut ClusterTxn<'_>,
     old_node: NodeId,
     new_node: NodeId,
@@ -121,7 +121,7 @@ pub(super) fn replace(
         DiskState::Draining,
     );
     map.groups = replace_node(&map, old_node, new_node);
-    publish(txn, &old_map, map)
+    publish_map(txn, &old_map, map)
 }
 
 /// Prepares a node's removal. Sends all metadata groups a fence (an ordered change that each of
@@ -152,31 +152,34 @@ pub(super) fn remove(txn: &mut ClusterTxn<'_>, node: NodeId) -> Result<ClusterRe
     map.nodes.remove(&node);
     map.disks.retain(|id, _| !disk_ids.contains(id));
     rows::put(txn.table, Space::State, keys::removed_node(node), &())?;
-    for disk in &disk_ids {
-        rows::put(txn.table, Space::State, keys::removed_disk(*disk), &())?;
+    for disk_id in &disk_ids {
+        rows::put(txn.table, Space::State, keys::removed_disk(*disk_id), &())?;
     }
     txn.append_fence(&Fence::DisksClosed(disk_ids))?;
-    publish(txn, &old_map, map)
+    publish_map(txn, &old_map, map)
 }
 
 /// Returns the node's disks, provided that the node is out or draining and that no slot references
 /// its disks.
 fn disks_of_removable_node(
     map: &ClusterMap,
-    node: NodeId,
+    node_id: NodeId,
 ) -> Result<Vec<DiskId>, ClusterRejection> {
-    let node_info = map.nodes.get(&node).ok_or(ClusterRejection::NoSuchNode)?;
-    let node_disks = || map.disks.iter().filter(|(_, disk)| disk.node == node);
+    let node_info = map
+        .nodes
+        .get(&node_id)
+        .ok_or(ClusterRejection::NoSuchNode)?;
+    let node_disks = || map.disks.iter().filter(|(_, disk)| disk.node == node_id);
     if node_info.state != NodeState::Out
         && node_disks().any(|(_, disk)| disk.state == DiskState::Up)
     {
-        return Err(ClusterRejection::NotDrained(node));
+        return Err(ClusterRejection::NotDrained(node_id));
     }
     let disk_ids: Vec<DiskId> = node_disks().map(|(id, _)| *id).collect();
     match map.count_slots_referencing(&disk_ids) {
         0 => Ok(disk_ids),
         slot_count => Err(ClusterRejection::NodeStillNeeded {
-            node,
+            node: node_id,
             slots: slot_count as u32,
         }),
     }
@@ -191,9 +194,9 @@ pub fn was_removed(
     let mut is_removed = table
         .get(Space::State, &keys::removed_node(node))?
         .is_some();
-    for (disk, _) in disks {
+    for (disk_id, _) in disks {
         is_removed |= table
-            .get(Space::State, &keys::removed_disk(*disk))?
+            .get(Space::State, &keys::removed_disk(*disk_id))?
             .is_some();
     }
     Ok(is_removed)
@@ -226,34 +229,34 @@ fn ids_with_tag(table: &dyn Table, tag: u8) -> Result<Vec<u32>, TableError> {
     Ok(ids)
 }
 
-/// Applies one batch of slot moves that the balancer planned against the map at `epoch`. Rejected
+/// Applies one batch of slot moves that the balancer planned against the map at `planned_epoch`. Rejected
 /// if the map has changed since.
 pub(super) fn move_slots(
     txn: &mut ClusterTxn<'_>,
-    epoch: Epoch,
+    planned_epoch: Epoch,
     moves: &[SlotMove],
 ) -> Result<ClusterReply, TableError> {
     let old_map = load(txn.table)?;
-    if old_map.epoch != epoch {
+    if old_map.epoch != planned_epoch {
         return Ok(Err(ClusterRejection::StaleMap));
     }
     let mut map = old_map.clone();
     for slot_move in moves {
         let is_destination_up = old_map
             .disks
-            .get(&slot_move.to)
+            .get(&slot_move.destination_disk)
             .is_some_and(|disk| disk.state == DiskState::Up);
         let slot = map
             .groups
-            .get_mut(slot_move.group.0 as usize)
+            .get_mut(slot_move.placement_group.0 as usize)
             .and_then(|placement_group| placement_group.slots.get_mut(slot_move.index.get()));
         if let Some(slot) = slot.filter(|slot| {
             is_destination_up && slot.disk == slot_move.from && slot.sources.is_empty()
         }) {
-            *slot = slot.moved_to(slot_move.to, &old_map);
+            *slot = slot.moved_to(slot_move.destination_disk, &old_map);
         }
     }
-    publish(txn, &old_map, map)
+    publish_map(txn, &old_map, map)
 }
 
 pub(super) fn set_rebalance_rate(

@@ -10,7 +10,7 @@ use tenfour_metadata_client::api::cluster::{
 };
 
 /// Returns the revision of the last identity change, or 0 if there has been none.
-pub(super) fn revision(table: &dyn Table) -> Result<u64, TableError> {
+pub(super) fn load_revision(table: &dyn Table) -> Result<u64, TableError> {
     Ok(rows::get(table, Space::State, &keys::state(tag::IDENTITIES_REVISION))?.unwrap_or_default())
 }
 
@@ -18,8 +18,8 @@ pub(super) fn revision(table: &dyn Table) -> Result<u64, TableError> {
 /// access keys. An `IdentityChange` that was prepared at the previous revision is then rejected, so
 /// its sender must validate it again against the new access keys. Does nothing if there has never
 /// been an identity change (revision 0).
-pub(super) fn on_access_keys_changed(txn: &mut ClusterTxn<'_>) -> Result<(), TableError> {
-    match revision(txn.table)? {
+pub(super) fn bump_revision_if_used(txn: &mut ClusterTxn<'_>) -> Result<(), TableError> {
+    match load_revision(txn.table)? {
         0 => Ok(()),
         revision => rows::put(
             txn.table,
@@ -30,13 +30,13 @@ pub(super) fn on_access_keys_changed(txn: &mut ClusterTxn<'_>) -> Result<(), Tab
     }
 }
 
-pub(super) fn quota(table: &dyn Table, access_key: &str) -> Result<Quota, TableError> {
-    let key = keys::state_text(
+pub(super) fn load_user_quota(table: &dyn Table, access_key: &str) -> Result<Quota, TableError> {
+    let key = keys::state_with_text(
         tag::IDENTITY_DOCUMENT,
         &Quota::user_document_name(access_key),
     );
-    let document: Option<(String, String)> = rows::get(table, Space::State, &key)?;
-    Ok(document
+    let name_and_text: Option<(String, String)> = rows::get(table, Space::State, &key)?;
+    Ok(name_and_text
         .map(|(_, text)| Quota::parse(&text))
         .unwrap_or_default())
 }
@@ -44,7 +44,9 @@ pub(super) fn quota(table: &dyn Table, access_key: &str) -> Result<Quota, TableE
 /// Removes a deleted user's quota, so that a later user with the same access key does not inherit
 /// it.
 pub(super) fn remove_quota(txn: &mut ClusterTxn<'_>, access_key: &str) -> Result<(), TableError> {
-    txn.remove_entry(ConfigKey::Document(Quota::user_document_name(access_key)))
+    txn.remove_entry(ConfigKey::IamDocument(Quota::user_document_name(
+        access_key,
+    )))
 }
 
 /// Applies an identity change atomically.
@@ -52,7 +54,7 @@ pub(super) fn apply_identity_change(
     txn: &mut ClusterTxn<'_>,
     change: &IdentityChange,
 ) -> Result<ClusterReply, TableError> {
-    let revision = revision(txn.table)?;
+    let revision = load_revision(txn.table)?;
     if revision != change.expected_revision {
         return Ok(Err(ClusterRejection::IdentitiesChanged));
     }
@@ -67,12 +69,12 @@ pub(super) fn apply_identity_change(
     for user in &change.put_users {
         txn.save_user(user)?;
     }
-    for access_key in &change.removed_users {
+    for access_key in &change.removed_access_keys {
         txn.delete_user_and_transfer_buckets(access_key)?;
     }
     for (name, text) in &change.documents {
         let row = text.as_ref().map(|text| (name, text));
-        txn.set_entry(ConfigKey::Document(name.clone()), row.as_ref())?;
+        txn.set_entry(ConfigKey::IamDocument(name.clone()), row.as_ref())?;
     }
     rows::put(
         txn.table,
@@ -88,11 +90,11 @@ fn check_limits(
     txn: &ClusterTxn<'_>,
     change: &IdentityChange,
 ) -> Result<Option<ClusterRejection>, TableError> {
-    let added_documents = change
+    let written_documents = change
         .documents
         .iter()
         .filter_map(|(name, text)| Some((name, text.as_ref()?)));
-    let document_sizes = added_documents
+    let document_sizes = written_documents
         .clone()
         .map(|(name, text)| name.len() + text.len());
     let is_too_large = document_sizes
@@ -102,7 +104,7 @@ fn check_limits(
         if is_too_large {
             return Ok(Some(ClusterRejection::IdentityTooLarge));
         }
-        let document_keys = added_documents.map(|(name, _)| ConfigKey::Document(name.clone()));
+        let document_keys = written_documents.map(|(name, _)| ConfigKey::IamDocument(name.clone()));
         let user_keys = change
             .put_users
             .iter()
@@ -113,14 +115,15 @@ fn check_limits(
     }
     let mut replaced_bytes = 0;
     for (name, _) in &change.documents {
-        let document: Option<(String, String)> = rows::get(
+        let name_and_text: Option<(String, String)> = rows::get(
             txn.table,
             Space::State,
-            &keys::state_text(tag::IDENTITY_DOCUMENT, name),
+            &keys::state_with_text(tag::IDENTITY_DOCUMENT, name),
         )?;
-        replaced_bytes += document.map_or(0, |(name, text)| name.len() + text.len());
+        replaced_bytes += name_and_text.map_or(0, |(name, text)| name.len() + text.len());
     }
     let added_bytes = document_sizes.sum::<usize>().saturating_sub(replaced_bytes);
-    let is_within_limit = !is_too_large && settings::fits_in_message(txn.table, added_bytes)?;
-    Ok((!is_within_limit).then_some(ClusterRejection::SettingTooLong))
+    let is_within_limit =
+        !is_too_large && settings::config_fits_in_message(txn.table, added_bytes)?;
+    Ok((!is_within_limit).then_some(ClusterRejection::ConfigTooLarge))
 }

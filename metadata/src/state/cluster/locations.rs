@@ -11,24 +11,24 @@ use crate::state::rows;
 use crate::table::{Space, Table, TableError};
 use std::collections::BTreeSet;
 use tenfour_metadata_client::api::cluster::{
-    ClusterReply, ClusterSuccess, GroupMove, Location, Locations,
+    ClusterReply, ClusterSuccess, GroupLocation, GroupLocations, GroupMove,
 };
 use tenfour_types::MetaGroupId;
 
 /// Returns the locations of metadata groups 1..n. `None` means that every replica hosts every
 /// group.
-pub fn locations(table: &dyn Table) -> Result<Option<Locations>, TableError> {
-    rows::get(table, Space::State, &keys::state(tag::LOCATIONS))
+pub fn load_locations(table: &dyn Table) -> Result<Option<GroupLocations>, TableError> {
+    rows::get(table, Space::State, &keys::state(tag::GROUP_LOCATIONS))
 }
 
-pub(super) fn save(
+pub(super) fn save_locations(
     txn: &mut ClusterTxn<'_>,
-    locations: &Locations,
+    locations: &GroupLocations,
 ) -> Result<ClusterReply, TableError> {
     rows::put(
         txn.table,
         Space::State,
-        keys::state(tag::LOCATIONS),
+        keys::state(tag::GROUP_LOCATIONS),
         locations,
     )?;
     Ok(Ok(ClusterSuccess::Done))
@@ -39,10 +39,10 @@ pub(super) fn save(
 pub(super) fn record_location(
     txn: &mut ClusterTxn<'_>,
     group: MetaGroupId,
-    replicas: &BTreeSet<u64>,
+    voter_ids: &BTreeSet<u64>,
     membership_index: u64,
 ) -> Result<ClusterReply, TableError> {
-    let Some(mut locations) = locations(txn.table)? else {
+    let Some(mut locations) = load_locations(txn.table)? else {
         return Ok(Ok(ClusterSuccess::Done));
     };
     if locations
@@ -55,18 +55,19 @@ pub(super) fn record_location(
     // End the current move only if it was cancelled, or if the reported voters show that the group
     // has moved. A membership that was read before the move started must not end the move.
     let should_end_move = |group_move: &mut GroupMove| {
-        let has_moved = !replicas.contains(&group_move.from) || replicas.contains(&group_move.to);
+        let has_moved = !voter_ids.contains(&group_move.from)
+            || voter_ids.contains(&group_move.destination_replica);
         group_move.group == group && (group_move.is_cancelled || has_moved)
     };
     locations.current_move.take_if(should_end_move);
     locations.groups.insert(
         group,
-        Location {
-            replicas: replicas.clone(),
+        GroupLocation {
+            replicas: voter_ids.clone(),
             membership_index,
         },
     );
-    save(txn, &locations)
+    save_locations(txn, &locations)
 }
 
 /// Enables or disables the automatic moves that spread metadata groups across replicas.
@@ -74,10 +75,10 @@ pub(super) fn set_auto_spread(
     txn: &mut ClusterTxn<'_>,
     is_enabled: bool,
 ) -> Result<ClusterReply, TableError> {
-    let locations = locations(txn.table)?.unwrap_or_default();
-    save(
+    let locations = load_locations(txn.table)?.unwrap_or_default();
+    save_locations(
         txn,
-        &Locations {
+        &GroupLocations {
             is_auto_spread_enabled: is_enabled,
             ..locations
         },
@@ -85,7 +86,7 @@ pub(super) fn set_auto_spread(
 }
 
 pub(super) fn is_moving(table: &dyn Table, group: MetaGroupId) -> Result<bool, TableError> {
-    let current_move = locations(table)?.and_then(|locations| locations.current_move);
+    let current_move = load_locations(table)?.and_then(|locations| locations.current_move);
     Ok(current_move.is_some_and(|group_move| group_move.group == group))
 }
 
@@ -95,14 +96,14 @@ pub(super) fn inherit_parent_location(
     parent: MetaGroupId,
     child: MetaGroupId,
 ) -> Result<(), TableError> {
-    if let Some(mut locations) = locations(txn.table)?
+    if let Some(mut locations) = load_locations(txn.table)?
         && let Some(location) = locations.groups.get(&parent).cloned()
     {
         locations.groups.insert(child, location);
         rows::put(
             txn.table,
             Space::State,
-            keys::state(tag::LOCATIONS),
+            keys::state(tag::GROUP_LOCATIONS),
             &locations,
         )?;
     }
@@ -110,6 +111,7 @@ pub(super) fn inherit_parent_location(
 }
 
 /// Clears the locations: after a restore, every replica hosts every group again.
-pub(super) fn reset(txn: &mut ClusterTxn<'_>) {
-    txn.table.remove(Space::State, &keys::state(tag::LOCATIONS));
+pub(super) fn clear_locations(txn: &mut ClusterTxn<'_>) {
+    txn.table
+        .remove(Space::State, &keys::state(tag::GROUP_LOCATIONS));
 }

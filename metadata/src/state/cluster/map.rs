@@ -17,14 +17,14 @@ use crate::table::{Space, Table, TableError};
 use tenfour_metadata_client::api::cluster::{ClusterRejection, ClusterReply, ClusterSuccess};
 use tenfour_metadata_client::api::index::{Fence, SLOT_MOVES_PER_FENCE_MAX, SlotMove};
 use tenfour_placement::{
-    ClusterMap, NODE_LOSSES_DEFAULT, NODE_LOSSES_MAX, PlacementGroup, default_group_count, diff,
-    group_count_max, plan, reassign_lost_slots, rebalance,
+    ClusterMap, NODE_TOLERANCE_DEFAULT, NODE_TOLERANCE_MAX, PlacementGroup, default_group_count,
+    diff, group_count_max, plan, reassign_lost_slots, rebalance,
 };
 use tenfour_types::level::SHORTENED_STRIPES_LEVEL;
 use tenfour_types::{DiskId, Epoch, Level, PlacementGroupId, ShardIndex};
 
 pub(super) fn load(table: &dyn Table) -> Result<ClusterMap, TableError> {
-    Ok(rows::get(table, Space::State, &keys::state(tag::MAP))?.unwrap_or_default())
+    Ok(rows::get(table, Space::State, &keys::state(tag::CLUSTER_MAP))?.unwrap_or_default())
 }
 
 /// Whether all replicas support moving slots in steps.
@@ -46,32 +46,32 @@ pub(super) fn replan_placement_groups(
     })
 }
 
-/// Records that a repair using the map at `epoch` has confirmed that `disk` holds all shards of
-/// these slots. Skips slots that are no longer assigned to `disk`, or that moved after `epoch`.
+/// Records that a repair using the map at `repair_epoch` has confirmed that `disk` holds all shards of
+/// these slots. Skips slots that are no longer assigned to `disk`, or that moved after `repair_epoch`.
 pub(super) fn mark_slots_repaired(
     txn: &mut ClusterTxn<'_>,
     disk: DiskId,
-    epoch: Epoch,
+    repair_epoch: Epoch,
     slots: &[(PlacementGroupId, ShardIndex)],
 ) -> Result<ClusterReply, TableError> {
     let old_map = load(txn.table)?;
     let mut map = old_map.clone();
-    for &(group, index) in slots {
+    for &(placement_group_id, shard_index) in slots {
         let slot = map
             .groups
-            .get_mut(group.0 as usize)
-            .and_then(|placement_group| placement_group.slots.get_mut(index.get()));
+            .get_mut(placement_group_id.0 as usize)
+            .and_then(|placement_group| placement_group.slots.get_mut(shard_index.get()));
         let Some(slot) = slot.filter(|slot| slot.disk == disk) else {
             continue;
         };
-        let key = keys::slot_moved(group, index);
-        let move_epoch: Option<Epoch> = rows::get(txn.table, Space::State, &key)?;
-        if move_epoch.is_none_or(|move_epoch| move_epoch <= epoch) {
+        let move_epoch_key = keys::slot_move_epoch(placement_group_id, shard_index);
+        let move_epoch: Option<Epoch> = rows::get(txn.table, Space::State, &move_epoch_key)?;
+        if move_epoch.is_none_or(|move_epoch| move_epoch <= repair_epoch) {
             slot.sources.clear();
-            txn.table.remove(Space::State, &key);
+            txn.table.remove(Space::State, &move_epoch_key);
         }
     }
-    publish(txn, &old_map, map)
+    publish_map(txn, &old_map, map)
 }
 
 pub(super) fn create_placement_groups(
@@ -97,7 +97,7 @@ pub(super) fn create_placement_groups(
     if map.groups.is_empty() {
         return Ok(Err(ClusterRejection::NoDisks));
     }
-    publish(txn, &old_map, map)
+    publish_map(txn, &old_map, map)
 }
 
 /// Returns the number of node losses that stripes must survive. This is normally the map's value.
@@ -105,7 +105,7 @@ pub(super) fn create_placement_groups(
 /// it is the default.
 fn effective_node_losses(level: Level, map: &ClusterMap) -> u8 {
     match map.target_node_tolerance {
-        0 if level >= SHORTENED_STRIPES_LEVEL => NODE_LOSSES_DEFAULT,
+        0 if level >= SHORTENED_STRIPES_LEVEL => NODE_TOLERANCE_DEFAULT,
         node_losses => node_losses,
     }
 }
@@ -120,7 +120,7 @@ pub(super) fn on_feature_level_raised(
     if !map.groups.is_empty() {
         map.target_node_tolerance = effective_node_losses(txn.cluster_feature_level, &map);
     }
-    publish(txn, &old_map, map)
+    publish_map(txn, &old_map, map)
 }
 
 /// Sets the number of node losses that stripes must survive, which determines how many shards new
@@ -130,7 +130,7 @@ pub(super) fn set_node_losses(
     node_losses: u8,
 ) -> Result<ClusterReply, TableError> {
     if txn.cluster_feature_level < SHORTENED_STRIPES_LEVEL
-        || !(1..=NODE_LOSSES_MAX).contains(&node_losses)
+        || !(1..=NODE_TOLERANCE_MAX).contains(&node_losses)
     {
         return Ok(Err(ClusterRejection::InvalidNodeLosses));
     }
@@ -139,12 +139,12 @@ pub(super) fn set_node_losses(
         target_node_tolerance: node_losses,
         ..old_map.clone()
     };
-    publish(txn, &old_map, map)
+    publish_map(txn, &old_map, map)
 }
 
 /// Stores `new_map` under a new epoch, unless nothing changed, and notifies the other metadata
 /// groups of the moved slots.
-pub(super) fn publish(
+pub(super) fn publish_map(
     txn: &mut ClusterTxn<'_>,
     old_map: &ClusterMap,
     mut new_map: ClusterMap,
@@ -157,14 +157,14 @@ pub(super) fn publish(
     let slot_moves: Vec<SlotMove> = diff(&old_map.groups, &new_map.groups)
         .into_iter()
         .map(|slot_move| SlotMove {
-            group: slot_move.group,
+            placement_group: slot_move.group_id,
             index: slot_move.index,
             from: slot_move.from,
-            to: slot_move.to,
+            destination_disk: slot_move.to_disk,
         })
         .collect();
     for slot_move in &slot_moves {
-        let key = keys::slot_moved(slot_move.group, slot_move.index);
+        let key = keys::slot_move_epoch(slot_move.placement_group, slot_move.index);
         rows::put(txn.table, Space::State, key, &epoch)?;
     }
     for moves in slot_moves.chunks(SLOT_MOVES_PER_FENCE_MAX) {
@@ -174,6 +174,11 @@ pub(super) fn publish(
         })?;
     }
     txn.append_fence(&Fence::Epoch(epoch))?;
-    rows::put(txn.table, Space::State, keys::state(tag::MAP), &new_map)?;
+    rows::put(
+        txn.table,
+        Space::State,
+        keys::state(tag::CLUSTER_MAP),
+        &new_map,
+    )?;
     Ok(Ok(ClusterSuccess::Epoch(epoch)))
 }

@@ -26,15 +26,17 @@ mod shares;
 mod splitting;
 mod users;
 
-pub use backups::{backup_series, backups, last_backup_before_restore, reset_series_after_restore};
+pub use backups::{
+    last_backup_before_restore, load_backup_series, load_backups, reset_series_after_restore,
+};
 pub use config::{
     cluster_config, cluster_config_from_base, config_page, config_updates, key_slots_batch,
 };
 pub use fences::{pending_fences, resume_fences};
 pub use growth::{rebalance_rate, removed_ids, was_removed};
-pub use locations::locations;
+pub use locations::load_locations;
 pub use restored::prepare_restored_state;
-pub use splitting::splits;
+pub use splitting::load_splits;
 
 use super::keys::{self, tag};
 use super::rows;
@@ -61,18 +63,19 @@ pub struct ClusterOutcome {
     pub reply: ClusterReply,
     /// The reply must be held back until every other metadata group has committed all fences up to
     /// this number. 0 means that the reply need not wait.
-    pub awaited_fence: u64,
+    pub awaited_fence_number: u64,
 }
 
 /// Applies a command to group 0's tables. A command with an id is applied at most once: a retry
 /// gets the original reply. Replies are kept for the last `RECORDED_REPLIES_MAX` ids.
-pub fn apply_cluster(
+pub fn apply_cluster_command(
     table: &mut dyn TableMut,
-    id: Option<CommandId>,
+    command_id: Option<CommandId>,
     command: &ClusterCommand,
 ) -> Result<ClusterOutcome, TableError> {
-    if let Some(id) = id
-        && let Some(recorded_outcome) = rows::get(table, Space::Replies, &keys::command(id))?
+    if let Some(command_id) = command_id
+        && let Some(recorded_outcome) =
+            rows::get(table, Space::Replies, &keys::command(command_id))?
     {
         return Ok(recorded_outcome);
     }
@@ -87,10 +90,10 @@ pub fn apply_cluster(
     }
     let outcome = ClusterOutcome {
         reply,
-        awaited_fence: txn.awaited_fence,
+        awaited_fence_number: txn.awaited_fence_number,
     };
-    if let Some(id) = id {
-        txn.record_reply(id, &outcome)?;
+    if let Some(command_id) = command_id {
+        txn.record_reply(command_id, &outcome)?;
     }
     if txn.counters != counters_before {
         txn.counters.save(txn.table)?;
@@ -104,12 +107,12 @@ pub fn apply_cluster(
 pub struct ClusterOverview {
     /// `None` before bootstrap.
     pub cluster: Option<ClusterId>,
-    pub index_groups: Vec<MetaGroupId>,
+    pub object_groups: Vec<MetaGroupId>,
     /// Active leases, each with its holder's name.
     pub leases: Vec<(LeaseId, String)>,
     /// Metadata groups that have not committed the newest fence.
     pub groups_with_pending_fences: Vec<MetaGroupId>,
-    pub last_fence: u64,
+    pub last_fence_number: u64,
     /// The number of the last fence that each object metadata group (1..n) has committed.
     pub committed_fences: Vec<(MetaGroupId, u64)>,
     /// A random id that changes when the metadata is reset or restored, so that storage nodes can
@@ -117,7 +120,7 @@ pub struct ClusterOverview {
     pub state_mark: Option<StateMark>,
     /// The cluster feature level, which determines the message and storage formats that may be
     /// used.
-    pub level: Level,
+    pub feature_level: Level,
     /// Sequence number of the last scrub request; 0 if there has been none.
     pub last_scrub_request: u64,
     /// Cluster time in milliseconds since the Unix epoch; 0 if never set.
@@ -129,7 +132,7 @@ pub fn cluster_overview(table: &dyn Table) -> Result<ClusterOverview, TableError
     let object_groups: Vec<MetaGroupId> = (1..=splitting::object_group_count(table)?)
         .map(MetaGroupId)
         .collect();
-    let last_fence = Counters::load(table)?.last_fence_number;
+    let last_fence_number = ClusterCounters::load(table)?.last_fence_number;
     let read_last_committed =
         |&group: &MetaGroupId| Ok((group, fences::last_committed_fence(table, group)?));
     let committed_fences = object_groups
@@ -138,37 +141,37 @@ pub fn cluster_overview(table: &dyn Table) -> Result<ClusterOverview, TableError
         .collect::<Result<Vec<_>, TableError>>()?;
     let groups_with_pending_fences = committed_fences
         .iter()
-        .filter(|(_, last_committed)| *last_committed < last_fence)
+        .filter(|(_, last_committed)| *last_committed < last_fence_number)
         .map(|(group, _)| *group)
         .collect();
     let mut leases = Vec::new();
-    for_each_row(table, tag::LEASE_HOLDER, |key, holder: String| {
-        leases.push((LeaseId(parse_key_number(key)?), holder));
+    for_each_row(table, tag::LEASE_HOLDER, |key, holder_name: String| {
+        leases.push((LeaseId(parse_key_number(key)?), holder_name));
         Ok(())
     })?;
-    let cluster = ClusterIdentity::load(table)?.map(|identity| identity.cluster);
+    let cluster_id = ClusterIdentity::load(table)?.map(|identity| identity.cluster);
     let (state_mark, feature_level, scrub_request_number) = (
-        bootstrap_mark::load(table)?,
+        bootstrap_mark::load_mark(table)?,
         cluster_level(table)?,
         last_scrub_request(table)?,
     );
     let time_ms = settings::cluster_time_ms(table)?;
     Ok(ClusterOverview {
-        cluster,
-        index_groups: object_groups,
+        cluster: cluster_id,
+        object_groups,
         leases,
         groups_with_pending_fences,
-        last_fence,
+        last_fence_number,
         committed_fences,
         state_mark,
-        level: feature_level,
+        feature_level,
         last_scrub_request: scrub_request_number,
         time_ms,
     })
 }
 
 pub fn cluster_level(table: &dyn Table) -> Result<Level, TableError> {
-    Ok(rows::get(table, Space::State, &keys::state(tag::LEVEL))?.unwrap_or_default())
+    Ok(rows::get(table, Space::State, &keys::state(tag::FEATURE_LEVEL))?.unwrap_or_default())
 }
 
 pub fn cluster_map(table: &dyn Table) -> Result<Arc<ClusterMap>, TableError> {
@@ -178,8 +181,8 @@ pub fn cluster_map(table: &dyn Table) -> Result<Arc<ClusterMap>, TableError> {
 /// Working state of group 0 while it applies one command to its tables.
 struct ClusterTxn<'a> {
     table: &'a mut dyn TableMut,
-    counters: Counters,
-    awaited_fence: u64,
+    counters: ClusterCounters,
+    awaited_fence_number: u64,
     cluster_feature_level: Level,
     /// Keys of the config entries written since the config version was last incremented.
     changed_keys: BTreeSet<ConfigKey>,
@@ -187,11 +190,11 @@ struct ClusterTxn<'a> {
 
 impl<'a> ClusterTxn<'a> {
     fn load(table: &'a mut dyn TableMut) -> Result<Self, TableError> {
-        let (counters, feature_level) = (Counters::load(table)?, cluster_level(table)?);
+        let (counters, feature_level) = (ClusterCounters::load(table)?, cluster_level(table)?);
         Ok(Self {
             table,
             counters,
-            awaited_fence: 0,
+            awaited_fence_number: 0,
             cluster_feature_level: feature_level,
             changed_keys: BTreeSet::new(),
         })
@@ -200,8 +203,8 @@ impl<'a> ClusterTxn<'a> {
     fn apply_command(&mut self, command: &ClusterCommand) -> Result<ClusterReply, TableError> {
         if let ClusterCommand::Bootstrap {
             cluster,
-            index_groups,
-            root,
+            metadata_group_count: index_groups,
+            root_user: root,
         } = command
         {
             return self.bootstrap(*cluster, *index_groups, root.as_ref());
@@ -226,7 +229,9 @@ impl<'a> ClusterTxn<'a> {
                 nodes::set_node_state(self, *node, *state)
             }
             ClusterCommand::PoisonDisk { disk } => nodes::poison_disk(self, *disk),
-            ClusterCommand::BuildGroups { count } => map::create_placement_groups(self, *count),
+            ClusterCommand::BuildPlacementGroups { count } => {
+                map::create_placement_groups(self, *count)
+            }
             ClusterCommand::CreateBucket {
                 name,
                 owner,
@@ -254,7 +259,7 @@ impl<'a> ClusterTxn<'a> {
             ClusterCommand::CloseBucket { bucket } => buckets::close_for_removal(self, *bucket),
             ClusterCommand::FinishCloseBucket {
                 bucket,
-                round,
+                deletion_attempt: round,
                 is_empty,
             } => buckets::remove_or_reopen(self, *bucket, *round, *is_empty),
             ClusterCommand::PutUser { user } => self.put_user(user),
@@ -273,7 +278,7 @@ impl<'a> ClusterTxn<'a> {
             ClusterCommand::SetStateMark {
                 expected_mark,
                 state_mark,
-            } => bootstrap_mark::set_mark(self, *expected_mark, *state_mark),
+            } => bootstrap_mark::compare_and_swap_mark(self, *expected_mark, *state_mark),
             ClusterCommand::StartBackup { last_known_number } => {
                 backups::start(self, *last_known_number)
             }
@@ -282,40 +287,45 @@ impl<'a> ClusterTxn<'a> {
                 backups::start_full_backup(self, *last_known_number)
             }
             ClusterCommand::FinishSeriesBackup(finished_backup) => {
-                backups::finish_in_series(self, finished_backup)
+                backups::finish_backup_in_series(self, finished_backup)
             }
             ClusterCommand::Scrub => self.request_scrub(),
             ClusterCommand::AdmitNodes { nodes } => growth::admit_nodes(self, nodes),
             ClusterCommand::DrainNode { node } => growth::drain_node(self, *node),
-            ClusterCommand::ReplaceNode { from, to } => growth::replace(self, *from, *to),
+            ClusterCommand::ReplaceNode { from, to } => {
+                growth::start_node_replacement(self, *from, *to)
+            }
             ClusterCommand::RemoveNode { node } => growth::remove(self, *node),
             ClusterCommand::MoveSlots { epoch, moves } => growth::move_slots(self, *epoch, moves),
             ClusterCommand::CloseNodeToWrites { node } => growth::prepare_node_removal(self, *node),
             ClusterCommand::SetRebalanceRate { rate } => growth::set_rebalance_rate(self, rate),
             ClusterCommand::SplitGroup { group } => splitting::start(self, *group),
             ClusterCommand::ReportSplitCopy {
-                group,
-                replica,
+                child_group: group,
+                replica_id: replica,
                 has_copy,
             } => splitting::set_has_copy(self, *group, *replica, *has_copy),
-            ClusterCommand::DivideGroup { group, voters } => {
-                splitting::divide_key_slots(self, *group, voters)
-            }
-            ClusterCommand::SplitDone { group } => splitting::finish(self, *group),
+            ClusterCommand::TransferKeysToChild {
+                child_group: group,
+                voters,
+            } => splitting::divide_key_slots(self, *group, voters),
+            ClusterCommand::SplitDone { child_group: group } => splitting::finish(self, *group),
             ClusterCommand::CancelSplit => splitting::cancel_split(self),
             ClusterCommand::SetSplitThreshold { objects } => {
                 splitting::set_split_threshold(self, *objects)
             }
-            ClusterCommand::MoveGroup { group, from, to } => {
-                moving::start(self, *group, *from, *to)
-            }
+            ClusterCommand::MoveGroup {
+                group,
+                from,
+                destination_replica: to,
+            } => moving::start(self, *group, *from, *to),
             ClusterCommand::GroupLocated {
                 group,
-                replicas,
+                voters: replicas,
                 membership_index,
             } => locations::record_location(self, *group, replicas, *membership_index),
             ClusterCommand::CancelGroupMove => moving::cancel_move(self),
-            ClusterCommand::SpreadGroups { is_enabled } => {
+            ClusterCommand::SetAutoSpread { is_enabled } => {
                 locations::set_auto_spread(self, *is_enabled)
             }
             ClusterCommand::SetToleratedNodeLosses { node_losses } => {
@@ -326,23 +336,23 @@ impl<'a> ClusterTxn<'a> {
 
     fn bootstrap(
         &mut self,
-        cluster: ClusterId,
-        group_count: u16,
+        cluster_id: ClusterId,
+        object_group_count: u16,
         root_user: Option<&User>,
     ) -> Result<ClusterReply, TableError> {
         match ClusterIdentity::load(self.table)? {
-            Some(existing_identity) if existing_identity.cluster == cluster => {
+            Some(existing_identity) if existing_identity.cluster == cluster_id => {
                 return Ok(Ok(ClusterSuccess::Done));
             }
             Some(_) => return Ok(Err(ClusterRejection::WrongBootstrapState)),
             None => {}
         }
-        if !(1..=KEY_SLOTS).contains(&group_count) {
+        if !(1..=KEY_SLOTS).contains(&object_group_count) {
             return Ok(Err(ClusterRejection::InvalidGroupCount));
         }
         let identity = ClusterIdentity {
-            cluster,
-            index_groups: group_count,
+            cluster: cluster_id,
+            initial_object_group_count: object_group_count,
         };
         rows::put(
             self.table,
@@ -351,7 +361,7 @@ impl<'a> ClusterTxn<'a> {
             &identity,
         )?;
         self.append_fence(&Fence::KeySlotOwners(identity.initial_key_slot_owners()))?;
-        self.changed_keys.insert(ConfigKey::Slots);
+        self.changed_keys.insert(ConfigKey::KeySlots);
         if let Some(user) = root_user {
             self.save_user(user)?;
         }
@@ -365,7 +375,12 @@ impl<'a> ClusterTxn<'a> {
         if level > self.cluster_feature_level {
             let was_tracking_entries = self.tracks_config_entries();
             self.cluster_feature_level = level;
-            rows::put(self.table, Space::State, keys::state(tag::LEVEL), &level)?;
+            rows::put(
+                self.table,
+                Space::State,
+                keys::state(tag::FEATURE_LEVEL),
+                &level,
+            )?;
             if self.tracks_config_entries() && !was_tracking_entries {
                 self.init_entry_count()?;
                 buckets::add_all_to_id_index(self)?;
@@ -385,44 +400,44 @@ impl<'a> ClusterTxn<'a> {
         rows::put(
             self.table,
             Space::State,
-            keys::state(tag::SCRUB),
+            keys::state(tag::LAST_SCRUB_REQUEST),
             &request_number,
         )?;
-        Ok(Ok(ClusterSuccess::Scrub(request_number)))
+        Ok(Ok(ClusterSuccess::ScrubRequestNumber(request_number)))
     }
 
-    fn grant_lease(&mut self, holder: &str) -> Result<ClusterReply, TableError> {
-        for previous_lease in self.leases_held_by(holder)? {
+    fn grant_lease(&mut self, holder_name: &str) -> Result<ClusterReply, TableError> {
+        for previous_lease in self.leases_held_by(holder_name)? {
             self.remove_lease(previous_lease)?;
         }
-        self.counters.lease += 1;
-        let lease = LeaseId(self.counters.lease);
-        let key = keys::state_number(tag::LEASE_HOLDER, lease.0);
-        rows::put(self.table, Space::State, key, &holder)?;
-        self.append_fence(&Fence::LeaseGranted(lease))?;
-        Ok(Ok(ClusterSuccess::Lease(lease)))
+        self.counters.last_lease_id += 1;
+        let lease_id = LeaseId(self.counters.last_lease_id);
+        let key = keys::state_with_number(tag::LEASE_HOLDER, lease_id.0);
+        rows::put(self.table, Space::State, key, &holder_name)?;
+        self.append_fence(&Fence::LeaseGranted(lease_id))?;
+        Ok(Ok(ClusterSuccess::Lease(lease_id)))
     }
 
     /// Returns the holder's active leases. An empty holder name matches no lease.
-    fn leases_held_by(&self, holder: &str) -> Result<Vec<LeaseId>, TableError> {
-        let mut leases = Vec::new();
-        if !holder.is_empty() {
+    fn leases_held_by(&self, holder_name: &str) -> Result<Vec<LeaseId>, TableError> {
+        let mut lease_ids = Vec::new();
+        if !holder_name.is_empty() {
             for_each_row(
                 self.table,
                 tag::LEASE_HOLDER,
                 |key, stored_holder: String| {
-                    if stored_holder == holder {
-                        leases.push(LeaseId(parse_key_number(key)?));
+                    if stored_holder == holder_name {
+                        lease_ids.push(LeaseId(parse_key_number(key)?));
                     }
                     Ok(())
                 },
             )?;
         }
-        Ok(leases)
+        Ok(lease_ids)
     }
 
     fn end_lease(&mut self, lease: LeaseId) -> Result<ClusterReply, TableError> {
-        let key = keys::state_number(tag::LEASE_HOLDER, lease.0);
+        let key = keys::state_with_number(tag::LEASE_HOLDER, lease.0);
         if self.table.get(Space::State, &key)?.is_none() {
             return Ok(Err(ClusterRejection::NoSuchLease));
         }
@@ -433,7 +448,7 @@ impl<'a> ClusterTxn<'a> {
     fn remove_lease(&mut self, lease: LeaseId) -> Result<(), TableError> {
         self.table.remove(
             Space::State,
-            &keys::state_number(tag::LEASE_HOLDER, lease.0),
+            &keys::state_with_number(tag::LEASE_HOLDER, lease.0),
         );
         self.append_fence(&Fence::LeaseEnded(lease))
     }
@@ -441,53 +456,62 @@ impl<'a> ClusterTxn<'a> {
     /// Increments the config version after a config change, and sends the new version to every
     /// group in a fence.
     fn bump_config_version(&mut self) -> Result<(), TableError> {
-        self.counters.config.0 += 1;
+        self.counters.config_version.0 += 1;
         self.log_changed_entries()?;
-        self.append_fence(&Fence::Config(self.counters.config))
+        self.append_fence(&Fence::Config(self.counters.config_version))
     }
 
     /// Appends a fence. The command's reply is held back until all groups have committed the fence.
     fn append_fence(&mut self, fence: &Fence) -> Result<(), TableError> {
         self.counters.last_fence_number += 1;
-        self.awaited_fence = self.counters.last_fence_number;
+        self.awaited_fence_number = self.counters.last_fence_number;
         rows::put(
             self.table,
             Space::State,
-            keys::state_number(tag::FENCE, self.counters.last_fence_number),
+            keys::state_with_number(tag::FENCE, self.counters.last_fence_number),
             fence,
         )
     }
 
     /// Records a reply for deduplication. Evicts the oldest reply if more than
     /// `RECORDED_REPLIES_MAX` are stored.
-    fn record_reply(&mut self, id: CommandId, outcome: &ClusterOutcome) -> Result<(), TableError> {
+    fn record_reply(
+        &mut self,
+        command_id: CommandId,
+        outcome: &ClusterOutcome,
+    ) -> Result<(), TableError> {
         let reply_number = self.counters.recorded_reply_count;
         self.counters.recorded_reply_count += 1;
-        rows::put(self.table, Space::Replies, keys::command(id), outcome)?;
+        rows::put(
+            self.table,
+            Space::Replies,
+            keys::command(command_id),
+            outcome,
+        )?;
         self.table.put(
             Space::State,
-            keys::state_number(tag::REPLY_ORDER, reply_number),
-            keys::command(id),
+            keys::state_with_number(tag::REPLY_ORDER, reply_number),
+            keys::command(command_id),
         );
         if let Some(oldest_number) = reply_number.checked_sub(RECORDED_REPLIES_MAX) {
-            let key = keys::state_number(tag::REPLY_ORDER, oldest_number);
-            if let Some(evicted_key) = self.table.get(Space::State, &key)? {
-                self.table.remove(Space::Replies, &evicted_key);
+            let order_key = keys::state_with_number(tag::REPLY_ORDER, oldest_number);
+            if let Some(evicted_reply_key) = self.table.get(Space::State, &order_key)? {
+                self.table.remove(Space::Replies, &evicted_reply_key);
             }
-            self.table.remove(Space::State, &key);
+            self.table.remove(Space::State, &order_key);
         }
         Ok(())
     }
 }
 
 fn last_scrub_request(table: &dyn Table) -> Result<u64, TableError> {
-    Ok(rows::get(table, Space::State, &keys::state(tag::SCRUB))?.unwrap_or(0))
+    Ok(rows::get(table, Space::State, &keys::state(tag::LAST_SCRUB_REQUEST))?.unwrap_or(0))
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 struct ClusterIdentity {
     cluster: ClusterId,
-    index_groups: u16,
+    initial_object_group_count: u16,
 }
 
 impl ClusterIdentity {
@@ -498,23 +522,23 @@ impl ClusterIdentity {
     /// to groups.
     fn initial_key_slot_owners(&self) -> Vec<MetaGroupId> {
         (0..KEY_SLOTS)
-            .map(|slot| MetaGroupId(slot % self.index_groups + 1))
+            .map(|slot| MetaGroupId(slot % self.initial_object_group_count + 1))
             .collect()
     }
 }
 
 /// The last value allocated from each sequence.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-struct Counters {
-    config: ConfigVersion,
-    bucket: u64,
-    lease: u64,
+struct ClusterCounters {
+    config_version: ConfigVersion,
+    last_bucket_id: u64,
+    last_lease_id: u64,
     last_fence_number: u64,
     last_bucket_closing_round: u64,
     recorded_reply_count: u64,
 }
 
-impl Counters {
+impl ClusterCounters {
     fn load(table: &dyn Table) -> Result<Self, TableError> {
         Ok(rows::get(table, Space::State, &keys::state(tag::COUNTERS))?.unwrap_or_default())
     }

@@ -1,55 +1,57 @@
 //! Tracks the move of a metadata group from one replica to another. Only one group moves at a time,
 //! and a group cannot move while it is being split.
 
-use super::locations::{locations, save};
+use super::locations::{load_locations, save_locations};
 use super::{ClusterTxn, splitting};
 use crate::table::TableError;
-use tenfour_metadata_client::api::cluster::{ClusterRejection, ClusterReply, GroupMove, Location};
+use tenfour_metadata_client::api::cluster::{
+    ClusterRejection, ClusterReply, GroupLocation, GroupMove,
+};
 use tenfour_types::MetaGroupId;
 
 pub(super) fn start(
     txn: &mut ClusterTxn<'_>,
-    group: MetaGroupId,
-    source_replica: u64,
-    destination_replica: u64,
+    group_id: MetaGroupId,
+    source_replica_id: u64,
+    destination_replica_id: u64,
 ) -> Result<ClusterReply, TableError> {
-    let mut locations = locations(txn.table)?.unwrap_or_default();
+    let mut locations = load_locations(txn.table)?.unwrap_or_default();
     if let Some(current_move) = &locations.current_move {
         return Ok(Err(ClusterRejection::MoveInProgress(current_move.group)));
     }
     // A group cannot move during a split, because the child starts on its parent's replicas.
-    if let Some(split) = splitting::splits(txn.table)?.current
-        && [split.parent, split.child].contains(&group)
+    if let Some(split) = splitting::load_splits(txn.table)?.current
+        && [split.parent, split.child].contains(&group_id)
     {
         return Ok(Err(ClusterRejection::SplitInProgress(split.parent)));
     }
-    let can_move = |location: &Location| {
-        location.replicas.contains(&source_replica)
-            && !location.replicas.contains(&destination_replica)
+    let can_move = |location: &GroupLocation| {
+        location.replicas.contains(&source_replica_id)
+            && !location.replicas.contains(&destination_replica_id)
     };
-    let group_exists = (1..=splitting::object_group_count(txn.table)?).contains(&group.0);
+    let group_exists = (1..=splitting::object_group_count(txn.table)?).contains(&group_id.0);
     if !group_exists
-        || source_replica == destination_replica
-        || !locations.groups.get(&group).is_none_or(can_move)
+        || source_replica_id == destination_replica_id
+        || !locations.groups.get(&group_id).is_none_or(can_move)
     {
-        return Ok(Err(ClusterRejection::CannotMove(group)));
+        return Ok(Err(ClusterRejection::CannotMove(group_id)));
     }
     locations.current_move = Some(GroupMove {
-        group,
-        from: source_replica,
-        to: destination_replica,
+        group: group_id,
+        from: source_replica_id,
+        destination_replica: destination_replica_id,
         is_cancelled: false,
     });
-    save(txn, &locations)
+    save_locations(txn, &locations)
 }
 
 /// Marks the move in progress as cancelled. The move ends the next time that the group's voters are
 /// recorded in its location.
 pub(super) fn cancel_move(txn: &mut ClusterTxn<'_>) -> Result<ClusterReply, TableError> {
-    let mut locations = locations(txn.table)?.unwrap_or_default();
+    let mut locations = load_locations(txn.table)?.unwrap_or_default();
     let Some(current_move) = &mut locations.current_move else {
         return Ok(Err(ClusterRejection::NoMoveToCancel));
     };
     current_move.is_cancelled = true;
-    save(txn, &locations)
+    save_locations(txn, &locations)
 }

@@ -1,6 +1,6 @@
 //! Registration and state changes of nodes and their disks.
 
-use super::map::{load, publish, replan_placement_groups, supports_gradual_moves};
+use super::map::{load, publish_map, replan_placement_groups, supports_gradual_moves};
 use super::{ClusterTxn, growth, replaced};
 use crate::table::TableError;
 use tenfour_metadata_client::api::cluster::{ClusterRejection, ClusterReply};
@@ -32,7 +32,7 @@ pub(super) fn register(
         state: NodeState::Up,
     });
     let mut needs_rebalance = node.rack != rack;
-    let mut new_disks = Vec::new();
+    let mut new_disk_ids = Vec::new();
     node.endpoints = endpoints.to_vec();
     rack.clone_into(&mut node.rack);
     if node.state == NodeState::Down {
@@ -40,7 +40,7 @@ pub(super) fn register(
     }
     for &(disk_id, weight) in disks {
         let disk = map.disks.entry(disk_id).or_insert_with(|| {
-            new_disks.push(disk_id);
+            new_disk_ids.push(disk_id);
             let state = if admits_new_disks_immediately {
                 DiskState::Up
             } else {
@@ -59,22 +59,25 @@ pub(super) fn register(
             disk.weight = weight.max(1);
         }
     }
-    needs_rebalance |= !new_disks.is_empty();
-    for (lost_disk, replacement_disk) in replaced::find_replacements(txn.table, &new_disks)? {
+    needs_rebalance |= !new_disk_ids.is_empty();
+    for (lost_disk, replacement_disk) in replaced::find_replacements(txn.table, &new_disk_ids)? {
         // If the lost disk was draining or held (awaiting admission), its replacement inherits that
         // state. Otherwise the replacement is admitted immediately.
-        let state = match map.disks.get(&lost_disk).map(|disk| disk.state) {
+        let replacement_state = match map.disks.get(&lost_disk).map(|disk| disk.state) {
             Some(state @ (DiskState::Draining | DiskState::Held)) => state,
             _ => DiskState::Up,
         };
-        for (disk_id, state) in [(replacement_disk, state), (lost_disk, DiskState::Poisoned)] {
+        for (disk_id, replacement_state) in [
+            (replacement_disk, replacement_state),
+            (lost_disk, DiskState::Poisoned),
+        ] {
             if let Some(disk) = map.disks.get_mut(&disk_id) {
-                disk.state = state;
+                disk.state = replacement_state;
             }
         }
     }
     map.groups = replan_placement_groups(txn, &map, needs_rebalance)?;
-    publish(txn, &old_map, map)
+    publish_map(txn, &old_map, map)
 }
 
 pub(super) fn set_node_state(
@@ -90,7 +93,7 @@ pub(super) fn set_node_state(
     let previous_state = std::mem::replace(&mut node.state, state);
     let is_back_in_service = previous_state == NodeState::Out && state != NodeState::Out;
     map.groups = if is_back_in_service && supports_gradual_moves(txn)? {
-        growth::reopen_nodes(txn, &old_map, &[node_id])?;
+        growth::allow_commits_to_nodes(txn, &old_map, &[node_id])?;
         move_slots_back_to_node(&map, node_id)
     } else {
         replan_placement_groups(
@@ -99,7 +102,7 @@ pub(super) fn set_node_state(
             previous_state != state && (is_back_in_service || state == NodeState::Out),
         )?
     };
-    publish(txn, &old_map, map)
+    publish_map(txn, &old_map, map)
 }
 
 pub(super) fn poison_disk(
@@ -113,5 +116,5 @@ pub(super) fn poison_disk(
     };
     disk.state = DiskState::Poisoned;
     map.groups = replan_placement_groups(txn, &map, true)?;
-    publish(txn, &old_map, map)
+    publish_map(txn, &old_map, map)
 }

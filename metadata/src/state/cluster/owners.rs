@@ -14,7 +14,7 @@ use tenfour_types::limits::{
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(super) struct OwnerUsage {
-    pub(super) buckets: u64,
+    pub(super) bucket_count: u64,
     /// Total size of the buckets' settings. The first `BUCKET_SETTINGS_EXEMPT_BYTES` of each
     /// bucket's settings do not count.
     settings_bytes: u64,
@@ -23,7 +23,7 @@ pub(super) struct OwnerUsage {
 impl OwnerUsage {
     pub(super) fn for_bucket(settings: &BucketSettings) -> Self {
         Self {
-            buckets: 1,
+            bucket_count: 1,
             settings_bytes: settings
                 .size_limited_bytes()
                 .saturating_sub(BUCKET_SETTINGS_EXEMPT_BYTES) as u64,
@@ -31,11 +31,14 @@ impl OwnerUsage {
     }
 }
 
-pub(super) fn usage(table: &dyn Table, owner: &str) -> Result<OwnerUsage, TableError> {
+pub(super) fn load_owner_usage(
+    table: &dyn Table,
+    owner_access_key: &str,
+) -> Result<OwnerUsage, TableError> {
     Ok(rows::get(
         table,
         Space::State,
-        &keys::state_text(tag::OWNER_USAGE, owner),
+        &keys::state_with_text(tag::OWNER_USAGE, owner_access_key),
     )?
     .unwrap_or_default())
 }
@@ -45,21 +48,25 @@ pub(super) fn usage(table: &dyn Table, owner: &str) -> Result<OwnerUsage, TableE
 /// count.
 pub(super) fn check_settings_limit(
     table: &dyn Table,
-    owner: &str,
+    owner_access_key: &str,
     old_usage: OwnerUsage,
     new_usage: OwnerUsage,
 ) -> Result<Result<(), ClusterRejection>, TableError> {
     if new_usage.settings_bytes <= old_usage.settings_bytes {
         return Ok(Ok(()));
     }
-    let user: Option<User> = rows::get(table, Space::State, &keys::state_text(tag::USER, owner))?;
+    let user: Option<User> = rows::get(
+        table,
+        Space::State,
+        &keys::state_with_text(tag::USER, owner_access_key),
+    )?;
     let is_root = user.is_some_and(|user| user.root);
     let limit_bytes = if is_root {
         ROOT_SETTINGS_BYTES_MAX
     } else {
         OWNER_SETTINGS_BYTES_MAX
     };
-    let is_within_limit = usage(table, owner)?.settings_bytes
+    let is_within_limit = load_owner_usage(table, owner_access_key)?.settings_bytes
         + (new_usage.settings_bytes - old_usage.settings_bytes)
         <= limit_bytes;
     Ok(if is_within_limit {
@@ -69,10 +76,10 @@ pub(super) fn check_settings_limit(
     })
 }
 
-/// Records that the usage of one bucket of `owner` changed from `old_usage` to `new_usage`.
+/// Records that the usage of one bucket of `owner_access_key` changed from `old_usage` to `new_usage`.
 pub(super) fn update_owner_usage(
     txn: &mut ClusterTxn<'_>,
-    owner: &str,
+    owner_access_key: &str,
     old_usage: OwnerUsage,
     new_usage: OwnerUsage,
 ) -> Result<(), TableError> {
@@ -80,18 +87,18 @@ pub(super) fn update_owner_usage(
         return Ok(());
     }
     let OwnerUsage {
-        buckets,
+        bucket_count: buckets,
         settings_bytes,
-    } = usage(txn.table, owner)?;
-    let usage = OwnerUsage {
-        buckets: (buckets + new_usage.buckets).saturating_sub(old_usage.buckets),
+    } = load_owner_usage(txn.table, owner_access_key)?;
+    let new_total_usage = OwnerUsage {
+        bucket_count: (buckets + new_usage.bucket_count).saturating_sub(old_usage.bucket_count),
         settings_bytes: (settings_bytes + new_usage.settings_bytes)
             .saturating_sub(old_usage.settings_bytes),
     };
-    let key = keys::state_text(tag::OWNER_USAGE, owner);
-    if usage == OwnerUsage::default() {
+    let key = keys::state_with_text(tag::OWNER_USAGE, owner_access_key);
+    if new_total_usage == OwnerUsage::default() {
         txn.table.remove(Space::State, &key);
         return Ok(());
     }
-    rows::put(txn.table, Space::State, key, &usage)
+    rows::put(txn.table, Space::State, key, &new_total_usage)
 }

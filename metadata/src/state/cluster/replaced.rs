@@ -27,15 +27,15 @@ pub(super) fn assign_replacement_id(
         return Ok(Err(ClusterRejection::UnknownOrForeignDisk(lost_disk)));
     }
     let mut newest_disk_in_chain = lost_disk;
-    while let Some(next_id) = rows::get::<DiskId>(
+    while let Some(replacement_id) = rows::get::<DiskId>(
         txn.table,
         Space::State,
         &keys::replaced_disk(newest_disk_in_chain),
     )? {
-        if !map.disks.contains_key(&next_id) {
-            return Ok(Ok(ClusterSuccess::Disk(next_id)));
+        if !map.disks.contains_key(&replacement_id) {
+            return Ok(Ok(ClusterSuccess::Disk(replacement_id)));
         }
-        newest_disk_in_chain = next_id;
+        newest_disk_in_chain = replacement_id;
     }
     let mut next_id = FIRST_REPLACEMENT_DISK_ID;
     for_each_row(txn.table, tag::REPLACED_DISK, |_, assigned_id: DiskId| {
@@ -54,24 +54,24 @@ pub(super) fn assign_replacement_id(
     Ok(Ok(ClusterSuccess::Disk(next_id)))
 }
 
-/// Returns `(lost, replacement)` for each of `new_disks` that replaces a lost disk.
+/// Returns `(lost, replacement)` for each of `new_disk_ids` that replaces a lost disk.
 pub(super) fn find_replacements(
     table: &dyn Table,
-    new_disks: &[DiskId],
+    new_disk_ids: &[DiskId],
 ) -> Result<Vec<(DiskId, DiskId)>, TableError> {
     let mut replacements = Vec::new();
-    if new_disks.is_empty() {
+    if new_disk_ids.is_empty() {
         return Ok(replacements);
     }
-    for_each_row(table, tag::REPLACED_DISK, |key, replacement: DiskId| {
+    for_each_row(table, tag::REPLACED_DISK, |key, replacement_id: DiskId| {
         let lost_id = key
             .get(1..)
             .and_then(|bytes| bytes.try_into().ok())
             .map(u32::from_be_bytes);
         let lost_id =
             lost_id.ok_or_else(|| TableError::Corrupt("invalid key of a replaced disk".into()))?;
-        if new_disks.contains(&replacement) {
-            replacements.push((DiskId(lost_id), replacement));
+        if new_disk_ids.contains(&replacement_id) {
+            replacements.push((DiskId(lost_id), replacement_id));
         }
         Ok(())
     })?;

@@ -42,26 +42,27 @@ pub fn prepare_restored_state(
     backup: Option<BackupInfo>,
     now_s: u64,
 ) -> Result<(), TableError> {
-    let skip_ahead = |number: u64| (number + ID_GAP).max(now_s.saturating_mul(IDS_PER_SECOND_MAX));
-    let mut stored_backups = backups::backups(table)?;
-    stored_backups.last_started = stored_backups
-        .last_started
+    let skip_ahead =
+        |counter: u64| (counter + ID_GAP).max(now_s.saturating_mul(IDS_PER_SECOND_MAX));
+    let mut stored_backups = backups::load_backups(table)?;
+    stored_backups.last_started_number = stored_backups
+        .last_started_number
         .max(used_ids.highest_backup_number);
     if let Some(backup) = backup {
-        stored_backups.last_started = stored_backups.last_started.max(backup.number);
+        stored_backups.last_started_number = stored_backups.last_started_number.max(backup.number);
         stored_backups
             .retained
             .retain(|retained_backup| retained_backup.number < backup.number);
         stored_backups.retained.push(backup);
     } else {
-        stored_backups.last_started += BACKUP_NUMBER_GAP;
+        stored_backups.last_started_number += BACKUP_NUMBER_GAP;
     }
-    backups::save(table, &stored_backups)?;
+    backups::save_backups(table, &stored_backups)?;
     rows::put(
         table,
         Space::State,
         keys::state(tag::LAST_BACKUP_BEFORE_RESTORE),
-        &stored_backups.last_started,
+        &stored_backups.last_started_number,
     )?;
 
     // Remove the state mark (a random id that identifies this instance of the metadata), so that
@@ -69,30 +70,30 @@ pub fn prepare_restored_state(
     // metadata until an operator confirms that it is correct.
     table.remove(Space::State, &keys::state(tag::STATE_MARK));
     let mut txn = ClusterTxn::load(table)?;
-    let mut leases = Vec::new();
+    let mut lease_ids = Vec::new();
     for_each_row(txn.table, tag::LEASE_HOLDER, |key, _: String| {
-        leases.push(LeaseId(parse_key_number(key)?));
+        lease_ids.push(LeaseId(parse_key_number(key)?));
         Ok(())
     })?;
-    for lease in leases {
-        txn.remove_lease(lease)?;
+    for lease_id in lease_ids {
+        txn.remove_lease(lease_id)?;
     }
     // Cancel any metadata group split that is still in its copying phase, because its copies were
     // lost with the replicas. Ignore a rejection, which only means that there is no such split.
     let _cancel_reply = splitting::cancel_split(&mut txn)?;
-    locations::reset(&mut txn);
-    let lease_counter = txn.counters.lease.max(used_ids.lease.0) + LEASE_ID_GAP;
-    txn.counters.lease = lease_counter.max(now_s.saturating_mul(IDS_PER_SECOND_MAX));
-    txn.counters.bucket = skip_ahead(txn.counters.bucket);
+    locations::clear_locations(&mut txn);
+    let lease_counter = txn.counters.last_lease_id.max(used_ids.highest_lease_id.0) + LEASE_ID_GAP;
+    txn.counters.last_lease_id = lease_counter.max(now_s.saturating_mul(IDS_PER_SECOND_MAX));
+    txn.counters.last_bucket_id = skip_ahead(txn.counters.last_bucket_id);
     txn.counters.last_bucket_closing_round = skip_ahead(txn.counters.last_bucket_closing_round);
-    txn.counters.config.0 = skip_ahead(txn.counters.config.0);
+    txn.counters.config_version.0 = skip_ahead(txn.counters.config_version.0);
     txn.bump_config_version()?;
     // Nodes remember the number of the last scrub request that they served, so skip past it.
     let scrub_request_number = skip_ahead(last_scrub_request(txn.table)?);
     rows::put(
         txn.table,
         Space::State,
-        keys::state(tag::SCRUB),
+        keys::state(tag::LAST_SCRUB_REQUEST),
         &scrub_request_number,
     )?;
     record_disk_replacements(&mut txn, &used_ids.disks)?;
@@ -101,7 +102,7 @@ pub fn prepare_restored_state(
     txn.append_fence(&tenfour_metadata_client::api::index::Fence::Epoch(
         map.epoch,
     ))?;
-    rows::put(txn.table, Space::State, keys::state(tag::MAP), &map)?;
+    rows::put(txn.table, Space::State, keys::state(tag::CLUSTER_MAP), &map)?;
     let counters = txn.counters;
     counters.save(txn.table)
 }
@@ -118,13 +119,13 @@ fn record_disk_replacements(
 ) -> Result<(), TableError> {
     let map = map::load(txn.table)?;
     let present_ids: BTreeSet<DiskId> = present_disks.iter().map(|(_, disk)| *disk).collect();
-    let nodes: BTreeSet<NodeId> = present_disks.iter().map(|(node, _)| *node).collect();
+    let node_ids: BTreeSet<NodeId> = present_disks.iter().map(|(node, _)| *node).collect();
     let disks_in_map: Vec<DiskId> = map.disks.keys().copied().collect();
     let replaced_disks: BTreeSet<DiskId> = replaced::find_replacements(txn.table, &disks_in_map)?
         .into_iter()
         .map(|(lost_disk, _)| lost_disk)
         .collect();
-    for node in nodes {
+    for node in node_ids {
         let is_missing = |id: &DiskId| !present_ids.contains(id) && !replaced_disks.contains(id);
         let is_missing_on_node = |id: &DiskId| map.node_of(*id) == Some(node) && is_missing(id);
         let lost_disks: Vec<DiskId> = map
@@ -139,12 +140,12 @@ fn record_disk_replacements(
             .iter()
             .filter(|(node_id, id)| *node_id == node && is_new(id));
         let new_disks: Vec<DiskId> = new_disks.map(|(_, id)| *id).collect();
-        if let ([lost_disk], [replacement]) = (&lost_disks[..], &new_disks[..]) {
+        if let ([lost_disk], [replacement_disk]) = (&lost_disks[..], &new_disks[..]) {
             rows::put(
                 txn.table,
                 Space::State,
                 keys::replaced_disk(*lost_disk),
-                replacement,
+                replacement_disk,
             )?;
         }
     }

@@ -18,43 +18,46 @@ use tenfour_types::{BucketId, Versioning};
 /// its check does not count commands in flight.
 const UNPAGED_CONFIG_BYTES_MAX: usize = MESSAGE_BYTES_MAX / 8 * 7;
 
-pub(super) fn load(table: &dyn Table, bucket: BucketId) -> Result<BucketSettings, TableError> {
+pub(super) fn load_settings(
+    table: &dyn Table,
+    bucket_id: BucketId,
+) -> Result<BucketSettings, TableError> {
     Ok(rows::get(
         table,
         Space::State,
-        &keys::state_number(tag::SETTINGS, bucket.0),
+        &keys::state_with_number(tag::BUCKET_SETTINGS, bucket_id.0),
     )?
     .unwrap_or_default())
 }
 
 /// Stores a bucket's settings. If the settings are the defaults, the row is removed instead.
-pub(super) fn save(
+pub(super) fn save_settings(
     txn: &mut ClusterTxn<'_>,
-    bucket: BucketId,
+    bucket_id: BucketId,
     settings: &BucketSettings,
 ) -> Result<(), TableError> {
     let row = Some(settings).filter(|settings| **settings != BucketSettings::default());
-    txn.set_entry(ConfigKey::Settings(bucket), row)
+    txn.set_entry(ConfigKey::Settings(bucket_id), row)
 }
 
-/// Checks whether a bucket of `owner` may change from `old_settings` to `new_settings`.
+/// Checks whether a bucket of `owner_access_key` may change from `old_settings` to `new_settings`.
 /// `old_settings` is `None` for a new bucket.
-pub(super) fn check(
+pub(super) fn check_settings_change(
     txn: &ClusterTxn<'_>,
-    owner: &str,
+    owner_access_key: &str,
     old_settings: Option<&BucketSettings>,
     new_settings: &BucketSettings,
 ) -> Result<Result<(), ClusterRejection>, TableError> {
     if !txn.tracks_config_entries()
         && total_document_bytes(new_settings) > LEGACY_BUCKET_SETTINGS_BYTES_MAX
     {
-        return Ok(Err(ClusterRejection::SettingTooLong));
+        return Ok(Err(ClusterRejection::ConfigTooLarge));
     }
     if new_settings.object_lock.is_some() && new_settings.versioning != Versioning::Enabled {
         return Ok(Err(ClusterRejection::VersioningOff));
     }
     if !txn.tracks_config_entries() {
-        let is_within_limit = fits_in_message(
+        let is_within_limit = config_fits_in_message(
             txn.table,
             total_document_bytes(new_settings)
                 .saturating_sub(old_settings.map_or(0, total_document_bytes)),
@@ -62,7 +65,7 @@ pub(super) fn check(
         return Ok(if is_within_limit {
             Ok(())
         } else {
-            Err(ClusterRejection::SettingTooLong)
+            Err(ClusterRejection::ConfigTooLarge)
         });
     }
     if new_settings.size_limited_bytes() > BUCKET_SETTINGS_BYTES_MAX {
@@ -70,7 +73,7 @@ pub(super) fn check(
     }
     owners::check_settings_limit(
         txn.table,
-        owner,
+        owner_access_key,
         old_settings.map(OwnerUsage::for_bucket).unwrap_or_default(),
         OwnerUsage::for_bucket(new_settings),
     )
@@ -85,13 +88,16 @@ fn total_document_bytes(settings: &BucketSettings) -> usize {
 }
 
 /// Whether all buckets and users still fit into one message after growing by `added_bytes`.
-pub(super) fn fits_in_message(table: &dyn Table, added_bytes: usize) -> Result<bool, TableError> {
+pub(super) fn config_fits_in_message(
+    table: &dyn Table,
+    added_bytes: usize,
+) -> Result<bool, TableError> {
     if added_bytes == 0 {
         return Ok(true);
     }
     let mut total_bytes = added_bytes;
     for tag in [
-        tag::SETTINGS,
+        tag::BUCKET_SETTINGS,
         tag::BUCKET_NAME,
         tag::USER,
         tag::IDENTITY_DOCUMENT,
@@ -107,42 +113,44 @@ pub(super) fn fits_in_message(table: &dyn Table, added_bytes: usize) -> Result<b
 /// Changes the settings of an existing bucket.
 pub(super) fn apply_settings_change(
     txn: &mut ClusterTxn<'_>,
-    bucket: BucketId,
-    owner: &str,
+    bucket_id: BucketId,
+    owner_access_key: &str,
     change: &BucketChange,
 ) -> Result<ClusterReply, TableError> {
-    let old_settings = load(txn.table, bucket)?;
-    let mut settings = old_settings.clone();
+    let old_settings = load_settings(txn.table, bucket_id)?;
+    let mut new_settings = old_settings.clone();
     match change {
         // Once versioning has been enabled, it can only be suspended.
         BucketChange::Versioning(Versioning::Off) if old_settings.versioning != Versioning::Off => {
-            settings.versioning = Versioning::Suspended;
+            new_settings.versioning = Versioning::Suspended;
         }
-        BucketChange::Versioning(versioning) => settings.versioning = *versioning,
-        BucketChange::ObjectLock(object_lock) => settings.object_lock = Some(*object_lock),
-        BucketChange::Document { name, text: None } => drop(settings.documents.remove(name)),
+        BucketChange::Versioning(versioning) => new_settings.versioning = *versioning,
+        BucketChange::ObjectLock(object_lock) => new_settings.object_lock = Some(*object_lock),
+        BucketChange::Document { name, text: None } => drop(new_settings.documents.remove(name)),
         BucketChange::Document {
             name,
             text: Some(text),
         } => {
-            settings.documents.insert(name.clone(), text.clone());
+            new_settings.documents.insert(name.clone(), text.clone());
         }
     }
-    if old_settings.object_lock.is_some() && settings.versioning != Versioning::Enabled {
+    if old_settings.object_lock.is_some() && new_settings.versioning != Versioning::Enabled {
         return Ok(Err(ClusterRejection::CannotSuspendVersioning));
     }
-    if let Err(error) = check(txn, owner, Some(&old_settings), &settings)? {
+    if let Err(error) =
+        check_settings_change(txn, owner_access_key, Some(&old_settings), &new_settings)?
+    {
         return Ok(Err(error));
     }
-    if settings == old_settings {
+    if new_settings == old_settings {
         txn.wait_for_all_fences();
     } else {
-        save(txn, bucket, &settings)?;
+        save_settings(txn, bucket_id, &new_settings)?;
         owners::update_owner_usage(
             txn,
-            owner,
+            owner_access_key,
             OwnerUsage::for_bucket(&old_settings),
-            OwnerUsage::for_bucket(&settings),
+            OwnerUsage::for_bucket(&new_settings),
         )?;
         txn.bump_config_version()?;
     }

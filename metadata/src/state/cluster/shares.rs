@@ -15,41 +15,41 @@ use tenfour_types::{BucketId, MetaGroupId};
 /// happened since `base_revision`.
 pub(super) fn distribute_quota(
     txn: &mut ClusterTxn<'_>,
-    bucket: BucketId,
+    bucket_id: BucketId,
     base_revision: u64,
     shares: &[(MetaGroupId, QuotaShare)],
 ) -> Result<ClusterReply, TableError> {
-    let key = keys::state_number(tag::QUOTA_SHARES_REVISION, bucket.0);
-    let stored_revision: u64 = rows::get(txn.table, Space::State, &key)?.unwrap_or(0);
+    let revision_key = keys::state_with_number(tag::QUOTA_SHARES_REVISION, bucket_id.0);
+    let stored_revision: u64 = rows::get(txn.table, Space::State, &revision_key)?.unwrap_or(0);
     // A revision later than the stored one is accepted, because after a restore from a backup the
     // other groups may be ahead of group 0.
     //
     // After a split, every group must get a share. A caller that is unaware of the split would
     // otherwise leave the new group without a limit.
-    let (total_groups, has_any_group_split) = (
+    let (object_group_count, has_any_group_split) = (
         splitting::object_group_count(txn.table)?,
         splitting::any_group_was_split(txn.table)?,
     );
     let has_share = |group| shares.iter().any(|(share_group, _)| *share_group == group);
     if base_revision < stored_revision
-        || (has_any_group_split && !(1..=total_groups).map(MetaGroupId).all(has_share))
+        || (has_any_group_split && !(1..=object_group_count).map(MetaGroupId).all(has_share))
     {
         return Ok(Err(ClusterRejection::QuotaChanged));
     }
-    let base_revision = base_revision.saturating_add(1);
-    rows::put(txn.table, Space::State, key, &base_revision)?;
+    let new_revision = base_revision.saturating_add(1);
+    rows::put(txn.table, Space::State, revision_key, &new_revision)?;
     txn.append_fence(&Fence::QuotaShares {
-        bucket,
-        revision: base_revision,
+        bucket: bucket_id,
+        revision: new_revision,
         shares: shares.to_vec(),
     })?;
     Ok(Ok(ClusterSuccess::Done))
 }
 
 /// Deletes the quota distribution revision of a removed bucket.
-pub(super) fn remove(txn: &mut ClusterTxn<'_>, bucket: BucketId) {
+pub(super) fn remove_revision(txn: &mut ClusterTxn<'_>, bucket_id: BucketId) {
     txn.table.remove(
         Space::State,
-        &keys::state_number(tag::QUOTA_SHARES_REVISION, bucket.0),
+        &keys::state_with_number(tag::QUOTA_SHARES_REVISION, bucket_id.0),
     );
 }

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use tenfour_metadata_client::api::cluster::{
     ClusterRejection, ClusterReply, ClusterSuccess, ConfigKey, METADATA_GROUPS_MAX,
-    SPLIT_THRESHOLD_OBJECTS_DEFAULT, Split, SplitHistory, SplitPhase, Splits,
+    SPLIT_THRESHOLD_OBJECTS_DEFAULT, Split, SplitHistory, SplitPhase, SplitStatus,
 };
 use tenfour_metadata_client::api::index::Fence;
 use tenfour_types::level::SPLIT_SHARES_LEVEL;
@@ -37,18 +37,20 @@ struct SplitRow {
     /// Replicas whose copy of the parent group has caught up, and keeps applying the parent's log.
     replicas_with_copy: BTreeSet<u64>,
     /// Number of the fence that divided the keys between parent and child; `None` until then.
-    split_fence: Option<u64>,
+    split_fence_number: Option<u64>,
 }
 
-fn slot_assignment(table: &dyn Table) -> Result<KeySlotAssignment, TableError> {
-    if let Some(assignment) = rows::get(table, Space::State, &keys::state(tag::SLOT_ASSIGNMENT))? {
+fn load_slot_assignment(table: &dyn Table) -> Result<KeySlotAssignment, TableError> {
+    if let Some(assignment) =
+        rows::get(table, Space::State, &keys::state(tag::KEY_SLOT_ASSIGNMENT))?
+    {
         return Ok(assignment);
     }
-    let slots = ClusterIdentity::load(table)?
+    let group_by_key_slot = ClusterIdentity::load(table)?
         .map(|identity| identity.initial_key_slot_owners())
         .unwrap_or_default();
     Ok(KeySlotAssignment {
-        group_by_key_slot: slots,
+        group_by_key_slot,
         split_history: SplitHistory::default(),
     })
 }
@@ -58,34 +60,43 @@ pub(super) fn key_slot_owners_and_split_history(
     table: &dyn Table,
 ) -> Result<(Vec<MetaGroupId>, SplitHistory), TableError> {
     let KeySlotAssignment {
-        group_by_key_slot: slots,
-        split_history: grouping,
-    } = slot_assignment(table)?;
-    Ok((slots, grouping))
+        group_by_key_slot,
+        split_history,
+    } = load_slot_assignment(table)?;
+    Ok((group_by_key_slot, split_history))
 }
 
 /// Returns the number of metadata groups other than group 0. They are numbered from 1 without gaps.
 pub(super) fn object_group_count(table: &dyn Table) -> Result<u16, TableError> {
-    let initial_count = ClusterIdentity::load(table)?.map_or(0, |identity| identity.index_groups);
-    Ok(initial_count + slot_assignment(table)?.split_history.parents.len() as u16)
+    let initial_count =
+        ClusterIdentity::load(table)?.map_or(0, |identity| identity.initial_object_group_count);
+    Ok(initial_count + load_slot_assignment(table)?.split_history.parents.len() as u16)
 }
 
 /// Whether any group has ever been split.
 pub(super) fn any_group_was_split(table: &dyn Table) -> Result<bool, TableError> {
-    Ok(!slot_assignment(table)?.split_history.parents.is_empty())
+    Ok(!load_slot_assignment(table)?
+        .split_history
+        .parents
+        .is_empty())
 }
 
 fn current_split(table: &dyn Table) -> Result<Option<SplitRow>, TableError> {
-    rows::get(table, Space::State, &keys::state(tag::SPLIT))
+    rows::get(table, Space::State, &keys::state(tag::PENDING_SPLIT))
 }
 
-fn save(txn: &mut ClusterTxn<'_>, row: &SplitRow) -> Result<ClusterReply, TableError> {
-    rows::put(txn.table, Space::State, keys::state(tag::SPLIT), row)?;
+fn save_split_row(txn: &mut ClusterTxn<'_>, row: &SplitRow) -> Result<ClusterReply, TableError> {
+    rows::put(
+        txn.table,
+        Space::State,
+        keys::state(tag::PENDING_SPLIT),
+        row,
+    )?;
     Ok(Ok(ClusterSuccess::Done))
 }
 
 /// Returns the split in progress and the threshold for automatic splits.
-pub fn splits(table: &dyn Table) -> Result<Splits, TableError> {
+pub fn load_splits(table: &dyn Table) -> Result<SplitStatus, TableError> {
     let configured_split_threshold: Option<u64> =
         rows::get(table, Space::State, &keys::state(tag::SPLIT_THRESHOLD))?;
     let objects_max = Some(configured_split_threshold.unwrap_or(SPLIT_THRESHOLD_OBJECTS_DEFAULT))
@@ -94,11 +105,11 @@ pub fn splits(table: &dyn Table) -> Result<Splits, TableError> {
         parent,
         child,
         replicas_with_copy,
-        split_fence,
+        split_fence_number: split_fence,
         ..
     }) = current_split(table)?
     else {
-        return Ok(Splits {
+        return Ok(SplitStatus {
             current: None,
             objects_max,
         });
@@ -112,7 +123,7 @@ pub fn splits(table: &dyn Table) -> Result<Splits, TableError> {
         Some(_) if child_committed_fence > split_fence => SplitPhase::Trimming,
         Some(_) => SplitPhase::Bootstrapping,
     };
-    Ok(Splits {
+    Ok(SplitStatus {
         current: Some(Split {
             parent,
             child,
@@ -133,19 +144,21 @@ pub(super) fn start(
     let (
         current_group_count,
         KeySlotAssignment {
-            group_by_key_slot: slots,
-            ..
+            group_by_key_slot, ..
         },
-    ) = (object_group_count(txn.table)?, slot_assignment(txn.table)?);
+    ) = (
+        object_group_count(txn.table)?,
+        load_slot_assignment(txn.table)?,
+    );
     if current_group_count >= METADATA_GROUPS_MAX {
         return Ok(Err(ClusterRejection::InvalidGroupCount));
     }
     let parent_slots = (0..)
-        .zip(&slots)
+        .zip(&group_by_key_slot)
         .filter(|(_, group)| **group == parent)
         .map(|(slot, _)| slot);
-    let moved_slots: Vec<u16> = parent_slots.skip(1).step_by(2).collect();
-    if moved_slots.is_empty() {
+    let moving_key_slots: Vec<u16> = parent_slots.skip(1).step_by(2).collect();
+    if moving_key_slots.is_empty() {
         return Ok(Err(ClusterRejection::CannotSplit(parent)));
     }
     if locations::is_moving(txn.table, parent)? {
@@ -155,34 +168,34 @@ pub(super) fn start(
     txn.append_fence(&Fence::SplitStarted {
         parent,
         child,
-        moving_key_slots: moved_slots.clone(),
+        moving_key_slots: moving_key_slots.clone(),
     })?;
     let row = SplitRow {
         parent,
         child,
-        moving_key_slots: moved_slots,
+        moving_key_slots,
         replicas_with_copy: BTreeSet::new(),
-        split_fence: None,
+        split_fence_number: None,
     };
-    Ok(save(txn, &row)?.map(|_| ClusterSuccess::Group(child)))
+    Ok(save_split_row(txn, &row)?.map(|_| ClusterSuccess::ChildGroup(child)))
 }
 
 /// Records whether a replica has an up-to-date copy of the group being split.
 pub(super) fn set_has_copy(
     txn: &mut ClusterTxn<'_>,
     child: MetaGroupId,
-    replica: u64,
+    replica_id: u64,
     has_copy: bool,
 ) -> Result<ClusterReply, TableError> {
     let Some(mut row) = cancellable_split(txn.table, child)? else {
         return Ok(Ok(ClusterSuccess::Done));
     };
     if has_copy {
-        row.replicas_with_copy.insert(replica);
+        row.replicas_with_copy.insert(replica_id);
     } else {
-        row.replicas_with_copy.remove(&replica);
+        row.replicas_with_copy.remove(&replica_id);
     }
-    save(txn, &row)
+    save_split_row(txn, &row)
 }
 
 /// Returns the split that creates `child`, if it can still be cancelled.
@@ -190,62 +203,62 @@ fn cancellable_split(
     table: &dyn Table,
     child: MetaGroupId,
 ) -> Result<Option<SplitRow>, TableError> {
-    Ok(current_split(table)?.filter(|row| row.child == child && row.split_fence.is_none()))
+    Ok(current_split(table)?.filter(|row| row.child == child && row.split_fence_number.is_none()))
 }
 
 /// Transfers half of the parent's key slots to the child. Does nothing unless all of the parent's
-/// `voters` have a copy.
+/// `voter_ids` have a copy.
 pub(super) fn divide_key_slots(
     txn: &mut ClusterTxn<'_>,
     child: MetaGroupId,
-    voters: &BTreeSet<u64>,
+    voter_ids: &BTreeSet<u64>,
 ) -> Result<ClusterReply, TableError> {
     // Recheck the voters: one may have lost its copy since the command was proposed.
     let all_voters_have_copy =
-        |row: &SplitRow| !voters.is_empty() && voters.is_subset(&row.replicas_with_copy);
+        |row: &SplitRow| !voter_ids.is_empty() && voter_ids.is_subset(&row.replicas_with_copy);
     let Some(mut row) = cancellable_split(txn.table, child)?.filter(all_voters_have_copy) else {
         return Ok(Ok(ClusterSuccess::Done));
     };
-    let mut assignment = slot_assignment(txn.table)?;
+    let mut assignment = load_slot_assignment(txn.table)?;
     for (slot, group) in (0..).zip(&mut assignment.group_by_key_slot) {
         if row.moving_key_slots.binary_search(&slot).is_ok() {
             *group = child;
         }
     }
-    let split_version = ConfigVersion(txn.counters.config.0 + 1);
+    let split_version = ConfigVersion(txn.counters.config_version.0 + 1);
     assignment.split_history.last_split_version = split_version;
     assignment.split_history.parents.insert(child, row.parent);
-    let (parent, slots) = (row.parent, assignment.group_by_key_slot.clone());
+    let (parent, key_slot_owners) = (row.parent, assignment.group_by_key_slot.clone());
     let fence = if txn.cluster_feature_level >= SPLIT_SHARES_LEVEL {
         Fence::SplitWithShares {
             parent,
             child,
-            key_slot_owners: slots,
+            key_slot_owners,
             config_version: split_version,
         }
     } else {
         Fence::Split {
             parent,
             child,
-            key_slot_owners: slots,
+            key_slot_owners,
             config_version: split_version,
         }
     };
     txn.append_fence(&fence)?;
     // The child starts with the parent's state as of this fence.
-    row.split_fence = Some(txn.counters.last_fence_number);
+    row.split_fence_number = Some(txn.counters.last_fence_number);
     rows::put(
         txn.table,
         Space::State,
         keys::last_committed_fence(child),
         &txn.counters.last_fence_number,
     )?;
-    txn.set_entry(ConfigKey::Slots, Some(&assignment))?;
+    txn.set_entry(ConfigKey::KeySlots, Some(&assignment))?;
     locations::inherit_parent_location(txn, parent, child)?;
     // Bumping the config version appends the first fence that the child commits. The new version
     // also announces the split to all other processes.
     txn.bump_config_version()?;
-    save(txn, &row)
+    save_split_row(txn, &row)
 }
 
 /// Ends the split. Called once the parent and the child have each deleted the rows that now belong
@@ -254,19 +267,22 @@ pub(super) fn finish(
     txn: &mut ClusterTxn<'_>,
     child: MetaGroupId,
 ) -> Result<ClusterReply, TableError> {
-    if current_split(txn.table)?.is_some_and(|row| row.child == child && row.split_fence.is_some())
+    if current_split(txn.table)?
+        .is_some_and(|row| row.child == child && row.split_fence_number.is_some())
     {
-        txn.table.remove(Space::State, &keys::state(tag::SPLIT));
+        txn.table
+            .remove(Space::State, &keys::state(tag::PENDING_SPLIT));
     }
     Ok(Ok(ClusterSuccess::Done))
 }
 
 /// Cancels a split that has not divided the key slots yet.
 pub(super) fn cancel_split(txn: &mut ClusterTxn<'_>) -> Result<ClusterReply, TableError> {
-    let Some(row) = current_split(txn.table)?.filter(|row| row.split_fence.is_none()) else {
+    let Some(row) = current_split(txn.table)?.filter(|row| row.split_fence_number.is_none()) else {
         return Ok(Err(ClusterRejection::NoSplitToCancel));
     };
-    txn.table.remove(Space::State, &keys::state(tag::SPLIT));
+    txn.table
+        .remove(Space::State, &keys::state(tag::PENDING_SPLIT));
     txn.append_fence(&Fence::SplitCancelled { parent: row.parent })?;
     Ok(Ok(ClusterSuccess::Done))
 }

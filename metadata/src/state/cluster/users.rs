@@ -17,7 +17,7 @@ impl ClusterTxn<'_> {
             return Ok(Err(ClusterRejection::TooManyBuckets));
         }
         self.save_user(user)?;
-        identities::on_access_keys_changed(self)?;
+        identities::bump_revision_if_used(self)?;
         self.bump_config_version()?;
         Ok(Ok(ClusterSuccess::Done))
     }
@@ -29,17 +29,18 @@ impl ClusterTxn<'_> {
         &self,
         user: &User,
     ) -> Result<Result<(), ClusterRejection>, TableError> {
-        let existing_row = self
-            .table
-            .get(Space::State, &keys::state_text(tag::USER, &user.access_key))?;
+        let existing_row = self.table.get(
+            Space::State,
+            &keys::state_with_text(tag::USER, &user.access_key),
+        )?;
         if existing_row.is_none() && !(1..=ACCESS_KEY_BYTES_MAX).contains(&user.access_key.len()) {
             return Ok(Err(ClusterRejection::InvalidAccessKeyLength));
         }
-        let max_bytes = existing_row
+        let max_user_bytes = existing_row
             .map_or(0, |row| row.len())
             .max(IAM_DOCUMENT_BYTES_MAX);
         if self.tracks_config_entries()
-            && user.secret_key.len() + user.display_name.len() > max_bytes
+            && user.secret_key.len() + user.display_name.len() > max_user_bytes
         {
             return Ok(Err(ClusterRejection::IdentityTooLarge));
         }
@@ -53,13 +54,13 @@ impl ClusterTxn<'_> {
     pub(super) fn remove_user(&mut self, access_key: &str) -> Result<ClusterReply, TableError> {
         if self
             .table
-            .get(Space::State, &keys::state_text(tag::USER, access_key))?
+            .get(Space::State, &keys::state_with_text(tag::USER, access_key))?
             .is_none()
         {
             return Ok(Err(ClusterRejection::NoSuchUser));
         }
         self.delete_user_and_transfer_buckets(access_key)?;
-        identities::on_access_keys_changed(self)?;
+        identities::bump_revision_if_used(self)?;
         self.bump_config_version()?;
         Ok(Ok(ClusterSuccess::Done))
     }
@@ -70,7 +71,9 @@ impl ClusterTxn<'_> {
     ) -> Result<(), TableError> {
         self.remove_entry(ConfigKey::User(access_key.to_owned()))?;
         identities::remove_quota(self, access_key)?;
-        if self.tracks_config_entries() && owners::usage(self.table, access_key)?.buckets == 0 {
+        if self.tracks_config_entries()
+            && owners::load_owner_usage(self.table, access_key)?.bucket_count == 0
+        {
             return Ok(());
         }
         let mut new_owner = None;

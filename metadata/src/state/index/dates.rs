@@ -14,8 +14,8 @@ use tenfour_metadata_client::api::index::{IndexCommand, NewVersion};
 use tenfour_types::Retention;
 
 /// Returns the cluster time in milliseconds since the Unix epoch, or 0 if it was never set.
-pub(super) fn cluster_time(table: &dyn Table) -> Result<u64, TableError> {
-    Ok(rows::get(table, Space::State, &keys::state(tag::TIME))?.unwrap_or(0))
+pub(super) fn load_cluster_time_ms(table: &dyn Table) -> Result<u64, TableError> {
+    Ok(rows::get(table, Space::State, &keys::state(tag::OBJECT_GROUP_TIME))?.unwrap_or(0))
 }
 
 /// Raises the command's timestamp to `cluster_time_ms` if the timestamp is earlier than that.
@@ -23,7 +23,7 @@ pub(in crate::state) fn clamp_timestamps(
     command: &IndexCommand,
     cluster_time_ms: u64,
 ) -> Cow<'_, IndexCommand> {
-    if timestamp_of(command).is_none_or(|timestamp_ms| timestamp_ms >= cluster_time_ms) {
+    if timestamp_ms_of(command).is_none_or(|timestamp_ms| timestamp_ms >= cluster_time_ms) {
         return Cow::Borrowed(command);
     }
     let mut command = command.clone();
@@ -62,7 +62,7 @@ pub(in crate::state) fn clamp_timestamps(
     Cow::Owned(command)
 }
 
-fn timestamp_of(command: &IndexCommand) -> Option<u64> {
+fn timestamp_ms_of(command: &IndexCommand) -> Option<u64> {
     match command {
         IndexCommand::PutObject { manifest, .. }
         | IndexCommand::PutVersion { manifest, .. }
@@ -89,7 +89,7 @@ fn extend_default_retention(new_version: &mut NewVersion, delta_ms: u64) {
         .attributes
         .retention
         .as_mut()
-        .filter(|_| new_version.is_retained_by_default)
+        .filter(|_| new_version.has_default_retention)
     {
         *until_ms = until_ms.saturating_add(delta_ms);
     }
@@ -105,7 +105,7 @@ mod tests {
 
     #[test]
     fn timestamps_are_clamped_to_cluster_time() {
-        let put_version = |modified_ms, until_ms, is_retained_by_default| {
+        let put_version_command = |modified_ms, until_ms, is_retained_by_default| {
             let retention = Some(Retention {
                 mode: RetentionMode::Compliance,
                 until_ms,
@@ -136,23 +136,23 @@ mod tests {
                 stripes: Vec::new(),
                 new_version: NewVersion {
                     attributes,
-                    is_retained_by_default,
+                    has_default_retention: is_retained_by_default,
                     ..NewVersion::default()
                 },
             }
         };
         assert_eq!(
-            *clamp_timestamps(&put_version(40, 70, true), 100),
-            put_version(100, 130, true),
+            *clamp_timestamps(&put_version_command(40, 70, true), 100),
+            put_version_command(100, 130, true),
             "the bucket's default retention keeps its duration"
         );
         assert_eq!(
-            *clamp_timestamps(&put_version(40, 170, false), 100),
-            put_version(100, 170, false),
+            *clamp_timestamps(&put_version_command(40, 170, false), 100),
+            put_version_command(100, 170, false),
             "an explicit retention date is unchanged"
         );
         assert!(matches!(
-            clamp_timestamps(&put_version(100, 130, true), 100),
+            clamp_timestamps(&put_version_command(100, 130, true), 100),
             Cow::Borrowed(_)
         ));
     }

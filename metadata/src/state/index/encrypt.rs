@@ -6,7 +6,7 @@
 //! the plaintext is never directed to ciphertext. The field is internal; the S3 version id does not
 //! change.
 
-use super::query::part_row;
+use super::query::load_part_row;
 use super::versions::{self, FoundVersion};
 use super::{ObjectGroupTxn, check_bucket_and_key, malformed, reject, stripes};
 use crate::state::keys;
@@ -21,18 +21,18 @@ pub(super) fn switch_to_encrypted_copy(
     txn: &mut ObjectGroupTxn<'_>,
     command_id: CommandId,
     lease: &LeaseRow,
-    object: (BucketId, &ObjectKey),
-    version: VersionRef,
+    bucket_and_key: (BucketId, &ObjectKey),
+    version_ref: VersionRef,
     encrypted_copy: &EncryptedCopy,
 ) -> Result<IndexReply, TableError> {
-    reject!(check_bucket_and_key(txn, object)?);
+    reject!(check_bucket_and_key(txn, bucket_and_key)?);
     let is_plaintext_source = |FoundVersion { row, .. }: &FoundVersion| {
         row.manifest.version == encrypted_copy.source
             && !row.attributes.is_marker
             && row.attributes.encryption.is_none()
     };
     let Some(source_version) =
-        versions::find(txn.table, object, Some(version))?.filter(is_plaintext_source)
+        versions::find(txn.table, bucket_and_key, Some(version_ref))?.filter(is_plaintext_source)
     else {
         return Ok(Err(IndexRejection::PreconditionFailed));
     };
@@ -63,7 +63,7 @@ pub(super) fn switch_to_encrypted_copy(
             ))) {
                 let part = Part {
                     extents,
-                    ..part_row(txn.table, *upload, part_ref)?
+                    ..load_part_row(txn.table, *upload, part_ref)?
                 };
                 rows::put(
                     txn.table,
@@ -76,8 +76,8 @@ pub(super) fn switch_to_encrypted_copy(
         }
     }
     validated_stripes.write(txn.table)?;
-    new_row.put(txn.table, new_row.row_key(object, is_current))?;
-    versions::queue_version_release(txn, command_id, object, old_row)?;
+    new_row.put(txn.table, new_row.row_key(bucket_and_key, is_current))?;
+    versions::queue_version_release(txn, command_id, bucket_and_key, old_row)?;
     Ok(Ok(IndexSuccess::Done))
 }
 

@@ -29,7 +29,7 @@ const ERROR_CHARS_MAX: usize = 500;
 struct EventOutbox {
     /// Sequence number to assign to the next event.
     next_event_number: u64,
-    backlogs: BTreeMap<String, EventBacklog>,
+    backlogs_by_target: BTreeMap<String, EventBacklog>,
 }
 
 impl EventOutbox {
@@ -48,7 +48,7 @@ impl EventOutbox {
 
 /// Queues an event about an object version. If the target's backlog is full, counts the event as
 /// dropped instead.
-pub(super) fn enqueue(
+pub(super) fn enqueue_event(
     txn: &mut ObjectGroupTxn<'_>,
     notification: EventNotification,
     (bucket, key): (BucketId, &ObjectKey),
@@ -57,14 +57,14 @@ pub(super) fn enqueue(
 ) -> Result<(), TableError> {
     let mut outbox = EventOutbox::load(txn.table)?;
     let backlog = outbox
-        .backlogs
-        .entry(notification.target.clone())
+        .backlogs_by_target
+        .entry(notification.target_name.clone())
         .or_default();
-    if backlog.pending >= BACKLOG_EVENTS_MAX {
-        backlog.dropped += 1;
+    if backlog.pending_count >= BACKLOG_EVENTS_MAX {
+        backlog.dropped_count += 1;
         return outbox.save(txn);
     }
-    backlog.pending += 1;
+    backlog.pending_count += 1;
     let event = Event {
         number: outbox.next_event_number,
         bucket,
@@ -78,7 +78,7 @@ pub(super) fn enqueue(
     rows::put(
         txn.table,
         Space::State,
-        keys::event(&event.notification.target, Some(event.number)),
+        keys::event(&event.notification.target_name, Some(event.number)),
         &event,
     )?;
     outbox.save(txn)
@@ -89,19 +89,19 @@ pub(super) fn enqueue(
 /// `EVENTS_REMOVED_PER_COMMAND_MAX` events, and leaves the rest for the next call.
 pub(super) fn remove_events(
     txn: &mut ObjectGroupTxn<'_>,
-    target: &str,
+    notification_target: &str,
     end_number: u64,
     delivery_error: &str,
     dropped_numbers: &[u64],
 ) -> Result<IndexReply, TableError> {
     let mut outbox = EventOutbox::load(txn.table)?;
-    let Some(backlog) = outbox.backlogs.get_mut(target) else {
+    let Some(backlog) = outbox.backlogs_by_target.get_mut(notification_target) else {
         return Ok(Ok(IndexSuccess::Done));
     };
     let old_backlog = backlog.clone();
     let (start_key, end_key) = (
-        keys::event(target, None),
-        keys::event(target, Some(end_number)),
+        keys::event(notification_target, None),
+        keys::event(notification_target, Some(end_number)),
     );
     let mut removed_keys = Vec::new();
     rows::scan_prefix(
@@ -121,17 +121,19 @@ pub(super) fn remove_events(
     // count it twice.
     let dropped_keys: BTreeSet<Vec<u8>> = dropped_numbers
         .iter()
-        .map(|number| keys::event(target, Some(*number)))
+        .map(|number| keys::event(notification_target, Some(*number)))
         .collect();
-    backlog.dropped += removed_keys
+    backlog.dropped_count += removed_keys
         .iter()
         .filter(|key| dropped_keys.contains(*key))
         .count() as u64;
-    backlog.pending = backlog.pending.saturating_sub(removed_keys.len() as u64);
+    backlog.pending_count = backlog
+        .pending_count
+        .saturating_sub(removed_keys.len() as u64);
     backlog.delivered_below = backlog.delivered_below.max(end_number);
     // Clear the error if the backlog is empty, since a slow gateway may report a failure for events
     // that another gateway has already delivered.
-    let is_backlog_empty = backlog.pending == 0;
+    let is_backlog_empty = backlog.pending_count == 0;
     backlog.error = delivery_error
         .chars()
         .take(if is_backlog_empty { 0 } else { ERROR_CHARS_MAX })
@@ -168,7 +170,7 @@ pub(super) fn clear(table: &mut dyn TableMut) -> Result<(), TableError> {
     if next_event_number > 0 {
         let outbox = EventOutbox {
             next_event_number,
-            backlogs: BTreeMap::new(),
+            backlogs_by_target: BTreeMap::new(),
         };
         rows::put(table, Space::State, keys::state(tag::EVENT_OUTBOX), &outbox)?;
     }
@@ -178,18 +180,18 @@ pub(super) fn clear(table: &mut dyn TableMut) -> Result<(), TableError> {
 /// Returns the oldest pending events of a target.
 pub(super) fn list_events(
     table: &dyn Table,
-    target: &str,
-    limit: u32,
+    notification_target: &str,
+    max_events: u32,
 ) -> Result<EventPage, TableError> {
-    let backlogs = EventOutbox::load(table)?.backlogs;
-    let (start_key, mut events) = (keys::event(target, None), Vec::new());
+    let backlogs = EventOutbox::load(table)?.backlogs_by_target;
+    let (start_key, mut events) = (keys::event(notification_target, None), Vec::new());
     rows::scan_prefix(
         table,
         Space::State,
         &start_key,
         &start_key,
         &mut |_, value| {
-            if events.len() == (limit as usize).min(PAGE_EVENTS_MAX) {
+            if events.len() == (max_events as usize).min(PAGE_EVENTS_MAX) {
                 return Ok(ScanControl::Stop);
             }
             events.push(rows::decode(value)?);

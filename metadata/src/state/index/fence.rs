@@ -6,7 +6,7 @@
 //! finished.
 
 use super::release::{advance_release_floor, queue_release};
-use super::{ObjectGroupTxn, dates, lease_row, malformed, pins, reject, slots, split, usage};
+use super::{ObjectGroupTxn, dates, load_lease_row, malformed, pins, reject, slots, split, usage};
 use crate::state::keys::{self, tag};
 use crate::state::rows::{self, BucketClosedState, LeaseRow, ReleaseItem};
 use crate::table::{ScanControl, Space, TableError};
@@ -53,7 +53,7 @@ pub(super) fn apply(
     }
     txn.head.last_fence = fence_number;
     match fence {
-        Fence::Config(version) => txn.head.config = txn.head.config.max(*version),
+        Fence::Config(config_version) => txn.head.config = txn.head.config.max(*config_version),
         Fence::Epoch(epoch) => txn.head.epoch = txn.head.epoch.max(*epoch),
         Fence::Moves { epoch, moves } => record_slot_moves(txn, fence_number, *epoch, moves)?,
         // `Fence::KeySlotOwners` carries only the initial assignment of key slots to metadata groups, made
@@ -104,18 +104,19 @@ pub(super) fn apply(
             rows::put(
                 txn.table,
                 Space::State,
-                keys::bucket_fence(*bucket),
+                keys::closed_bucket(*bucket),
                 &BucketClosedState::Closed,
             )?;
         }
         Fence::BucketReopened(bucket) => {
-            txn.table.remove(Space::State, &keys::bucket_fence(*bucket));
+            txn.table
+                .remove(Space::State, &keys::closed_bucket(*bucket));
         }
         Fence::BucketRemoved(bucket) => {
             rows::put(
                 txn.table,
                 Space::State,
-                keys::bucket_fence(*bucket),
+                keys::closed_bucket(*bucket),
                 &BucketClosedState::Removed,
             )?;
             usage::set_quota_share(txn, *bucket, 0, &[])?;
@@ -126,22 +127,22 @@ pub(super) fn apply(
             shares,
         } => usage::set_quota_share(txn, *bucket, *revision, shares)?,
         Fence::DisksClosed(disks) => {
-            for disk in disks {
-                rows::put(txn.table, Space::State, keys::closed_disk(*disk), &())?;
+            for disk_id in disks {
+                rows::put(txn.table, Space::State, keys::closed_disk(*disk_id), &())?;
             }
         }
         Fence::DisksOpened(disks) => {
-            disks.iter().for_each(|disk| {
-                txn.table.remove(Space::State, &keys::closed_disk(*disk));
+            disks.iter().for_each(|disk_id| {
+                txn.table.remove(Space::State, &keys::closed_disk(*disk_id));
             });
         }
         Fence::Time(now_ms) => {
-            let current_ms = dates::cluster_time(txn.table)?;
+            let stored_time_ms = dates::load_cluster_time_ms(txn.table)?;
             rows::put(
                 txn.table,
                 Space::State,
-                keys::state(tag::TIME),
-                &current_ms.max(*now_ms),
+                keys::state(tag::OBJECT_GROUP_TIME),
+                &stored_time_ms.max(*now_ms),
             )?;
         }
     }
@@ -150,14 +151,14 @@ pub(super) fn apply(
         Fence::LeaseEnded(_) | Fence::Split { .. } | Fence::SplitWithShares { .. }
     ) && pins::any_pins_exist(txn.table)?
     {
-        let id = CommandId {
+        let release_id = CommandId {
             lease: LeaseId(0),
             sequence: fence_number,
         };
         let first_pin_key = keys::state(tag::PIN);
         queue_release(
             txn,
-            id,
+            release_id,
             1,
             ReleaseItem::StalePins {
                 start: first_pin_key,
@@ -172,10 +173,11 @@ pub(super) fn apply(
 /// Advances a lease's watermark.
 pub(super) fn advance_watermark(
     txn: &mut ObjectGroupTxn<'_>,
-    lease: LeaseId,
+    lease_id: LeaseId,
     new_watermark: Watermark,
 ) -> Result<IndexReply, TableError> {
-    let Some(mut row) = lease_row(txn.table, lease)?.filter(|row| row.ended_by_fence.is_none())
+    let Some(mut row) =
+        load_lease_row(txn.table, lease_id)?.filter(|row| row.ended_by_fence.is_none())
     else {
         return Ok(Err(IndexRejection::LeaseEnded));
     };
@@ -190,9 +192,9 @@ pub(super) fn advance_watermark(
             .reads_below
             .max(new_watermark.reads_below.min(txn.log_index)),
     };
-    let did_prune = prune_replies(txn, lease, &mut row)?;
+    let did_prune = prune_replies(txn, lease_id, &mut row)?;
     if did_prune || row.watermark != old_watermark {
-        rows::put(txn.table, Space::State, keys::lease(lease), &row)?;
+        rows::put(txn.table, Space::State, keys::lease(lease_id), &row)?;
     }
     advance_release_floor(txn)?;
     Ok(Ok(IndexSuccess::Done))
@@ -202,7 +204,7 @@ pub(super) fn advance_watermark(
 /// progress in `row`. Returns whether `row` changed.
 fn prune_replies(
     txn: &mut ObjectGroupTxn<'_>,
-    lease: LeaseId,
+    lease_id: LeaseId,
     row: &mut LeaseRow,
 ) -> Result<bool, TableError> {
     let end_sequence = row.watermark.commands_below;
@@ -210,7 +212,12 @@ fn prune_replies(
     if start_sequence >= end_sequence {
         return Ok(false);
     }
-    let reply_key = |sequence| keys::command(CommandId { lease, sequence });
+    let reply_key = |sequence| {
+        keys::command(CommandId {
+            lease: lease_id,
+            sequence,
+        })
+    };
     let (end_key, mut pruned_keys) = (reply_key(end_sequence), Vec::new());
     txn.table
         .scan(Space::Replies, &reply_key(start_sequence), &mut |key, _| {
@@ -238,35 +245,35 @@ fn prune_replies(
 fn end_lease(
     txn: &mut ObjectGroupTxn<'_>,
     fence_number: u64,
-    lease: LeaseId,
+    lease_id: LeaseId,
 ) -> Result<(), TableError> {
-    let mut leases = rows::leases(txn.table)?;
+    let mut leases = rows::load_lease_rows(txn.table)?;
     let Some(row) = leases
-        .get_mut(&lease)
+        .get_mut(&lease_id)
         .filter(|row| row.ended_by_fence.is_none())
     else {
         return Ok(());
     };
     row.ended_by_fence = Some(fence_number);
-    rows::put(txn.table, Space::State, keys::lease(lease), row)?;
+    rows::put(txn.table, Space::State, keys::lease(lease_id), row)?;
     let mut ended_leases: Vec<(u64, LeaseId)> = leases
         .iter()
-        .filter_map(|(&lease, row)| Some((row.ended_by_fence?, lease)))
+        .filter_map(|(&lease_id, row)| Some((row.ended_by_fence?, lease_id)))
         .collect();
     ended_leases.sort_unstable();
     // Only the newest `RETAINED_ENDED_LEASES_MAX` ended leases are kept. One lease has just dropped out of
     // that set, so queue it for deletion. Earlier calls have queued the older leases.
     if ended_leases.len() > RETAINED_ENDED_LEASES_MAX {
         let evicted_position = ended_leases.len() - RETAINED_ENDED_LEASES_MAX - 1;
-        for &(_, lease) in ended_leases
+        for &(_, lease_id) in ended_leases
             .get(evicted_position..=evicted_position)
             .unwrap_or_default()
         {
-            let id = CommandId {
+            let release_id = CommandId {
                 lease: LeaseId(0),
                 sequence: fence_number,
             };
-            queue_release(txn, id, 0, ReleaseItem::Lease(lease))?;
+            queue_release(txn, release_id, 0, ReleaseItem::Lease(lease_id))?;
         }
     }
     Ok(())
@@ -279,17 +286,22 @@ fn record_slot_moves(
     moves: &[SlotMove],
 ) -> Result<(), TableError> {
     for slot_move in moves {
-        let key = keys::moves(epoch, Some(slot_move.group), Some(slot_move.index));
+        let key = keys::placement_slot_moves(
+            epoch,
+            Some(slot_move.placement_group),
+            Some(slot_move.index),
+        );
         rows::put(
             txn.table,
             Space::State,
             key,
-            &(slot_move.from, slot_move.to),
+            &(slot_move.from, slot_move.destination_disk),
         )?;
     }
     txn.head.last_move_epoch = txn.head.last_move_epoch.max(epoch);
-    let key = keys::state(tag::MOVE_EPOCHS);
-    let mut move_epochs: Vec<Epoch> = rows::get(txn.table, Space::State, &key)?.unwrap_or_default();
+    let move_epochs_key = keys::state(tag::MOVE_EPOCHS);
+    let mut move_epochs: Vec<Epoch> =
+        rows::get(txn.table, Space::State, &move_epochs_key)?.unwrap_or_default();
     if move_epochs.last() == Some(&epoch) {
         return Ok(());
     }
@@ -297,11 +309,16 @@ fn record_slot_moves(
     if move_epochs.len() > RETAINED_MOVE_EPOCHS_MAX {
         let oldest_epoch = move_epochs.remove(0);
         txn.head.oldest_accepted_epoch = oldest_epoch;
-        let id = CommandId {
+        let release_id = CommandId {
             lease: LeaseId(0),
             sequence: fence_number,
         };
-        queue_release(txn, id, 0, ReleaseItem::Moves(oldest_epoch))?;
+        queue_release(
+            txn,
+            release_id,
+            0,
+            ReleaseItem::PlacementSlotMoves(oldest_epoch),
+        )?;
     }
-    rows::put(txn.table, Space::State, key, &move_epochs)
+    rows::put(txn.table, Space::State, move_epochs_key, &move_epochs)
 }

@@ -2,7 +2,7 @@
 //! [tombstones](super::tombstones), querying the import state of keys, and recording progress. A
 //! tombstone keeps the import from bringing back a key that a client has deleted.
 
-use super::tombstones::{self, Tombstone};
+use super::tombstones::{self, ImportTombstone};
 use super::versions::{self, BucketAndKey};
 use super::{ObjectGroupTxn, check_bucket_and_key, malformed, reject};
 use crate::state::keys::{self, tag};
@@ -19,28 +19,31 @@ const TOMBSTONES_REMOVED_PER_COMMAND_MAX: usize = 4096;
 
 pub(super) fn add_tombstone(
     txn: &mut ObjectGroupTxn<'_>,
-    object: BucketAndKey<'_>,
+    bucket_and_key: BucketAndKey<'_>,
     is_deferred: bool,
 ) -> Result<IndexReply, TableError> {
-    reject!(check_bucket_and_key(txn, object)?);
+    reject!(check_bucket_and_key(txn, bucket_and_key)?);
     if !is_deferred {
-        tombstones::put(txn.table, object, Tombstone::Active)?;
-    } else if tombstones::get(txn.table, object)?.is_none() {
-        tombstones::put(txn.table, object, Tombstone::Deferred)?;
+        tombstones::put(txn.table, bucket_and_key, ImportTombstone::Active)?;
+    } else if tombstones::get(txn.table, bucket_and_key)?.is_none() {
+        tombstones::put(txn.table, bucket_and_key, ImportTombstone::Deferred)?;
     }
     Ok(Ok(IndexSuccess::Done))
 }
 
 /// Removes the bucket's import progress and one batch of its tombstones. The reply's `existed` is
 /// set if any tombstones were removed.
-pub(super) fn clear(table: &mut dyn TableMut, bucket: BucketId) -> Result<IndexReply, TableError> {
-    if !keys::is_valid_bucket_id(bucket) {
+pub(super) fn clear(
+    table: &mut dyn TableMut,
+    bucket_id: BucketId,
+) -> Result<IndexReply, TableError> {
+    if !keys::is_valid_bucket_id(bucket_id) {
         return Ok(Err(malformed("invalid bucket id")));
     }
-    table.remove(Space::State, &progress_key(bucket));
+    table.remove(Space::State, &progress_key(bucket_id));
     let row_keys = first_row_keys(
         table,
-        &keys::import_tombstone(bucket, ""),
+        &keys::import_tombstone(bucket_id, ""),
         TOMBSTONES_REMOVED_PER_COMMAND_MAX,
     )?;
     for row_key in &row_keys {
@@ -59,18 +62,18 @@ pub(super) fn query_import_state(
 ) -> Result<ImportState, TableError> {
     let mut state = ImportState::default();
     for key in object_keys.iter().take(LIST_KEYS_MAX) {
-        let find_id = |version| {
+        let find_version_id = |version| {
             versions::find(table, (bucket, key), version)
                 .map(|found_version| found_version.map(|version| version.row.attributes.id))
         };
-        let newest_id = find_id(None)?;
+        let newest_id = find_version_id(None)?;
         let tombstone = tombstones::get(table, (bucket, key))?;
         state.keys.push(ImportedKey {
-            has_tombstone: tombstone == Some(Tombstone::Active),
-            has_changed_attributes: tombstone == Some(Tombstone::AttributesChanged),
+            has_tombstone: tombstone == Some(ImportTombstone::Active),
+            has_changed_attributes: tombstone == Some(ImportTombstone::AttributesChanged),
             has_versions: newest_id.is_some(),
             null_version: match newest_id {
-                Some(id) if !id.is_null() => find_id(Some(VersionRef::Null))?,
+                Some(id) if !id.is_null() => find_version_id(Some(VersionRef::Null))?,
                 _ => newest_id,
             },
         });
@@ -101,17 +104,18 @@ pub(super) fn record_progress(
 ) -> Result<IndexReply, TableError> {
     // Ignore stale progress. A gateway that no longer runs the import may still report progress
     // after another gateway has finished the same pass over the source bucket.
-    let progress_order = |progress: &ImportProgress| (progress.pass, progress.copied.is_done);
-    if load_progress(table, bucket)?
-        .is_none_or(|recorded| progress_order(&recorded) <= progress_order(progress))
-    {
+    let progress_order =
+        |progress: &ImportProgress| (progress.pass_number, progress.copy_scan.is_done);
+    if load_progress(table, bucket)?.is_none_or(|recorded_progress| {
+        progress_order(&recorded_progress) <= progress_order(progress)
+    }) {
         rows::put(table, Space::State, progress_key(bucket), progress)?;
     }
     Ok(Ok(IndexSuccess::Done))
 }
 
 fn progress_key(bucket: BucketId) -> Vec<u8> {
-    keys::state_number(tag::IMPORT, bucket.0)
+    keys::state_with_number(tag::IMPORT_PROGRESS, bucket.0)
 }
 
 fn first_row_keys(

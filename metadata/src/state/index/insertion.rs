@@ -9,11 +9,11 @@ use tenfour_metadata_client::api::index::{IndexRejection, NewVersion, Usage};
 use tenfour_types::{Attributes, CommandId, Manifest, VersionId};
 
 #[derive(Clone, Copy)]
-pub(super) enum Insertion<'a> {
+pub(super) enum VersionInsertion<'a> {
     /// A client's write, which gets a new version id.
     Newest(&'a NewVersion),
     /// A version copied from another store, which keeps the version id in these attributes.
-    Placed(&'a Attributes),
+    Copied(&'a Attributes),
 }
 
 /// An insertion that has passed validation, with the existing versions that it affects.
@@ -21,37 +21,40 @@ pub(super) enum Insertion<'a> {
 pub(super) enum CheckedInsertion<'a> {
     Newest(&'a NewVersion, PriorVersions),
     /// A version copied from another store, and the null version that it replaces, if any.
-    Placed(&'a Attributes, Option<FoundVersion>),
+    Copied(&'a Attributes, Option<FoundVersion>),
 }
 
-impl<'a> Insertion<'a> {
+impl<'a> VersionInsertion<'a> {
     pub(super) fn check(
         self,
         txn: &ObjectGroupTxn<'_>,
-        object: BucketAndKey<'_>,
+        bucket_and_key: BucketAndKey<'_>,
     ) -> Result<Result<CheckedInsertion<'a>, IndexRejection>, TableError> {
         Ok(Ok(match self {
             Self::Newest(new_version) => {
                 let prior_versions = reject!(versions::find_prior_versions(
                     txn,
-                    object,
+                    bucket_and_key,
                     new_version.versioning
                 )?);
                 CheckedInsertion::Newest(new_version, prior_versions)
             }
-            Self::Placed(attributes) => {
-                let id = attributes.id;
-                if id.foreign.is_some() && tombstones::is_active(txn.table, object)? {
+            Self::Copied(attributes) => {
+                let version_id = attributes.id;
+                if version_id.foreign_id.is_some()
+                    && tombstones::is_active(txn.table, bucket_and_key)?
+                {
                     return Ok(Err(IndexRejection::PreconditionFailed));
                 }
-                let existing_version = versions::find(txn.table, object, Some(id.to_ref()))?;
+                let existing_version =
+                    versions::find(txn.table, bucket_and_key, Some(version_id.to_ref()))?;
                 if let Some(FoundVersion { row, .. }) = &existing_version {
-                    if !id.is_null() || row.attributes.id >= id {
+                    if !version_id.is_null() || row.attributes.id >= version_id {
                         return Ok(Err(IndexRejection::PreconditionFailed));
                     }
                     reject!(versions::check_object_lock(txn, &row.attributes, false)?);
                 }
-                CheckedInsertion::Placed(attributes, existing_version)
+                CheckedInsertion::Copied(attributes, existing_version)
             }
         }))
     }
@@ -63,7 +66,7 @@ impl CheckedInsertion<'_> {
     pub(super) fn replaced_usage(&self) -> Usage {
         match self {
             Self::Newest(_, prior_versions) => prior_versions.replaced_usage(),
-            Self::Placed(_, replaced_version) => replaced_version
+            Self::Copied(_, replaced_version) => replaced_version
                 .as_ref()
                 .map_or(Usage::default(), |version| version.row.usage()),
         }
@@ -73,27 +76,32 @@ impl CheckedInsertion<'_> {
         self,
         txn: &mut ObjectGroupTxn<'_>,
         command_id: CommandId,
-        object: BucketAndKey<'_>,
+        bucket_and_key: BucketAndKey<'_>,
         manifest: &Manifest,
     ) -> Result<VersionId, TableError> {
         match self {
             Self::Newest(new_version, prior_versions) => versions::add_object(
                 txn,
                 command_id,
-                object,
+                bucket_and_key,
                 prior_versions,
                 new_version,
                 manifest,
             ),
-            Self::Placed(attributes, replaced_version) => {
+            Self::Copied(attributes, replaced_version) => {
                 if let Some(replaced_version) = replaced_version {
-                    versions::delete_permanently(txn, command_id, object, replaced_version)?;
+                    versions::delete_permanently(
+                        txn,
+                        command_id,
+                        bucket_and_key,
+                        replaced_version,
+                    )?;
                 }
                 let row = VersionRow {
                     attributes: attributes.clone(),
                     manifest: manifest.clone(),
                 };
-                insert_in_id_order(txn, object, row)?;
+                insert_in_id_order(txn, bucket_and_key, row)?;
                 Ok(attributes.id)
             }
         }
@@ -102,24 +110,29 @@ impl CheckedInsertion<'_> {
 
 fn insert_in_id_order(
     txn: &mut ObjectGroupTxn<'_>,
-    object: BucketAndKey<'_>,
+    bucket_and_key: BucketAndKey<'_>,
     mut row: VersionRow,
 ) -> Result<(), TableError> {
-    match versions::find(txn.table, object, None)? {
-        Some(newest) if newest.row.attributes.id > row.attributes.id => {
+    match versions::find(txn.table, bucket_and_key, None)? {
+        Some(newest_version) if newest_version.row.attributes.id > row.attributes.id => {
             // If the sender does not know when the copied version became noncurrent, assume the
             // latest possible time, so that lifecycle rules do not expire it early.
             if row.attributes.replaced_ms == 0 {
-                row.attributes.replaced_ms = newest.row.manifest.modified_ms;
+                row.attributes.replaced_ms = newest_version.row.manifest.modified_ms;
             }
-            versions::insert(txn, object, &row, false)
+            versions::insert_version_row(txn, bucket_and_key, &row, false)
         }
-        newest => {
-            if let Some(newest) = newest {
-                versions::make_noncurrent(txn, object, newest, row.manifest.modified_ms)?;
+        newest_version => {
+            if let Some(newest_version) = newest_version {
+                versions::make_noncurrent(
+                    txn,
+                    bucket_and_key,
+                    newest_version,
+                    row.manifest.modified_ms,
+                )?;
             }
             row.attributes.replaced_ms = 0;
-            versions::insert(txn, object, &row, !row.attributes.is_marker)
+            versions::insert_version_row(txn, bucket_and_key, &row, !row.attributes.is_marker)
         }
     }
 }

@@ -8,7 +8,7 @@ use tenfour_metadata_client::api::index::{IndexReply, IndexSuccess, LifecycleSca
 
 /// Returns the last recorded progress of the latest lifecycle scan.
 pub(super) fn load_progress(table: &dyn Table) -> Result<LifecycleScanProgress, TableError> {
-    Ok(rows::get(table, Space::State, &keys::state(tag::LIFECYCLE))?.unwrap_or_default())
+    Ok(rows::get(table, Space::State, &keys::state(tag::LIFECYCLE_PROGRESS))?.unwrap_or_default())
 }
 
 /// Stores `progress`, unless the stored progress is already at least as far.
@@ -17,7 +17,12 @@ pub(super) fn record_progress(
     progress: &LifecycleScanProgress,
 ) -> Result<IndexReply, TableError> {
     if *progress > load_progress(table)? {
-        rows::put(table, Space::State, keys::state(tag::LIFECYCLE), progress)?;
+        rows::put(
+            table,
+            Space::State,
+            keys::state(tag::LIFECYCLE_PROGRESS),
+            progress,
+        )?;
     }
     Ok(Ok(IndexSuccess::Done))
 }

@@ -21,9 +21,9 @@ pub(super) fn list(table: &dyn Table, request: &ListRequest) -> Result<ListPage,
         .delimiter
         .as_deref()
         .filter(|delimiter| !delimiter.is_empty());
-    let key_prefix = keys::object(request.bucket, &request.prefix);
-    let (mut scan_start_key, owned_slots) = (
-        start_key(request, delimiter, &key_prefix),
+    let row_key_prefix = keys::object(request.bucket, &request.prefix);
+    let (mut scan_start_key, owned_key_slots) = (
+        start_key(request, delimiter, &row_key_prefix),
         slots::ownership_filter(table)?,
     );
     loop {
@@ -31,12 +31,12 @@ pub(super) fn list(table: &dyn Table, request: &ListRequest) -> Result<ListPage,
         rows::scan_prefix(
             table,
             Space::Objects,
-            &key_prefix,
+            &row_key_prefix,
             &scan_start_key,
             &mut |row_key, value| {
-                if owned_slots
+                if owned_key_slots
                     .as_ref()
-                    .is_some_and(|owned_slots| !owned_slots.owns_object_row(row_key))
+                    .is_some_and(|owned_key_slots| !owned_key_slots.owns_object_row(row_key))
                 {
                     return Ok(ScanControl::Continue);
                 }
@@ -60,7 +60,7 @@ pub(super) fn list(table: &dyn Table, request: &ListRequest) -> Result<ListPage,
                         .push(ListEntry::CommonPrefix(matched_common_prefix.to_owned()));
                     return Ok(ScanControl::Stop);
                 }
-                page.entries.push(list_entry(key, value)?);
+                page.entries.push(decode_list_entry(key, value)?);
                 Ok(ScanControl::Continue)
             },
         )?;
@@ -76,9 +76,9 @@ pub(super) fn list(table: &dyn Table, request: &ListRequest) -> Result<ListPage,
 ///
 /// If `request.after` falls under a common prefix, all keys with that prefix are skipped. They
 /// would only produce that common prefix again, which sorts at or before `request.after`.
-fn start_key(request: &ListRequest, delimiter: Option<&str>, key_prefix: &[u8]) -> Vec<u8> {
+fn start_key(request: &ListRequest, delimiter: Option<&str>, row_key_prefix: &[u8]) -> Vec<u8> {
     let Some(start_after) = &request.after else {
-        return key_prefix.to_vec();
+        return row_key_prefix.to_vec();
     };
     let next_start_key = match common_prefix(start_after, &request.prefix, delimiter) {
         Some(matched_common_prefix) => {
@@ -90,7 +90,7 @@ fn start_key(request: &ListRequest, delimiter: Option<&str>, key_prefix: &[u8]) 
             next_key
         }
     };
-    next_start_key.max(key_prefix.to_vec())
+    next_start_key.max(row_key_prefix.to_vec())
 }
 
 /// Returns the common prefix that a key rolls up into: the key up to and including the first
@@ -105,7 +105,7 @@ pub(super) fn common_prefix<'a>(
     key.get(..prefix.len() + delimiter_position + delimiter.len())
 }
 
-fn list_entry(key: &str, value: &[u8]) -> Result<ListEntry, TableError> {
+fn decode_list_entry(key: &str, encoded_row: &[u8]) -> Result<ListEntry, TableError> {
     let (
         attributes,
         ManifestHead {
@@ -115,8 +115,8 @@ fn list_entry(key: &str, value: &[u8]) -> Result<ListEntry, TableError> {
             checksums,
             ..
         },
-    ) = VersionRow::decode_head(value)?;
-    let (key, checksums) = (
+    ) = VersionRow::decode_head(encoded_row)?;
+    let (key, checksum_kinds) = (
         key.to_owned(),
         checksums.iter().map(|checksum| checksum.kind).collect(),
     );
@@ -126,15 +126,15 @@ fn list_entry(key: &str, value: &[u8]) -> Result<ListEntry, TableError> {
             size,
             etag,
             modified_ms,
-            checksums,
+            checksums: checksum_kinds,
         },
         Some(class) => ListEntry::ObjectWithStorageClass {
             key,
             size,
             etag,
             modified_ms,
-            checksums,
-            class,
+            checksums: checksum_kinds,
+            storage_class: class,
         },
     })
 }

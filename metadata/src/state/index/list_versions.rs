@@ -53,7 +53,7 @@ pub(super) fn list(
     while let Some(ListedVersion {
         key,
         mut attributes,
-        manifest_head: manifest_header,
+        manifest_head,
         ..
     }) = merging_cursor.next()?
     {
@@ -85,15 +85,15 @@ pub(super) fn list(
         page.entries.push(VersionListEntry::Version(VersionEntry {
             key,
             is_latest,
-            size: manifest_header.size,
-            etag: manifest_header.etag,
-            modified_ms: manifest_header.modified_ms,
-            checksums: manifest_header
+            size: manifest_head.size,
+            etag: manifest_head.etag,
+            modified_ms: manifest_head.modified_ms,
+            checksums: manifest_head
                 .checksums
                 .iter()
                 .map(|checksum| checksum.kind)
                 .collect(),
-            version: manifest_header.version,
+            version: manifest_head.version,
             attributes: Attributes { tags, ..attributes },
         }));
     }
@@ -111,7 +111,7 @@ struct ListedVersion {
 
 /// Iterates in order over either current or noncurrent versions, with readahead.
 struct VersionCursor {
-    key_prefix: Vec<u8>,
+    row_key_prefix: Vec<u8>,
     next_batch_start_key: Vec<u8>,
     buffered_rows: VecDeque<ListedVersion>,
     /// Number of rows to read in the next batch.
@@ -122,13 +122,13 @@ struct VersionCursor {
 
 impl VersionCursor {
     fn new(
-        key_prefix: Vec<u8>,
+        row_key_prefix: Vec<u8>,
         readahead_rows: usize,
         parse_object_key: fn(&[u8]) -> Option<String>,
     ) -> Self {
         Self {
-            next_batch_start_key: key_prefix.clone(),
-            key_prefix,
+            next_batch_start_key: row_key_prefix.clone(),
+            row_key_prefix,
             buffered_rows: VecDeque::new(),
             readahead_rows,
             is_exhausted: false,
@@ -139,11 +139,11 @@ impl VersionCursor {
     fn peek(
         &mut self,
         table: &dyn Table,
-        owned_slots: Option<&KeySlotMap>,
+        owned_key_slots: Option<&KeySlotMap>,
     ) -> Result<Option<&ListedVersion>, TableError> {
         if self.buffered_rows.is_empty() && !self.is_exhausted {
             let Self {
-                key_prefix,
+                row_key_prefix: key_prefix,
                 next_batch_start_key: start_key,
                 buffered_rows,
                 readahead_rows,
@@ -157,19 +157,20 @@ impl VersionCursor {
                 key_prefix,
                 start_key,
                 &mut |row_key, value| {
-                    if owned_slots.is_some_and(|owned_slots| !owned_slots.owns_object_row(row_key))
+                    if owned_key_slots
+                        .is_some_and(|owned_key_slots| !owned_key_slots.owns_object_row(row_key))
                     {
                         return Ok(ScanControl::Continue);
                     }
                     let key = parse_object_key(row_key).ok_or_else(|| {
                         TableError::Corrupt("an object version's row has an invalid key".into())
                     })?;
-                    let (attributes, manifest_header) = VersionRow::decode_head(value)?;
+                    let (attributes, manifest_head) = VersionRow::decode_head(value)?;
                     buffered_rows.push_back(ListedVersion {
                         row_key: row_key.to_vec(),
                         key,
                         attributes,
-                        manifest_head: manifest_header,
+                        manifest_head,
                     });
                     *is_exhausted = buffered_rows.len() < *readahead_rows;
                     Ok(if *is_exhausted {
@@ -187,16 +188,17 @@ impl VersionCursor {
         Ok(self.buffered_rows.front())
     }
 
-    /// Advances the cursor to `target_key`. Never moves backwards.
-    fn seek(&mut self, target_key: Vec<u8>) {
+    /// Advances the cursor to `target_row_key`. Never moves backwards.
+    fn seek(&mut self, target_row_key: Vec<u8>) {
         while self
             .buffered_rows
             .front()
-            .is_some_and(|row| row.row_key < target_key)
+            .is_some_and(|row| row.row_key < target_row_key)
         {
             self.buffered_rows.pop_front();
         }
-        self.next_batch_start_key = std::mem::take(&mut self.next_batch_start_key).max(target_key);
+        self.next_batch_start_key =
+            std::mem::take(&mut self.next_batch_start_key).max(target_row_key);
     }
 }
 
@@ -211,7 +213,7 @@ struct MergingCursor<'a> {
     resumed_key_and_newest_id: Option<(String, VersionId)>,
     /// The key slots (hash partitions of the object keys) that this group owns. Used to skip rows
     /// that a split has assigned to another group.
-    owned_slots: Option<KeySlotMap>,
+    owned_key_slots: Option<KeySlotMap>,
 }
 
 impl<'a> MergingCursor<'a> {
@@ -242,7 +244,7 @@ impl<'a> MergingCursor<'a> {
             current_cursor,
             noncurrent_cursor,
             resumed_key_and_newest_id: None,
-            owned_slots: slots::ownership_filter(table)?,
+            owned_key_slots: slots::ownership_filter(table)?,
         })
     }
 
@@ -321,11 +323,11 @@ impl<'a> MergingCursor<'a> {
     fn next(&mut self) -> Result<Option<ListedVersion>, TableError> {
         let noncurrent_key = self
             .noncurrent_cursor
-            .peek(self.table, self.owned_slots.as_ref())?
+            .peek(self.table, self.owned_key_slots.as_ref())?
             .map(|row| row.key.as_str());
         let current_key = self
             .current_cursor
-            .peek(self.table, self.owned_slots.as_ref())?
+            .peek(self.table, self.owned_key_slots.as_ref())?
             .map(|row| row.key.as_str());
         let is_current = match (current_key, noncurrent_key) {
             (Some(current_key), Some(noncurrent_key)) => current_key <= noncurrent_key,

@@ -64,7 +64,7 @@ pub use secondary_index::is_stripe_index_complete;
 #[cfg(any(test, feature = "fuzzing"))]
 pub use secondary_index::is_stripe_index_consistent;
 pub use split::{
-    convert_to_child_tables, group_of_tables, is_moving_usage_counted, is_trimmed,
+    convert_to_child_tables, group_of_tables, is_leaving_usage_counted, is_trimmed,
     may_hold_stripes_of, split_log_index,
 };
 #[cfg(any(test, feature = "fuzzing"))]
@@ -74,7 +74,7 @@ pub use usage::{is_usage_counted, object_count};
 use super::keys;
 use super::rows::{self, BucketClosedState, GroupHead, LeaseRow};
 use crate::table::{Space, Table, TableError, TableMut};
-use insertion::Insertion;
+use insertion::VersionInsertion;
 use tenfour_metadata_client::api::Envelope;
 use tenfour_metadata_client::api::index::replication::ReplicationStatus;
 use tenfour_metadata_client::api::index::{IndexCommand, IndexRejection, IndexReply, Precondition};
@@ -119,7 +119,7 @@ pub fn apply_object_group_command(
             *number,
             fence,
         ),
-        IndexCommand::Watermark { lease, watermark } => fence::advance_watermark(
+        IndexCommand::AdvanceWatermark { lease, watermark } => fence::advance_watermark(
             &mut ObjectGroupTxn {
                 table,
                 head,
@@ -169,7 +169,7 @@ pub fn apply_object_group_command(
             },
             *limit,
         ),
-        IndexCommand::Trim { limit } => split::trim(
+        IndexCommand::TrimAfterSplit { limit } => split::trim_next_batch(
             &mut ObjectGroupTxn {
                 table,
                 head,
@@ -178,7 +178,9 @@ pub fn apply_object_group_command(
             *limit,
         ),
         IndexCommand::CountShapes { limit } => shapes::count_next_batch(table, *limit),
-        IndexCommand::RecordLifecycle(progress) => lifecycle::record_progress(table, progress),
+        IndexCommand::RecordLifecycleProgress(progress) => {
+            lifecycle::record_progress(table, progress)
+        }
         // Check the config version, so that a delayed duplicate of this command cannot remove the
         // deletion tombstones of a later bucket import.
         IndexCommand::ClearImport { .. } if envelope.config < head.config => {
@@ -187,14 +189,14 @@ pub fn apply_object_group_command(
             }))
         }
         IndexCommand::ClearImport { bucket } => import::clear(table, *bucket),
-        IndexCommand::RecordImport { bucket, progress } => {
+        IndexCommand::RecordImportProgress { bucket, progress } => {
             import::record_progress(table, *bucket, progress)
         }
         IndexCommand::RemoveEvents {
             notification_target: target,
-            below: end_number,
+            below_event_number: end_event_number,
             error,
-            dropped: dropped_numbers,
+            dropped_event_numbers,
         } => events::remove_events(
             &mut ObjectGroupTxn {
                 table,
@@ -202,9 +204,9 @@ pub fn apply_object_group_command(
                 log_index,
             },
             target,
-            *end_number,
+            *end_event_number,
             error,
-            dropped_numbers,
+            dropped_event_numbers,
         ),
         IndexCommand::ChangeReplicationQueue { bucket, change } => replication::apply_queue_change(
             &mut ObjectGroupTxn {
@@ -226,7 +228,7 @@ pub fn apply_object_group_command(
                 head,
                 log_index,
             };
-            let command = dates::clamp_timestamps(command, dates::cluster_time(txn.table)?);
+            let command = dates::clamp_timestamps(command, dates::load_cluster_time_ms(txn.table)?);
             let reply = apply_client_command(&mut txn, envelope.id, &lease, &command)?;
             tombstones::update_after_command(txn.table, &command, &reply)?;
             if !matches!(
@@ -268,18 +270,18 @@ fn admit_command(
     head: &GroupHead,
     envelope: &Envelope<IndexCommand>,
 ) -> Result<AdmissionDecision, TableError> {
-    let id = envelope.id;
-    let Some(lease) = lease_row(table, id.lease)? else {
+    let command_id = envelope.id;
+    let Some(lease) = load_lease_row(table, command_id.lease)? else {
         return Ok(AdmissionDecision::Reply(Err(IndexRejection::LeaseEnded)));
     };
-    if let Some(reply) = rows::get(table, Space::Replies, &keys::command(id))?
+    if let Some(reply) = rows::get(table, Space::Replies, &keys::command(command_id))?
         && !is_planted(Bug::NoCommandDeduplication)
     {
         return Ok(AdmissionDecision::Reply(reply));
     }
     let rejection = if lease.ended_by_fence.is_some() {
         IndexRejection::LeaseEnded
-    } else if id.sequence < lease.watermark.commands_below {
+    } else if command_id.sequence < lease.watermark.commands_below {
         IndexRejection::BelowWatermark
     } else if envelope.config < head.config {
         IndexRejection::StaleConfig {
@@ -291,13 +293,13 @@ fn admit_command(
     Ok(AdmissionDecision::Reply(Err(rejection)))
 }
 
-fn lease_row(table: &dyn Table, lease: LeaseId) -> Result<Option<LeaseRow>, TableError> {
-    rows::get(table, Space::State, &keys::lease(lease))
+fn load_lease_row(table: &dyn Table, lease_id: LeaseId) -> Result<Option<LeaseRow>, TableError> {
+    rows::get(table, Space::State, &keys::lease(lease_id))
 }
 
 fn apply_client_command(
     txn: &mut ObjectGroupTxn<'_>,
-    id: CommandId,
+    command_id: CommandId,
     lease: &LeaseRow,
     command: &IndexCommand,
 ) -> Result<IndexReply, TableError> {
@@ -310,7 +312,7 @@ fn apply_client_command(
             stripes,
         } => object::put(
             txn,
-            id,
+            command_id,
             lease,
             (*bucket, key),
             precondition,
@@ -327,19 +329,19 @@ fn apply_client_command(
             new_version,
         } => object::put(
             txn,
-            id,
+            command_id,
             lease,
             (*bucket, key),
             precondition,
             manifest,
             stripes,
-            Some(Insertion::Newest(new_version)),
+            Some(VersionInsertion::Newest(new_version)),
         ),
         IndexCommand::DeleteObject {
             bucket,
             key,
             precondition,
-        } => object::delete(txn, id, (*bucket, key), precondition),
+        } => object::delete(txn, command_id, (*bucket, key), precondition),
         IndexCommand::CreateUpload {
             bucket,
             key,
@@ -352,7 +354,7 @@ fn apply_client_command(
                 checksum: *checksum,
                 headers: headers.clone(),
             };
-            multipart::create(txn, id, (*bucket, key), &row)
+            multipart::create(txn, command_id, (*bucket, key), &row)
         }
         IndexCommand::PutPart {
             bucket,
@@ -360,7 +362,15 @@ fn apply_client_command(
             upload,
             part,
             stripes,
-        } => multipart::put_part(txn, id, lease, (*bucket, key), *upload, part, stripes),
+        } => multipart::put_part(
+            txn,
+            command_id,
+            lease,
+            (*bucket, key),
+            *upload,
+            part,
+            stripes,
+        ),
         IndexCommand::CompleteUpload {
             bucket,
             key,
@@ -369,7 +379,7 @@ fn apply_client_command(
             manifest,
         } => multipart::complete(
             txn,
-            id,
+            command_id,
             (*bucket, key),
             *upload,
             precondition,
@@ -385,28 +395,28 @@ fn apply_client_command(
             new_version,
         } => multipart::complete(
             txn,
-            id,
+            command_id,
             (*bucket, key),
             *upload,
             precondition,
             manifest,
-            Some(Insertion::Newest(new_version)),
+            Some(VersionInsertion::Newest(new_version)),
         ),
         IndexCommand::DeleteVersion {
             bucket,
             key,
             version,
             conditions,
-            marker_params: marker,
+            marker_params,
             deleted_ms,
             bypass_governance,
         } => versions::delete(
             txn,
-            id,
+            command_id,
             (*bucket, key),
             *version,
             conditions,
-            marker,
+            marker_params,
             *deleted_ms,
             *bypass_governance,
             None,
@@ -415,11 +425,11 @@ fn apply_client_command(
             bucket,
             key,
             conditions,
-            marker,
+            marker_params: marker,
             deleted_ms,
         } => versions::delete(
             txn,
-            id,
+            command_id,
             (*bucket, key),
             None,
             conditions,
@@ -445,17 +455,17 @@ fn apply_client_command(
             bucket,
             key,
             upload,
-        } => multipart::abort(txn, id, (*bucket, key), *upload),
+        } => multipart::abort(txn, command_id, (*bucket, key), *upload),
         IndexCommand::Repack {
             bucket,
             key,
             version,
             from,
-            to,
+            new_extents: to,
             stripes,
-        } => repack::repack(
+        } => repack::switch_to_repacked_extents(
             txn,
-            id,
+            command_id,
             lease,
             (*bucket, key),
             *version,
@@ -467,13 +477,27 @@ fn apply_client_command(
             key,
             version,
             copy,
-        } => encrypt::switch_to_encrypted_copy(txn, id, lease, (*bucket, key), *version, copy),
+        } => encrypt::switch_to_encrypted_copy(
+            txn,
+            command_id,
+            lease,
+            (*bucket, key),
+            *version,
+            copy,
+        ),
         IndexCommand::Restripe {
             bucket,
             key,
             version,
             copy,
-        } => restripe::restripe(txn, id, lease, (*bucket, key), *version, copy),
+        } => restripe::switch_to_restriped_copy(
+            txn,
+            command_id,
+            lease,
+            (*bucket, key),
+            *version,
+            copy,
+        ),
         IndexCommand::InsertCopiedVersion {
             bucket,
             key,
@@ -481,7 +505,7 @@ fn apply_client_command(
             stripes,
             attributes,
         } => {
-            let (object, insertion) = ((*bucket, key), Some(Insertion::Placed(attributes)));
+            let (object, insertion) = ((*bucket, key), Some(VersionInsertion::Copied(attributes)));
             match &manifest.body {
                 body if attributes.is_marker
                     && (manifest.size > 0 || *body != Body::Extents(Vec::new())) =>
@@ -490,7 +514,7 @@ fn apply_client_command(
                 }
                 Body::Extents(_) => object::put(
                     txn,
-                    id,
+                    command_id,
                     lease,
                     object,
                     &Precondition::None,
@@ -500,7 +524,7 @@ fn apply_client_command(
                 ),
                 Body::Parts { upload, .. } => multipart::complete(
                     txn,
-                    id,
+                    command_id,
                     object,
                     *upload,
                     &Precondition::None,
@@ -518,25 +542,25 @@ fn apply_client_command(
             bucket,
             key,
             version,
-        } => pins::pin(txn, id, (*bucket, key), *version),
+        } => pins::pin_version(txn, command_id, (*bucket, key), *version),
         IndexCommand::UnpinVersion {
             bucket,
             key,
             version,
-            pin,
-        } => pins::unpin(txn, *pin, (*bucket, key), *version),
+            pin_command_id: pin,
+        } => pins::unpin_version(txn, *pin, (*bucket, key), *version),
         IndexCommand::Fence { .. }
-        | IndexCommand::Watermark { .. }
+        | IndexCommand::AdvanceWatermark { .. }
         | IndexCommand::ClearOverrides { .. }
         | IndexCommand::SpreadShards { .. }
         | IndexCommand::BuildStripeIndex { .. }
         | IndexCommand::CountUsage { .. }
         | IndexCommand::CountShapes { .. }
         | IndexCommand::CountUsageMovingToChild { .. }
-        | IndexCommand::Trim { .. }
+        | IndexCommand::TrimAfterSplit { .. }
         | IndexCommand::ClearImport { .. }
-        | IndexCommand::RecordImport { .. }
-        | IndexCommand::RecordLifecycle(_)
+        | IndexCommand::RecordImportProgress { .. }
+        | IndexCommand::RecordLifecycleProgress(_)
         | IndexCommand::ChangeReplicationQueue { .. }
         | IndexCommand::RemoveEvents { .. } => Ok(Err(malformed(
             "a client sent a command that only the metadata service may issue",
@@ -565,9 +589,9 @@ fn check_bucket_and_key(
         };
         return Ok(Err(rejection));
     }
-    let bucket_fence: Option<BucketClosedState> =
-        rows::get(txn.table, Space::State, &keys::bucket_fence(bucket))?;
-    Ok(if bucket_fence.is_some() {
+    let closed_state: Option<BucketClosedState> =
+        rows::get(txn.table, Space::State, &keys::closed_bucket(bucket))?;
+    Ok(if closed_state.is_some() {
         Err(IndexRejection::BucketClosed)
     } else {
         Ok(())

@@ -8,7 +8,7 @@
 //! repeated completion therefore gets the original reply, even under a new command id (as when a
 //! client retries after a lost response).
 
-use super::insertion::Insertion;
+use super::insertion::VersionInsertion;
 use super::object::CurrentObject;
 use super::release::queue_release;
 use super::usage::{self, UsageRow};
@@ -69,8 +69,8 @@ pub(super) fn put_part(
         stripes
     )?);
 
-    let key = keys::part(upload_id, part.number);
-    let old_part: Option<Part> = rows::get(txn.table, Space::Parts, &key)?;
+    let part_row_key = keys::part(upload_id, part.number);
+    let old_part: Option<Part> = rows::get(txn.table, Space::Parts, &part_row_key)?;
     let usage_before = Usage::parts(old_part.as_ref().map_or(0, |old_part| old_part.size));
     reject!(usage::check_quota(
         txn.table,
@@ -87,7 +87,7 @@ pub(super) fn put_part(
         usage_before,
         Usage::parts(part.size),
     )?;
-    rows::put(txn.table, Space::Parts, key, part)?;
+    rows::put(txn.table, Space::Parts, part_row_key, part)?;
     if let Some(old_part) = old_part {
         queue_release(txn, command_id, 0, ReleaseItem::Extents(old_part.extents))?;
     }
@@ -103,7 +103,7 @@ pub(super) fn complete(
     upload_id: UploadId,
     precondition: &Precondition,
     manifest: &Manifest,
-    insertion: Option<Insertion<'_>>,
+    insertion: Option<VersionInsertion<'_>>,
 ) -> Result<IndexReply, TableError> {
     reject!(check_bucket_and_key(txn, bucket_and_key)?);
     let completed_upload_key = keys::upload(
@@ -121,7 +121,7 @@ pub(super) fn complete(
             Some(_) => IndexSuccess::CompletedVersion {
                 version,
                 etag,
-                id: version_id,
+                version_id,
             },
         }));
     }
@@ -143,7 +143,7 @@ pub(super) fn complete(
             )));
         }
     };
-    let (unlisted_part_numbers, uploaded_bytes) =
+    let (unlisted_part_numbers, all_parts_bytes) =
         reject!(validate_listed_parts(txn, upload_id, manifest.size, parts)?);
     let current_object = CurrentObject::load(txn.table, bucket_and_key)?;
     reject!(current_object.check_precondition(precondition));
@@ -152,8 +152,8 @@ pub(super) fn complete(
         version: command_id,
         etag: manifest.etag,
     };
-    let (parts_usage, object_usage) = (Usage::parts(uploaded_bytes), Usage::object(manifest.size));
-    let result = match insertion {
+    let (parts_usage, object_usage) = (Usage::parts(all_parts_bytes), Usage::object(manifest.size));
+    let success = match insertion {
         None => {
             reject!(current_object.check_replaceable(txn)?);
             reject!(usage::check_quota(
@@ -162,7 +162,7 @@ pub(super) fn complete(
                 current_object.usage().saturating_add(parts_usage),
                 object_usage
             )?);
-            current_object.replace(txn, command_id, bucket_and_key, Some(manifest))?;
+            current_object.replace_or_delete(txn, command_id, bucket_and_key, Some(manifest))?;
             rows::put(
                 txn.table,
                 Space::Uploads,
@@ -191,7 +191,7 @@ pub(super) fn complete(
             IndexSuccess::CompletedVersion {
                 version: command_id,
                 etag: manifest.etag,
-                id: version_id,
+                version_id,
             }
         }
     };
@@ -211,11 +211,11 @@ pub(super) fn complete(
             1,
             ReleaseItem::Parts {
                 upload: upload_id,
-                numbers: unlisted_part_numbers,
+                part_numbers: unlisted_part_numbers,
             },
         )?;
     }
-    Ok(Ok(result))
+    Ok(Ok(success))
 }
 
 /// Aborts the upload and queues its parts to be freed.
@@ -289,14 +289,14 @@ fn validate_listed_parts(
     )?;
     let all_parts_bytes = stored_parts
         .values()
-        .fold(0u64, |all_parts_bytes, part_header| {
-            all_parts_bytes.saturating_add(part_header.size)
+        .fold(0u64, |all_parts_bytes, part_head| {
+            all_parts_bytes.saturating_add(part_head.size)
         });
     let mut listed_bytes = 0u64;
     for (index, part) in listed_parts.iter().enumerate() {
         match stored_parts.remove(&part.number) {
-            Some(part_header)
-                if part_header.version == part.version && part_header.size == part.bytes => {}
+            Some(part_head)
+                if part_head.version == part.version && part_head.size == part.bytes => {}
             _ => return Ok(Err(IndexRejection::InvalidPart(part.number))),
         }
         if index + 1 < listed_parts.len() && part.bytes < PART_BYTES_MIN {

@@ -1,6 +1,6 @@
 //! Atomic PUT and DELETE of objects, with preconditions.
 
-use super::insertion::Insertion;
+use super::insertion::VersionInsertion;
 use super::release::queue_release;
 use super::{
     ObjectGroupTxn, check_bucket_and_key, conditions, malformed, reject, stripes, usage, versions,
@@ -23,7 +23,7 @@ pub(super) fn put(
     precondition: &Precondition,
     manifest: &Manifest,
     stripes: &[StripeRow],
-    insertion: Option<Insertion<'_>>,
+    insertion: Option<VersionInsertion<'_>>,
 ) -> Result<IndexReply, TableError> {
     let Body::Extents(extents) = &manifest.body else {
         return Ok(Err(malformed(
@@ -58,7 +58,7 @@ pub(super) fn put(
             Usage::object(manifest.size)
         )?);
         validated_stripes.write(txn.table)?;
-        current_object.replace(txn, command_id, bucket_and_key, Some(manifest))?;
+        current_object.replace_or_delete(txn, command_id, bucket_and_key, Some(manifest))?;
         return Ok(Ok(IndexSuccess::Done));
     };
     let insertion = reject!(insertion.check(txn, bucket_and_key)?);
@@ -90,7 +90,7 @@ pub(super) fn delete(
     reject!(current_object.check_replaceable(txn)?);
     let existed = current_object.manifest_head_and_encoded_row.is_some();
     if existed {
-        current_object.replace(txn, command_id, bucket_and_key, None)?;
+        current_object.replace_or_delete(txn, command_id, bucket_and_key, None)?;
     }
     Ok(Ok(IndexSuccess::Deleted { existed }))
 }
@@ -115,11 +115,11 @@ impl CurrentObject {
                 manifest_head_and_encoded_row: None,
             });
         };
-        let (attributes, manifest_header) = VersionRow::decode_head(&encoded_row)?;
+        let (attributes, manifest_head) = VersionRow::decode_head(&encoded_row)?;
         Ok(Self {
             row_key,
             attributes,
-            manifest_head_and_encoded_row: Some((manifest_header, encoded_row)),
+            manifest_head_and_encoded_row: Some((manifest_head, encoded_row)),
         })
     }
 
@@ -130,7 +130,7 @@ impl CurrentObject {
         conditions::check_precondition(
             self.manifest_head_and_encoded_row
                 .as_ref()
-                .map(|(manifest_header, _)| manifest_header),
+                .map(|(manifest_head, _)| manifest_head),
             precondition,
         )
     }
@@ -138,8 +138,8 @@ impl CurrentObject {
     pub(super) fn usage(&self) -> Usage {
         self.manifest_head_and_encoded_row
             .as_ref()
-            .map_or(Usage::default(), |(manifest_header, _)| {
-                Usage::object(manifest_header.size)
+            .map_or(Usage::default(), |(manifest_head, _)| {
+                Usage::object(manifest_head.size)
             })
     }
 
@@ -159,7 +159,7 @@ impl CurrentObject {
 
     /// Replaces the object with `new_manifest`, or deletes the object if that is `None`. The old
     /// version moves to `Space::ReplacedVersions`, and is freed once no reader needs it.
-    pub(super) fn replace(
+    pub(super) fn replace_or_delete(
         self,
         txn: &mut ObjectGroupTxn<'_>,
         command_id: CommandId,
@@ -179,7 +179,7 @@ impl CurrentObject {
             Some(manifest) => rows::put(txn.table, Space::Objects, self.row_key, manifest)?,
             None => txn.table.remove(Space::Objects, &self.row_key),
         }
-        let Some((manifest_header, old_encoded_row)) = self.manifest_head_and_encoded_row else {
+        let Some((manifest_head, old_encoded_row)) = self.manifest_head_and_encoded_row else {
             return Ok(());
         };
         let replaced_row = ReplacedRow {
@@ -191,14 +191,14 @@ impl CurrentObject {
         rows::put(
             txn.table,
             Space::ReplacedVersions,
-            keys::command(manifest_header.version),
+            keys::command(manifest_head.version),
             &replaced_row,
         )?;
         queue_release(
             txn,
             command_id,
             0,
-            ReleaseItem::Version(manifest_header.version),
+            ReleaseItem::Version(manifest_head.version),
         )
     }
 }

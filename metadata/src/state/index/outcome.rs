@@ -29,20 +29,23 @@ pub(super) fn stripe_states(
     if stripe_ids.is_empty() {
         return Ok(Vec::new());
     }
-    let (head, leases, ancestors) = (
+    let (head, leases, ancestor_groups) = (
         GroupHead::load(table)?,
-        rows::leases(table)?,
-        slots::ancestors(table)?,
+        rows::load_lease_rows(table)?,
+        slots::ancestor_groups(table)?,
     );
     let stripe_state = |stripe_id: &StripeId| {
-        if stripe_id.meta_group != head.group && !ancestors.contains(&stripe_id.meta_group) {
+        if stripe_id.meta_group != head.group && !ancestor_groups.contains(&stripe_id.meta_group) {
             return Ok(StripeState::Unknown);
         }
         let row: Option<StripeRow> = rows::get(table, Space::Stripes, &stripe_id.to_bytes())?;
         Ok(match row {
             Some(StripeRow {
                 group, overrides, ..
-            }) => StripeState::Referenced { group, overrides },
+            }) => StripeState::Referenced {
+                placement_group: group,
+                overrides,
+            },
             None => state_without_row(&leases, *stripe_id),
         })
     };
@@ -70,7 +73,7 @@ pub(super) fn state_without_row(
         // therefore belongs to a lease that has ended and been pruned.
         None if leases
             .last_key_value()
-            .is_some_and(|(newest_lease, _)| stripe_id.lease < *newest_lease) =>
+            .is_some_and(|(newest_lease_id, _)| stripe_id.lease < *newest_lease_id) =>
         {
             StripeState::Garbage
         }

@@ -51,11 +51,11 @@ pub(super) fn clear(
         let Some(mut row): Option<StripeRow> = rows::get(txn.table, Space::Stripes, &key)? else {
             continue;
         };
-        let has_slot_moved = || {
+        let was_slot_reassigned = || {
             stripes::slots_moved_since(txn.table, &txn.head, row.group, epoch)
                 .map(|moved_slots| moved_slots.contains_key(index))
         };
-        if row.override_for(*index) != Some(*disk) || has_slot_moved()? {
+        if row.override_for(*index) != Some(*disk) || was_slot_reassigned()? {
             continue;
         }
         let old_row = row.clone();
@@ -112,7 +112,8 @@ pub(super) fn list(
     start_after: Option<StripeId>,
     limit: u32,
 ) -> Result<Vec<StripeRow>, TableError> {
-    let mut start_key = start_after.map_or_else(|| keys::state(tag::OVERRIDDEN), keys::overridden);
+    let mut start_key =
+        start_after.map_or_else(|| keys::state(tag::STRIPE_WITH_OVERRIDES), keys::overridden);
     if start_after.is_some() {
         start_key.push(0);
     }
@@ -121,7 +122,7 @@ pub(super) fn list(
     rows::scan_prefix(
         table,
         Space::State,
-        &[tag::OVERRIDDEN],
+        &[tag::STRIPE_WITH_OVERRIDES],
         &start_key,
         &mut |key, _| {
             if stripe_ids.len() == limit {

@@ -9,7 +9,7 @@
 //! A pin's id is the id of the command that added it. The pin is removed when the lease of the
 //! gateway that sent this command ends.
 
-use super::{ObjectGroupTxn, check_bucket_and_key, lease_row, slots};
+use super::{ObjectGroupTxn, check_bucket_and_key, load_lease_row, slots};
 use crate::state::keys::{self, tag};
 use crate::state::rows::{self, ReleaseItem, ReleaseQueueRow, ReplacedRow};
 use crate::table::{ScanControl, Space, Table, TableError};
@@ -20,7 +20,7 @@ use tenfour_types::{BucketId, CommandId, ObjectKey};
 /// never freed.
 const PINNED_LOG_INDEX: u64 = u64::MAX;
 
-pub(super) fn pin(
+pub(super) fn pin_version(
     txn: &mut ObjectGroupTxn<'_>,
     pin_id: CommandId,
     (bucket, key): (BucketId, &ObjectKey),
@@ -33,7 +33,7 @@ pub(super) fn pin(
     let is_readable = |row: &ReplacedRow| {
         row.replaced_at_index > release_floor && row.bucket == bucket && row.key == key.as_str()
     };
-    let Some(row) = replaced_row(txn.table, manifest_version)?.filter(is_readable) else {
+    let Some(row) = load_replaced_row(txn.table, manifest_version)?.filter(is_readable) else {
         return Ok(Err(IndexRejection::NoSuchVersion));
     };
     if row.replaced_at_index != PINNED_LOG_INDEX {
@@ -49,13 +49,13 @@ pub(super) fn pin(
 }
 
 /// Removes a pin, if it exists. This also works after the bucket was deleted.
-pub(super) fn unpin(
+pub(super) fn unpin_version(
     txn: &mut ObjectGroupTxn<'_>,
     pin_id: CommandId,
-    object: (BucketId, &ObjectKey),
+    bucket_and_key: (BucketId, &ObjectKey),
     manifest_version: CommandId,
 ) -> Result<IndexReply, TableError> {
-    if check_bucket_and_key(txn, object)? == Err(IndexRejection::KeyMoved) {
+    if check_bucket_and_key(txn, bucket_and_key)? == Err(IndexRejection::KeyMoved) {
         return Ok(Err(IndexRejection::KeyMoved));
     }
     remove_pin(txn, manifest_version, pin_id)?;
@@ -91,17 +91,17 @@ pub(super) fn remove_stale(
             Ok(ScanControl::Continue)
         },
     )?;
-    let owned_slots = slots::KeySlotMap::load(txn.table, txn.head.group)?;
-    for (version, pin_id) in pins {
-        let lease = lease_row(txn.table, pin_id.lease)?;
+    let key_ownership = slots::KeySlotMap::load(txn.table, txn.head.group)?;
+    for (manifest_version, pin_id) in pins {
+        let lease = load_lease_row(txn.table, pin_id.lease)?;
         let is_lease_live = lease.is_some_and(|lease| lease.ended_by_fence.is_none());
-        let is_key_owned = replaced_row(txn.table, version)?.is_some_and(|row| {
-            owned_slots
+        let is_key_owned = load_replaced_row(txn.table, manifest_version)?.is_some_and(|row| {
+            key_ownership
                 .as_ref()
                 .is_none_or(|slots| slots.owns_key(row.bucket, &row.key))
         });
         if !is_lease_live || !is_key_owned {
-            remove_pin(txn, version, pin_id)?;
+            remove_pin(txn, manifest_version, pin_id)?;
         }
     }
     Ok(next_key)
@@ -109,41 +109,49 @@ pub(super) fn remove_stale(
 
 fn remove_pin(
     txn: &mut ObjectGroupTxn<'_>,
-    version: CommandId,
+    manifest_version: CommandId,
     pin_id: CommandId,
 ) -> Result<(), TableError> {
-    txn.table.remove(Space::State, &keys::pin(version, pin_id));
-    if has_row_with_prefix(txn.table, &keys::pins_of(version))? {
+    txn.table
+        .remove(Space::State, &keys::pin(manifest_version, pin_id));
+    if has_row_with_prefix(txn.table, &keys::pins_of(manifest_version))? {
         return Ok(());
     }
-    let row = replaced_row(txn.table, version)?;
+    let row = load_replaced_row(txn.table, manifest_version)?;
     let Some(row) = row.filter(|row| row.replaced_at_index == PINNED_LOG_INDEX) else {
         return Ok(());
     };
     let log_index = txn.log_index;
-    set_replaced_at_index(txn, version, row, log_index)?;
+    set_replaced_at_index(txn, manifest_version, row, log_index)?;
     // Write the queue row directly. Do not call `queue_release`: it also frees queued items, and
     // this function may itself be running as part of freeing one.
     let queue_row = ReleaseQueueRow {
-        item: ReleaseItem::Version(version),
+        item: ReleaseItem::Version(manifest_version),
         freed_count: 0,
     };
-    let key = keys::release_queue_item(log_index, version, 0);
+    let key = keys::release_queue_item(log_index, manifest_version, 0);
     rows::put(txn.table, Space::ReleaseQueue, key, &queue_row)
 }
 
-fn replaced_row(table: &dyn Table, version: CommandId) -> Result<Option<ReplacedRow>, TableError> {
-    rows::get(table, Space::ReplacedVersions, &keys::command(version))
+fn load_replaced_row(
+    table: &dyn Table,
+    manifest_version: CommandId,
+) -> Result<Option<ReplacedRow>, TableError> {
+    rows::get(
+        table,
+        Space::ReplacedVersions,
+        &keys::command(manifest_version),
+    )
 }
 
 fn set_replaced_at_index(
     txn: &mut ObjectGroupTxn<'_>,
-    version: CommandId,
+    manifest_version: CommandId,
     mut row: ReplacedRow,
     log_index: u64,
 ) -> Result<(), TableError> {
     row.replaced_at_index = log_index;
-    let key = keys::command(version);
+    let key = keys::command(manifest_version);
     rows::put(txn.table, Space::ReplacedVersions, key, &row)
 }
 

@@ -46,7 +46,7 @@ pub fn query_object_group(
     };
     Ok(VersionedIndexResponse {
         config: GroupHead::load(table)?.config,
-        applied: applied_index,
+        applied_index,
         response,
         grouping_version: slots::last_split_version(table)?,
     })
@@ -77,9 +77,10 @@ fn execute_query(table: &dyn Table, query: &IndexQuery) -> Result<IndexResponse,
         IndexQuery::Object { bucket, key, range } => {
             IndexResponse::Object(query_object(table, (*bucket, key), *range)?)
         }
-        IndexQuery::Objects { bucket, reads } => {
-            IndexResponse::Objects(query_objects(table, *bucket, reads)?)
-        }
+        IndexQuery::Objects {
+            bucket,
+            keys_and_ranges: reads,
+        } => IndexResponse::Objects(query_objects(table, *bucket, reads)?),
         IndexQuery::ObjectPart {
             bucket,
             key,
@@ -177,7 +178,7 @@ fn execute_query(table: &dyn Table, query: &IndexQuery) -> Result<IndexResponse,
             bucket,
             key,
             version,
-            id,
+            version_id: id,
             range,
         } => {
             let manifest = find_manifest(table, (*bucket, key), *version, Some(*id))?;
@@ -190,15 +191,16 @@ fn execute_query(table: &dyn Table, query: &IndexQuery) -> Result<IndexResponse,
         IndexQuery::Versions(request) => {
             IndexResponse::Versions(list_versions::list(table, request)?)
         }
-        IndexQuery::Time => IndexResponse::Time(dates::cluster_time(table)?),
-        IndexQuery::Events { target, limit } => {
-            IndexResponse::Events(events::list_events(table, target, *limit)?)
-        }
+        IndexQuery::Time => IndexResponse::Time(dates::load_cluster_time_ms(table)?),
+        IndexQuery::Events {
+            notification_target: target,
+            limit,
+        } => IndexResponse::Events(events::list_events(table, target, *limit)?),
         IndexQuery::ObjectParts {
             bucket,
             key,
             version,
-            id,
+            version_id: id,
             after: start_after,
             limit,
         } => {
@@ -209,7 +211,9 @@ fn execute_query(table: &dyn Table, query: &IndexQuery) -> Result<IndexResponse,
             IndexResponse::ObjectParts(parts)
         }
         IndexQuery::Lifecycle => IndexResponse::Lifecycle(lifecycle::load_progress(table)?),
-        IndexQuery::Usage { buckets } => IndexResponse::Usage(usage::bucket_usage(table, buckets)?),
+        IndexQuery::Usage { buckets } => {
+            IndexResponse::Usage(usage::usage_of_buckets(table, buckets)?)
+        }
         IndexQuery::Repackable {
             after: start_after,
             limit,
@@ -220,7 +224,7 @@ fn execute_query(table: &dyn Table, query: &IndexQuery) -> Result<IndexResponse,
             *limit,
             *bytes_max,
         )?),
-        IndexQuery::Shapes => IndexResponse::Shapes(shapes::counts(table)?),
+        IndexQuery::Shapes => IndexResponse::Shapes(shapes::complete_counts(table)?),
         IndexQuery::ReplicationBacklogs { after } => {
             IndexResponse::ReplicationBacklogs(replication::list_backlogs(table, *after)?)
         }
@@ -261,14 +265,19 @@ fn query_object(
 fn query_objects(
     table: &dyn Table,
     bucket: BucketId,
-    reads: &[(ObjectKey, (u64, u64))],
+    keys_and_ranges: &[(ObjectKey, (u64, u64))],
 ) -> Result<Vec<Option<ObjectView>>, TableError> {
     let (mut views, mut response_bytes) = (Vec::new(), 0_usize);
-    let mut last_row = None;
-    for (key, range) in reads.iter().take(BATCH_ITEMS_MAX) {
+    let mut cached_stripe_row = None;
+    for (key, range) in keys_and_ranges.iter().take(BATCH_ITEMS_MAX) {
         let view = match versions::find(table, (bucket, key), None)? {
             Some(version) => Some(ObjectView {
-                segments: collect_segments(table, &version.row.manifest, *range, &mut last_row)?,
+                segments: collect_segments(
+                    table,
+                    &version.row.manifest,
+                    *range,
+                    &mut cached_stripe_row,
+                )?,
                 ..object_view(table, version.row, None)?
             }),
             None => None,
@@ -298,13 +307,13 @@ fn query_object_part(
 
 fn query_version(
     table: &dyn Table,
-    object: (BucketId, &ObjectKey),
-    version: Option<VersionRef>,
+    bucket_and_key: (BucketId, &ObjectKey),
+    version_ref: Option<VersionRef>,
     range: Option<(u64, u64)>,
     part_number: Option<u32>,
 ) -> Result<Option<ObjectView>, TableError> {
     let version_row =
-        versions::find(table, object, version)?.map(|found_version| found_version.row);
+        versions::find(table, bucket_and_key, version_ref)?.map(|found_version| found_version.row);
     let to_view = |row| match part_number {
         None => object_view(table, row, range),
         Some(number) => part_view(table, row, number),
@@ -425,7 +434,7 @@ fn list_object_parts(
     {
         page.parts.push(Part {
             extents: Vec::new(),
-            ..part_row(table, *upload, part_ref)?
+            ..load_part_row(table, *upload, part_ref)?
         });
     }
     page.has_more = remaining_parts.peek().is_some();
@@ -433,7 +442,7 @@ fn list_object_parts(
 }
 
 /// Returns the row of a part that a manifest references.
-pub(super) fn part_row(
+pub(super) fn load_part_row(
     table: &dyn Table,
     upload: UploadId,
     part_ref: &PartRef,
@@ -463,11 +472,11 @@ fn collect_segments(
     table: &dyn Table,
     manifest: &Manifest,
     range: (u64, u64),
-    last_row: &mut Option<Arc<StripeRow>>,
+    cached_stripe_row: &mut Option<Arc<StripeRow>>,
 ) -> Result<Vec<Segment>, TableError> {
     let mut collector = SegmentCollector {
         table,
-        cached_stripe_row: last_row,
+        cached_stripe_row,
         range,
         offset: 0,
         segments: Vec::new(),
@@ -483,7 +492,7 @@ fn collect_segments(
                     collector.offset += part.bytes;
                     continue;
                 }
-                collector.add_extents(&part_row(table, *upload, part)?.extents)?;
+                collector.add_extents(&load_part_row(table, *upload, part)?.extents)?;
             }
         }
     }
@@ -515,7 +524,7 @@ impl SegmentCollector<'_> {
                 self.segments.push(Segment {
                     object_offset: self.offset,
                     extent: *extent,
-                    row,
+                    stripe_row: row,
                 });
             }
             self.offset = extent_end;
@@ -559,16 +568,16 @@ fn list_uploads(
         }
     };
     let limit = (limit as usize).min(LIST_KEYS_MAX);
-    let (mut upload_views, owned_slots) = (Vec::new(), slots::ownership_filter(table)?);
+    let (mut upload_views, key_ownership) = (Vec::new(), slots::ownership_filter(table)?);
     rows::scan_prefix(
         table,
         Space::Uploads,
         &key_prefix,
         &key_prefix.clone().max(start_key),
         &mut |key, value| {
-            if owned_slots
+            if key_ownership
                 .as_ref()
-                .is_some_and(|owned_slots| !owned_slots.owns_upload_row(key))
+                .is_some_and(|key_ownership| !key_ownership.owns_upload_row(key))
             {
                 return Ok(ScanControl::Continue);
             }
@@ -590,7 +599,7 @@ fn list_uploads(
 }
 
 fn upload_view(upload_row_key: &[u8], value: &[u8]) -> Result<UploadView, TableError> {
-    let (upload_row_key, upload) = keys::parse_upload(upload_row_key)
+    let (object_key, upload_id) = keys::parse_upload(upload_row_key)
         .ok_or_else(|| TableError::Corrupt("invalid row key in the uploads table".into()))?;
     let UploadRow {
         created_ms,
@@ -598,8 +607,8 @@ fn upload_view(upload_row_key: &[u8], value: &[u8]) -> Result<UploadView, TableE
         headers,
     } = rows::decode(value)?;
     Ok(UploadView {
-        key: upload_row_key,
-        upload,
+        key: object_key,
+        upload: upload_id,
         created_ms,
         checksum,
         headers,
@@ -609,21 +618,21 @@ fn upload_view(upload_row_key: &[u8], value: &[u8]) -> Result<UploadView, TableE
 fn list_parts(
     table: &dyn Table,
     (bucket, key): (BucketId, &ObjectKey),
-    upload: UploadId,
+    upload_id: UploadId,
     start_after: u32,
     limit: u32,
 ) -> Result<Option<UploadPartsPage>, TableError> {
-    let row_key = keys::upload(upload_tag::OPEN, bucket, key.as_str(), upload);
+    let row_key = keys::upload(upload_tag::OPEN, bucket, key.as_str(), upload_id);
     let Some(value) = table.get(Space::Uploads, &row_key)? else {
         return Ok(None);
     };
     let limit = limit.min(PARTS_MAX) as usize;
     let (mut parts, mut has_more) = (Vec::new(), false);
-    let start_key = keys::part(upload, start_after.saturating_add(1));
+    let start_key = keys::part(upload_id, start_after.saturating_add(1));
     rows::scan_prefix(
         table,
         Space::Parts,
-        &keys::command(upload.0),
+        &keys::command(upload_id.0),
         &start_key,
         &mut |_, value| {
             if parts.len() == limit {
@@ -645,7 +654,7 @@ fn list_parts(
 }
 
 fn is_bucket_empty(table: &dyn Table, bucket: BucketId) -> Result<bool, TableError> {
-    let (mut has_no_rows, owned_slots) = (true, slots::ownership_filter(table)?);
+    let (mut is_empty, key_ownership) = (true, slots::ownership_filter(table)?);
     let object_prefix = keys::object(bucket, "");
     let noncurrent_prefix = keys::noncurrent_of_prefix(bucket, "");
     let upload_prefix = keys::uploads_of_prefix(upload_tag::OPEN, bucket, "");
@@ -655,17 +664,17 @@ fn is_bucket_empty(table: &dyn Table, bucket: BucketId) -> Result<bool, TableErr
         (Space::Uploads, upload_prefix),
     ] {
         rows::scan_prefix(table, space, &prefix, &prefix, &mut |key, _| {
-            let is_owned = |owned_slots: &slots::KeySlotMap| match space {
-                Space::Uploads => owned_slots.owns_upload_row(key),
-                _ => owned_slots.owns_object_row(key),
+            let is_owned = |key_ownership: &slots::KeySlotMap| match space {
+                Space::Uploads => key_ownership.owns_upload_row(key),
+                _ => key_ownership.owns_object_row(key),
             };
-            has_no_rows &= !owned_slots.as_ref().is_none_or(is_owned);
-            Ok(if has_no_rows {
+            is_empty &= !key_ownership.as_ref().is_none_or(is_owned);
+            Ok(if is_empty {
                 ScanControl::Continue
             } else {
                 ScanControl::Stop
             })
         })?;
     }
-    Ok(has_no_rows)
+    Ok(is_empty)
 }

@@ -21,15 +21,15 @@ const ROWS_FREED_PER_WATERMARK: usize = 256;
 /// Maximum number of rows freed each time a command queues an item for release.
 const ROWS_FREED_PER_QUEUED_ITEM: usize = 4;
 
-/// Queues an item for release, and frees a few rows of items that are already releasable. `ordinal`
+/// Queues an item for release, and frees a few rows of items that are already releasable. `item_number`
 /// distinguishes several items that one command queues.
 pub(super) fn queue_release(
     txn: &mut ObjectGroupTxn<'_>,
     command_id: CommandId,
-    ordinal: u8,
+    item_number: u8,
     item: ReleaseItem,
 ) -> Result<(), TableError> {
-    let key = keys::release_queue_item(txn.log_index, command_id, ordinal);
+    let key = keys::release_queue_item(txn.log_index, command_id, item_number);
     rows::put(
         txn.table,
         Space::ReleaseQueue,
@@ -45,7 +45,7 @@ pub(super) fn queue_release(
 /// Recomputes the release floor (the log index up to which replaced data may be freed), and frees a
 /// batch of rows. Called after every fence and watermark command.
 pub(super) fn advance_release_floor(txn: &mut ObjectGroupTxn<'_>) -> Result<(), TableError> {
-    let leases = rows::leases(txn.table)?;
+    let leases = rows::load_lease_rows(txn.table)?;
     let live_leases = leases
         .values()
         .filter(|lease| lease.ended_by_fence.is_none());
@@ -108,18 +108,18 @@ fn next_releasable(
 /// Returns the log index of the oldest item that is still queued for release, and whether it can be
 /// freed yet.
 pub(super) fn oldest_pending(table: &dyn Table) -> Result<Option<PendingRelease>, TableError> {
-    let (head, mut oldest_index) = (GroupHead::load(table)?, None);
+    let (head, mut oldest_log_index) = (GroupHead::load(table)?, None);
     table.scan(
         Space::ReleaseQueue,
         &head.freed_below.to_be_bytes(),
         &mut |key, _| {
-            oldest_index = keys::parse_release_log_index(key);
+            oldest_log_index = keys::parse_release_log_index(key);
             Ok(ScanControl::Stop)
         },
     )?;
-    Ok(oldest_index.map(|index| PendingRelease {
-        replaced_at_index: index,
-        is_releasable: index <= head.release_floor,
+    Ok(oldest_log_index.map(|log_index| PendingRelease {
+        replaced_at_index: log_index,
+        is_releasable: log_index <= head.release_floor,
     }))
 }
 
@@ -134,15 +134,16 @@ fn free_item(
     let resume_position = match &item {
         ReleaseItem::Version(version) => free_version(txn, *version, freed_count, row_budget)?,
         ReleaseItem::Extents(extents) => free_extents(txn, extents, freed_count, row_budget)?,
-        ReleaseItem::Parts { upload, numbers } => {
-            free_parts(txn, *upload, numbers, freed_count, row_budget)?
-        }
+        ReleaseItem::Parts {
+            upload,
+            part_numbers: numbers,
+        } => free_parts(txn, *upload, numbers, freed_count, row_budget)?,
         ReleaseItem::Upload(upload) => free_upload(txn, *upload, row_budget)?,
         ReleaseItem::Lease(lease) => free_lease_and_replies(txn, *lease, row_budget)?,
-        ReleaseItem::Moves(epoch) => free_rows(
+        ReleaseItem::PlacementSlotMoves(epoch) => free_rows(
             txn,
             Space::State,
-            &keys::moves(*epoch, None, None),
+            &keys::placement_slot_moves(*epoch, None, None),
             row_budget,
         )?,
         ReleaseItem::StalePins { start } => {
@@ -158,17 +159,17 @@ fn free_item(
 
 fn free_version(
     txn: &mut ObjectGroupTxn<'_>,
-    version: CommandId,
+    manifest_version: CommandId,
     freed_count: u32,
     row_budget: &mut usize,
 ) -> Result<Option<u32>, TableError> {
-    let key = keys::command(version);
+    let row_key = keys::command(manifest_version);
     let Some(ReplacedRow {
         replaced_at_index,
         bucket,
         key: object_key,
         manifest,
-    }) = rows::get(txn.table, Space::ReplacedVersions, &key)?
+    }) = rows::get(txn.table, Space::ReplacedVersions, &row_key)?
     else {
         return Ok(None);
     };
@@ -192,7 +193,7 @@ fn free_version(
         }
     };
     if resume_position.is_none() {
-        txn.table.remove(Space::ReplacedVersions, &key);
+        txn.table.remove(Space::ReplacedVersions, &row_key);
         *row_budget = row_budget.saturating_sub(1);
     }
     Ok(resume_position)
@@ -216,7 +217,7 @@ fn free_extents(
 
 fn free_parts(
     txn: &mut ObjectGroupTxn<'_>,
-    upload: UploadId,
+    upload_id: UploadId,
     part_numbers: &[u32],
     freed_count: u32,
     row_budget: &mut usize,
@@ -225,18 +226,18 @@ fn free_parts(
         if *row_budget == 0 {
             return Ok(Some(position as u32));
         }
-        free_part(txn, &keys::part(upload, number), row_budget)?;
+        free_part(txn, &keys::part(upload_id, number), row_budget)?;
     }
     Ok(None)
 }
 
 fn free_upload(
     txn: &mut ObjectGroupTxn<'_>,
-    upload: UploadId,
+    upload_id: UploadId,
     row_budget: &mut usize,
 ) -> Result<Option<u32>, TableError> {
     let part_keys =
-        first_keys_with_prefix(txn, Space::Parts, &keys::command(upload.0), *row_budget)?;
+        first_keys_with_prefix(txn, Space::Parts, &keys::command(upload_id.0), *row_budget)?;
     for key in part_keys {
         if *row_budget == 0 {
             return Ok(Some(0));
@@ -265,13 +266,15 @@ fn free_part(
 
 fn free_lease_and_replies(
     txn: &mut ObjectGroupTxn<'_>,
-    lease: LeaseId,
+    lease_id: LeaseId,
     row_budget: &mut usize,
 ) -> Result<Option<u32>, TableError> {
-    let resume_position = free_rows(txn, Space::Replies, &lease.0.to_be_bytes(), row_budget)?;
+    let resume_position = free_rows(txn, Space::Replies, &lease_id.0.to_be_bytes(), row_budget)?;
     if resume_position.is_none() {
-        txn.table
-            .remove(Space::State, &keys::state_number(tag::LEASE, lease.0));
+        txn.table.remove(
+            Space::State,
+            &keys::state_with_number(tag::LEASE, lease_id.0),
+        );
     }
     Ok(resume_position)
 }

@@ -9,7 +9,7 @@ use crate::state::keys;
 use crate::state::rows::{self, LeaseRow, ReleaseItem, VersionRow};
 use crate::table::{ScanControl, Space, Table, TableError};
 use tenfour_metadata_client::api::index::{
-    IndexRejection, IndexReply, IndexSuccess, RepackPage, Repackable,
+    IndexRejection, IndexReply, IndexSuccess, RepackCandidate, RepackPage,
 };
 
 use tenfour_types::{
@@ -35,7 +35,7 @@ pub(super) fn find_candidates(
     let start_key = start_after.map_or(Vec::new(), |start_after| [start_after, &[0]].concat());
     let (mut small_objects, mut row_count, mut last_key, mut has_more) =
         (Vec::new(), 0, None, false);
-    let owned_slots = slots::ownership_filter(table)?;
+    let key_ownership = slots::ownership_filter(table)?;
     table.scan(Space::Objects, &start_key, &mut |row_key, value| {
         has_more = row_count == limit.min(SCANNED_ROWS_MAX);
         if has_more {
@@ -44,9 +44,9 @@ pub(super) fn find_candidates(
         (row_count, last_key) = (row_count + 1, Some(row_key.to_vec()));
         // Some rows hold no version and only point to a key's null version. `parse_version` below
         // skips them.
-        let is_owned = owned_slots
+        let is_owned = key_ownership
             .as_ref()
-            .is_none_or(|owned_slots| owned_slots.owns_object_row(row_key));
+            .is_none_or(|key_ownership| key_ownership.owns_object_row(row_key));
         if let Some((bucket, key)) = keys::parse_version(row_key).filter(|_| is_owned) {
             let VersionRow {
                 attributes,
@@ -64,10 +64,10 @@ pub(super) fn find_candidates(
                 let key = ObjectKey::new(&key).map_err(|_| {
                     TableError::Corrupt("invalid object key in the objects table".into())
                 })?;
-                small_objects.push(Repackable {
+                small_objects.push(RepackCandidate {
                     bucket,
                     key,
-                    id: attributes.id,
+                    version_id: attributes.id,
                     extent,
                 });
             }
@@ -111,25 +111,26 @@ fn is_poorly_packed(
     let spanned_shard_count =
         shard_index_at(offset + bytes.max(&1) - 1) - shard_index_at(*offset) + 1;
     let stripe_disk_bytes = Shape::FULL.disk_bytes(data_bytes) as u64;
-    let disk_bytes = stripe_disk_bytes * u64::from(*bytes) / u64::from(row.live_bytes.max(1));
+    let object_disk_bytes =
+        stripe_disk_bytes * u64::from(*bytes) / u64::from(row.live_bytes.max(1));
     spanned_shard_count > SHARDS_PER_OBJECT_MAX
-        || disk_bytes > SPACE_AMPLIFICATION_MAX * u64::from(*bytes) + SPACE_ALLOWANCE_BYTES
+        || object_disk_bytes > SPACE_AMPLIFICATION_MAX * u64::from(*bytes) + SPACE_ALLOWANCE_BYTES
 }
 
 /// Points a version at `new_extents`, provided that it still has `old_extents`.
-pub(super) fn repack(
+pub(super) fn switch_to_repacked_extents(
     txn: &mut ObjectGroupTxn<'_>,
     command_id: CommandId,
     lease: &LeaseRow,
-    object: (BucketId, &ObjectKey),
-    version: VersionRef,
+    bucket_and_key: (BucketId, &ObjectKey),
+    version_ref: VersionRef,
     (old_extents, new_extents): (&[Extent], &[Extent]),
     stripes: &[StripeRow],
 ) -> Result<IndexReply, TableError> {
-    reject!(check_bucket_and_key(txn, object)?);
-    let is_unchanged = |version: &FoundVersion| matches!(&version.row.manifest.body, Body::Extents(extents) if extents == old_extents);
+    reject!(check_bucket_and_key(txn, bucket_and_key)?);
+    let is_unchanged = |version_ref: &FoundVersion| matches!(&version_ref.row.manifest.body, Body::Extents(extents) if extents == old_extents);
     let Some(found_version) =
-        versions::find(txn.table, object, Some(version))?.filter(is_unchanged)
+        versions::find(txn.table, bucket_and_key, Some(version_ref))?.filter(is_unchanged)
     else {
         return Ok(Err(IndexRejection::PreconditionFailed));
     };
@@ -147,7 +148,7 @@ pub(super) fn repack(
     )?);
     validated_stripes.write(txn.table)?;
     row.manifest.body = Body::Extents(new_extents.to_vec());
-    row.put(txn.table, row.row_key(object, is_current))?;
+    row.put(txn.table, row.row_key(bucket_and_key, is_current))?;
     // The old extents stay readable until reads that started earlier have finished.
     queue_release(
         txn,

@@ -12,7 +12,7 @@
 
 pub(super) use super::replication_queue::{list_backlogs, list_tasks};
 
-use super::replication_hooks::{enqueue, is_replica, is_replication_source};
+use super::replication_hooks::{enqueue_version, is_replica, is_replication_source};
 use super::replication_queue::{self as queue, TaskId};
 use super::versions::{self, FoundVersion};
 use super::{ObjectGroupTxn, check_bucket_and_key, list_versions, malformed, reject};
@@ -27,7 +27,7 @@ use tenfour_metadata_client::api::index::{
 use tenfour_types::{BucketId, ConfigVersion, ObjectKey, VersionId, VersionRef};
 
 /// Number of versions that one command scans or discards.
-const BATCH_VERSIONS: usize = 512;
+const VERSIONS_PER_COMMAND_MAX: usize = 512;
 /// Maximum length of a stored error message, in characters.
 const ERROR_CHARS_MAX: usize = 300;
 
@@ -54,10 +54,10 @@ pub(super) fn apply_queue_change(
         }
         QueueChange::Scan { scan, now_ms } => {
             enqueue_existing_versions_batch(txn, bucket, scan, *now_ms)?;
-            let is_finished = queue::load_backlog(txn.table, bucket)?.has_finished(scan.id);
+            let is_finished = queue::load_backlog(txn.table, bucket)?.has_finished_scan(scan.id);
             return Ok(Ok(IndexSuccess::Scanned { is_finished }));
         }
-        QueueChange::Discard => discard_batch(txn, bucket)?,
+        QueueChange::Discard => discard_task_batch(txn, bucket)?,
         QueueChange::SetError(error) => queue::update_backlog(txn.table, bucket, |backlog| {
             backlog.error = error.chars().take(ERROR_CHARS_MAX).collect();
         })?,
@@ -67,12 +67,13 @@ pub(super) fn apply_queue_change(
 
 fn change_task(
     txn: &mut ObjectGroupTxn<'_>,
-    object: (BucketId, &ObjectKey),
-    version: VersionId,
+    bucket_and_key: (BucketId, &ObjectKey),
+    version_id: VersionId,
     change: &TaskChange,
 ) -> Result<IndexReply, TableError> {
-    reject!(check_bucket_and_key(txn, object)?);
-    let found_version = versions::find(txn.table, object, Some(VersionRef::Id(version)))?;
+    reject!(check_bucket_and_key(txn, bucket_and_key)?);
+    let found_version =
+        versions::find(txn.table, bucket_and_key, Some(VersionRef::Id(version_id)))?;
     let Some(FoundVersion {
         mut row,
         is_current,
@@ -80,7 +81,10 @@ fn change_task(
     else {
         return Ok(Err(IndexRejection::NoSuchVersion));
     };
-    let (bucket, task_id) = (object.0, TaskId::new(object.0, object.1.as_str(), version));
+    let (bucket, task_id) = (
+        bucket_and_key.0,
+        TaskId::new(bucket_and_key.0, bucket_and_key.1.as_str(), version_id),
+    );
     let pending_task = queue::get(txn.table, TaskState::Pending, task_id)?;
     let is_pending_at_revision = |revision: &u64| {
         pending_task
@@ -109,7 +113,7 @@ fn change_task(
         }
         TaskChange::Complete {
             revision,
-            replica_id,
+            destination_version_id: replica_id,
             now_ms,
         } => {
             queue::set_destination_version_id(txn.table, task_id, replica_id.as_ref())?;
@@ -120,7 +124,7 @@ fn change_task(
                 // The task changed after the worker read it, so the worker sent outdated attributes
                 // to the destination. Those may have overwritten newer attributes sent by another
                 // worker, so queue the version again.
-                enqueue(txn, object, &mut row, *now_ms)?;
+                enqueue_version(txn, bucket_and_key, &mut row, *now_ms)?;
                 ReplicationStatus::Pending
             }
         }
@@ -131,25 +135,25 @@ fn change_task(
             };
             queue::take_task(txn.table, task_id)?;
             task.error = error.chars().take(ERROR_CHARS_MAX).collect();
-            queue::insert(txn.table, bucket, TaskState::Failed, &task)?;
+            queue::insert_task(txn.table, bucket, TaskState::Failed, &task)?;
             ReplicationStatus::Failed
         }
         TaskChange::Retry => {
             let Some(task) = queue::get(txn.table, TaskState::Failed, task_id)? else {
                 return Ok(Ok(IndexSuccess::Done));
             };
-            enqueue(txn, object, &mut row, task.since_ms)?;
+            enqueue_version(txn, bucket_and_key, &mut row, task.pending_since_ms)?;
             ReplicationStatus::Pending
         }
         TaskChange::Cancel { revision } => {
             if is_pending_at_revision(revision) {
-                cancel_task(txn, object, version)?;
+                cancel_task(txn, bucket_and_key, version_id)?;
             }
             return Ok(Ok(IndexSuccess::Done));
         }
     };
     new_status.write_to(&mut row.manifest.headers);
-    row.put(txn.table, row.row_key(object, is_current))?;
+    row.put(txn.table, row.row_key(bucket_and_key, is_current))?;
     Ok(Ok(IndexSuccess::Done))
 }
 
@@ -180,7 +184,7 @@ fn enqueue_existing_versions_batch(
         after: cursor
             .take()
             .map(|(key, id)| (key, Some(VersionRef::Id(id)))),
-        limit: BATCH_VERSIONS as u32,
+        limit: VERSIONS_PER_COMMAND_MAX as u32,
         with_tags: true,
     };
     let page = list_versions::list(txn.table, &request)?;
@@ -191,17 +195,19 @@ fn enqueue_existing_versions_batch(
         let (attributes, mut filters) = (&entry.attributes, scan.filters.iter());
         let is_selected = filters
             .find(|filter| filter.matches(&entry.key, attributes))
-            .is_some_and(|filter| filter.includes_existing && filter.includes(attributes));
-        let version = Some(VersionRef::Id(attributes.id));
+            .is_some_and(|filter| {
+                filter.includes_existing && filter.includes_version_kind(attributes)
+            });
+        let version_ref = Some(VersionRef::Id(attributes.id));
         if is_selected
             && let Ok(key) = ObjectKey::new(&entry.key)
             && let Some(FoundVersion {
                 mut row,
                 is_current,
-            }) = versions::find(txn.table, (bucket, &key), version)?
+            }) = versions::find(txn.table, (bucket, &key), version_ref)?
             && (scan.includes_replicas || !is_replica(&row.manifest))
         {
-            enqueue(txn, (bucket, &key), &mut row, now_ms)?;
+            enqueue_version(txn, (bucket, &key), &mut row, now_ms)?;
             row.put(txn.table, row.row_key((bucket, &key), is_current))?;
         }
         cursor = Some((entry.key, entry.attributes.id));
@@ -214,12 +220,12 @@ fn enqueue_existing_versions_batch(
 
 /// Removes the next batch of the bucket's tasks. After the last batch, also removes its backlog
 /// row.
-fn discard_batch(txn: &mut ObjectGroupTxn<'_>, bucket: BucketId) -> Result<(), TableError> {
-    let tasks = queue::first_tasks(txn.table, bucket, BATCH_VERSIONS)?;
+fn discard_task_batch(txn: &mut ObjectGroupTxn<'_>, bucket: BucketId) -> Result<(), TableError> {
+    let tasks = queue::first_tasks(txn.table, bucket, VERSIONS_PER_COMMAND_MAX)?;
     for task in &tasks {
         cancel_task(txn, (bucket, &task.key), task.version)?;
     }
-    if tasks.len() < BATCH_VERSIONS {
+    if tasks.len() < VERSIONS_PER_COMMAND_MAX {
         queue::remove_backlog(txn.table, bucket);
     }
     Ok(())
@@ -228,15 +234,15 @@ fn discard_batch(txn: &mut ObjectGroupTxn<'_>, bucket: BucketId) -> Result<(), T
 /// Removes a version's replication task, even if the version has not reached the destination.
 fn cancel_task(
     txn: &mut ObjectGroupTxn<'_>,
-    object: (BucketId, &ObjectKey),
-    version: VersionId,
+    bucket_and_key: (BucketId, &ObjectKey),
+    version_id: VersionId,
 ) -> Result<(), TableError> {
-    let task_id = TaskId::new(object.0, object.1.as_str(), version);
+    let task_id = TaskId::new(bucket_and_key.0, bucket_and_key.1.as_str(), version_id);
     queue::take_task(txn.table, task_id)?;
     let Some(FoundVersion {
         mut row,
         is_current,
-    }) = versions::find(txn.table, object, Some(VersionRef::Id(version)))?
+    }) = versions::find(txn.table, bucket_and_key, Some(VersionRef::Id(version_id)))?
     else {
         return Ok(());
     };
@@ -247,5 +253,5 @@ fn cancel_task(
     } else {
         ReplicationStatus::remove_from(&mut row.manifest.headers);
     }
-    row.put(txn.table, row.row_key(object, is_current))
+    row.put(txn.table, row.row_key(bucket_and_key, is_current))
 }

@@ -2,7 +2,7 @@
 //! invariant and its commands are in [`super::replication`].
 
 use super::ObjectGroupTxn;
-use super::dates::cluster_time;
+use super::dates::load_cluster_time_ms;
 use super::replication_queue::{self as queue, TaskId};
 use crate::state::rows::VersionRow;
 use crate::table::TableError;
@@ -19,33 +19,34 @@ pub(super) fn on_version_added(
         return Ok(());
     }
     let task = new_task(txn, key, row, change_time_ms(txn, row)?);
-    queue::insert(txn.table, bucket, TaskState::Pending, &task)
+    queue::insert_task(txn.table, bucket, TaskState::Pending, &task)
 }
 
 /// Queues a version for replication again after its tags, retention or legal hold have changed.
 /// Updates the replication status in `row`; the caller must write `row` to the table.
 pub(super) fn on_attributes_changed(
     txn: &mut ObjectGroupTxn<'_>,
-    object: (BucketId, &ObjectKey),
+    bucket_and_key: (BucketId, &ObjectKey),
     row: &mut VersionRow,
 ) -> Result<(), TableError> {
     // A version that was received by replication is queued only if this bucket replicates too, as
     // it may after a failover. Every replication configuration starts a scan, so such a bucket has
     // a nonzero `scan_id`.
     let is_replicated = is_replication_source(&row.manifest)
-        || (is_replica(&row.manifest) && queue::load_backlog(txn.table, object.0)?.scan_id != 0);
+        || (is_replica(&row.manifest)
+            && queue::load_backlog(txn.table, bucket_and_key.0)?.scan_id != 0);
     if !is_replicated {
         return Ok(());
     }
     let now_ms = change_time_ms(txn, row)?;
-    enqueue(txn, object, row, now_ms)
+    enqueue_version(txn, bucket_and_key, row, now_ms)
 }
 
 /// Approximates the time of the current change: returns the later of the version's modification
 /// time and the cluster time (the clock stored in the replicated state). The cluster time lags by
 /// up to half a minute, so for a new version the result is its modification time.
 fn change_time_ms(txn: &ObjectGroupTxn<'_>, row: &VersionRow) -> Result<u64, TableError> {
-    Ok(cluster_time(txn.table)?.max(row.manifest.modified_ms))
+    Ok(load_cluster_time_ms(txn.table)?.max(row.manifest.modified_ms))
 }
 
 /// Removes a version's replication task, and the stored id that the destination assigned to the
@@ -54,11 +55,11 @@ fn change_time_ms(txn: &ObjectGroupTxn<'_>, row: &VersionRow) -> Result<u64, Tab
 pub(super) fn on_version_removed(
     txn: &mut ObjectGroupTxn<'_>,
     (bucket, key): (BucketId, &str),
-    version: VersionId,
+    version_id: VersionId,
     manifest: &Manifest,
 ) -> Result<(), TableError> {
     if is_replication_source(manifest) {
-        let task_id = TaskId::new(bucket, key, version);
+        let task_id = TaskId::new(bucket, key, version_id);
         queue::take_task(txn.table, task_id)?;
         queue::set_destination_version_id(txn.table, task_id, None)?;
     }
@@ -87,7 +88,7 @@ pub(super) fn is_replica(manifest: &Manifest) -> bool {
 /// Queues a version as pending, with the current log index as the task's revision. If the version
 /// already has a task, the new task keeps its original queueing time and its `attempt` (a worker's
 /// claim on it). Updates the replication status in `row`; the caller must write `row` to the table.
-pub(super) fn enqueue(
+pub(super) fn enqueue_version(
     txn: &mut ObjectGroupTxn<'_>,
     (bucket, key): (BucketId, &ObjectKey),
     row: &mut VersionRow,
@@ -96,10 +97,10 @@ pub(super) fn enqueue(
     let mut task = new_task(txn, key, row, now_ms);
     let task_id = TaskId::new(bucket, key.as_str(), row.attributes.id);
     if let Some(old_task) = queue::take_task(txn.table, task_id)? {
-        (task.since_ms, task.attempt) = (old_task.since_ms, old_task.attempt);
+        (task.pending_since_ms, task.attempt) = (old_task.pending_since_ms, old_task.attempt);
     }
     ReplicationStatus::Pending.write_to(&mut row.manifest.headers);
-    queue::insert(txn.table, bucket, TaskState::Pending, &task)
+    queue::insert_task(txn.table, bucket, TaskState::Pending, &task)
 }
 
 fn new_task(
@@ -112,7 +113,7 @@ fn new_task(
         key: key.clone(),
         version: row.attributes.id,
         size: row.manifest.size,
-        since_ms: queued_at_ms,
+        pending_since_ms: queued_at_ms,
         revision: txn.log_index,
         attempt: None,
         error: String::new(),

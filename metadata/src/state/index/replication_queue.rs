@@ -9,7 +9,7 @@ use crate::table::{ScanControl, Space, Table, TableError, TableMut};
 use serde::de::DeserializeOwned;
 use std::collections::BTreeMap;
 use tenfour_metadata_client::api::index::replication::{
-    BACKLOGS_MAX, BacklogView, ReplicationBacklog, Task, TaskCount, TaskPage, TaskState, TaskView,
+    BACKLOGS_MAX, BacklogView, ReplicationBacklog, Task, TaskPage, TaskState, TaskTotals, TaskView,
 };
 use tenfour_types::{BucketId, ObjectKey, VersionId};
 
@@ -26,7 +26,7 @@ enum RowKind {
     Pending = 1,
     /// (object key, version) → failed `Task`.
     Failed = 2,
-    /// (`Task::since_ms`, object key, version) → object key, for each pending task.
+    /// (`Task::pending_since_ms`, object key, version) → object key, for each pending task.
     ByAge = 3,
     /// (object key, version) → the destination's version id, if the destination assigns its own
     /// ids. An object's newest version sorts first.
@@ -56,15 +56,15 @@ impl RowKind {
 pub(super) struct TaskId<'a> {
     bucket: BucketId,
     key: &'a str,
-    version: VersionId,
+    version_id: VersionId,
 }
 
 impl<'a> TaskId<'a> {
-    pub(super) fn new(bucket: BucketId, key: &'a str, version: VersionId) -> Self {
+    pub(super) fn new(bucket: BucketId, key: &'a str, version_id: VersionId) -> Self {
         Self {
             bucket,
             key,
-            version,
+            version_id,
         }
     }
 
@@ -93,11 +93,11 @@ impl<'a> TaskId<'a> {
 
     fn append_to_prefix(self, prefix: Vec<u8>) -> Vec<u8> {
         let mut row_key = keys::with_terminated_text(prefix, self.key);
-        let (is_locally_assigned, order) = self.version.rank();
+        let (is_locally_assigned, order) = self.version_id.rank();
         row_key.push(u8::from(is_locally_assigned));
         row_key.extend(order.to_be_bytes());
-        row_key.extend(self.version.nonce.to_be_bytes());
-        if let Some(foreign_id) = self.version.foreign {
+        row_key.extend(self.version_id.nonce.to_be_bytes());
+        if let Some(foreign_id) = self.version_id.foreign_id {
             row_key.extend(foreign_id.as_str().as_bytes());
         }
         row_key
@@ -113,7 +113,7 @@ pub(super) fn get(
 }
 
 /// Adds a task. The version must not have a task already.
-pub(super) fn insert(
+pub(super) fn insert_task(
     table: &mut dyn TableMut,
     bucket: BucketId,
     state: TaskState,
@@ -122,17 +122,17 @@ pub(super) fn insert(
     let task_id = TaskId::for_task(bucket, task);
     rows::put(table, Space::State, task_id.row_key(state.into()), task)?;
     if state == TaskState::Pending {
-        let age_row_key = task_id.age_index_row_key(task.since_ms);
+        let age_row_key = task_id.age_index_row_key(task.pending_since_ms);
         rows::put(table, Space::State, age_row_key, &task.key)?;
     }
     update_backlog(table, bucket, |backlog| {
-        let count = task_count_mut(backlog, state);
-        count.versions += 1;
-        count.bytes = count.bytes.saturating_add(task.size);
+        let task_count = task_count_mut(backlog, state);
+        task_count.version_count += 1;
+        task_count.bytes = task_count.bytes.saturating_add(task.size);
     })
 }
 
-/// Overwrites a pending task, whose `since_ms` and `size` must be unchanged.
+/// Overwrites a pending task, whose `pending_since_ms` and `size` must be unchanged.
 pub(super) fn update_pending(
     table: &mut dyn TableMut,
     bucket: BucketId,
@@ -153,19 +153,22 @@ pub(super) fn take_task(
         };
         table.remove(Space::State, &task_id.row_key(state.into()));
         if state == TaskState::Pending {
-            table.remove(Space::State, &task_id.age_index_row_key(task.since_ms));
+            table.remove(
+                Space::State,
+                &task_id.age_index_row_key(task.pending_since_ms),
+            );
         }
         update_backlog(table, task_id.bucket, |backlog| {
-            let count = task_count_mut(backlog, state);
-            count.versions = count.versions.saturating_sub(1);
-            count.bytes = count.bytes.saturating_sub(task.size);
+            let task_count = task_count_mut(backlog, state);
+            task_count.version_count = task_count.version_count.saturating_sub(1);
+            task_count.bytes = task_count.bytes.saturating_sub(task.size);
         })?;
         return Ok(Some(task));
     }
     Ok(None)
 }
 
-fn task_count_mut(backlog: &mut ReplicationBacklog, state: TaskState) -> &mut TaskCount {
+fn task_count_mut(backlog: &mut ReplicationBacklog, state: TaskState) -> &mut TaskTotals {
     match state {
         TaskState::Pending => &mut backlog.pending,
         TaskState::Failed => &mut backlog.failed,
@@ -218,7 +221,7 @@ pub(super) fn update_backlog(
     update(&mut backlog);
     // Clear the last error once no task is pending. No worker runs for an empty queue, so nothing
     // else would clear the error.
-    if backlog.pending.versions == 0 {
+    if backlog.pending.version_count == 0 {
         backlog.error.clear();
     }
     let row_key = RowKind::Backlog.bucket_prefix(bucket);
@@ -236,17 +239,23 @@ fn rows_after<T: DeserializeOwned>(
     after: Option<&[u8]>,
     limit: usize,
 ) -> Result<Vec<(Vec<u8>, T)>, TableError> {
-    let start = after.map(|row_key| [row_key, &[0]].concat());
-    let start = start.as_deref().unwrap_or_default().max(prefix);
+    let start_key = after.map(|row_key| [row_key, &[0]].concat());
+    let start_key = start_key.as_deref().unwrap_or_default().max(prefix);
     let mut found_rows = Vec::new();
-    rows::scan_prefix(table, Space::State, prefix, start, &mut |row_key, value| {
-        found_rows.push((row_key.to_vec(), rows::decode(value)?));
-        Ok(if found_rows.len() < limit {
-            ScanControl::Continue
-        } else {
-            ScanControl::Stop
-        })
-    })?;
+    rows::scan_prefix(
+        table,
+        Space::State,
+        prefix,
+        start_key,
+        &mut |row_key, value| {
+            found_rows.push((row_key.to_vec(), rows::decode(value)?));
+            Ok(if found_rows.len() < limit {
+                ScanControl::Continue
+            } else {
+                ScanControl::Stop
+            })
+        },
+    )?;
     Ok(found_rows)
 }
 
@@ -272,31 +281,33 @@ pub(super) fn list_backlogs(
     let after = after.map(|bucket| RowKind::Backlog.bucket_prefix(bucket));
     let backlogs: Vec<(_, ReplicationBacklog)> =
         rows_after(table, &prefix, after.as_deref(), BACKLOGS_MAX)?;
-    let mut views = Vec::new();
+    let mut backlog_views = Vec::new();
     for (row_key, backlog) in backlogs {
         let bucket = BucketId(read_u64_at(&row_key, prefix.len())?);
         let mut oldest_pending_ms = None;
-        if backlog.pending.versions > 0 {
+        if backlog.pending.version_count > 0 {
             let age_prefix = RowKind::ByAge.bucket_prefix(bucket);
             if let Some((row_key, _)) = rows_after::<ObjectKey>(table, &age_prefix, None, 1)?.pop()
             {
                 oldest_pending_ms = Some(read_u64_at(&row_key, age_prefix.len())?);
             }
         }
-        views.push(BacklogView {
+        backlog_views.push(BacklogView {
             bucket,
             backlog,
             oldest_pending_ms,
         });
     }
-    Ok(views)
+    Ok(backlog_views)
 }
 
 fn read_u64_at(row_key: &[u8], offset: usize) -> Result<u64, TableError> {
     let bytes = row_key.get(offset..).and_then(<[u8]>::first_chunk);
     bytes
         .map(|bytes| u64::from_be_bytes(*bytes))
-        .ok_or_else(|| TableError::Corrupt("a row of the replication queue has a truncated key".into()))
+        .ok_or_else(|| {
+            TableError::Corrupt("a row of the replication queue has a truncated key".into())
+        })
 }
 
 pub(super) fn list_tasks(
@@ -315,19 +326,19 @@ pub(super) fn list_tasks(
     let next_cursor = listed_tasks
         .get(PAGE_TASKS_MAX - 1)
         .map(|(cursor, _)| cursor.clone());
-    if let Some(owned_slots) = slots::ownership_filter(table)? {
-        listed_tasks.retain(|(_, task)| owned_slots.owns_key(bucket, task.key.as_str()));
+    if let Some(key_ownership) = slots::ownership_filter(table)? {
+        listed_tasks.retain(|(_, task)| key_ownership.owns_key(bucket, task.key.as_str()));
     }
     let mut tasks = Vec::new();
     for (_, task) in listed_tasks {
         let task_id = TaskId::for_task(bucket, &task);
         let prefix = RowKind::DestinationVersionId.object_prefix(bucket, task_id.key);
-        let newest_destination_id_if_newer = rows_after::<String>(table, &prefix, None, 1)?
+        let newer_destination_id_row = rows_after::<String>(table, &prefix, None, 1)?
             .pop()
             .filter(|(row_key, _)| *row_key < task_id.destination_version_id_row_key());
         tasks.push(TaskView {
-            replica_id: destination_version_id(table, task_id)?,
-            newer_replica_id: newest_destination_id_if_newer.map(|(_, id)| id),
+            destination_version_id: destination_version_id(table, task_id)?,
+            newer_destination_version_id: newer_destination_id_row.map(|(_, id)| id),
             task,
         });
     }
@@ -348,17 +359,16 @@ fn pending_tasks(
     after: Option<&[u8]>,
 ) -> Result<Vec<(Vec<u8>, Task)>, TableError> {
     let age_prefix = RowKind::ByAge.bucket_prefix(bucket);
-    let (mut tasks, mut last_listed_row_key_by_object) =
-        (Vec::new(), BTreeMap::<ObjectKey, Vec<u8>>::new());
+    let (mut tasks, mut last_row_keys) = (Vec::new(), BTreeMap::<ObjectKey, Vec<u8>>::new());
     for (cursor, key) in rows_after::<ObjectKey>(table, &age_prefix, after, PAGE_TASKS_MAX)? {
         let prefix = RowKind::Pending.object_prefix(bucket, key.as_str());
-        let last_row_key = last_listed_row_key_by_object.get(&key).map(Vec::as_slice);
+        let last_row_key = last_row_keys.get(&key).map(Vec::as_slice);
         let Some((row_key, task)) = rows_after(table, &prefix, last_row_key, 1)?.pop() else {
             return Err(TableError::Corrupt(
                 "the replication queue's age index refers to a missing task".into(),
             ));
         };
-        last_listed_row_key_by_object.insert(key, row_key);
+        last_row_keys.insert(key, row_key);
         tasks.push((cursor, task));
     }
     Ok(tasks)

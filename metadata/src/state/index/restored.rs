@@ -10,13 +10,13 @@ use super::secondary_index;
 use crate::state::rows;
 use crate::table::{Space, Table, TableError, TableMut};
 use tenfour_metadata_client::api::index::StripeState;
-use tenfour_types::{Override, StripeId, StripeRow};
+use tenfour_types::{PlacementOverride, StripeId, StripeRow};
 
 /// Replaces a stripe's overrides, which record the shards that are not on their assigned disks.
 pub fn replace_overrides(
     table: &mut dyn TableMut,
     row: &StripeRow,
-    overrides: Vec<Override>,
+    overrides: Vec<PlacementOverride>,
 ) -> Result<(), TableError> {
     let new_row = StripeRow {
         overrides,
@@ -28,6 +28,6 @@ pub fn replace_overrides(
 
 /// Whether a stripe without a row was abandoned or freed before the backup. If so, it is garbage,
 /// and not data that was written after the backup.
-pub fn is_garbage(table: &dyn Table, stripe: StripeId) -> Result<bool, TableError> {
-    Ok(state_without_row(&rows::leases(table)?, stripe) == StripeState::Garbage)
+pub fn is_garbage(table: &dyn Table, stripe_id: StripeId) -> Result<bool, TableError> {
+    Ok(state_without_row(&rows::load_lease_rows(table)?, stripe_id) == StripeState::Garbage)
 }

@@ -1,7 +1,7 @@
 //! Points an object version, or one of its parts, at a copy of its data in stripes with fewer data
 //! shards. Clients see no change.
 
-use super::query::part_row;
+use super::query::load_part_row;
 use super::release::queue_release;
 use super::versions::{self, FoundVersion};
 use super::{ObjectGroupTxn, check_bucket_and_key, malformed, reject, stripes};
@@ -13,15 +13,15 @@ use tenfour_metadata_client::api::index::{
 };
 use tenfour_types::{Body, BucketId, CommandId, ObjectKey, VersionRef};
 
-pub(super) fn restripe(
+pub(super) fn switch_to_restriped_copy(
     txn: &mut ObjectGroupTxn<'_>,
     command_id: CommandId,
     lease: &LeaseRow,
-    object: (BucketId, &ObjectKey),
-    version: VersionRef,
+    bucket_and_key: (BucketId, &ObjectKey),
+    version_ref: VersionRef,
     copy: &RestripedCopy,
 ) -> Result<IndexReply, TableError> {
-    reject!(check_bucket_and_key(txn, object)?);
+    reject!(check_bucket_and_key(txn, bucket_and_key)?);
     // An unchanged `manifest.version` guarantees the same data and the same encryption key, even if
     // the data has moved to other stripes in the meantime.
     let is_source_of_copy = |FoundVersion { row, .. }: &FoundVersion| {
@@ -30,7 +30,7 @@ pub(super) fn restripe(
     let Some(FoundVersion {
         mut row,
         is_current,
-    }) = versions::find(txn.table, object, Some(version))?.filter(is_source_of_copy)
+    }) = versions::find(txn.table, bucket_and_key, Some(version_ref))?.filter(is_source_of_copy)
     else {
         return Ok(Err(IndexRejection::PreconditionFailed));
     };
@@ -41,7 +41,7 @@ pub(super) fn restripe(
         (Body::Extents(extents), None) => {
             reject!(validate_copy(txn, row.manifest.size)?).write(txn.table)?;
             let old_extents = std::mem::replace(extents, copy.extents.clone());
-            row.put(txn.table, row.row_key(object, is_current))?;
+            row.put(txn.table, row.row_key(bucket_and_key, is_current))?;
             old_extents
         }
         (Body::Parts { upload, parts }, Some(part_number)) => {
@@ -51,7 +51,7 @@ pub(super) fn restripe(
                 )));
             };
             reject!(validate_copy(txn, part_ref.bytes)?).write(txn.table)?;
-            let mut part = part_row(txn.table, *upload, part_ref)?;
+            let mut part = load_part_row(txn.table, *upload, part_ref)?;
             let old_extents = std::mem::replace(&mut part.extents, copy.extents.clone());
             rows::put(
                 txn.table,

@@ -26,10 +26,10 @@ const ENTRIES_PER_SELECTOR_MIN: usize = 16;
 /// placement group, and the disk that holds the shard.
 fn selectors_of(row: &StripeRow) -> Vec<StripeSelector> {
     let overrides = row.overrides.iter();
-    let override_selectors = overrides.flat_map(|entry| {
+    let override_selectors = overrides.flat_map(|shard_override| {
         [
-            StripeSelector::OverridesOfSlot(row.group, entry.index),
-            StripeSelector::OverridesToDisk(entry.disk),
+            StripeSelector::OverridesOfSlot(row.group, shard_override.index),
+            StripeSelector::OverridesToDisk(shard_override.disk),
         ]
     });
     let mut selectors: Vec<StripeSelector> = std::iter::once(StripeSelector::Group(row.group))
@@ -57,7 +57,7 @@ pub fn is_stripe_index_complete(table: &dyn Table) -> Result<bool, TableError> {
 
 /// Maintains the `keys::overridden` entry, which flags a stripe that has overrides. Writes the
 /// entry if `new_row` has overrides, and removes it if only `old_row` had any.
-fn update_override_marker(
+fn update_overridden_flag(
     table: &mut dyn TableMut,
     old_row: Option<&StripeRow>,
     new_row: Option<&StripeRow>,
@@ -80,7 +80,7 @@ pub(super) fn update(
     old_row: Option<&StripeRow>,
     new_row: Option<&StripeRow>,
 ) -> Result<(), TableError> {
-    update_override_marker(table, old_row, new_row)?;
+    update_overridden_flag(table, old_row, new_row)?;
     if backfill_progress(table)?.is_none() {
         return Ok(());
     }
@@ -115,24 +115,24 @@ pub(super) fn update(
 /// Adds the next batch of existing stripe rows to the index, for tables that were created before
 /// the index existed.
 pub(super) fn backfill(txn: &mut ObjectGroupTxn<'_>, limit: u32) -> Result<IndexReply, TableError> {
-    let last_indexed = match backfill_progress(txn.table)? {
+    let last_indexed_id = match backfill_progress(txn.table)? {
         Some(None) => return Ok(Ok(IndexSuccess::Done)),
         Some(last_indexed) => last_indexed,
         None => None,
     };
     let limit = (limit as usize).clamp(1, STRIPES_MAX);
-    let batch = rows::stripes(txn.table, last_indexed, limit as u32)?;
-    let new_last_indexed_id = batch
+    let stripe_rows = rows::stripes(txn.table, last_indexed_id, limit as u32)?;
+    let new_last_indexed_id = stripe_rows
         .last()
         .map(|row| row.id)
-        .filter(|_| batch.len() == limit);
+        .filter(|_| stripe_rows.len() == limit);
     rows::put(
         txn.table,
         Space::State,
         keys::state(tag::STRIPE_INDEX_PROGRESS),
         &new_last_indexed_id,
     )?;
-    for row in &batch {
+    for row in &stripe_rows {
         update(txn.table, None, Some(row))?;
     }
     Ok(Ok(IndexSuccess::Done))
@@ -150,7 +150,7 @@ pub(super) fn rows_matching(
     }
     let StripePage {
         items: mut matching_entries,
-        up_to: end_id,
+        up_to: page_end_id,
     } = scan_index_page(table, selectors, (start_after, None), limit)?;
     matching_entries.dedup_by_key(|(stripe, _)| *stripe);
     let load_row = |(stripe, _): (StripeId, StripeSelector)| {
@@ -163,7 +163,7 @@ pub(super) fn rows_matching(
         .collect();
     Ok(Some(StripePage {
         items: matching_rows?,
-        up_to: end_id,
+        up_to: page_end_id,
     }))
 }
 
@@ -171,26 +171,29 @@ pub(super) fn rows_matching(
 /// Returns `None` while the index is incomplete.
 pub(super) fn stripe_ids_of_groups(
     table: &dyn Table,
-    groups: &[PlacementGroupId],
-    range: (Option<StripeId>, Option<StripeId>),
+    placement_group_ids: &[PlacementGroupId],
+    stripe_id_range: (Option<StripeId>, Option<StripeId>),
     limit: u32,
 ) -> Result<Option<StripePage<(StripeId, PlacementGroupId)>>, TableError> {
     if !is_stripe_index_complete(table)? {
         return Ok(None);
     }
-    let selectors: Vec<StripeSelector> =
-        groups.iter().copied().map(StripeSelector::Group).collect();
+    let selectors: Vec<StripeSelector> = placement_group_ids
+        .iter()
+        .copied()
+        .map(StripeSelector::Group)
+        .collect();
     let StripePage {
         items: entries,
-        up_to: end_id,
-    } = scan_index_page(table, &selectors, range, limit)?;
+        up_to: page_end_id,
+    } = scan_index_page(table, &selectors, stripe_id_range, limit)?;
     let to_group_entry = |(stripe, selector)| match selector {
         StripeSelector::Group(group) => Some((stripe, group)),
         StripeSelector::OverridesOfSlot(..) | StripeSelector::OverridesToDisk(_) => None,
     };
     Ok(Some(StripePage {
         items: entries.into_iter().filter_map(to_group_entry).collect(),
-        up_to: end_id,
+        up_to: page_end_id,
     }))
 }
 
@@ -237,14 +240,14 @@ fn scan_selectors(
     (start_after, end_id): (Option<StripeId>, Option<StripeId>),
     per_selector_limit: usize,
 ) -> Result<StripePage<(StripeId, StripeSelector)>, TableError> {
-    let (mut entries, mut cutoff_id, mut position): (Vec<(StripeId, StripeSelector)>, _, _) =
+    let (mut entries, mut cutoff_id, mut selector_index): (Vec<(StripeId, StripeSelector)>, _, _) =
         (Vec::new(), None, 0);
-    while let Some(selector) = selectors.get(position).copied() {
+    while let Some(selector) = selectors.get(selector_index).copied() {
         let mut start_key = keys::stripe_index(selector, start_after);
         if start_after.is_some() {
             start_key.push(0);
         }
-        let (mut entry_count, mut next_position) = (0, selectors.len());
+        let (mut entry_count, mut next_selector_index) = (0, selectors.len());
         table.scan(Space::State, &start_key, &mut |key, _| {
             let Some((entry_selector, stripe)) = keys::parse_stripe_index(key) else {
                 return Ok(ScanControl::Stop);
@@ -253,12 +256,12 @@ fn scan_selectors(
                 // The scan has reached the entries of `entry_selector`. Requested selectors that
                 // sort before `entry_selector` therefore have no further entries, so skip them all
                 // at once.
-                next_position = selectors
+                next_selector_index = selectors
                     .partition_point(|selector| *selector < entry_selector)
-                    .max(position + 1);
+                    .max(selector_index + 1);
                 return Ok(ScanControl::Stop);
             }
-            next_position = position + 1;
+            next_selector_index = selector_index + 1;
             if cutoff_id
                 .or(end_id)
                 .is_some_and(|last_allowed_id| stripe > last_allowed_id)
@@ -273,7 +276,7 @@ fn scan_selectors(
             entry_count += 1;
             Ok(ScanControl::Continue)
         })?;
-        position = next_position;
+        selector_index = next_selector_index;
     }
     entries
         .retain(|(stripe, _)| cutoff_id.is_none_or(|last_allowed_id| *stripe <= last_allowed_id));

@@ -2,7 +2,7 @@
 //! stripe with too many data shards cannot survive the loss of a node. The counts show without a
 //! scan whether such stripes exist.
 //!
-//! Invariant: the counts cover exactly the rows up to `ShapeCounter::cursor`, or all rows once
+//! Invariant: the counts cover exactly the rows up to `ShapeCounter::last_counted_id`, or all rows once
 //! counting is complete. Nothing is stored before the first `CountShapes` command. That command is
 //! never sent in large clusters.
 
@@ -19,28 +19,28 @@ const ROWS_COUNTED_PER_QUERY_MAX: u32 = 512;
 #[derive(Default, Serialize, Deserialize)]
 struct ShapeCounter {
     counts: ShapeCounts,
-    cursor: Option<StripeId>,
+    last_counted_id: Option<StripeId>,
     is_complete: bool,
 }
 
 impl ShapeCounter {
     fn load(table: &dyn Table) -> Result<Self, TableError> {
-        Ok(rows::get(table, Space::State, &keys::state(tag::SHAPES))?.unwrap_or_default())
+        Ok(rows::get(table, Space::State, &keys::state(tag::SHAPE_COUNTS))?.unwrap_or_default())
     }
 
     fn save(&self, table: &mut dyn TableMut) -> Result<(), TableError> {
-        rows::put(table, Space::State, keys::state(tag::SHAPES), self)
+        rows::put(table, Space::State, keys::state(tag::SHAPE_COUNTS), self)
     }
 
     /// Counts up to `limit` more rows.
-    fn advance(mut self, table: &dyn Table, limit: u32) -> Result<Self, TableError> {
+    fn count_more_rows(mut self, table: &dyn Table, limit: u32) -> Result<Self, TableError> {
         if !self.is_complete {
-            let batch = rows::stripes(table, self.cursor, limit)?;
-            for row in &batch {
+            let stripe_rows = rows::stripes(table, self.last_counted_id, limit)?;
+            for row in &stripe_rows {
                 *self.counts.get_mut(row.shape()) += 1;
-                self.cursor = Some(row.id);
+                self.last_counted_id = Some(row.id);
             }
-            self.is_complete = batch.len() < limit as usize;
+            self.is_complete = stripe_rows.len() < limit as usize;
         }
         Ok(self)
     }
@@ -51,7 +51,8 @@ pub(super) fn count_next_batch(
     table: &mut dyn TableMut,
     limit: u32,
 ) -> Result<IndexReply, TableError> {
-    let counter = ShapeCounter::load(table)?.advance(table, limit.clamp(1, STRIPES_MAX as u32))?;
+    let counter =
+        ShapeCounter::load(table)?.count_more_rows(table, limit.clamp(1, STRIPES_MAX as u32))?;
     counter.save(table)?;
     Ok(Ok(IndexSuccess::Done))
 }
@@ -63,7 +64,7 @@ pub(super) fn adjust_shape_count(
     count_delta: i64,
 ) -> Result<(), TableError> {
     let mut counter = ShapeCounter::load(table)?;
-    if !counter.is_complete && Some(row.id) > counter.cursor {
+    if !counter.is_complete && Some(row.id) > counter.last_counted_id {
         return Ok(());
     }
     let count = counter.counts.get_mut(row.shape());
@@ -72,7 +73,7 @@ pub(super) fn adjust_shape_count(
 }
 
 /// Returns the counts, or `None` if too many rows have not been counted yet.
-pub(super) fn counts(table: &dyn Table) -> Result<Option<ShapeCounts>, TableError> {
-    let counter = ShapeCounter::load(table)?.advance(table, ROWS_COUNTED_PER_QUERY_MAX)?;
+pub(super) fn complete_counts(table: &dyn Table) -> Result<Option<ShapeCounts>, TableError> {
+    let counter = ShapeCounter::load(table)?.count_more_rows(table, ROWS_COUNTED_PER_QUERY_MAX)?;
     Ok(counter.is_complete.then_some(counter.counts))
 }

@@ -10,7 +10,7 @@ use tenfour_types::{BucketId, ConfigVersion, MetaGroupId, key_slot};
 
 /// The owner of each key slot, as of the last assignment that this metadata group has applied.
 pub(super) struct KeySlotMap {
-    group: MetaGroupId,
+    own_group_id: MetaGroupId,
     /// One big-endian `u16` group id per slot.
     slot_owners: Vec<u8>,
 }
@@ -24,14 +24,14 @@ impl KeySlotMap {
     ) -> Result<Option<Self>, TableError> {
         let slot_owners = table.get(Space::State, &keys::state(tag::KEY_SLOT_OWNERS))?;
         Ok(slot_owners.map(|slot_owners| Self {
-            group: own_group_id,
+            own_group_id,
             slot_owners,
         }))
     }
 
     pub(super) fn new(own_group_id: MetaGroupId, slot_owners: &[MetaGroupId]) -> Self {
         Self {
-            group: own_group_id,
+            own_group_id,
             slot_owners: slot_owners
                 .iter()
                 .flat_map(|group| group.0.to_be_bytes())
@@ -47,9 +47,9 @@ impl KeySlotMap {
         );
     }
 
-    pub(super) fn owns_slot(&self, slot: u16) -> bool {
-        let offset = usize::from(slot) * 2;
-        self.slot_owners.get(offset..offset + 2) == Some(&self.group.0.to_be_bytes())
+    pub(super) fn owns_slot(&self, key_slot: u16) -> bool {
+        let offset = usize::from(key_slot) * 2;
+        self.slot_owners.get(offset..offset + 2) == Some(&self.own_group_id.0.to_be_bytes())
     }
 
     pub(super) fn owns_key(&self, bucket: BucketId, key: &str) -> bool {
@@ -71,7 +71,10 @@ impl KeySlotMap {
 /// Returns the key slot map that scans must use to skip rows that a split has moved to another
 /// group. Returns `None` if no such rows remain, so that no filtering is needed.
 pub(super) fn ownership_filter(table: &dyn Table) -> Result<Option<KeySlotMap>, TableError> {
-    if table.get(Space::State, &keys::state(tag::TRIM))?.is_none() {
+    if table
+        .get(Space::State, &keys::state(tag::TRIM_PROGRESS))?
+        .is_none()
+    {
         return Ok(None);
     }
     KeySlotMap::load(table, rows::GroupHead::load(table)?.group)
@@ -89,12 +92,12 @@ pub(super) fn may_hold_stripes_of(
     own_group_id: MetaGroupId,
     origin_group_id: MetaGroupId,
 ) -> Result<bool, TableError> {
-    Ok(origin_group_id == own_group_id || ancestors(table)?.contains(&origin_group_id))
+    Ok(origin_group_id == own_group_id || ancestor_groups(table)?.contains(&origin_group_id))
 }
 
 /// Returns the metadata groups from which this one was split, directly or indirectly.
-pub(super) fn ancestors(table: &dyn Table) -> Result<Vec<MetaGroupId>, TableError> {
-    Ok(rows::get(table, Space::State, &keys::state(tag::ANCESTORS))?.unwrap_or_default())
+pub(super) fn ancestor_groups(table: &dyn Table) -> Result<Vec<MetaGroupId>, TableError> {
+    Ok(rows::get(table, Space::State, &keys::state(tag::ANCESTOR_GROUPS))?.unwrap_or_default())
 }
 
 /// Keys that a pending split will move out of the group.
@@ -103,7 +106,7 @@ pub(super) struct LeavingKeys {
     /// The group that will own the keys.
     pub(super) child: MetaGroupId,
     /// Sorted.
-    pub(super) slots: Vec<u16>,
+    pub(super) key_slots: Vec<u16>,
 }
 
 impl LeavingKeys {
@@ -113,6 +116,6 @@ impl LeavingKeys {
 
     /// Whether the split moves this key.
     pub(super) fn moves_key(&self, bucket: BucketId, key: &str) -> bool {
-        self.slots.binary_search(&key_slot(bucket, key)).is_ok()
+        self.key_slots.binary_search(&key_slot(bucket, key)).is_ok()
     }
 }

@@ -40,16 +40,16 @@ enum TrimProgress {
 /// Records which keys will leave the parent, and starts counting their usage per bucket.
 pub(super) fn start(
     txn: &mut ObjectGroupTxn<'_>,
-    parent: MetaGroupId,
-    child: MetaGroupId,
-    moving_key_slots: &[u16],
+    parent_id: MetaGroupId,
+    child_id: MetaGroupId,
+    leaving_key_slots: &[u16],
 ) -> Result<(), TableError> {
-    if parent != txn.head.group {
+    if parent_id != txn.head.group {
         return Ok(());
     }
     let leaving_keys = LeavingKeys {
-        child,
-        slots: moving_key_slots.to_vec(),
+        child: child_id,
+        key_slots: leaving_key_slots.to_vec(),
     };
     rows::put(
         txn.table,
@@ -63,9 +63,9 @@ pub(super) fn start(
 /// Discards the pending split and its usage counts.
 pub(super) fn cancel_pending_split(
     txn: &mut ObjectGroupTxn<'_>,
-    parent: MetaGroupId,
+    parent_id: MetaGroupId,
 ) -> Result<(), TableError> {
-    if parent != txn.head.group {
+    if parent_id != txn.head.group {
         return Ok(());
     }
     txn.table
@@ -77,15 +77,15 @@ pub(super) fn cancel_pending_split(
 /// owns are rejected from now on.
 pub(super) fn apply_split(
     txn: &mut ObjectGroupTxn<'_>,
-    child: MetaGroupId,
-    assignment: &[MetaGroupId],
+    child_id: MetaGroupId,
+    slot_owners: &[MetaGroupId],
     split_version: ConfigVersion,
     always_divides_shares: bool,
 ) -> Result<(), TableError> {
     let own_group_id = txn.head.group;
     let (old_slots, new_slots) = (
         KeySlotMap::load(txn.table, own_group_id)?,
-        KeySlotMap::new(own_group_id, assignment),
+        KeySlotMap::new(own_group_id, slot_owners),
     );
     let was_owned = |slot| {
         old_slots
@@ -107,7 +107,7 @@ pub(super) fn apply_split(
         return Ok(());
     }
     let is_leaving_usage_known = LeavingKeys::load(txn.table)?.is_some_and(|leaving_keys| {
-        leaving_keys.child == child && leaving_keys.slots == changed_slots
+        leaving_keys.child == child_id && leaving_keys.key_slots == changed_slots
     }) && super::usage::is_usage_counted(txn.table)?
         && leaving::is_counted(txn.table)?;
     if is_leaving_usage_known {
@@ -124,13 +124,13 @@ pub(super) fn apply_split(
     rows::put(
         txn.table,
         Space::State,
-        keys::state(tag::TRIM),
+        keys::state(tag::TRIM_PROGRESS),
         &TrimProgress::Versions(Vec::new()),
     )?;
     rows::put(
         txn.table,
         Space::State,
-        keys::split_at(child),
+        keys::split_at(child_id),
         &txn.log_index,
     )
 }
@@ -139,17 +139,22 @@ pub(super) fn apply_split(
 /// replica does this locally, with the same result.
 pub fn convert_to_child_tables(
     table: &mut dyn TableMut,
-    child: MetaGroupId,
+    child_id: MetaGroupId,
 ) -> Result<(), TableError> {
     let head = GroupHead::load(table)?;
-    if head.group == child {
+    if head.group == child_id {
         return Ok(());
     }
-    let mut ancestors = slots::ancestors(table)?;
+    let mut ancestors = slots::ancestor_groups(table)?;
     ancestors.push(head.group);
-    rows::put(table, Space::State, keys::state(tag::ANCESTORS), &ancestors)?;
+    rows::put(
+        table,
+        Space::State,
+        keys::state(tag::ANCESTOR_GROUPS),
+        &ancestors,
+    )?;
     GroupHead {
-        group: child,
+        group: child_id,
         ..head
     }
     .save(table)?;
@@ -158,10 +163,13 @@ pub fn convert_to_child_tables(
     super::events::clear(table)
 }
 
-/// Returns the log index at which `child` was split from this group, or `None` if there was no such
+/// Returns the log index at which `child_id` was split from this group, or `None` if there was no such
 /// split.
-pub fn split_log_index(table: &dyn Table, child: MetaGroupId) -> Result<Option<u64>, TableError> {
-    rows::get(table, Space::State, &keys::split_at(child))
+pub fn split_log_index(
+    table: &dyn Table,
+    child_id: MetaGroupId,
+) -> Result<Option<u64>, TableError> {
+    rows::get(table, Space::State, &keys::split_at(child_id))
 }
 
 /// Whether these tables may hold rows of stripes created in the group `origin_group_id`.
@@ -177,10 +185,13 @@ pub fn group_of_tables(table: &dyn Table) -> Result<MetaGroupId, TableError> {
     Ok(GroupHead::load(table)?.group)
 }
 
-/// Whether the usage of the keys that will leave for `child` has been fully counted.
-pub fn is_moving_usage_counted(table: &dyn Table, child: MetaGroupId) -> Result<bool, TableError> {
+/// Whether the usage of the keys that will leave for `child_id` has been fully counted.
+pub fn is_leaving_usage_counted(
+    table: &dyn Table,
+    child_id: MetaGroupId,
+) -> Result<bool, TableError> {
     let is_for_child =
-        LeavingKeys::load(table)?.is_some_and(|leaving_keys| leaving_keys.child == child);
+        LeavingKeys::load(table)?.is_some_and(|leaving_keys| leaving_keys.child == child_id);
     Ok(is_for_child && leaving::is_counted(table)?)
 }
 
@@ -188,34 +199,42 @@ pub fn is_moving_usage_counted(table: &dyn Table, child: MetaGroupId) -> Result<
 /// that it no longer owns.
 pub fn is_trimmed(table: &dyn Table, split_version: ConfigVersion) -> Result<bool, TableError> {
     Ok(slots::last_split_version(table)? >= split_version
-        && table.get(Space::State, &keys::state(tag::TRIM))?.is_none())
+        && table
+            .get(Space::State, &keys::state(tag::TRIM_PROGRESS))?
+            .is_none())
 }
 
 /// Removes the next batch of rows whose keys belong to another group. The rows are no longer
 /// needed, because reads of these keys now go to their new group.
-pub(super) fn trim(txn: &mut ObjectGroupTxn<'_>, limit: u32) -> Result<IndexReply, TableError> {
+pub(super) fn trim_next_batch(
+    txn: &mut ObjectGroupTxn<'_>,
+    limit: u32,
+) -> Result<IndexReply, TableError> {
     let limit = (limit as usize).clamp(1, STRIPES_MAX);
     let progress: Option<TrimProgress> =
-        rows::get(txn.table, Space::State, &keys::state(tag::TRIM))?;
-    let owned_slots = slots::ownership_filter(txn.table)?;
-    let (Some(progress), Some(owned_slots)) = (progress, owned_slots) else {
+        rows::get(txn.table, Space::State, &keys::state(tag::TRIM_PROGRESS))?;
+    let key_ownership = slots::ownership_filter(txn.table)?;
+    let (Some(progress), Some(key_ownership)) = (progress, key_ownership) else {
         return Ok(Ok(IndexSuccess::Done));
     };
     let next_progress = match progress {
         TrimProgress::Versions(start_after) => {
-            trim_versions(txn, &owned_slots, &start_after, limit)?
+            trim_versions(txn, &key_ownership, &start_after, limit)?
         }
-        TrimProgress::Uploads(start_after) => trim_uploads(txn, &owned_slots, &start_after, limit)?,
+        TrimProgress::Uploads(start_after) => {
+            trim_uploads(txn, &key_ownership, &start_after, limit)?
+        }
     };
     match next_progress {
         Some(next_progress) => rows::put(
             txn.table,
             Space::State,
-            keys::state(tag::TRIM),
+            keys::state(tag::TRIM_PROGRESS),
             &next_progress,
         )?,
         None => {
-            txn.table.remove(Space::State, &keys::state(tag::TRIM));
+            txn.table
+                .remove(Space::State, &keys::state(tag::TRIM_PROGRESS));
             leaving::clear(txn.table)?;
         }
     }
@@ -256,7 +275,7 @@ fn scan_unowned_rows(
 
 fn trim_versions(
     txn: &mut ObjectGroupTxn<'_>,
-    owned_slots: &KeySlotMap,
+    key_ownership: &KeySlotMap,
     start_after: &[u8],
     limit: usize,
 ) -> Result<Option<TrimProgress>, TableError> {
@@ -265,7 +284,7 @@ fn trim_versions(
         Space::Objects,
         (&[], start_after),
         limit,
-        |key| owned_slots.owns_object_row(key),
+        |key| key_ownership.owns_object_row(key),
     )?;
     for (row_key, value) in unowned_rows {
         txn.table.remove(Space::Objects, &row_key);
@@ -318,7 +337,7 @@ fn trim_versions(
 
 fn trim_uploads(
     txn: &mut ObjectGroupTxn<'_>,
-    owned_slots: &KeySlotMap,
+    key_ownership: &KeySlotMap,
     start_after: &[u8],
     limit: usize,
 ) -> Result<Option<TrimProgress>, TableError> {
@@ -328,12 +347,12 @@ fn trim_uploads(
         Space::Uploads,
         prefix_and_start_after,
         limit,
-        |key| owned_slots.owns_upload_row(key),
+        |key| key_ownership.owns_upload_row(key),
     )?;
     for (row_key, _) in unowned_rows {
         txn.table.remove(Space::Uploads, &row_key);
-        if let Some((_, upload)) = keys::parse_upload(&row_key) {
-            queue_release(txn, upload.0, 0, ReleaseItem::Upload(upload))?;
+        if let Some((_, upload_id)) = keys::parse_upload(&row_key) {
+            queue_release(txn, upload_id.0, 0, ReleaseItem::Upload(upload_id))?;
         }
     }
     Ok(last_key.map(TrimProgress::Uploads))
@@ -341,9 +360,9 @@ fn trim_uploads(
 
 /// Rejects an assignment of key slots to groups that does not have exactly `KEY_SLOTS` entries.
 pub(super) fn check_key_slot_count(
-    slots: &[MetaGroupId],
+    slot_owners: &[MetaGroupId],
 ) -> Result<(), tenfour_metadata_client::api::index::IndexRejection> {
-    if slots.len() == usize::from(KEY_SLOTS) {
+    if slot_owners.len() == usize::from(KEY_SLOTS) {
         Ok(())
     } else {
         Err(malformed(

@@ -27,7 +27,8 @@ use tenfour_metadata_client::api::index::IndexRejection;
 use tenfour_types::bugs::{Bug, is_planted};
 
 use tenfour_types::{
-    CommandId, DiskId, Epoch, Extent, Override, PlacementGroupId, ShardIndex, StripeId, StripeRow,
+    CommandId, DiskId, Epoch, Extent, PlacementGroupId, PlacementOverride, ShardIndex, StripeId,
+    StripeRow,
 };
 
 /// Validated stripe rows, to be written once the rest of the command has passed its checks.
@@ -78,7 +79,7 @@ pub(super) fn validate_stripes(
             return Ok(Err(malformed("the command lists a stripe twice")));
         }
     }
-    let mut extent_bytes = 0u64;
+    let mut total_extent_bytes = 0u64;
     for extent in extents {
         let Some((row, referenced_bytes)) = referenced_stripes.get_mut(&extent.stripe) else {
             return Ok(Err(malformed(
@@ -92,9 +93,9 @@ pub(super) fn validate_stripes(
             )));
         }
         *referenced_bytes += u64::from(extent.bytes);
-        extent_bytes = extent_bytes.saturating_add(u64::from(extent.bytes));
+        total_extent_bytes = total_extent_bytes.saturating_add(u64::from(extent.bytes));
     }
-    if extent_bytes != size {
+    if total_extent_bytes != size {
         return Ok(Err(malformed(
             "the extent lengths do not add up to the size of the object or part",
         )));
@@ -125,7 +126,9 @@ fn validate_stripe(
         )));
     };
     if live_bytes == 0 {
-        return Ok(Err(malformed("the command lists a stripe that none of its extents references")));
+        return Ok(Err(malformed(
+            "the command lists a stripe that none of its extents references",
+        )));
     }
     if let Some(existing_row) = existing_row {
         let matches_stored_row = existing_row.digests == submitted_row.digests
@@ -166,7 +169,7 @@ fn validate_stripe(
                 .into_iter()
                 .filter(|(index, _)| submitted_row.shape().stores(*index))
                 .filter(|(index, _)| submitted_row.override_for(*index).is_none())
-                .map(|(index, disk)| Override { index, disk }),
+                .map(|(index, disk)| PlacementOverride { index, disk }),
         );
         row.overrides
             .sort_by_key(|shard_override| shard_override.index);
@@ -204,17 +207,22 @@ pub(super) fn slots_moved_since(
         let mut next_epoch = None;
         table.scan(
             Space::State,
-            &keys::moves(scan_epoch, Some(placement_group_id), None),
+            &keys::placement_slot_moves(scan_epoch, Some(placement_group_id), None),
             &mut |key, value| {
-                let Some((epoch, moved_group_id, index)) = keys::parse_move(key) else {
+                let Some((move_epoch, moved_group_id, shard_index)) =
+                    keys::parse_placement_slot_move(key)
+                else {
                     return Ok(ScanControl::Stop);
                 };
-                if epoch != scan_epoch || moved_group_id != placement_group_id {
-                    next_epoch = Some(epoch);
+                if move_epoch != scan_epoch || moved_group_id != placement_group_id {
+                    next_epoch = Some(move_epoch);
                     return Ok(ScanControl::Stop);
                 }
                 let (from_disk, to_disk): (DiskId, DiskId) = rows::decode(value)?;
-                moved_slots.entry(index).or_insert((from_disk, to_disk)).1 = to_disk;
+                moved_slots
+                    .entry(shard_index)
+                    .or_insert((from_disk, to_disk))
+                    .1 = to_disk;
                 Ok(ScanControl::Continue)
             },
         )?;

@@ -19,7 +19,7 @@ use tenfour_metadata_client::api::index::{
 use tenfour_types::{BucketId, ObjectKey, Versioning};
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(super) enum Tombstone {
+pub(super) enum ImportTombstone {
     /// A placeholder with no effect. A later successful change of the key turns it into one of the
     /// other kinds.
     Deferred,
@@ -34,7 +34,7 @@ pub(super) enum Tombstone {
 pub(super) fn get(
     table: &dyn Table,
     (bucket, key): (BucketId, &ObjectKey),
-) -> Result<Option<Tombstone>, TableError> {
+) -> Result<Option<ImportTombstone>, TableError> {
     rows::get(
         table,
         Space::Objects,
@@ -45,7 +45,7 @@ pub(super) fn get(
 pub(super) fn put(
     table: &mut dyn TableMut,
     (bucket, key): (BucketId, &ObjectKey),
-    tombstone: Tombstone,
+    tombstone: ImportTombstone,
 ) -> Result<(), TableError> {
     let row_key = keys::import_tombstone(bucket, key.as_str());
     rows::put(table, Space::Objects, row_key, &tombstone)?;
@@ -54,16 +54,16 @@ pub(super) fn put(
 
 pub(super) fn is_active(
     table: &dyn Table,
-    object: (BucketId, &ObjectKey),
+    bucket_and_key: (BucketId, &ObjectKey),
 ) -> Result<bool, TableError> {
-    Ok(get(table, object)? == Some(Tombstone::Active))
+    Ok(get(table, bucket_and_key)? == Some(ImportTombstone::Active))
 }
 
 pub(super) fn has_client_changes(
     table: &dyn Table,
-    object: (BucketId, &ObjectKey),
+    bucket_and_key: (BucketId, &ObjectKey),
 ) -> Result<bool, TableError> {
-    Ok(get(table, object)?.is_some_and(|tombstone| tombstone != Tombstone::Deferred))
+    Ok(get(table, bucket_and_key)?.is_some_and(|tombstone| tombstone != ImportTombstone::Deferred))
 }
 
 /// Updates the key's tombstone if `command` has deleted a version permanently, or changed the tags
@@ -74,22 +74,25 @@ pub(super) fn update_after_command(
     command: &IndexCommand,
     reply: &IndexReply,
 ) -> Result<(), TableError> {
-    let (object, new_tombstone) = match (command, reply) {
+    let (bucket_and_key, new_tombstone) = match (command, reply) {
         (
             IndexCommand::DeleteObject { bucket, key, .. },
             Ok(IndexSuccess::Deleted { existed: true }),
-        ) => ((*bucket, key), Tombstone::Active),
+        ) => ((*bucket, key), ImportTombstone::Active),
         (
             IndexCommand::DeleteVersion {
                 bucket,
                 key,
                 version,
-                marker_params: marker,
+                marker_params,
                 ..
             },
-            Ok(IndexSuccess::VersionDeleted { id: Some(_), .. }),
-        ) if version.is_some() || marker.versioning == Versioning::Off => {
-            ((*bucket, key), Tombstone::Active)
+            Ok(IndexSuccess::VersionDeleted {
+                version_id: Some(_),
+                ..
+            }),
+        ) if version.is_some() || marker_params.versioning == Versioning::Off => {
+            ((*bucket, key), ImportTombstone::Active)
         }
         (
             IndexCommand::ChangeAttributes {
@@ -102,11 +105,11 @@ pub(super) fn update_after_command(
                 ..
             },
             Ok(IndexSuccess::Version(id)),
-        ) if id.foreign.is_some() => ((*bucket, key), Tombstone::AttributesChanged),
+        ) if id.foreign_id.is_some() => ((*bucket, key), ImportTombstone::AttributesChanged),
         _ => return Ok(()),
     };
-    if get(table, object)?.is_some_and(|tombstone| tombstone != Tombstone::Active) {
-        put(table, object, new_tombstone)?;
+    if get(table, bucket_and_key)?.is_some_and(|tombstone| tombstone != ImportTombstone::Active) {
+        put(table, bucket_and_key, new_tombstone)?;
     }
     Ok(())
 }

@@ -55,30 +55,39 @@ impl UsageBackfillProgress {
     }
 }
 
-fn load_count_progress(table: &dyn Table) -> Result<Option<UsageBackfillProgress>, TableError> {
+fn load_backfill_progress(table: &dyn Table) -> Result<Option<UsageBackfillProgress>, TableError> {
     load_progress_by_tag(table, tag::USAGE_BACKFILL_PROGRESS)
 }
 
 fn load_progress_by_tag(
     table: &dyn Table,
-    tag: u8,
+    row_tag: u8,
 ) -> Result<Option<UsageBackfillProgress>, TableError> {
-    rows::get(table, Space::State, &keys::state(tag))
+    rows::get(table, Space::State, &keys::state(row_tag))
 }
 
-/// Returns each bucket's usage, from the state rows whose key starts with `tag`. The tag selects
+/// Returns each bucket's usage, from the state rows whose key starts with `row_tag`. The tag selects
 /// either the group's own usage, or the usage of the keys that a split will move to another group.
-fn load_all_usage(table: &dyn Table, tag: u8) -> Result<Vec<(BucketId, BucketUsage)>, TableError> {
+fn load_all_usage(
+    table: &dyn Table,
+    row_tag: u8,
+) -> Result<Vec<(BucketId, BucketUsage)>, TableError> {
     let mut usage_rows = Vec::new();
-    rows::scan_prefix(table, Space::State, &[tag], &[tag], &mut |key, value| {
-        let bucket_id = key
-            .get(1..)
-            .and_then(|id_bytes| id_bytes.first_chunk())
-            .copied()
-            .map(u64::from_be_bytes);
-        usage_rows.push((BucketId(bucket_id.unwrap_or(0)), rows::decode(value)?));
-        Ok(ScanControl::Continue)
-    })?;
+    rows::scan_prefix(
+        table,
+        Space::State,
+        &[row_tag],
+        &[row_tag],
+        &mut |key, value| {
+            let bucket_id = key
+                .get(1..)
+                .and_then(|id_bytes| id_bytes.first_chunk())
+                .copied()
+                .map(u64::from_be_bytes);
+            usage_rows.push((BucketId(bucket_id.unwrap_or(0)), rows::decode(value)?));
+            Ok(ScanControl::Continue)
+        },
+    )?;
     Ok(usage_rows)
 }
 
@@ -93,20 +102,24 @@ pub fn object_count(table: &dyn Table) -> Result<u64, TableError> {
 
 /// Whether the usage backfill has finished.
 pub fn is_usage_counted(table: &dyn Table) -> Result<bool, TableError> {
-    Ok(load_count_progress(table)? == Some(UsageBackfillProgress::All))
+    Ok(load_backfill_progress(table)? == Some(UsageBackfillProgress::All))
 }
 
-fn load(table: &dyn Table, bucket: BucketId) -> Result<BucketUsage, TableError> {
+fn load_bucket_usage(table: &dyn Table, bucket: BucketId) -> Result<BucketUsage, TableError> {
     Ok(rows::get(
         table,
         Space::State,
-        &keys::state_number(tag::USAGE, bucket.0),
+        &keys::state_with_number(tag::USAGE, bucket.0),
     )?
     .unwrap_or_default())
 }
 
-fn save(table: &mut dyn TableMut, bucket: BucketId, usage: &BucketUsage) -> Result<(), TableError> {
-    let key = keys::state_number(tag::USAGE, bucket.0);
+fn save_bucket_usage(
+    table: &mut dyn TableMut,
+    bucket: BucketId,
+    usage: &BucketUsage,
+) -> Result<(), TableError> {
+    let key = keys::state_with_number(tag::USAGE, bucket.0);
     if *usage == BucketUsage::default() {
         table.remove(Space::State, &key);
         return Ok(());
@@ -117,18 +130,18 @@ fn save(table: &mut dyn TableMut, bucket: BucketId, usage: &BucketUsage) -> Resu
 fn adjust_usage(
     table: &mut dyn TableMut,
     bucket: BucketId,
-    removed: Usage,
-    added: Usage,
+    removed_usage: Usage,
+    added_usage: Usage,
 ) -> Result<(), TableError> {
-    let stored_usage = load(table, bucket)?;
-    save(
+    let stored_usage = load_bucket_usage(table, bucket)?;
+    save_bucket_usage(
         table,
         bucket,
         &BucketUsage {
             used: stored_usage
                 .used
-                .saturating_add(added)
-                .saturating_sub(removed),
+                .saturating_add(added_usage)
+                .saturating_sub(removed_usage),
             ..stored_usage
         },
     )
@@ -147,7 +160,7 @@ pub(super) fn record_change(
         return Ok(());
     }
     leaving::record_change(table, bucket, row, old_usage, new_usage)?;
-    if !load_count_progress(table)?.is_some_and(|progress| progress.covers(row)) {
+    if !load_backfill_progress(table)?.is_some_and(|progress| progress.covers(row)) {
         return Ok(());
     }
     adjust_usage(table, bucket, old_usage, new_usage)
@@ -159,10 +172,10 @@ pub(super) fn record_move(
     table: &mut dyn TableMut,
     bucket: BucketId,
     [old_key, new_key]: [&[u8]; 2],
-    bytes: u64,
+    object_bytes: u64,
 ) -> Result<(), TableError> {
-    leaving::record_row_key_change(table, bucket, [old_key, new_key], bytes)?;
-    let Some(progress) = load_count_progress(table)? else {
+    leaving::record_row_key_change(table, bucket, [old_key, new_key], object_bytes)?;
+    let Some(progress) = load_backfill_progress(table)? else {
         return Ok(());
     };
     let (was_counted, is_counted) = (
@@ -171,7 +184,7 @@ pub(super) fn record_move(
     );
     let usage_or_zero = |is_included: bool| {
         if is_included {
-            Usage::object(bytes)
+            Usage::object(object_bytes)
         } else {
             Usage::default()
         }
@@ -204,7 +217,7 @@ pub(super) fn check_quota(
                 bytes: bytes_limit,
             },
         ..
-    } = load(table, bucket)?;
+    } = load_bucket_usage(table, bucket)?;
     let (added_usage, total_usage) = (
         new_usage.saturating_sub(old_usage),
         used.saturating_add(new_usage).saturating_sub(old_usage),
@@ -225,27 +238,27 @@ pub(super) fn check_quota(
 pub(super) fn set_quota_share(
     txn: &mut ObjectGroupTxn<'_>,
     bucket: BucketId,
-    revision: u64,
+    share_revision: u64,
     shares: &[(MetaGroupId, QuotaShare)],
 ) -> Result<(), TableError> {
     let share = shares
         .iter()
         .find(|(share_group, _)| *share_group == txn.head.group)
         .map(|(_, share)| *share);
-    let stored_usage = load(txn.table, bucket)?;
-    save(
+    let stored_usage = load_bucket_usage(txn.table, bucket)?;
+    save_bucket_usage(
         txn.table,
         bucket,
         &BucketUsage {
             share: share.unwrap_or_default(),
-            revision,
+            share_revision,
             ..stored_usage
         },
     )
 }
 
 /// Returns the usage of each of `buckets`, or `None` while the backfill is incomplete.
-pub(super) fn bucket_usage(
+pub(super) fn usage_of_buckets(
     table: &dyn Table,
     buckets: &[BucketId],
 ) -> Result<Option<Vec<BucketUsage>>, TableError> {
@@ -255,7 +268,7 @@ pub(super) fn bucket_usage(
     buckets
         .iter()
         .take(USAGE_BUCKETS_MAX)
-        .map(|bucket| load(table, *bucket))
+        .map(|bucket| load_bucket_usage(table, *bucket))
         .collect::<Result<_, _>>()
         .map(Some)
 }
@@ -263,9 +276,9 @@ pub(super) fn bucket_usage(
 /// Returns the total size of an upload's parts, and how many parts it has.
 pub(super) fn parts_size_and_count(
     table: &dyn Table,
-    upload: UploadId,
+    upload_id: UploadId,
 ) -> Result<(u64, u64), TableError> {
-    let (prefix, mut bytes, mut part_count) = (keys::command(upload.0), 0u64, 0);
+    let (prefix, mut bytes, mut part_count) = (keys::command(upload_id.0), 0u64, 0);
     rows::scan_prefix(table, Space::Parts, &prefix, &prefix, &mut |_, value| {
         bytes = bytes.saturating_add(rows::decode_leading_fields::<PartHead>(value)?.size);
         part_count += 1;
@@ -277,9 +290,9 @@ pub(super) fn parts_size_and_count(
 /// Adds the next batch of existing rows to the usage counts.
 pub(super) fn backfill(txn: &mut ObjectGroupTxn<'_>, limit: u32) -> Result<IndexReply, TableError> {
     let limit = (limit as usize).clamp(1, STRIPES_MAX);
-    let owned_slots = slots::ownership_filter(txn.table)?;
-    let is_owned_row = |row: UsageRow<'_>| is_owned(owned_slots.as_ref(), row);
-    let (batch_usage, new_progress) = match load_count_progress(txn.table)? {
+    let key_ownership = slots::ownership_filter(txn.table)?;
+    let is_owned_row = |row: UsageRow<'_>| is_owned(key_ownership.as_ref(), row);
+    let (batch_usage, new_progress) = match load_backfill_progress(txn.table)? {
         None => sum_version_usage(txn.table, &[], limit, &is_owned_row)?,
         Some(UsageBackfillProgress::Versions(last_key)) => {
             sum_version_usage(txn.table, &successor_key(last_key), limit, &is_owned_row)?
@@ -301,11 +314,11 @@ pub(super) fn backfill(txn: &mut ObjectGroupTxn<'_>, limit: u32) -> Result<Index
     Ok(Ok(IndexSuccess::Done))
 }
 
-/// Whether the group owns the row. If `owned_slots` is `None`, the group owns all rows.
-fn is_owned(owned_slots: Option<&slots::KeySlotMap>, row: UsageRow<'_>) -> bool {
-    owned_slots.is_none_or(|owned_slots| match row {
-        UsageRow::Version(key) => owned_slots.owns_object_row(key),
-        UsageRow::Upload(key) => owned_slots.owns_upload_row(key),
+/// Whether the group owns the row. If `owned_key_slots` is `None`, the group owns all rows.
+fn is_owned(key_ownership: Option<&slots::KeySlotMap>, row: UsageRow<'_>) -> bool {
+    key_ownership.is_none_or(|key_ownership| match row {
+        UsageRow::Version(key) => key_ownership.owns_object_row(key),
+        UsageRow::Upload(key) => key_ownership.owns_upload_row(key),
     })
 }
 
@@ -327,13 +340,13 @@ fn add_usage(sums: &mut UsageByBucket, bucket: BucketId, usage: Usage) {
 
 fn sum_version_usage(
     table: &dyn Table,
-    start: &[u8],
+    start_key: &[u8],
     limit: usize,
     should_count: &RowFilter<'_>,
 ) -> Result<(UsageByBucket, UsageBackfillProgress), TableError> {
     let (mut sums, mut last_key, mut row_count, mut reached_end) =
         (UsageByBucket::new(), Vec::new(), 0, true);
-    table.scan(Space::Objects, start, &mut |key, value| {
+    table.scan(Space::Objects, start_key, &mut |key, value| {
         if row_count == limit {
             reached_end = false;
             return Ok(ScanControl::Stop);
@@ -364,13 +377,13 @@ fn sum_version_usage(
 /// exceeds `limit`.
 fn sum_upload_usage(
     table: &dyn Table,
-    start: &[u8],
+    start_key: &[u8],
     limit: usize,
     should_count: &RowFilter<'_>,
 ) -> Result<(UsageByBucket, UsageBackfillProgress), TableError> {
     let (mut sums, mut last_key, mut row_budget, mut reached_end) =
         (UsageByBucket::new(), Vec::new(), limit as u64, true);
-    table.scan(Space::Uploads, start, &mut |key, _| {
+    table.scan(Space::Uploads, start_key, &mut |key, _| {
         if key.first() != Some(&upload_tag::OPEN) {
             return Ok(ScanControl::Stop);
         }
@@ -404,12 +417,12 @@ fn sum_upload_usage(
 /// Whether the stored usage matches a full scan of the rows counted so far.
 #[cfg(any(test, feature = "fuzzing"))]
 pub fn is_usage_consistent(table: &dyn Table) -> Result<bool, TableError> {
-    let Some(progress) = load_count_progress(table)? else {
+    let Some(progress) = load_backfill_progress(table)? else {
         return Ok(true);
     };
-    let owned_slots = slots::ownership_filter(table)?;
+    let key_ownership = slots::ownership_filter(table)?;
     let is_counted =
-        |row: UsageRow<'_>| progress.covers(row) && is_owned(owned_slots.as_ref(), row);
+        |row: UsageRow<'_>| progress.covers(row) && is_owned(key_ownership.as_ref(), row);
     let (mut expected, mut actual) = (UsageByBucket::new(), UsageByBucket::new());
     table.scan(Space::Objects, &[], &mut |key, value| {
         if let Some(bucket) =

@@ -12,7 +12,7 @@
 //! store's (*foreign*) ids. While noncurrent, they have pointer rows for the same reason.
 
 use super::conditions::check_precondition;
-use super::dates::cluster_time;
+use super::dates::load_cluster_time_ms;
 use super::events;
 use super::release::queue_release;
 use super::replication_hooks;
@@ -54,16 +54,16 @@ pub(super) struct FoundVersion {
     pub(super) is_current: bool,
 }
 
-/// Finds a version of a key. If `version` is `None`, finds the newest, which may be a delete
+/// Finds a version of a key. If `version_ref` is `None`, finds the newest, which may be a delete
 /// marker.
 pub(super) fn find(
     table: &dyn Table,
-    object: BucketAndKey<'_>,
-    version: Option<VersionRef>,
+    bucket_and_key: BucketAndKey<'_>,
+    version_ref: Option<VersionRef>,
 ) -> Result<Option<FoundVersion>, TableError> {
-    let (bucket, key) = (object.0, object.1.as_str());
+    let (bucket, key) = (bucket_and_key.0, bucket_and_key.1.as_str());
     let current_row = VersionRow::get(table, &keys::object(bucket, key))?;
-    let is_requested = |id| version.is_none_or(|version| version.matches(id));
+    let is_requested = |id| version_ref.is_none_or(|version_ref| version_ref.matches(id));
     if let Some(row) = current_row.filter(|row| is_requested(row.attributes.id)) {
         return Ok(Some(FoundVersion {
             row,
@@ -77,16 +77,16 @@ pub(super) fn find(
     };
     let follow_pointer =
         |pointer_key: Vec<u8>| load_noncurrent(rows::get(table, Space::Objects, &pointer_key)?);
-    let mut noncurrent_row = match version {
-        None => load_noncurrent(newest_noncurrent_id(table, object)?)?,
+    let mut noncurrent_row = match version_ref {
+        None => load_noncurrent(newest_noncurrent_id(table, bucket_and_key)?)?,
         Some(VersionRef::Null) => follow_pointer(keys::null_version_pointer(bucket, key))?,
         Some(VersionRef::Id(id)) => load_noncurrent(Some(id))?,
         Some(VersionRef::Foreign(_)) => None,
     };
     if noncurrent_row.is_none()
-        && let Some(foreign) = version.and_then(VersionRef::to_foreign)
+        && let Some(foreign_id) = version_ref.and_then(VersionRef::to_foreign_id)
     {
-        noncurrent_row = follow_pointer(keys::imported_version_pointer(bucket, key, foreign))?;
+        noncurrent_row = follow_pointer(keys::imported_version_pointer(bucket, key, foreign_id))?;
     }
     Ok(noncurrent_row.map(|row| FoundVersion {
         row,
@@ -126,10 +126,10 @@ impl PriorVersions {
 /// version if it would replace a version that Object Lock protects.
 pub(super) fn find_prior_versions(
     txn: &ObjectGroupTxn<'_>,
-    object: BucketAndKey<'_>,
+    bucket_and_key: BucketAndKey<'_>,
     versioning: Versioning,
 ) -> Result<Result<PriorVersions, IndexRejection>, TableError> {
-    let newest = find(txn.table, object, None)?;
+    let newest = find(txn.table, bucket_and_key, None)?;
     if versioning == Versioning::Enabled {
         return Ok(Ok(PriorVersions {
             newest,
@@ -143,7 +143,7 @@ pub(super) fn find_prior_versions(
     let null_version = if is_newest_null_or_absent {
         None
     } else {
-        find(txn.table, object, Some(VersionRef::Null))?
+        find(txn.table, bucket_and_key, Some(VersionRef::Null))?
     };
     let replaced_version = if is_newest_null_or_absent {
         newest.as_ref()
@@ -170,7 +170,7 @@ pub(super) fn find_prior_versions(
 pub(super) fn add_object(
     txn: &mut ObjectGroupTxn<'_>,
     command_id: CommandId,
-    object: BucketAndKey<'_>,
+    bucket_and_key: BucketAndKey<'_>,
     prior_versions: PriorVersions,
     new_version: &NewVersion,
     manifest: &Manifest,
@@ -182,7 +182,7 @@ pub(super) fn add_object(
     let version_id = add_version(
         txn,
         command_id,
-        object,
+        bucket_and_key,
         prior_versions,
         new_version,
         row,
@@ -193,7 +193,13 @@ pub(super) fn add_object(
             id: version_id,
             ..Attributes::default()
         };
-        events::enqueue(txn, notification.clone(), object, &attributes, manifest)?;
+        events::enqueue_event(
+            txn,
+            notification.clone(),
+            bucket_and_key,
+            &attributes,
+            manifest,
+        )?;
     }
     Ok(version_id)
 }
@@ -204,7 +210,7 @@ pub(super) fn add_object(
 fn add_version(
     txn: &mut ObjectGroupTxn<'_>,
     command_id: CommandId,
-    object: BucketAndKey<'_>,
+    bucket_and_key: BucketAndKey<'_>,
     prior_versions: PriorVersions,
     new_version: &NewVersion,
     row: VersionRow,
@@ -216,26 +222,26 @@ fn add_version(
         .as_ref()
         .map(|newest| newest.row.attributes.id);
     let min_order = newest_id
-        .filter(|id| id.foreign.is_none())
-        .map_or(0, |id| id.order.saturating_add(1));
+        .filter(|id| id.foreign_id.is_none())
+        .map_or(0, |id| id.sequence.saturating_add(1));
     let nonce = if is_versioning_enabled {
         new_version.nonce.max(1)
     } else {
         0
     };
-    let min_order = min_order
+    let order = min_order
         .max(txn.log_index)
-        .max(new_version.attributes.id.order);
-    let version_id = VersionId::new(min_order, nonce);
+        .max(new_version.attributes.id.sequence);
+    let version_id = VersionId::new(order, nonce);
 
     if let Some(null_version) = prior_versions.null_version {
-        remove_version_row(txn, command_id, object, null_version)?;
+        remove_version_row(txn, command_id, bucket_and_key, null_version)?;
     }
     match prior_versions.newest {
         Some(newest) if !is_versioning_enabled && newest.row.attributes.id.is_null() => {
-            remove_version_row(txn, command_id, object, newest)?;
+            remove_version_row(txn, command_id, bucket_and_key, newest)?;
         }
-        Some(newest) => make_noncurrent(txn, object, newest, row.manifest.modified_ms)?,
+        Some(newest) => make_noncurrent(txn, bucket_and_key, newest, row.manifest.modified_ms)?,
         None => {}
     }
     let attributes = Attributes {
@@ -244,9 +250,9 @@ fn add_version(
         replaced_ms: 0,
         ..row.attributes
     };
-    insert(
+    insert_version_row(
         txn,
-        object,
+        bucket_and_key,
         &VersionRow { attributes, ..row },
         !is_delete_marker,
     )?;
@@ -257,7 +263,7 @@ fn add_version(
 /// as the time at which it became noncurrent.
 pub(super) fn make_noncurrent(
     txn: &mut ObjectGroupTxn<'_>,
-    object: BucketAndKey<'_>,
+    bucket_and_key: BucketAndKey<'_>,
     FoundVersion {
         mut row,
         is_current,
@@ -266,31 +272,31 @@ pub(super) fn make_noncurrent(
 ) -> Result<(), TableError> {
     if is_current {
         let [old_row_key, new_row_key] =
-            [true, false].map(|is_current| row.row_key(object, is_current));
+            [true, false].map(|is_current| row.row_key(bucket_and_key, is_current));
         usage::record_move(
             txn.table,
-            object.0,
+            bucket_and_key.0,
             [&old_row_key, &new_row_key],
             row.manifest.size,
         )?;
         txn.table.remove(Space::Objects, &old_row_key);
     }
     row.attributes.replaced_ms = replaced_ms;
-    put_noncurrent(txn, object, &row)
+    put_noncurrent(txn, bucket_and_key, &row)
 }
 
 /// Stores a new version's row, and counts its usage.
-pub(super) fn insert(
+pub(super) fn insert_version_row(
     txn: &mut ObjectGroupTxn<'_>,
-    object: BucketAndKey<'_>,
+    bucket_and_key: BucketAndKey<'_>,
     row: &VersionRow,
     is_current: bool,
 ) -> Result<(), TableError> {
-    replication_hooks::on_version_added(txn, object, row)?;
-    let row_key = row.row_key(object, is_current);
+    replication_hooks::on_version_added(txn, bucket_and_key, row)?;
+    let row_key = row.row_key(bucket_and_key, is_current);
     usage::record_change(
         txn.table,
-        object.0,
+        bucket_and_key.0,
         UsageRow::Version(&row_key),
         Usage::default(),
         row.usage(),
@@ -298,7 +304,7 @@ pub(super) fn insert(
     if is_current {
         row.put(txn.table, row_key)?;
     } else if !(row.attributes.is_marker && is_planted(Bug::DeleteMarkerLost)) {
-        put_noncurrent(txn, object, row)?;
+        put_noncurrent(txn, bucket_and_key, row)?;
     }
     Ok(())
 }
@@ -309,30 +315,30 @@ pub(super) fn insert(
 pub(super) fn delete(
     txn: &mut ObjectGroupTxn<'_>,
     command_id: CommandId,
-    object: BucketAndKey<'_>,
-    version: Option<VersionRef>,
+    bucket_and_key: BucketAndKey<'_>,
+    version_ref: Option<VersionRef>,
     conditions: &DeleteConditions,
     marker_params: &NewVersion,
     deleted_ms: u64,
     bypass_governance: bool,
     marker_replication_status: Option<ReplicationStatus>,
 ) -> Result<IndexReply, TableError> {
-    reject!(check_bucket_and_key(txn, object)?);
+    reject!(check_bucket_and_key(txn, bucket_and_key)?);
     // Without a version id, the request refers to the current object.
-    let found_version = find(txn.table, object, version)?
-        .filter(|found_version| version.is_some() || found_version.is_current);
+    let found_version = find(txn.table, bucket_and_key, version_ref)?
+        .filter(|found_version| version_ref.is_some() || found_version.is_current);
     reject!(check_delete_conditions(
         txn,
-        object,
+        bucket_and_key,
         conditions,
         found_version.as_ref()
     )?);
 
-    let is_permanent = version.is_some() || marker_params.versioning == Versioning::Off;
+    let is_permanent = version_ref.is_some() || marker_params.versioning == Versioning::Off;
     let deleted_or_added_version = if is_permanent {
         let Some(found_version) = found_version else {
             return Ok(Ok(IndexSuccess::VersionDeleted {
-                id: None,
+                version_id: None,
                 is_marker: false,
             }));
         };
@@ -344,18 +350,22 @@ pub(super) fn delete(
         let attributes = &found_version.row.attributes;
         let deleted_id_and_is_marker = (attributes.id, attributes.is_marker);
         if let Some(notification) = &marker_params.notification {
-            events::enqueue(
+            events::enqueue_event(
                 txn,
                 notification.clone(),
-                object,
+                bucket_and_key,
                 attributes,
                 &found_version.row.manifest,
             )?;
         }
-        delete_permanently(txn, command_id, object, found_version)?;
+        delete_permanently(txn, command_id, bucket_and_key, found_version)?;
         deleted_id_and_is_marker
     } else {
-        let prior_versions = reject!(find_prior_versions(txn, object, marker_params.versioning)?);
+        let prior_versions = reject!(find_prior_versions(
+            txn,
+            bucket_and_key,
+            marker_params.versioning
+        )?);
         let mut manifest = Manifest::delete_marker(command_id, deleted_ms);
         if let Some(status) = marker_replication_status {
             status.write_to(&mut manifest.headers);
@@ -367,7 +377,7 @@ pub(super) fn delete(
         let version_id = add_version(
             txn,
             command_id,
-            object,
+            bucket_and_key,
             prior_versions,
             marker_params,
             row,
@@ -383,13 +393,13 @@ pub(super) fn delete(
                 is_marker: true,
                 ..Attributes::default()
             };
-            events::enqueue(
+            events::enqueue_event(
                 txn,
                 EventNotification {
                     kind,
                     ..notification.clone()
                 },
-                object,
+                bucket_and_key,
                 &attributes,
                 &manifest,
             )?;
@@ -397,7 +407,7 @@ pub(super) fn delete(
         (version_id, true)
     };
     Ok(Ok(IndexSuccess::VersionDeleted {
-        id: Some(deleted_or_added_version.0),
+        version_id: Some(deleted_or_added_version.0),
         is_marker: deleted_or_added_version.1,
     }))
 }
@@ -405,13 +415,13 @@ pub(super) fn delete(
 /// Changes a version's tags, ACL grants, legal hold or retention.
 pub(super) fn change_attributes(
     txn: &mut ObjectGroupTxn<'_>,
-    object: BucketAndKey<'_>,
-    version: Option<VersionRef>,
+    bucket_and_key: BucketAndKey<'_>,
+    version_ref: Option<VersionRef>,
     change: &AttributeChange,
     notification: Option<&EventNotification>,
 ) -> Result<IndexReply, TableError> {
-    reject!(check_bucket_and_key(txn, object)?);
-    let not_found_error = if version.is_some() {
+    reject!(check_bucket_and_key(txn, bucket_and_key)?);
+    let not_found_error = if version_ref.is_some() {
         IndexRejection::NoSuchVersion
     } else {
         IndexRejection::NoSuchKey
@@ -419,12 +429,12 @@ pub(super) fn change_attributes(
     let Some(FoundVersion {
         mut row,
         is_current,
-    }) = find(txn.table, object, version)?
+    }) = find(txn.table, bucket_and_key, version_ref)?
     else {
         return Ok(Err(not_found_error));
     };
     if row.attributes.is_marker {
-        return Ok(Err(if version.is_some() {
+        return Ok(Err(if version_ref.is_some() {
             IndexRejection::IsDeleteMarker
         } else {
             not_found_error
@@ -445,7 +455,7 @@ pub(super) fn change_attributes(
         } => {
             if !row.attributes.can_change_retention(
                 *retention,
-                cluster_time(txn.table)?,
+                load_cluster_time_ms(txn.table)?,
                 *bypass_governance,
             ) {
                 return Ok(Err(IndexRejection::Locked));
@@ -458,13 +468,15 @@ pub(super) fn change_attributes(
             legal_hold,
         } => {
             let attributes = &mut row.attributes;
-            if attributes.id.foreign.is_none() || tombstones::has_client_changes(txn.table, object)?
+            if attributes.id.foreign_id.is_none()
+                || tombstones::has_client_changes(txn.table, bucket_and_key)?
             {
                 return Ok(Err(IndexRejection::PreconditionFailed));
             }
             // Bypass governance mode: the store that this version was imported from has already
             // authorized any shortening of the retention.
-            if !attributes.can_change_retention(*retention, cluster_time(txn.table)?, true) {
+            if !attributes.can_change_retention(*retention, load_cluster_time_ms(txn.table)?, true)
+            {
                 return Ok(Err(IndexRejection::Locked));
             }
             attributes.tags.clone_from(tags);
@@ -474,25 +486,25 @@ pub(super) fn change_attributes(
     }
     // ACL changes are not replicated, because ACLs name users of this cluster.
     if !matches!(change, AttributeChange::Grants(_)) {
-        replication_hooks::on_attributes_changed(txn, object, &mut row)?;
+        replication_hooks::on_attributes_changed(txn, bucket_and_key, &mut row)?;
     }
-    let id = row.attributes.id;
-    row.put(txn.table, row.row_key(object, is_current))?;
+    let version_id = row.attributes.id;
+    row.put(txn.table, row.row_key(bucket_and_key, is_current))?;
     if let Some(notification) = notification {
-        events::enqueue(
+        events::enqueue_event(
             txn,
             notification.clone(),
-            object,
+            bucket_and_key,
             &row.attributes,
             &row.manifest,
         )?;
     }
-    Ok(Ok(IndexSuccess::Version(id)))
+    Ok(Ok(IndexSuccess::Version(version_id)))
 }
 
 fn check_delete_conditions(
     txn: &ObjectGroupTxn<'_>,
-    object: BucketAndKey<'_>,
+    bucket_and_key: BucketAndKey<'_>,
     conditions: &DeleteConditions,
     found_version: Option<&FoundVersion>,
 ) -> Result<Result<(), IndexRejection>, TableError> {
@@ -524,8 +536,8 @@ fn check_delete_conditions(
         && field_matches(conditions.modified_s, |manifest| {
             manifest.modified_ms / 1000
         })
-        && (!conditions.is_only_version || is_only_version(txn.table, object)?)
-        && (!conditions.is_noncurrent || is_noncurrent(txn.table, object, found_version)?);
+        && (!conditions.is_only_version || is_only_version(txn.table, bucket_and_key)?)
+        && (!conditions.is_noncurrent || is_noncurrent(txn.table, bucket_and_key, found_version)?);
     Ok(if conditions_hold {
         Ok(())
     } else {
@@ -553,11 +565,11 @@ fn is_only_version(table: &dyn Table, (bucket, key): BucketAndKey<'_>) -> Result
 
 fn is_noncurrent(
     table: &dyn Table,
-    object: BucketAndKey<'_>,
+    bucket_and_key: BucketAndKey<'_>,
     found_version: Option<&FoundVersion>,
 ) -> Result<bool, TableError> {
     let version_id_of = |found_version: &FoundVersion| found_version.row.attributes.id;
-    let newest = find(table, object, None)?;
+    let newest = find(table, bucket_and_key, None)?;
     Ok(found_version.is_some_and(|found_version| {
         newest.is_some_and(|newest| version_id_of(&newest) != version_id_of(found_version))
     }))
@@ -572,7 +584,7 @@ pub(super) fn check_object_lock(
     if (attributes.retention.is_none() && !attributes.legal_hold) || is_planted(Bug::NoObjectLock) {
         return Ok(Ok(()));
     }
-    let can_delete = attributes.is_deletable(cluster_time(txn.table)?, bypass_governance);
+    let can_delete = attributes.is_deletable(load_cluster_time_ms(txn.table)?, bypass_governance);
     Ok(if can_delete {
         Ok(())
     } else {
@@ -585,13 +597,14 @@ pub(super) fn check_object_lock(
 pub(super) fn delete_permanently(
     txn: &mut ObjectGroupTxn<'_>,
     command_id: CommandId,
-    object: BucketAndKey<'_>,
+    bucket_and_key: BucketAndKey<'_>,
     found_version: FoundVersion,
 ) -> Result<(), TableError> {
-    let newest_id = find(txn.table, object, None)?.map(|newest| newest.row.attributes.id);
+    let newest_id = find(txn.table, bucket_and_key, None)?.map(|newest| newest.row.attributes.id);
     let is_newest = newest_id == Some(found_version.row.attributes.id);
-    remove_version_row(txn, command_id, object, found_version)?;
-    let Some(FoundVersion { row, .. }) = find(txn.table, object, None)?.filter(|_| is_newest)
+    remove_version_row(txn, command_id, bucket_and_key, found_version)?;
+    let Some(FoundVersion { row, .. }) =
+        find(txn.table, bucket_and_key, None)?.filter(|_| is_newest)
     else {
         return Ok(());
     };
@@ -603,17 +616,17 @@ pub(super) fn delete_permanently(
         ..row
     };
     if row.attributes.is_marker {
-        return put_noncurrent(txn, object, &row);
+        return put_noncurrent(txn, bucket_and_key, &row);
     }
     let [old_row_key, new_row_key] =
-        [false, true].map(|is_current| row.row_key(object, is_current));
+        [false, true].map(|is_current| row.row_key(bucket_and_key, is_current));
     usage::record_move(
         txn.table,
-        object.0,
+        bucket_and_key.0,
         [&old_row_key, &new_row_key],
         row.manifest.size,
     )?;
-    remove_noncurrent(txn, object, row.attributes.id);
+    remove_noncurrent(txn, bucket_and_key, row.attributes.id);
     row.put(txn.table, new_row_key)
 }
 
@@ -621,26 +634,33 @@ pub(super) fn delete_permanently(
 fn remove_version_row(
     txn: &mut ObjectGroupTxn<'_>,
     command_id: CommandId,
-    object: BucketAndKey<'_>,
+    bucket_and_key: BucketAndKey<'_>,
     FoundVersion { row, is_current }: FoundVersion,
 ) -> Result<(), TableError> {
-    let row_key = row.row_key(object, is_current);
+    let row_key = row.row_key(bucket_and_key, is_current);
     usage::record_change(
         txn.table,
-        object.0,
+        bucket_and_key.0,
         UsageRow::Version(&row_key),
         row.usage(),
         Usage::default(),
     )?;
     if is_current {
-        txn.table
-            .remove(Space::Objects, &keys::object(object.0, object.1.as_str()));
+        txn.table.remove(
+            Space::Objects,
+            &keys::object(bucket_and_key.0, bucket_and_key.1.as_str()),
+        );
     } else {
-        remove_noncurrent(txn, object, row.attributes.id);
+        remove_noncurrent(txn, bucket_and_key, row.attributes.id);
     }
-    let path = (object.0, object.1.as_str());
-    replication_hooks::on_version_removed(txn, path, row.attributes.id, &row.manifest)?;
-    queue_version_release(txn, command_id, object, row)
+    let bucket_and_str_key = (bucket_and_key.0, bucket_and_key.1.as_str());
+    replication_hooks::on_version_removed(
+        txn,
+        bucket_and_str_key,
+        row.attributes.id,
+        &row.manifest,
+    )?;
+    queue_version_release(txn, command_id, bucket_and_key, row)
 }
 
 /// Returns the row key of the pointer row that locates a noncurrent version. Only null and imported
@@ -648,10 +668,10 @@ fn remove_version_row(
 fn pointer_key((bucket, key): BucketAndKey<'_>, id: VersionId) -> Option<Vec<u8>> {
     match id.to_ref() {
         VersionRef::Null => Some(keys::null_version_pointer(bucket, key.as_str())),
-        VersionRef::Foreign(foreign) => Some(keys::imported_version_pointer(
+        VersionRef::Foreign(foreign_id) => Some(keys::imported_version_pointer(
             bucket,
             key.as_str(),
-            foreign,
+            foreign_id,
         )),
         VersionRef::Id(_) => None,
     }
@@ -659,23 +679,27 @@ fn pointer_key((bucket, key): BucketAndKey<'_>, id: VersionId) -> Option<Vec<u8>
 
 fn put_noncurrent(
     txn: &mut ObjectGroupTxn<'_>,
-    object: BucketAndKey<'_>,
+    bucket_and_key: BucketAndKey<'_>,
     row: &VersionRow,
 ) -> Result<(), TableError> {
     let id = row.attributes.id;
-    if let Some(pointer_key) = pointer_key(object, id) {
+    if let Some(pointer_key) = pointer_key(bucket_and_key, id) {
         rows::put(txn.table, Space::Objects, pointer_key, &id)?;
     }
-    row.put(txn.table, row.row_key(object, false))
+    row.put(txn.table, row.row_key(bucket_and_key, false))
 }
 
-fn remove_noncurrent(txn: &mut ObjectGroupTxn<'_>, object: BucketAndKey<'_>, id: VersionId) {
-    if let Some(pointer_key) = pointer_key(object, id) {
+fn remove_noncurrent(
+    txn: &mut ObjectGroupTxn<'_>,
+    bucket_and_key: BucketAndKey<'_>,
+    id: VersionId,
+) {
+    if let Some(pointer_key) = pointer_key(bucket_and_key, id) {
         txn.table.remove(Space::Objects, &pointer_key);
     }
     txn.table.remove(
         Space::Objects,
-        &keys::noncurrent(object.0, object.1.as_str(), id),
+        &keys::noncurrent(bucket_and_key.0, bucket_and_key.1.as_str(), id),
     );
 }
 

@@ -4,8 +4,8 @@
 use super::cluster::GroupZero;
 use super::model::{ops, run_ops_against_model};
 use crate::state::{
-    backup_series, backups, cluster_config, cluster_map, cluster_overview,
-    init_object_group_tables, last_backup_before_restore, last_fence, pending_fences,
+    cluster_config, cluster_map, cluster_overview, init_object_group_tables,
+    last_backup_before_restore, last_fence, load_backup_series, load_backups, pending_fences,
     prepare_restored_state, reset_series_after_restore, resume_fences,
 };
 use crate::table::{
@@ -66,7 +66,7 @@ fn backup_info(number: u64) -> BackupInfo {
         number,
         taken_ms: 1,
         bytes: 1,
-        applied: Vec::new(),
+        applied_indexes: Vec::new(),
     }
 }
 
@@ -77,7 +77,7 @@ fn only_one_concurrent_backup_starts_and_newest_complete_backups_are_kept() {
         group_0.run(ClusterCommand::StartBackup {
             last_known_number: 0
         }),
-        Ok(ClusterSuccess::Backup(1))
+        Ok(ClusterSuccess::BackupNumber(1))
     );
     assert_eq!(
         group_0.run(ClusterCommand::StartBackup {
@@ -103,7 +103,7 @@ fn only_one_concurrent_backup_starts_and_newest_complete_backups_are_kept() {
         backup: backup_info(8),
     });
     assert_eq!(superseded_reply, Err(ClusterRejection::BackupSuperseded));
-    let backup_list = backups(&group_0.table).unwrap();
+    let backup_list = load_backups(&group_0.table).unwrap();
     assert_eq!(
         backup_list
             .retained
@@ -113,7 +113,7 @@ fn only_one_concurrent_backup_starts_and_newest_complete_backups_are_kept() {
         [6, 7, 9]
     );
     assert_eq!(
-        (backup_list.retained.len(), backup_list.last_started),
+        (backup_list.retained.len(), backup_list.last_started_number),
         (BACKUPS_RETAINED, 9)
     );
     let obsolete_numbers: Vec<u64> = (1..=12)
@@ -139,20 +139,20 @@ fn finish_backup_command(
         number,
         taken_ms: log_index,
         bytes: 1,
-        applied: applied_indexes,
+        applied_indexes,
     };
     let lost_disks = is_full.then(Vec::new);
     ClusterCommand::FinishSeriesBackup(FinishedBackup {
         backup,
-        series: 7,
+        series_id: 7,
         lost_disks,
-        keep_from_ms,
+        retention_start_ms: keep_from_ms,
     })
 }
 
 impl GroupZero {
     fn start_backup(&mut self, is_full: bool) -> u64 {
-        let last_started = backups(&self.table).unwrap().last_started;
+        let last_started = load_backups(&self.table).unwrap().last_started_number;
         let command = match is_full {
             true => ClusterCommand::StartFullBackup {
                 last_known_number: last_started,
@@ -163,12 +163,12 @@ impl GroupZero {
         };
         assert_eq!(
             self.run(command),
-            Ok(ClusterSuccess::Backup(last_started + 1))
+            Ok(ClusterSuccess::BackupNumber(last_started + 1))
         );
         last_started + 1
     }
-    fn retained_backups(&self) -> Vec<u64> {
-        backups(&self.table)
+    fn retained_backup_numbers(&self) -> Vec<u64> {
+        load_backups(&self.table)
             .unwrap()
             .retained
             .iter()
@@ -192,9 +192,9 @@ fn incremental_backups_are_kept_with_their_base_and_can_finish_during_a_full_bac
         .run(finish_backup_command(first_full_backup, 10, true, 0))
         .unwrap();
     for log_index in [20, 30] {
-        let number = group_0.start_backup(false);
+        let backup_number = group_0.start_backup(false);
         group_0
-            .run(finish_backup_command(number, log_index, false, 0))
+            .run(finish_backup_command(backup_number, log_index, false, 0))
             .unwrap();
     }
     // This full backup takes its snapshot at log index 35, but finishes after the next incremental
@@ -204,7 +204,7 @@ fn incremental_backups_are_kept_with_their_base_and_can_finish_during_a_full_bac
     group_0
         .run(finish_backup_command(next_incremental_backup, 40, false, 0))
         .unwrap();
-    let series = backup_series(&group_0.table).unwrap();
+    let series = load_backup_series(&group_0.table).unwrap();
     assert!(
         series.is_full_in_progress()
             && !series.is_obsolete(second_full_backup)
@@ -213,15 +213,15 @@ fn incremental_backups_are_kept_with_their_base_and_can_finish_during_a_full_bac
     group_0
         .run(finish_backup_command(second_full_backup, 35, true, 0))
         .unwrap();
-    let series = backup_series(&group_0.table).unwrap();
+    let series = load_backup_series(&group_0.table).unwrap();
     assert!(!series.is_full_in_progress());
     let newest_backup = series.backups.newest().unwrap();
     assert_eq!(
-        (newest_backup.number, newest_backup.applied.len()),
+        (newest_backup.number, newest_backup.applied_indexes.len()),
         (next_incremental_backup, 1),
         "the incremental backup is the newest, because its snapshot is later than the full backup's"
     );
-    assert_eq!(group_0.retained_backups(), [2, 3, 4, 5, 6]);
+    assert_eq!(group_0.retained_backup_numbers(), [2, 3, 4, 5, 6]);
     // Starting a full backup supersedes any unfinished one, which is presumed abandoned.
     let (abandoned_backup, third_full_backup) =
         (group_0.start_backup(true), group_0.start_backup(true));
@@ -233,23 +233,27 @@ fn incremental_backups_are_kept_with_their_base_and_can_finish_during_a_full_bac
         .run(finish_backup_command(third_full_backup, 50, true, 45))
         .unwrap();
     assert_eq!(
-        group_0.retained_backups(),
+        group_0.retained_backup_numbers(),
         [5, 6, 8],
         "the second full backup and all later backups should be kept, so that the state at 45 ms can be restored"
     );
     // Whatever the retention period, at least two and at most `FULL_BACKUPS_RETAINED_MAX` full
     // backups are kept.
     for iteration in 0..10 {
-        let number = group_0.start_backup(true);
+        let backup_number = group_0.start_backup(true);
         group_0
             .run(finish_backup_command(
-                number,
+                backup_number,
                 60 + iteration,
                 true,
                 if iteration < 8 { 0 } else { u64::MAX },
             ))
             .unwrap();
-        let full_backup_count = backup_series(&group_0.table).unwrap().full.retained.len();
+        let full_backup_count = load_backup_series(&group_0.table)
+            .unwrap()
+            .full_backups
+            .retained
+            .len();
         assert_eq!(
             full_backup_count,
             if iteration < 8 {
@@ -276,14 +280,14 @@ fn restore_keeps_needed_backups_and_starts_new_series() {
     group_0
         .run(finish_backup_command(first_full_backup, 10, true, 0))
         .unwrap();
-    let snapshot = group_0.table.clone();
+    let earlier_table = group_0.table.clone();
     // Go back to the earlier tables, as a restore of the incremental backup would. Those tables do
     // not list the second full backup, although the incremental backup depends on it.
     let (second_full_backup, incremental_backup) =
         (group_0.start_backup(true), group_0.start_backup(false));
-    group_0.table = snapshot;
+    group_0.table = earlier_table;
     let newest_backup = BackupInfo {
-        applied: vec![(MetaGroupId(1), 30)],
+        applied_indexes: vec![(MetaGroupId(1), 30)],
         ..backup_info(incremental_backup)
     };
     prepare_restored_state(
@@ -294,9 +298,12 @@ fn restore_keeps_needed_backups_and_starts_new_series() {
     )
     .unwrap();
     reset_series_after_restore(&mut group_0.table, &[backup_info(second_full_backup)]).unwrap();
-    let series = backup_series(&group_0.table).unwrap();
+    let series = load_backup_series(&group_0.table).unwrap();
     assert_eq!(
-        (series.backups.newest().unwrap().number, series.full.series),
+        (
+            series.backups.newest().unwrap().number,
+            series.full_backups.series_id
+        ),
         (incremental_backup, 0)
     );
     assert!(
@@ -321,10 +328,10 @@ fn restore_never_reissues_ids() {
     else {
         panic!("GrantLease did not return a lease")
     };
-    let epoch = cluster_map(&group_0.table).unwrap().epoch;
+    let epoch_before_restore = cluster_map(&group_0.table).unwrap().epoch;
     let disks = vec![(NodeId(1), DiskId(11)), (NodeId(2), DiskId(1_000_003))];
     let used_ids = UsedIds {
-        lease: LeaseId(old_lease.0 + 50),
+        highest_lease_id: LeaseId(old_lease.0 + 50),
         highest_backup_number: 30,
         disks,
     };
@@ -338,18 +345,18 @@ fn restore_never_reissues_ids() {
 
     let overview = cluster_overview(&group_0.table).unwrap();
     assert!(overview.leases.is_empty() && !overview.groups_with_pending_fences.is_empty());
-    assert!(cluster_map(&group_0.table).unwrap().epoch > epoch);
+    assert!(cluster_map(&group_0.table).unwrap().epoch > epoch_before_restore);
     let Ok(ClusterSuccess::Lease(new_lease)) =
         group_0.run(ClusterCommand::GrantLease { holder: "a".into() })
     else {
         panic!("GrantLease did not return a lease")
     };
-    assert!(new_lease > used_ids.lease);
+    assert!(new_lease > used_ids.highest_lease_id);
     assert_eq!(
         group_0.run(ClusterCommand::StartBackup {
             last_known_number: 30
         }),
-        Ok(ClusterSuccess::Backup(31))
+        Ok(ClusterSuccess::BackupNumber(31))
     );
     // Restoring the same backup again must give a higher epoch and config version, so that
     // processes that saw the first restore accept the second.
@@ -418,13 +425,16 @@ fn fences_resume_after_restore_unless_a_group_is_ahead_or_too_far_behind() {
     group_0.register(1, &[11]).unwrap();
     group_0.deliver_pending_fences(groups[0], &mut group_replicas[0]);
     let last_fence_number = |replica: &super::Replica| last_fence(&replica.table).unwrap();
-    let (newer_fence, older_fence) = (
+    let (newer_fence_number, older_fence_number) = (
         last_fence_number(&group_replicas[0]),
         last_fence_number(&group_replicas[1]),
     );
-    assert!(newer_fence > older_fence);
+    assert!(newer_fence_number > older_fence_number);
     let mut restored_table = group_0.table.clone();
-    let last_fences = [(groups[0], newer_fence), (groups[1], older_fence)];
+    let last_fences = [
+        (groups[0], newer_fence_number),
+        (groups[1], older_fence_number),
+    ];
     assert_eq!(
         resume_fences(&mut restored_table, &last_fences).unwrap(),
         None
@@ -432,17 +442,20 @@ fn fences_resume_after_restore_unless_a_group_is_ahead_or_too_far_behind() {
     prepare_restored_state(&mut restored_table, &UsedIds::default(), None, 0).unwrap();
     assert_eq!(
         pending_fences(&restored_table, groups[1], 1).unwrap()[0].0,
-        older_fence + 1,
+        older_fence_number + 1,
         "the lagging group should first receive the fences that it missed"
     );
     assert!(
-        backups(&restored_table).unwrap().last_started > 0,
+        load_backups(&restored_table).unwrap().last_started_number > 0,
         "backup numbers should skip ahead, because the restored tables may not list all started backups"
     );
 
     // Resuming fails in two cases: when a group is ahead of group 0, and when a group needs fences
     // that group 0 has already pruned.
-    let inconsistent_fences = [(groups[0], newer_fence + 1), (groups[1], older_fence)];
+    let inconsistent_fences = [
+        (groups[0], newer_fence_number + 1),
+        (groups[1], older_fence_number),
+    ];
     assert_eq!(
         resume_fences(&mut group_0.table.clone(), &inconsistent_fences).unwrap(),
         Some(groups[0])

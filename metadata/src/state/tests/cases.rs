@@ -7,7 +7,7 @@
 
 use super::*;
 use tenfour_metadata_client::api::index::{IndexRejection, IndexSuccess, SlotMove};
-use tenfour_types::{DiskId, Override, ShardIndex};
+use tenfour_types::{DiskId, PlacementOverride, ShardIndex};
 
 #[test]
 fn duplicate_commit_after_another_put_applies_once() {
@@ -40,27 +40,30 @@ fn repeated_command_returns_original_reply() {
     let mut replica = Replica::new();
     let put_if_absent = put_command(id(1, 1), "k", 5, etag(1), Precondition::Absent);
     assert_eq!(
-        replica.run(id(1, 1), put_if_absent.clone()),
+        replica.run_command(id(1, 1), put_if_absent.clone()),
         Ok(IndexSuccess::Done)
     );
-    assert_eq!(replica.run(id(1, 1), put_if_absent), Ok(IndexSuccess::Done));
+    assert_eq!(
+        replica.run_command(id(1, 1), put_if_absent),
+        Ok(IndexSuccess::Done)
+    );
     let rejected_put = put_command(id(1, 2), "k", 5, etag(1), Precondition::Absent);
     assert_eq!(
-        replica.run(id(1, 2), rejected_put.clone()),
+        replica.run_command(id(1, 2), rejected_put.clone()),
         Err(IndexRejection::PreconditionFailed)
     );
     assert_eq!(
-        replica.run(id(1, 3), delete_command("k")),
+        replica.run_command(id(1, 3), delete_command("k")),
         Ok(IndexSuccess::Deleted { existed: true })
     );
     assert_eq!(
-        replica.run(id(1, 2), rejected_put),
+        replica.run_command(id(1, 2), rejected_put),
         Err(IndexRejection::PreconditionFailed),
         "a duplicate should get the recorded rejection, although the precondition now holds"
     );
     assert_eq!(replica.object("k"), None);
     assert_eq!(
-        replica.run(id(1, 4), delete_command("k")),
+        replica.run_command(id(1, 4), delete_command("k")),
         Ok(IndexSuccess::Deleted { existed: false })
     );
 }
@@ -68,10 +71,10 @@ fn repeated_command_returns_original_reply() {
 #[test]
 fn late_duplicate_is_not_applied_after_bucket_reopens() {
     let mut replica = Replica::new();
-    replica.fence(Fence::BucketClosed(BUCKET));
+    replica.apply_fence(Fence::BucketClosed(BUCKET));
     let put = put_envelope(id(1, 1), "k", 5, etag(1));
     assert_eq!(replica.apply(&put), Err(IndexRejection::BucketClosed));
-    replica.fence(Fence::BucketReopened(BUCKET));
+    replica.apply_fence(Fence::BucketReopened(BUCKET));
     assert_eq!(
         replica.apply(&put),
         Err(IndexRejection::BucketClosed),
@@ -81,7 +84,7 @@ fn late_duplicate_is_not_applied_after_bucket_reopens() {
         replica.apply(&put_envelope(id(1, 2), "k", 5, etag(1))),
         Ok(IndexSuccess::Done)
     );
-    replica.fence(Fence::BucketRemoved(BUCKET));
+    replica.apply_fence(Fence::BucketRemoved(BUCKET));
     assert_eq!(
         replica.apply(&put_envelope(id(1, 3), "k", 5, etag(1))),
         Err(IndexRejection::BucketClosed)
@@ -91,7 +94,7 @@ fn late_duplicate_is_not_applied_after_bucket_reopens() {
 #[test]
 fn stale_config_is_rejected_without_recording_reply() {
     let mut replica = Replica::new();
-    replica.fence(Fence::Config(ConfigVersion(3)));
+    replica.apply_fence(Fence::Config(ConfigVersion(3)));
     let mut put = put_envelope(id(1, 1), "k", 5, etag(1));
     put.config = ConfigVersion(2);
     let stale_config_error = Err(IndexRejection::StaleConfig {
@@ -109,7 +112,7 @@ fn after_lease_ends_duplicates_get_recorded_replies_and_new_commands_fail() {
     let mut replica = Replica::new();
     let committed_put = put_envelope(id(1, 1), "k", 5, etag(1));
     assert_eq!(replica.apply(&committed_put), Ok(IndexSuccess::Done));
-    replica.fence(Fence::LeaseEnded(LeaseId(1)));
+    replica.apply_fence(Fence::LeaseEnded(LeaseId(1)));
     assert_eq!(replica.apply(&committed_put), Ok(IndexSuccess::Done));
     assert_eq!(
         replica.apply(&put_envelope(id(1, 2), "k", 5, etag(1))),
@@ -125,11 +128,11 @@ fn after_lease_ends_duplicates_get_recorded_replies_and_new_commands_fail() {
     );
     // After 64 more leases have ended, lease 1's row and recorded replies are pruned. Its commands,
     // including duplicates, are then rejected.
-    for lease in 100..164 {
-        replica.fence(Fence::LeaseGranted(LeaseId(lease)));
-        replica.fence(Fence::LeaseEnded(LeaseId(lease)));
+    for lease_id in 100..164 {
+        replica.apply_fence(Fence::LeaseGranted(LeaseId(lease_id)));
+        replica.apply_fence(Fence::LeaseEnded(LeaseId(lease_id)));
     }
-    replica.release_all();
+    replica.drain_release_queue();
     assert_eq!(
         replica.apply(&committed_put),
         Err(IndexRejection::LeaseEnded)
@@ -181,33 +184,33 @@ fn watermark_prunes_replies_and_rejects_older_command_ids() {
 fn put_preconditions_are_enforced() {
     let mut replica = Replica::new();
     let mut sequence = 0;
-    let mut put = |replica: &mut Replica, precondition| {
+    let mut put_with_precondition = |replica: &mut Replica, precondition| {
         sequence += 1;
-        replica.run(
+        replica.run_command(
             id(1, sequence),
             put_command(id(1, sequence), "k", 5, etag(1), precondition),
         )
     };
     for precondition in [Precondition::Present, Precondition::Match(vec![etag(1)])] {
         assert_eq!(
-            put(&mut replica, precondition),
+            put_with_precondition(&mut replica, precondition),
             Err(IndexRejection::NoSuchKey)
         );
     }
     assert_eq!(
-        put(&mut replica, Precondition::Version(id(1, 1))),
+        put_with_precondition(&mut replica, Precondition::Version(id(1, 1))),
         Err(IndexRejection::PreconditionFailed)
     );
     assert_eq!(
-        put(&mut replica, Precondition::Absent),
+        put_with_precondition(&mut replica, Precondition::Absent),
         Ok(IndexSuccess::Done)
     );
-    let (version, _) = replica.object("k").unwrap();
+    let (manifest_version, _) = replica.object("k").unwrap();
     for (precondition, is_satisfied) in [
         (Precondition::Absent, false),
         (Precondition::Match(vec![etag(2)]), false),
         (Precondition::Version(id(1, 1)), false),
-        (Precondition::Version(version), true),
+        (Precondition::Version(manifest_version), true),
         (Precondition::Match(vec![etag(2), etag(1)]), true),
         (Precondition::Present, true),
         (Precondition::None, true),
@@ -218,7 +221,7 @@ fn put_preconditions_are_enforced() {
             Err(IndexRejection::PreconditionFailed)
         };
         assert_eq!(
-            put(&mut replica, precondition.clone()),
+            put_with_precondition(&mut replica, precondition.clone()),
             expected,
             "{precondition:?}"
         );
@@ -231,10 +234,10 @@ fn key_of_another_group_is_rejected_once_key_slots_are_assigned() {
     replica
         .apply(&put_envelope(id(1, 1), "a", 5, etag(1)))
         .unwrap();
-    replica.fence(Fence::KeySlotOwners(
+    replica.apply_fence(Fence::KeySlotOwners(
         (0..1024).map(|slot| MetaGroupId(slot % 2 + 1)).collect(),
     ));
-    let ownership_results: Vec<bool> = (2..40)
+    let is_owned_per_key: Vec<bool> = (2..40)
         .map(|sequence| {
             let object_key = format!("key-{sequence}");
             let belongs_to_this_group =
@@ -244,13 +247,13 @@ fn key_of_another_group_is_rejected_once_key_slots_are_assigned() {
             belongs_to_this_group
         })
         .collect();
-    assert!(ownership_results.contains(&true) && ownership_results.contains(&false));
+    assert!(is_owned_per_key.contains(&true) && is_owned_per_key.contains(&false));
 }
 
 #[test]
 fn inconsistent_commands_are_rejected() {
-    type Mutation = fn(&mut Manifest, &mut Vec<StripeRow>);
-    let mutations: [(&str, Mutation); 9] = [
+    type CommandMutation = fn(&mut Manifest, &mut Vec<StripeRow>);
+    let mutations: [(&str, CommandMutation); 9] = [
         (
             "a manifest version that is not the command id",
             |manifest, _| manifest.version = id(9, 9),
@@ -297,7 +300,7 @@ fn inconsistent_commands_are_rejected() {
         }
         assert!(
             matches!(
-                replica.run(command_id, command),
+                replica.run_command(command_id, command),
                 Err(IndexRejection::Malformed(_))
             ),
             "{description}"
@@ -316,7 +319,7 @@ fn inconsistent_commands_are_rejected() {
 fn objects_can_share_a_stripe() {
     let mut replica = Replica::new();
     let (stripe_row, extent) = stripe(id(1, 1), 0, 30);
-    for (position, name) in ["a", "b", "c"].into_iter().enumerate() {
+    for (position, key_name) in ["a", "b", "c"].into_iter().enumerate() {
         let command_id = id(1, position as u64 + 1);
         let extent = Extent {
             offset: position as u32 * 10,
@@ -324,7 +327,7 @@ fn objects_can_share_a_stripe() {
             ..extent
         };
         let manifest = manifest(command_id, 10, etag(1), Body::Extents(vec![extent]));
-        let (key, stripes) = (key(name), vec![stripe_row.clone()]);
+        let (key, stripes) = (key(key_name), vec![stripe_row.clone()]);
         let put = IndexCommand::PutObject {
             bucket: BUCKET,
             key,
@@ -332,10 +335,10 @@ fn objects_can_share_a_stripe() {
             manifest,
             stripes,
         };
-        assert_eq!(replica.run(command_id, put), Ok(IndexSuccess::Done));
+        assert_eq!(replica.run_command(command_id, put), Ok(IndexSuccess::Done));
     }
-    assert_eq!(replica.live_bytes(), [(stripe_row.id, 30)]);
-    for (position, (name, expected_live_bytes)) in [
+    assert_eq!(replica.live_bytes_per_stripe(), [(stripe_row.id, 30)]);
+    for (position, (key_name, expected_live_bytes)) in [
         ("b", vec![(stripe_row.id, 20)]),
         ("a", vec![(stripe_row.id, 10)]),
         ("c", Vec::new()),
@@ -344,29 +347,29 @@ fn objects_can_share_a_stripe() {
     .enumerate()
     {
         replica
-            .run(id(1, position as u64 + 10), delete_command(name))
+            .run_command(id(1, position as u64 + 10), delete_command(key_name))
             .unwrap();
-        replica.release_all();
-        assert_eq!(replica.live_bytes(), expected_live_bytes);
+        replica.drain_release_queue();
+        assert_eq!(replica.live_bytes_per_stripe(), expected_live_bytes);
     }
 }
 
 #[test]
 fn commit_from_old_map_records_actual_disk_of_shards_whose_slot_moved() {
     let mut replica = Replica::new();
-    let shard = |index| ShardIndex::new(index).unwrap();
-    let slot_move = |placement_group, index, old_disk, new_disk| SlotMove {
-        group: PlacementGroupId(placement_group),
-        index: shard(index),
+    let shard_index = |index| ShardIndex::new(index).unwrap();
+    let slot_move = |placement_group_id, index, old_disk, new_disk| SlotMove {
+        placement_group: PlacementGroupId(placement_group_id),
+        index: shard_index(index),
         from: DiskId(old_disk),
-        to: DiskId(new_disk),
+        destination_disk: DiskId(new_disk),
     };
     let apply_moves = |replica: &mut Replica, epoch, moves| {
-        replica.fence(Fence::Moves {
+        replica.apply_fence(Fence::Moves {
             epoch: Epoch(epoch),
             moves,
         });
-        replica.fence(Fence::Epoch(Epoch(epoch)));
+        replica.apply_fence(Fence::Epoch(Epoch(epoch)));
     };
     apply_moves(
         &mut replica,
@@ -388,13 +391,13 @@ fn commit_from_old_map_records_actual_disk_of_shards_whose_slot_moved() {
         vec![slot_move(0, 4, 41, 40), slot_move(2, 1, 1, 2)],
     );
     let mut commit_and_get_overrides =
-        |sequence, stripe_epoch, command_overrides: Vec<Override>| {
+        |sequence, stripe_epoch, command_overrides: Vec<PlacementOverride>| {
             let command_id = id(1, sequence);
             let mut command = put_command(command_id, "k", 5, etag(1), Precondition::None);
             if let IndexCommand::PutObject { stripes, .. } = &mut command {
                 (stripes[0].epoch, stripes[0].overrides) = (Epoch(stripe_epoch), command_overrides);
             }
-            replica.run(command_id, command).unwrap();
+            replica.run_command(command_id, command).unwrap();
             let stripe_id = StripeId {
                 meta_group: GROUP,
                 lease: LeaseId(1),
@@ -407,7 +410,7 @@ fn commit_from_old_map_records_actual_disk_of_shards_whose_slot_moved() {
             stripe_row
                 .overrides
                 .iter()
-                .map(|entry| (entry.index.get(), entry.disk.0))
+                .map(|shard_override| (shard_override.index.get(), shard_override.disk.0))
                 .collect::<Vec<_>>()
         };
     assert_eq!(
@@ -427,12 +430,12 @@ fn commit_from_old_map_records_actual_disk_of_shards_whose_slot_moved() {
         "a commit should get no overrides if its map epoch is newer than any that the metadata group knows"
     );
     let command_overrides = vec![
-        Override {
-            index: shard(3),
+        PlacementOverride {
+            index: shard_index(3),
             disk: DiskId(77),
         },
-        Override {
-            index: shard(13),
+        PlacementOverride {
+            index: shard_index(13),
             disk: DiskId(78),
         },
     ];
@@ -452,7 +455,7 @@ fn commit_from_old_map_records_actual_disk_of_shards_whose_slot_moved() {
     }
     let table_before = replica.table.clone();
     assert_eq!(
-        replica.run(id(1, 7), command),
+        replica.run_command(id(1, 7), command),
         Err(IndexRejection::StaleEpoch { oldest: Epoch(6) })
     );
     assert_eq!(replica.table, table_before);
@@ -463,12 +466,13 @@ fn duplicate_fence_is_ignored_and_skipped_fence_number_is_rejected() {
     let mut replica = Replica::new();
     let table_before = replica.table.clone();
     let fence = |number, fence| IndexCommand::Fence { number, fence };
-    let duplicate_fence_reply = replica.run(id(0, 0), fence(1, Fence::BucketRemoved(BUCKET)));
+    let duplicate_fence_reply =
+        replica.run_command(id(0, 0), fence(1, Fence::BucketRemoved(BUCKET)));
     assert_eq!(
         (duplicate_fence_reply, &replica.table),
         (Ok(IndexSuccess::Done), &table_before)
     );
-    let gap_reply = replica.run(id(0, 0), fence(4, Fence::BucketRemoved(BUCKET)));
+    let gap_reply = replica.run_command(id(0, 0), fence(4, Fence::BucketRemoved(BUCKET)));
     assert!(matches!(gap_reply, Err(IndexRejection::Malformed(_))));
     assert_eq!(replica.table, table_before);
     assert_eq!(crate::state::last_fence(&replica.table).unwrap(), 2);
@@ -478,7 +482,7 @@ fn duplicate_fence_is_ignored_and_skipped_fence_number_is_rejected() {
 fn shared_stripe_lives_until_last_object_is_deleted() {
     let mut replica = Replica::new();
     let (stripe_row, full_extent) = stripe(id(1, 9), 0, 39_040);
-    let put = |sequence, name, offset, bytes, precondition| {
+    let put_into_shared_stripe = |sequence, key_name, offset, bytes, precondition| {
         let command_id = id(1, sequence);
         let body = Body::Extents(vec![Extent {
             offset,
@@ -491,19 +495,25 @@ fn shared_stripe_lives_until_last_object_is_deleted() {
             command_id,
             IndexCommand::PutObject {
                 bucket: BUCKET,
-                key: key(name),
+                key: key(key_name),
                 precondition,
                 manifest,
                 stripes,
             },
         )
     };
-    let first_put = put(1, "a", 0, 10, Precondition::None);
+    let first_put = put_into_shared_stripe(1, "a", 0, 10, Precondition::None);
     assert_eq!(replica.apply(&first_put), Ok(IndexSuccess::Done));
-    let rejected_put = put(2, "b", 3904, 20, Precondition::Present);
+    let rejected_put = put_into_shared_stripe(2, "b", 3904, 20, Precondition::Present);
     assert_eq!(replica.apply(&rejected_put), Err(IndexRejection::NoSuchKey));
     assert_eq!(
-        replica.apply(&put(3, "c", 7808, 30, Precondition::None)),
+        replica.apply(&put_into_shared_stripe(
+            3,
+            "c",
+            7808,
+            30,
+            Precondition::None
+        )),
         Ok(IndexSuccess::Done)
     );
     assert_eq!(
@@ -511,21 +521,29 @@ fn shared_stripe_lives_until_last_object_is_deleted() {
         Ok(IndexSuccess::Done),
         "a duplicate should get the original reply"
     );
-    assert_eq!(replica.live_bytes(), [(stripe_row.id, 40)]);
-    for (sequence, name) in [(4, "a"), (5, "c")] {
-        replica.run(id(1, sequence), delete_command(name)).unwrap();
+    assert_eq!(replica.live_bytes_per_stripe(), [(stripe_row.id, 40)]);
+    for (sequence, key_name) in [(4, "a"), (5, "c")] {
+        replica
+            .run_command(id(1, sequence), delete_command(key_name))
+            .unwrap();
     }
-    replica.release_all();
-    assert_eq!(replica.live_bytes(), []);
+    replica.drain_release_queue();
+    assert_eq!(replica.live_bytes_per_stripe(), []);
     // Another object can still be committed to the stripe after all earlier objects in it have been
     // deleted and their data freed.
     assert_eq!(
-        replica.apply(&put(6, "d", 11_712, 50, Precondition::None)),
+        replica.apply(&put_into_shared_stripe(
+            6,
+            "d",
+            11_712,
+            50,
+            Precondition::None
+        )),
         Ok(IndexSuccess::Done)
     );
-    assert_eq!(replica.live_bytes(), [(stripe_row.id, 50)]);
+    assert_eq!(replica.live_bytes_per_stripe(), [(stripe_row.id, 50)]);
     assert_eq!(replica.object("d"), Some((id(1, 6), 50)));
-    let mut conflicting_put = put(7, "e", 0, 1, Precondition::None);
+    let mut conflicting_put = put_into_shared_stripe(7, "e", 0, 1, Precondition::None);
     if let IndexCommand::PutObject { stripes, .. } = &mut conflicting_put.command {
         stripes[0].digests[3].0[0] ^= 1;
     }

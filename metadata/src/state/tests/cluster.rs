@@ -3,7 +3,9 @@
 
 use super::*;
 use crate::state::rows::GroupHead;
-use crate::state::{apply_cluster, cluster_config, cluster_map, cluster_overview, pending_fences};
+use crate::state::{
+    apply_cluster_command, cluster_config, cluster_map, cluster_overview, pending_fences,
+};
 use tenfour_metadata_client::api::cluster::{
     BucketState, ClusterCommand, ClusterRejection, ClusterReply, ClusterSuccess, User,
 };
@@ -36,13 +38,13 @@ impl GroupZero {
             table: MemoryTable::default(),
             last_sequence: 0,
         };
-        let cluster = ClusterId([1; 16]);
+        let cluster_id = ClusterId([1; 16]);
         group_0.run(ClusterCommand::RaiseLevel { level }).unwrap();
         group_0
             .run(ClusterCommand::Bootstrap {
-                cluster,
-                index_groups: 2,
-                root: Some(user("root")),
+                cluster: cluster_id,
+                metadata_group_count: 2,
+                root_user: Some(user("root")),
             })
             .unwrap();
         group_0
@@ -51,27 +53,35 @@ impl GroupZero {
         self.last_sequence += 1;
         self.run_with_sequence(self.last_sequence, &command)
     }
-    fn run_with_sequence(&mut self, sequence: u64, command: &ClusterCommand) -> ClusterReply {
-        apply_cluster(&mut self.table, Some(id(1 << 40, sequence)), command)
-            .unwrap()
-            .reply
+    fn run_with_sequence(
+        &mut self,
+        command_sequence: u64,
+        command: &ClusterCommand,
+    ) -> ClusterReply {
+        apply_cluster_command(
+            &mut self.table,
+            Some(id(1 << 40, command_sequence)),
+            command,
+        )
+        .unwrap()
+        .reply
     }
-    fn create_bucket(&mut self, name: &str, owner: &str) -> ClusterReply {
+    fn create_bucket(&mut self, name: &str, owner_access_key: &str) -> ClusterReply {
         let name = BucketName::new(name).unwrap();
         self.run(ClusterCommand::CreateBucket {
             name,
-            owner: owner.into(),
+            owner: owner_access_key.into(),
             created_ms: 1,
         })
     }
-    pub(super) fn register(&mut self, node: u32, disks: &[u32]) -> ClusterReply {
-        let disks = disks.iter().map(|&disk| (DiskId(disk), 10)).collect();
-        let endpoints = vec![format!("tcp:127.0.0.1:{node}")];
+    pub(super) fn register(&mut self, node_id: u32, disk_ids: &[u32]) -> ClusterReply {
+        let disk_ids = disk_ids.iter().map(|&disk| (DiskId(disk), 10)).collect();
+        let endpoints = vec![format!("tcp:127.0.0.1:{node_id}")];
         self.run(ClusterCommand::RegisterNode {
-            node: NodeId(node),
+            node: NodeId(node_id),
             endpoints,
             rack: "r".into(),
-            disks,
+            disks: disk_ids,
         })
     }
     /// Applies the fences that are pending for `group` to `replica`, and acknowledges them in group
@@ -84,7 +94,7 @@ impl GroupZero {
             };
             for (number, fence) in fence_batch {
                 replica
-                    .run(id(0, 0), IndexCommand::Fence { number, fence })
+                    .run_command(id(0, 0), IndexCommand::Fence { number, fence })
                     .unwrap();
             }
             self.run(ClusterCommand::FenceDone {
@@ -111,7 +121,7 @@ pub(super) fn empty_replica(group: MetaGroupId) -> Replica {
 fn cluster_is_bootstrapped_once() {
     let mut table = MemoryTable::default();
     let grant_lease = ClusterCommand::GrantLease { holder: "x".into() };
-    let outcome_before_bootstrap = apply_cluster(&mut table, None, &grant_lease).unwrap();
+    let outcome_before_bootstrap = apply_cluster_command(&mut table, None, &grant_lease).unwrap();
     assert_eq!(
         outcome_before_bootstrap.reply,
         Err(ClusterRejection::WrongBootstrapState)
@@ -119,8 +129,8 @@ fn cluster_is_bootstrapped_once() {
     let mut group_0 = GroupZero::new();
     let bootstrap = |cluster_id_byte| ClusterCommand::Bootstrap {
         cluster: ClusterId([cluster_id_byte; 16]),
-        index_groups: 2,
-        root: None,
+        metadata_group_count: 2,
+        root_user: None,
     };
     assert_eq!(group_0.run(bootstrap(1)), Ok(ClusterSuccess::Done));
     assert_eq!(
@@ -158,12 +168,17 @@ fn bucket_names_are_unique_and_ids_are_not_reused() {
     let version_before_close = cluster_config(&group_0.table).unwrap().version;
 
     let close_command = ClusterCommand::CloseBucket { bucket: bucket.id };
-    let Ok(ClusterSuccess::Closing { round }) = group_0.run(close_command.clone()) else {
+    let Ok(ClusterSuccess::Closing {
+        deletion_attempt: round,
+    }) = group_0.run(close_command.clone())
+    else {
         panic!()
     };
     assert_eq!(
         group_0.run(close_command.clone()),
-        Ok(ClusterSuccess::Closing { round }),
+        Ok(ClusterSuccess::Closing {
+            deletion_attempt: round
+        }),
         "a second CloseBucket should join the deletion attempt in progress"
     );
     let config = cluster_config(&group_0.table).unwrap();
@@ -171,7 +186,7 @@ fn bucket_names_are_unique_and_ids_are_not_reused() {
     assert!(config.version > version_before_close);
     let finish_command = |round, is_empty| ClusterCommand::FinishCloseBucket {
         bucket: bucket.id,
-        round,
+        deletion_attempt: round,
         is_empty,
     };
     assert_eq!(
@@ -184,7 +199,7 @@ fn bucket_names_are_unique_and_ids_are_not_reused() {
         "the bucket should have been reopened"
     );
     let Ok(ClusterSuccess::Closing {
-        round: second_round,
+        deletion_attempt: second_round,
     }) = group_0.run(close_command)
     else {
         panic!()
@@ -242,7 +257,7 @@ fn access_key_length_is_limited() {
     );
     // A user with an overlong access key, stored by an older release, can still be disabled.
     let overlong_key = "k".repeat(ACCESS_KEY_BYTES_MAX + 1);
-    let row_key = crate::state::keys::state_text(crate::state::keys::tag::USER, &overlong_key);
+    let row_key = crate::state::keys::state_with_text(crate::state::keys::tag::USER, &overlong_key);
     crate::state::rows::put(
         &mut group_0.table,
         Space::State,
@@ -302,9 +317,9 @@ fn buckets_per_owner_are_limited() {
     group_0
         .run(ClusterCommand::PutUser { user: user("eve") })
         .unwrap();
-    for number in 0..1000 {
+    for bucket_number in 0..1000 {
         group_0
-            .create_bucket(&format!("bucket-{number}"), "root")
+            .create_bucket(&format!("bucket-{bucket_number}"), "root")
             .unwrap();
     }
     assert_eq!(
@@ -351,16 +366,16 @@ fn scrub_requests_are_numbered_and_deduplicated() {
     );
     assert_eq!(
         group_0.run(ClusterCommand::Scrub),
-        Ok(ClusterSuccess::Scrub(1))
+        Ok(ClusterSuccess::ScrubRequestNumber(1))
     );
     let first_scrub_sequence = group_0.last_sequence;
     assert_eq!(
         group_0.run(ClusterCommand::Scrub),
-        Ok(ClusterSuccess::Scrub(2))
+        Ok(ClusterSuccess::ScrubRequestNumber(2))
     );
     assert_eq!(
         group_0.run_with_sequence(first_scrub_sequence, &ClusterCommand::Scrub),
-        Ok(ClusterSuccess::Scrub(1)),
+        Ok(ClusterSuccess::ScrubRequestNumber(1)),
         "a duplicate should get the original reply"
     );
     assert_eq!(
@@ -379,12 +394,12 @@ fn new_lease_ends_only_leases_of_the_same_holder() {
         Ok(ClusterSuccess::Lease(lease)) => lease,
         other => panic!("{other:?}"),
     };
-    let leases = ["a", "b", "", "a", "", "a"].map(&mut grant_lease);
+    let lease_ids = ["a", "b", "", "a", "", "a"].map(&mut grant_lease);
     let live_leases = [
-        (leases[1], "b"),
-        (leases[2], ""),
-        (leases[4], ""),
-        (leases[5], "a"),
+        (lease_ids[1], "b"),
+        (lease_ids[2], ""),
+        (lease_ids[4], ""),
+        (lease_ids[5], "a"),
     ];
     let live_leases = live_leases.map(|(lease, holder)| (lease, holder.to_owned()));
     assert_eq!(
@@ -394,14 +409,14 @@ fn new_lease_ends_only_leases_of_the_same_holder() {
     // The other metadata groups reject commands under the ended leases.
     group_0.deliver_pending_fences(GROUP, &mut replica);
     let config_version = cluster_config(&group_0.table).unwrap().version;
-    for (lease_index, lease) in leases.into_iter().enumerate() {
+    for (grant_index, lease) in lease_ids.into_iter().enumerate() {
         let mut put = put_envelope(CommandId { lease, sequence: 1 }, "k", 0, etag(1));
         put.config = config_version;
         let is_ended =
             replica.apply(&put) == Err(tenfour_metadata_client::api::IndexRejection::LeaseEnded);
         assert_eq!(
             is_ended,
-            lease_index == 0 || lease_index == 3,
+            grant_index == 0 || grant_index == 3,
             "lease {lease}"
         );
     }
@@ -441,7 +456,10 @@ fn fences_reach_all_groups_in_order_and_are_pruned() {
     group_0.deliver_pending_fences(MetaGroupId(2), &mut replica_2);
     let overview = cluster_overview(&group_0.table).unwrap();
     assert_eq!(
-        (overview.groups_with_pending_fences, overview.last_fence),
+        (
+            overview.groups_with_pending_fences,
+            overview.last_fence_number
+        ),
         (Vec::new(), overview.committed_fences[0].1)
     );
     let config = cluster_config(&group_0.table).unwrap();
@@ -488,19 +506,20 @@ fn placement_group_count_is_limited_by_feature_level() {
         table: MemoryTable::default(),
         last_sequence: 0,
     };
-    let cluster = ClusterId([1; 16]);
+    let cluster_id = ClusterId([1; 16]);
     group_0
         .run(ClusterCommand::RaiseLevel { level: Level(2) })
         .unwrap();
     group_0
         .run(ClusterCommand::Bootstrap {
-            cluster,
-            index_groups: 1,
-            root: None,
+            cluster: cluster_id,
+            metadata_group_count: 1,
+            root_user: None,
         })
         .unwrap();
     group_0.register(1, &[1]).unwrap();
-    let build_placement_groups_command = |count| ClusterCommand::BuildGroups { count: Some(count) };
+    let build_placement_groups_command =
+        |count| ClusterCommand::BuildPlacementGroups { count: Some(count) };
     assert_eq!(
         group_0.run(build_placement_groups_command(16_385)),
         Err(ClusterRejection::InvalidGroupCount)
@@ -524,7 +543,7 @@ fn placement_group_count_is_limited_by_feature_level() {
 fn node_and_disk_changes_create_map_epochs_and_fences_carry_slot_moves() {
     let mut group_0 = GroupZero::new();
     assert_eq!(
-        group_0.run(ClusterCommand::BuildGroups { count: None }),
+        group_0.run(ClusterCommand::BuildPlacementGroups { count: None }),
         Err(ClusterRejection::NoDisks)
     );
     for node in 1..=14 {
@@ -543,11 +562,11 @@ fn node_and_disk_changes_create_map_epochs_and_fences_carry_slot_moves() {
         Err(ClusterRejection::UnknownOrForeignDisk(DiskId(4)))
     );
     assert_eq!(
-        group_0.run(ClusterCommand::BuildGroups { count: Some(64) }),
+        group_0.run(ClusterCommand::BuildPlacementGroups { count: Some(64) }),
         Ok(ClusterSuccess::Epoch(Epoch(15)))
     );
     assert_eq!(
-        group_0.run(ClusterCommand::BuildGroups { count: Some(64) }),
+        group_0.run(ClusterCommand::BuildPlacementGroups { count: Some(64) }),
         Err(ClusterRejection::PlacementGroupsExist)
     );
     let initial_map = cluster_map(&group_0.table).unwrap();
@@ -555,20 +574,20 @@ fn node_and_disk_changes_create_map_epochs_and_fences_carry_slot_moves() {
 
     // Marking a node down moves no placement group slots (the assignments of shard positions to
     // disks). Neither does bringing the node back up by registering it again.
-    let set_state = |node, state| ClusterCommand::SetNodeState {
+    let set_state_command = |node, state| ClusterCommand::SetNodeState {
         node: NodeId(node),
         state,
     };
     assert_eq!(
-        group_0.run(set_state(99, NodeState::Down)),
+        group_0.run(set_state_command(99, NodeState::Down)),
         Err(ClusterRejection::NoSuchNode)
     );
     assert_eq!(
-        group_0.run(set_state(5, NodeState::Down)),
+        group_0.run(set_state_command(5, NodeState::Down)),
         Ok(ClusterSuccess::Epoch(Epoch(16)))
     );
     assert_eq!(
-        group_0.run(set_state(5, NodeState::Down)),
+        group_0.run(set_state_command(5, NodeState::Down)),
         Ok(ClusterSuccess::Epoch(Epoch(16)))
     );
     assert_eq!(
@@ -597,7 +616,7 @@ fn node_and_disk_changes_create_map_epochs_and_fences_carry_slot_moves() {
             .iter()
             .all(|slot| slot.disk != DiskId(2))
     }));
-    let moves_in_fences: usize = pending_fences(&group_0.table, GROUP, 99)
+    let move_count: usize = pending_fences(&group_0.table, GROUP, 99)
         .unwrap()
         .iter()
         .map(|(_, fence)| {
@@ -609,17 +628,17 @@ fn node_and_disk_changes_create_map_epochs_and_fences_carry_slot_moves() {
         })
         .sum();
     assert!(
-        moves_in_fences >= 64,
-        "expected at least 64 slot moves in the fences, found {moves_in_fences}"
+        move_count >= 64,
+        "expected at least 64 slot moves in the fences, found {move_count}"
     );
     // A failed disk is never used again. If its node still lists it when registering, the node
     // rejoins with only its other disks. The new disk 16 awaits admission (`Held`).
-    group_0.run(set_state(2, NodeState::Down)).unwrap();
+    group_0.run(set_state_command(2, NodeState::Down)).unwrap();
     group_0.register(2, &[2, 16]).unwrap();
     let map = cluster_map(&group_0.table).unwrap();
     assert_eq!(map.nodes[&NodeId(2)].state, NodeState::Up);
-    let states = [2, 16].map(|disk| map.disks[&DiskId(disk)].state);
-    assert_eq!(states, [DiskState::Poisoned, DiskState::Held]);
+    let disk_states = [2, 16].map(|disk| map.disks[&DiskId(disk)].state);
+    assert_eq!(disk_states, [DiskState::Poisoned, DiskState::Held]);
     assert!(map.groups.iter().all(|placement_group| {
         placement_group
             .slots
@@ -634,7 +653,7 @@ fn node_and_disk_changes_create_map_epochs_and_fences_carry_slot_moves() {
     group_0.deliver_pending_fences(GROUP, &mut replica);
 
     // A node that was marked out stays out when it registers again.
-    group_0.run(set_state(7, NodeState::Out)).unwrap();
+    group_0.run(set_state_command(7, NodeState::Out)).unwrap();
     group_0.register(7, &[7]).unwrap();
     assert_eq!(
         cluster_map(&group_0.table).unwrap().nodes[&NodeId(7)].state,

@@ -15,7 +15,7 @@ use tenfour_types::limits::{
 };
 use tenfour_types::{BucketName, ConfigVersion, Level};
 
-const DONE: ClusterReply = Ok(ClusterSuccess::Done);
+const DONE_REPLY: ClusterReply = Ok(ClusterSuccess::Done);
 const OWNER_SETTINGS_FULL: ClusterReply = Err(ClusterRejection::OwnerSettingsFull {
     limit_bytes: OWNER_SETTINGS_BYTES_MAX,
 });
@@ -35,12 +35,12 @@ fn put_user(group_0: &mut GroupZero, name: &str) -> ClusterReply {
 fn try_create_bucket(
     group_0: &mut GroupZero,
     name: &str,
-    owner: &str,
+    owner_access_key: &str,
 ) -> Result<BucketId, ClusterRejection> {
     let name = BucketName::new(name).unwrap();
     match group_0.run(ClusterCommand::CreateBucket {
         name,
-        owner: owner.into(),
+        owner: owner_access_key.into(),
         created_ms: 1,
     })? {
         ClusterSuccess::Bucket(bucket) => Ok(bucket.id),
@@ -48,21 +48,23 @@ fn try_create_bucket(
     }
 }
 
-fn create_buckets(group_0: &mut GroupZero, count: usize, owner: &str) -> Vec<BucketId> {
-    (0..count)
+fn create_buckets(group_0: &mut GroupZero, bucket_count: usize, owner: &str) -> Vec<BucketId> {
+    (0..bucket_count)
         .map(|number| try_create_bucket(group_0, &format!("{owner}-{number}"), owner).unwrap())
         .collect()
 }
 
 fn remove_bucket(group_0: &mut GroupZero, bucket: BucketId) {
-    let Ok(ClusterSuccess::Closing { round }) = group_0.run(ClusterCommand::CloseBucket { bucket })
+    let Ok(ClusterSuccess::Closing {
+        deletion_attempt: round,
+    }) = group_0.run(ClusterCommand::CloseBucket { bucket })
     else {
         panic!()
     };
     group_0
         .run(ClusterCommand::FinishCloseBucket {
             bucket,
-            round,
+            deletion_attempt: round,
             is_empty: true,
         })
         .unwrap();
@@ -83,13 +85,13 @@ fn set_bucket_document(
 }
 
 fn set_identity_document(group_0: &mut GroupZero, name: &str, text: Option<&str>) -> ClusterReply {
-    let revision = config_page(&group_0.table, None)
+    let identities_revision = config_page(&group_0.table, None)
         .unwrap()
         .identities_revision;
     let documents = vec![(name.to_owned(), text.map(str::to_owned))];
     group_0.run(ClusterCommand::ChangeIdentities {
         change: IdentityChange {
-            expected_revision: revision,
+            expected_revision: identities_revision,
             documents,
             ..Default::default()
         },
@@ -102,70 +104,70 @@ fn owner_at_settings_limit_can_change_access_control_and_does_not_block_other_ow
     for name in ["team", "admin"] {
         put_user(&mut group_0, name).unwrap();
     }
-    let (team_buckets, root_bucket) = (
+    let (team_bucket_ids, root_bucket_id) = (
         create_buckets(&mut group_0, 66, "team"),
         create_buckets(&mut group_0, 1, "root")[0],
     );
     let large_document_bytes =
         BUCKET_SETTINGS_EXEMPT_BYTES + OWNER_SETTINGS_BYTES_MAX as usize / 64;
-    for bucket in &team_buckets[..64] {
+    for bucket in &team_bucket_ids[..64] {
         assert_eq!(
             set_bucket_document(&mut group_0, *bucket, "lifecycle", large_document_bytes),
-            DONE
+            DONE_REPLY
         );
     }
     assert_eq!(
         set_bucket_document(
             &mut group_0,
-            team_buckets[64],
+            team_bucket_ids[64],
             "lifecycle",
             BUCKET_SETTINGS_EXEMPT_BYTES
         ),
-        DONE
+        DONE_REPLY
     );
     assert_eq!(
-        set_bucket_document(&mut group_0, team_buckets[64], "cors", 10),
+        set_bucket_document(&mut group_0, team_bucket_ids[64], "cors", 10),
         OWNER_SETTINGS_FULL
     );
 
     assert_eq!(
-        set_bucket_document(&mut group_0, team_buckets[0], "policy", 20 << 10),
-        DONE
+        set_bucket_document(&mut group_0, team_bucket_ids[0], "policy", 20 << 10),
+        DONE_REPLY
     );
     assert_eq!(
-        set_bucket_document(&mut group_0, team_buckets[0], "publicAccessBlock", 300),
-        DONE
+        set_bucket_document(&mut group_0, team_bucket_ids[0], "publicAccessBlock", 300),
+        DONE_REPLY
     );
     assert_eq!(
         set_identity_document(&mut group_0, "user/team", Some("a Deny")),
-        DONE
+        DONE_REPLY
     );
-    assert_eq!(put_user(&mut group_0, "new"), DONE);
+    assert_eq!(put_user(&mut group_0, "new"), DONE_REPLY);
     assert_eq!(
         set_bucket_document(
             &mut group_0,
-            root_bucket,
+            root_bucket_id,
             "lifecycle",
             BUCKET_SETTINGS_BYTES_MAX
         ),
-        DONE
+        DONE_REPLY
     );
     assert_eq!(
-        set_bucket_document(&mut group_0, root_bucket, "cors", 10),
+        set_bucket_document(&mut group_0, root_bucket_id, "cors", 10),
         Err(ClusterRejection::BucketSettingsTooLarge)
     );
     assert_eq!(
-        set_bucket_document(&mut group_0, root_bucket, "policy", 20 << 10),
-        DONE
+        set_bucket_document(&mut group_0, root_bucket_id, "policy", 20 << 10),
+        DONE_REPLY
     );
 
     // Removing a bucket, or shrinking its lifecycle rules, frees exactly the bytes that were
     // counted against the owner's settings limit.
-    remove_bucket(&mut group_0, team_buckets[0]);
+    remove_bucket(&mut group_0, team_bucket_ids[0]);
     assert_eq!(
         set_bucket_document(
             &mut group_0,
-            team_buckets[64],
+            team_bucket_ids[64],
             "lifecycle",
             large_document_bytes + 1
         ),
@@ -174,28 +176,28 @@ fn owner_at_settings_limit_can_change_access_control_and_does_not_block_other_ow
     assert_eq!(
         set_bucket_document(
             &mut group_0,
-            team_buckets[64],
+            team_bucket_ids[64],
             "lifecycle",
             large_document_bytes
         ),
-        DONE
+        DONE_REPLY
     );
     assert_eq!(
         set_bucket_document(
             &mut group_0,
-            team_buckets[1],
+            team_bucket_ids[1],
             "lifecycle",
             large_document_bytes - 10
         ),
-        DONE
+        DONE_REPLY
     );
     assert_eq!(
-        set_bucket_document(&mut group_0, team_buckets[2], "cors", 11),
+        set_bucket_document(&mut group_0, team_bucket_ids[2], "cors", 11),
         OWNER_SETTINGS_FULL
     );
     assert_eq!(
-        set_bucket_document(&mut group_0, team_buckets[2], "cors", 10),
-        DONE
+        set_bucket_document(&mut group_0, team_bucket_ids[2], "cors", 10),
+        DONE_REPLY
     );
 
     // A root user, who has a higher settings limit, inherits the removed user's buckets. A new user
@@ -208,17 +210,17 @@ fn owner_at_settings_limit_can_change_access_control_and_does_not_block_other_ow
     assert_eq!(
         set_bucket_document(
             &mut group_0,
-            team_buckets[65],
+            team_bucket_ids[65],
             "lifecycle",
             large_document_bytes
         ),
-        DONE
+        DONE_REPLY
     );
     put_user(&mut group_0, "team").unwrap();
     let new_bucket = try_create_bucket(&mut group_0, "fresh", "team").unwrap();
     assert_eq!(
         set_bucket_document(&mut group_0, new_bucket, "lifecycle", large_document_bytes),
-        DONE
+        DONE_REPLY
     );
 }
 
@@ -234,7 +236,7 @@ fn old_limits_and_row_format_apply_until_feature_level_4() {
     let buckets = create_buckets(&mut group_0, 20, "root");
     assert_eq!(
         set_bucket_document(&mut group_0, buckets[0], "lifecycle", 300 << 10),
-        Err(ClusterRejection::SettingTooLong)
+        Err(ClusterRejection::ConfigTooLarge)
     );
     let replies: Vec<_> = buckets
         .iter()
@@ -242,7 +244,7 @@ fn old_limits_and_row_format_apply_until_feature_level_4() {
         .collect();
     assert_eq!(
         replies[16..18],
-        [DONE, Err(ClusterRejection::SettingTooLong)]
+        [DONE_REPLY, Err(ClusterRejection::ConfigTooLarge)]
     );
     for row_tag in [
         tag::CONFIG_LOG,
@@ -265,7 +267,7 @@ fn old_limits_and_row_format_apply_until_feature_level_4() {
         .unwrap();
     assert_eq!(
         set_bucket_document(&mut group_0, buckets[19], "lifecycle", 300 << 10),
-        DONE
+        DONE_REPLY
     );
     assert_eq!(
         try_create_bucket(&mut group_0, "more", "root"),
@@ -326,16 +328,19 @@ fn full_config_rejects_new_entries_but_allows_changing_existing_ones() {
         try_create_bucket(&mut group_0, "more", "root"),
         Err(ClusterRejection::TooManyBuckets)
     );
-    assert_eq!(put_user(&mut group_0, "root"), DONE);
+    assert_eq!(put_user(&mut group_0, "root"), DONE_REPLY);
     assert_eq!(
         set_identity_document(&mut group_0, "user/a", Some("a longer Deny")),
-        DONE
+        DONE_REPLY
     );
-    assert_eq!(set_identity_document(&mut group_0, "user/a", None), DONE);
-    assert_eq!(put_user(&mut group_0, "new"), DONE);
+    assert_eq!(
+        set_identity_document(&mut group_0, "user/a", None),
+        DONE_REPLY
+    );
+    assert_eq!(put_user(&mut group_0, "new"), DONE_REPLY);
     assert_eq!(
         set_bucket_document(&mut group_0, bucket, "policy", 100),
-        DONE
+        DONE_REPLY
     );
 }
 
@@ -346,8 +351,8 @@ fn incremental_updates_reproduce_current_config() {
         put_user(&mut group_0, name).unwrap();
     }
     let buckets = create_buckets(&mut group_0, 3, "team");
-    type ChangeAndExpectedEntryCount<'a> = (&'a dyn Fn(&mut GroupZero), usize);
-    let steps: [ChangeAndExpectedEntryCount<'_>; 7] = [
+    type ConfigChangeCase<'a> = (&'a dyn Fn(&mut GroupZero), usize);
+    let cases: [ConfigChangeCase<'_>; 7] = [
         (
             &|group_0| drop(set_bucket_document(group_0, buckets[0], "policy", 100)),
             1,
@@ -378,7 +383,7 @@ fn incremental_updates_reproduce_current_config() {
         ),
         (
             &|group_0| {
-                let (group, voters) = (MetaGroupId(3), [1].into());
+                let (child_group, voters) = (MetaGroupId(3), [1].into());
                 group_0
                     .run(ClusterCommand::SplitGroup {
                         group: MetaGroupId(1),
@@ -386,13 +391,16 @@ fn incremental_updates_reproduce_current_config() {
                     .unwrap();
                 group_0
                     .run(ClusterCommand::ReportSplitCopy {
-                        group,
-                        replica: 1,
+                        child_group,
+                        replica_id: 1,
                         has_copy: true,
                     })
                     .unwrap();
                 group_0
-                    .run(ClusterCommand::DivideGroup { group, voters })
+                    .run(ClusterCommand::TransferKeysToChild {
+                        child_group,
+                        voters,
+                    })
                     .unwrap();
             },
             1,
@@ -400,7 +408,7 @@ fn incremental_updates_reproduce_current_config() {
     ];
     let initial_config = cluster_config(&group_0.table).unwrap();
     let mut updated_config = initial_config.clone();
-    for (apply_change, expected_entry_count) in steps {
+    for (apply_change, expected_entry_count) in cases {
         apply_change(&mut group_0);
         assert_eq!(
             config_updates(&group_0.table, updated_config.version)
@@ -476,11 +484,14 @@ fn config_pages_and_updates_are_limited_in_size() {
 
     let (mut config, mut batch_count) = (Config::clone(&initial_config), 0);
     while config.version < current_config.version {
-        let batch = config_updates(&group_0.table, config.version)
+        let update_batch = config_updates(&group_0.table, config.version)
             .unwrap()
             .unwrap();
-        assert_eq!(batch.is_last, batch.version == current_config.version);
-        (config, batch_count) = (config.apply_batch(batch), batch_count + 1);
+        assert_eq!(
+            update_batch.is_last,
+            update_batch.version == current_config.version
+        );
+        (config, batch_count) = (config.apply_batch(update_batch), batch_count + 1);
     }
     assert!(
         config == *current_config && batch_count >= 3,
@@ -494,19 +505,19 @@ fn config_change_log_is_trimmed_and_reports_gaps() {
     for _ in 0..=CONFIG_LOG_VERSIONS {
         put_user(&mut group_0, "team").unwrap();
     }
-    let version = cluster_config(&group_0.table).unwrap().version.0;
+    let current_version = cluster_config(&group_0.table).unwrap().version.0;
     let can_update_incrementally_from = |group_0: &GroupZero, known_version| {
         config_updates(&group_0.table, ConfigVersion(known_version))
             .unwrap()
             .is_some()
     };
     assert!(
-        can_update_incrementally_from(&group_0, version - CONFIG_LOG_VERSIONS)
-            && !can_update_incrementally_from(&group_0, version - CONFIG_LOG_VERSIONS - 1)
+        can_update_incrementally_from(&group_0, current_version - CONFIG_LOG_VERSIONS)
+            && !can_update_incrementally_from(&group_0, current_version - CONFIG_LOG_VERSIONS - 1)
     );
     assert!(
-        can_update_incrementally_from(&group_0, version)
-            && !can_update_incrementally_from(&group_0, version + 1)
+        can_update_incrementally_from(&group_0, current_version)
+            && !can_update_incrementally_from(&group_0, current_version + 1)
     );
     crate::state::prepare_restored_state(
         &mut group_0.table,
@@ -516,8 +527,8 @@ fn config_change_log_is_trimmed_and_reports_gaps() {
     )
     .unwrap();
     assert!(
-        !can_update_incrementally_from(&group_0, version)
-            && !can_update_incrementally_from(&group_0, version + 1),
+        !can_update_incrementally_from(&group_0, current_version)
+            && !can_update_incrementally_from(&group_0, current_version + 1),
         "a restore should force a full reload"
     );
 }

@@ -7,7 +7,7 @@ use tenfour_metadata_client::api::index::{
 };
 use tenfour_types::{Body, Versioning};
 
-fn new_version_with_notification(target: &str, kind: EventKind) -> NewVersion {
+fn new_version_with_notification(target_name: &str, kind: EventKind) -> NewVersion {
     let notification = EventNotification {
         kind,
         user: "alice".into(),
@@ -16,8 +16,8 @@ fn new_version_with_notification(target: &str, kind: EventKind) -> NewVersion {
         timestamp_ms: 5,
         bucket: "photos".into(),
         owner: "alice".into(),
-        rule: "all".into(),
-        target: target.into(),
+        rule_id: "all".into(),
+        target_name: target_name.into(),
     };
     NewVersion {
         versioning: Versioning::Enabled,
@@ -27,28 +27,28 @@ fn new_version_with_notification(target: &str, kind: EventKind) -> NewVersion {
     }
 }
 
-fn put_with_notification(replica: &mut Replica, sequence: u64, name: &str, target: &str) {
-    let id = id(1, sequence);
-    let (stripes, extents) = stripes(id, 10);
-    let manifest = manifest(id, 10, super::etag(1), Body::Extents(extents));
-    let (precondition, new_version_options) = (
+fn put_with_notification(replica: &mut Replica, sequence: u64, key_name: &str, target_name: &str) {
+    let command_id = id(1, sequence);
+    let (stripes, extents) = stripes(command_id, 10);
+    let manifest = manifest(command_id, 10, super::etag(1), Body::Extents(extents));
+    let (precondition, new_version) = (
         Precondition::None,
-        new_version_with_notification(target, EventKind::Put),
+        new_version_with_notification(target_name, EventKind::Put),
     );
     let command = IndexCommand::PutVersion {
         bucket: BUCKET,
-        key: key(name),
+        key: key(key_name),
         precondition,
         manifest,
         stripes,
-        new_version: new_version_options,
+        new_version,
     };
-    replica.run(id, command).unwrap();
+    replica.run_command(command_id, command).unwrap();
 }
 
-fn query_events(replica: &Replica, target: &str, limit: u32) -> EventPage {
+fn query_events(replica: &Replica, target_name: &str, limit: u32) -> EventPage {
     match replica.query(&IndexQuery::Events {
-        target: target.into(),
+        notification_target: target_name.into(),
         limit,
     }) {
         IndexResponse::Events(page) => page,
@@ -58,19 +58,23 @@ fn query_events(replica: &Replica, target: &str, limit: u32) -> EventPage {
 
 fn remove_events(
     replica: &mut Replica,
-    target: &str,
+    target_name: &str,
     delivered_below: u64,
     error: &str,
-    dropped_numbers: &[u64],
+    dropped_event_numbers: &[u64],
 ) {
-    let (target, error, dropped_numbers) = (target.into(), error.into(), dropped_numbers.to_vec());
+    let (target_name, error, dropped_event_numbers) = (
+        target_name.into(),
+        error.into(),
+        dropped_event_numbers.to_vec(),
+    );
     let command = IndexCommand::RemoveEvents {
-        notification_target: target,
-        below: delivered_below,
+        notification_target: target_name,
+        below_event_number: delivered_below,
         error,
-        dropped: dropped_numbers,
+        dropped_event_numbers,
     };
-    replica.run(id(0, 0), command).unwrap();
+    replica.run_command(id(0, 0), command).unwrap();
 }
 
 #[test]
@@ -104,8 +108,8 @@ fn events_are_queued_per_target_in_commit_order() {
     assert_eq!(event_numbers(query_events(&replica, "one", 9)), [4]);
     let backlogs = query_events(&replica, "", 0).backlogs;
     let backlog = |dropped_count, delivered_below, error: &str| EventBacklog {
-        pending: 1,
-        dropped: dropped_count,
+        pending_count: 1,
+        dropped_count,
         delivered_below,
         error: error.into(),
     };
@@ -126,7 +130,7 @@ fn events_are_queued_per_target_in_commit_order() {
 fn delete_emits_event_unless_version_is_missing() {
     let mut replica = Replica::new();
     put_with_notification(&mut replica, 1, "a", "one");
-    let delete = |version| IndexCommand::DeleteVersion {
+    let delete_version_command = |version| IndexCommand::DeleteVersion {
         bucket: BUCKET,
         key: key("a"),
         version,
@@ -135,19 +139,26 @@ fn delete_emits_event_unless_version_is_missing() {
         deleted_ms: 6,
         bypass_governance: false,
     };
-    replica.run(id(1, 2), delete(None)).unwrap();
     replica
-        .run(id(1, 3), delete(Some(tenfour_types::VersionRef::Null)))
+        .run_command(id(1, 2), delete_version_command(None))
+        .unwrap();
+    replica
+        .run_command(
+            id(1, 3),
+            delete_version_command(Some(tenfour_types::VersionRef::Null)),
+        )
         .unwrap();
     // A duplicate command emits no second event.
-    replica.run(id(1, 2), delete(None)).unwrap();
+    replica
+        .run_command(id(1, 2), delete_version_command(None))
+        .unwrap();
     let events = query_events(&replica, "one", 9).events;
-    let kind_and_has_etag_per_event: Vec<_> = events
+    let event_summaries: Vec<_> = events
         .iter()
         .map(|event| (event.notification.kind, event.etag.is_some()))
         .collect();
     assert_eq!(
-        kind_and_has_etag_per_event,
+        event_summaries,
         [(EventKind::Put, true), (EventKind::MarkerCreated, false)]
     );
 }

@@ -6,19 +6,19 @@ use super::*;
 use crate::state::cluster_overview;
 use tenfour_metadata_client::api::cluster::{ClusterCommand, ClusterSuccess, StateMark};
 use tenfour_metadata_client::api::index::{PendingRelease, StripeState};
-use tenfour_types::{DiskId, Override, ShardIndex};
+use tenfour_types::{DiskId, PlacementOverride, ShardIndex};
 
-fn stripe_id(lease: u64, counter: u64) -> StripeId {
+fn stripe_id(lease_id: u64, counter: u64) -> StripeId {
     StripeId {
         meta_group: GROUP,
-        lease: LeaseId(lease),
+        lease: LeaseId(lease_id),
         counter,
     }
 }
 
-fn stripe_states(replica: &Replica, stripes: &[StripeId]) -> Vec<StripeState> {
+fn stripe_states(replica: &Replica, stripe_ids: &[StripeId]) -> Vec<StripeState> {
     match replica.query(&IndexQuery::StripeStates {
-        stripes: stripes.to_vec(),
+        stripes: stripe_ids.to_vec(),
     }) {
         IndexResponse::StripeStates(states) => states,
         other => panic!("{other:?}"),
@@ -29,7 +29,7 @@ fn stripe_states(replica: &Replica, stripes: &[StripeId]) -> Vec<StripeState> {
 fn stripe_is_garbage_only_when_no_commit_can_reference_it() {
     let mut replica = Replica::new();
     let mut put = put_command(id(1, 3), "k", 5, etag(1), Precondition::None);
-    let shard_override = Override {
+    let shard_override = PlacementOverride {
         index: ShardIndex::new(4).unwrap(),
         disk: DiskId(77),
     };
@@ -37,14 +37,14 @@ fn stripe_is_garbage_only_when_no_commit_can_reference_it() {
         stripes[0].overrides = vec![shard_override];
     }
     let referenced_state = StripeState::Referenced {
-        group: PlacementGroupId(0),
+        placement_group: PlacementGroupId(0),
         overrides: vec![shard_override],
     };
     assert_eq!(
         stripe_states(&replica, &[stripe_id(1, 3000), stripe_id(1, 1)]),
         [StripeState::Undecided, StripeState::Undecided]
     );
-    replica.run(id(1, 3), put).unwrap();
+    replica.run_command(id(1, 3), put).unwrap();
     assert_eq!(
         stripe_states(&replica, &[stripe_id(1, 3000), stripe_id(1, 1)]),
         [referenced_state.clone(), StripeState::Undecided]
@@ -96,17 +96,17 @@ fn stripe_is_garbage_only_when_no_commit_can_reference_it() {
         stripes,
     };
     assert!(
-        replica.run(id(1, 5), late_put).is_err(),
+        replica.run_command(id(1, 5), late_put).is_err(),
         "a stripe reported as garbage must never be committed"
     );
 
     // A deleted object's stripe row stays for as long as the object may have readers.
-    replica.run(id(1, 6), delete_command("k")).unwrap();
+    replica.run_command(id(1, 6), delete_command("k")).unwrap();
     assert_eq!(
         stripe_states(&replica, &[stripe_id(1, 3000)]),
         [referenced_state]
     );
-    replica.release_all();
+    replica.drain_release_queue();
     assert_eq!(
         stripe_states(&replica, &[stripe_id(1, 3000)]),
         [garbage_state]
@@ -117,14 +117,14 @@ fn stripe_is_garbage_only_when_no_commit_can_reference_it() {
 fn uncommitted_stripes_of_ended_lease_are_garbage_but_unknown_stripes_are_not() {
     let mut replica = Replica::new();
     replica
-        .run(
+        .run_command(
             id(1, 3),
             put_command(id(1, 3), "k", 5, etag(1), Precondition::None),
         )
         .unwrap();
-    replica.fence(Fence::LeaseEnded(LeaseId(1)));
+    replica.apply_fence(Fence::LeaseEnded(LeaseId(1)));
     let referenced_state = StripeState::Referenced {
-        group: PlacementGroupId(0),
+        placement_group: PlacementGroupId(0),
         overrides: Vec::new(),
     };
     let stripe_ids = [
@@ -152,11 +152,11 @@ fn uncommitted_stripes_of_ended_lease_are_garbage_but_unknown_stripes_are_not() 
         "a stripe of another metadata group should be reported as unknown"
     );
     // The stripes of an ended lease are still garbage after the lease's row has been pruned.
-    for lease in 3..200 {
-        replica.fence(Fence::LeaseGranted(LeaseId(lease)));
-        replica.fence(Fence::LeaseEnded(LeaseId(lease)));
+    for lease_id in 3..200 {
+        replica.apply_fence(Fence::LeaseGranted(LeaseId(lease_id)));
+        replica.apply_fence(Fence::LeaseEnded(LeaseId(lease_id)));
     }
-    replica.release_all();
+    replica.drain_release_queue();
     assert_eq!(
         stripe_states(
             &replica,
@@ -180,8 +180,11 @@ fn state_mark_is_replaced_only_by_compare_and_swap() {
     let load_state_mark =
         |group_0: &GroupZero| cluster_overview(&group_0.table).unwrap().state_mark;
     assert_eq!(load_state_mark(&group_0), None);
-    let [first_mark, second_mark, first_mark_with_adopts_all] = [(1, false), (2, false), (1, true)]
-        .map(|(mark, adopts_all)| StateMark { mark, adopts_all });
+    let [first_mark, second_mark, authoritative_first_mark] = [(1, false), (2, false), (1, true)]
+        .map(|(mark, adopts_all)| StateMark {
+            id: mark,
+            adopts_all_shards: adopts_all,
+        });
     let mut set_mark = |expected_mark, state_mark| {
         group_0.run(ClusterCommand::SetStateMark {
             expected_mark,
@@ -202,8 +205,8 @@ fn state_mark_is_replaced_only_by_compare_and_swap() {
         Ok(ClusterSuccess::StateMark(first_mark))
     );
     assert_eq!(
-        set_mark(Some(1), first_mark_with_adopts_all),
-        Ok(ClusterSuccess::StateMark(first_mark_with_adopts_all))
+        set_mark(Some(1), authoritative_first_mark),
+        Ok(ClusterSuccess::StateMark(authoritative_first_mark))
     );
     assert_eq!(
         set_mark(Some(1), second_mark),
@@ -215,33 +218,34 @@ fn state_mark_is_replaced_only_by_compare_and_swap() {
 #[test]
 fn deleted_data_is_freed_only_after_all_read_watermarks_pass_the_delete() {
     let mut replica = Replica::new();
-    let pending_release = |replica: &Replica| match replica.query(&IndexQuery::PendingRelease) {
+    let query_pending_release = |replica: &Replica| match replica.query(&IndexQuery::PendingRelease)
+    {
         IndexResponse::PendingRelease(pending_release) => pending_release,
         other => panic!("{other:?}"),
     };
     replica
-        .run(
+        .run_command(
             id(1, 1),
             put_command(id(1, 1), "k", 9000 * MIB, etag(1), Precondition::None),
         )
         .unwrap();
-    assert_eq!(pending_release(&replica), None);
-    replica.run(id(1, 2), delete_command("k")).unwrap();
+    assert_eq!(query_pending_release(&replica), None);
+    replica.run_command(id(1, 2), delete_command("k")).unwrap();
     let delete_log_index = replica.applied_index;
     let blocked_release = Some(PendingRelease {
         replaced_at_index: delete_log_index,
         is_releasable: false,
     });
-    assert_eq!(pending_release(&replica), blocked_release);
+    assert_eq!(query_pending_release(&replica), blocked_release);
     replica.publish_watermark(1, 0, delete_log_index).unwrap();
     assert_eq!(
-        pending_release(&replica),
+        query_pending_release(&replica),
         blocked_release,
         "the data should not be freed yet, because the other lease's gateway may still be reading the object"
     );
     replica.publish_watermark(2, 0, delete_log_index).unwrap();
     let mut batch_count = 0;
-    while let Some(release) = pending_release(&replica) {
+    while let Some(release) = query_pending_release(&replica) {
         assert_eq!(
             release,
             PendingRelease {
@@ -256,5 +260,5 @@ fn deleted_data_is_freed_only_after_all_read_watermarks_pass_the_delete() {
         (2..9).contains(&batch_count),
         "900 stripes should be freed in 2 to 8 batches, but it took {batch_count}"
     );
-    assert_eq!(replica.live_bytes(), []);
+    assert_eq!(replica.live_bytes_per_stripe(), []);
 }

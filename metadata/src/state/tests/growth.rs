@@ -18,7 +18,7 @@ fn cluster_with_fourteen_nodes() -> GroupZero {
         group_0.register(node, &[node]).unwrap();
     }
     group_0
-        .run(ClusterCommand::BuildGroups { count: Some(64) })
+        .run(ClusterCommand::BuildPlacementGroups { count: Some(64) })
         .unwrap();
     group_0
 }
@@ -65,24 +65,24 @@ fn complete_all_slot_moves(group_0: &mut GroupZero) {
 
 /// Runs balancer steps until no moves remain, and completes each step's moves before the next.
 /// Returns the number of slots moved.
-fn rebalance(group_0: &mut GroupZero) -> usize {
-    let mut moved_slots = 0;
+fn rebalance_and_count_moves(group_0: &mut GroupZero) -> usize {
+    let mut moved_slot_count = 0;
     loop {
         let current_map = load_map(group_0);
         let moves: Vec<SlotMove> = next_moves(&current_map, 40)
             .next
             .iter()
             .map(|slot_move| SlotMove {
-                group: slot_move.group,
+                placement_group: slot_move.group_id,
                 index: slot_move.index,
                 from: slot_move.from,
-                to: slot_move.to,
+                destination_disk: slot_move.to_disk,
             })
             .collect();
         if moves.is_empty() {
-            return moved_slots;
+            return moved_slot_count;
         }
-        moved_slots += moves.len();
+        moved_slot_count += moves.len();
         group_0
             .run(ClusterCommand::MoveSlots {
                 epoch: current_map.epoch,
@@ -101,12 +101,12 @@ fn new_nodes_get_slots_only_after_admission() {
     group_0.register(16, &[16]).unwrap();
     assert_eq!(load_map(&group_0).groups, map_before.groups);
     assert_eq!(
-        rebalance(&mut group_0),
+        rebalance_and_count_moves(&mut group_0),
         0,
         "no slot should move before the new nodes are admitted"
     );
-    let admit_command = |nodes: &[u32]| ClusterCommand::AdmitNodes {
-        nodes: nodes.iter().copied().map(NodeId).collect(),
+    let admit_command = |node_ids: &[u32]| ClusterCommand::AdmitNodes {
+        nodes: node_ids.iter().copied().map(NodeId).collect(),
     };
     assert_eq!(
         group_0.run(admit_command(&[15, 99])),
@@ -118,12 +118,14 @@ fn new_nodes_get_slots_only_after_admission() {
         "the command should be rejected as a whole"
     );
     group_0.run(admit_command(&[15, 16])).unwrap();
-    let moved_slots = rebalance(&mut group_0);
+    let moved_slot_count = rebalance_and_count_moves(&mut group_0);
     let map_after = load_map(&group_0);
-    let new_node_slots = count_slots_on_disk(&map_after, 15) + count_slots_on_disk(&map_after, 16);
+    let new_nodes_slot_count =
+        count_slots_on_disk(&map_after, 15) + count_slots_on_disk(&map_after, 16);
     assert!(
-        (90..=130).contains(&new_node_slots) && moved_slots * 10 <= new_node_slots * 13,
-        "{moved_slots} slots moved, and the new nodes got {new_node_slots}"
+        (90..=130).contains(&new_nodes_slot_count)
+            && moved_slot_count * 10 <= new_nodes_slot_count * 13,
+        "{moved_slot_count} slots moved, and the new nodes got {new_nodes_slot_count}"
     );
     assert_eq!(map_after.healthy_group_count(), 64);
 }
@@ -144,10 +146,10 @@ fn stale_or_invalid_slot_move_has_no_effect() {
     let move_command = |epoch, from, new_disk| ClusterCommand::MoveSlots {
         epoch,
         moves: vec![SlotMove {
-            group,
+            placement_group: group,
             index,
             from,
-            to: DiskId(new_disk),
+            destination_disk: DiskId(new_disk),
         }],
     };
     assert_eq!(
@@ -194,7 +196,7 @@ fn draining_node_stays_usable_and_cannot_be_removed_until_empty() {
             nodes: vec![NodeId(15)],
         })
         .unwrap();
-    rebalance(&mut group_0);
+    rebalance_and_count_moves(&mut group_0);
     let remove_command = ClusterCommand::RemoveNode { node: NodeId(5) };
     assert_eq!(
         group_0.run(remove_command.clone()),
@@ -205,7 +207,8 @@ fn draining_node_stays_usable_and_cannot_be_removed_until_empty() {
         .run(ClusterCommand::DrainNode { node: NodeId(5) })
         .unwrap();
     assert!(
-        load_map(&group_0).is_usable(DiskId(5)) && !load_map(&group_0).accepts_shards(DiskId(5))
+        load_map(&group_0).is_usable(DiskId(5))
+            && !load_map(&group_0).accepts_substitute_shards(DiskId(5))
     );
     assert_eq!(
         load_map(&group_0).healthy_group_count(),
@@ -219,10 +222,10 @@ fn draining_node_stays_usable_and_cannot_be_removed_until_empty() {
             slots: slot_count as u32
         })
     );
-    let moved_slots = rebalance(&mut group_0);
+    let moved_slot_count = rebalance_and_count_moves(&mut group_0);
     assert!(
-        moved_slots >= slot_count && moved_slots * 10 <= slot_count * 13,
-        "{moved_slots} slots moved to drain a node that had {slot_count}"
+        moved_slot_count >= slot_count && moved_slot_count * 10 <= slot_count * 13,
+        "{moved_slot_count} slots moved to drain a node that had {slot_count}"
     );
     group_0.run(remove_command.clone()).unwrap();
     assert!(
@@ -254,7 +257,7 @@ fn drain_can_be_cancelled_and_last_node_cannot_drain() {
     group_0.register(1, &[1, 2]).unwrap();
     group_0.register(2, &[3]).unwrap();
     group_0
-        .run(ClusterCommand::BuildGroups { count: Some(8) })
+        .run(ClusterCommand::BuildPlacementGroups { count: Some(8) })
         .unwrap();
     let map_before = load_map(&group_0);
     group_0
@@ -269,7 +272,7 @@ fn drain_can_be_cancelled_and_last_node_cannot_drain() {
             nodes: vec![NodeId(1)],
         })
         .unwrap();
-    assert_eq!(rebalance(&mut group_0), 0);
+    assert_eq!(rebalance_and_count_moves(&mut group_0), 0);
     assert_eq!(load_map(&group_0).groups, map_before.groups);
 }
 
@@ -291,7 +294,7 @@ fn replacement_node_takes_over_only_the_old_nodes_slots() {
     let moves = diff(&map_before.groups, &map_after.groups);
     assert_eq!((moves.len(), count_slots_on_disk(&map_after, 5)), (64, 0));
     assert!(moves.iter().all(|slot_move| slot_move.from == DiskId(5)
-        && map_after.node_of(slot_move.to) == Some(NodeId(15))));
+        && map_after.node_of(slot_move.to_disk) == Some(NodeId(15))));
     assert_eq!(
         (
             count_slots_on_disk(&map_after, 15),
@@ -315,16 +318,16 @@ fn replacement_node_takes_over_only_the_old_nodes_slots() {
 fn unrepaired_slots_return_to_readmitted_node() {
     let mut group_0 = cluster_with_fourteen_nodes();
     let map_before = load_map(&group_0);
-    let set_state = |state| ClusterCommand::SetNodeState {
+    let set_state_command = |state| ClusterCommand::SetNodeState {
         node: NodeId(5),
         state,
     };
-    group_0.run(set_state(NodeState::Out)).unwrap();
+    group_0.run(set_state_command(NodeState::Out)).unwrap();
     assert_eq!(count_slots_on_disk(&load_map(&group_0), 5), 0);
-    group_0.run(set_state(NodeState::Up)).unwrap();
+    group_0.run(set_state_command(NodeState::Up)).unwrap();
     assert_eq!(diff(&map_before.groups, &load_map(&group_0).groups), []);
     complete_all_slot_moves(&mut group_0);
-    assert_eq!(rebalance(&mut group_0), 0);
+    assert_eq!(rebalance_and_count_moves(&mut group_0), 0);
 }
 
 /// A commit may be based on an old cluster map, in which a drained node still had slots. After
@@ -356,7 +359,7 @@ fn commit_with_shards_on_closed_node_is_rejected() {
     let current_epoch = load_map(&group_0).epoch;
     group_0.deliver_pending_fences(GROUP, &mut replica);
     let config_version = GroupHead::load(&replica.table).unwrap().config;
-    let put = |replica: &mut Replica, sequence, epoch| {
+    let put_at_epoch = |replica: &mut Replica, sequence, epoch| {
         let mut put = put_envelope(CommandId { lease, sequence }, "k", 5, etag(1));
         put.config = config_version;
         if let IndexCommand::PutObject { stripes, .. } = &mut put.command {
@@ -365,17 +368,17 @@ fn commit_with_shards_on_closed_node_is_rejected() {
         replica.apply(&put)
     };
     assert!(
-        put(&mut replica, 1, old_epoch).is_ok(),
+        put_at_epoch(&mut replica, 1, old_epoch).is_ok(),
         "the commit should succeed, and record that one of its shards is on node 5"
     );
     group_0.run(close_command).unwrap();
     group_0.deliver_pending_fences(GROUP, &mut replica);
     assert!(matches!(
-        put(&mut replica, 2, old_epoch),
+        put_at_epoch(&mut replica, 2, old_epoch),
         Err(IndexRejection::StaleEpoch { .. })
     ));
     assert!(
-        put(&mut replica, 3, current_epoch).is_ok(),
+        put_at_epoch(&mut replica, 3, current_epoch).is_ok(),
         "the commit should succeed, because the current map places no shard on node 5"
     );
     group_0
@@ -385,27 +388,27 @@ fn commit_with_shards_on_closed_node_is_rejected() {
         .unwrap();
     group_0.deliver_pending_fences(GROUP, &mut replica);
     assert!(
-        put(&mut replica, 4, old_epoch).is_ok(),
+        put_at_epoch(&mut replica, 4, old_epoch).is_ok(),
         "a readmitted node should accept shards again"
     );
-    let set_state = |state| ClusterCommand::SetNodeState {
+    let set_state_command = |state| ClusterCommand::SetNodeState {
         node: NodeId(5),
         state,
     };
-    group_0.run(set_state(NodeState::Out)).unwrap();
+    group_0.run(set_state_command(NodeState::Out)).unwrap();
     complete_all_slot_moves(&mut group_0);
     group_0
         .run(ClusterCommand::CloseNodeToWrites { node: NodeId(5) })
         .unwrap();
     group_0.deliver_pending_fences(GROUP, &mut replica);
     assert!(matches!(
-        put(&mut replica, 5, old_epoch),
+        put_at_epoch(&mut replica, 5, old_epoch),
         Err(IndexRejection::StaleEpoch { .. })
     ));
-    group_0.run(set_state(NodeState::Up)).unwrap();
+    group_0.run(set_state_command(NodeState::Up)).unwrap();
     group_0.deliver_pending_fences(GROUP, &mut replica);
     assert!(
-        put(&mut replica, 6, old_epoch).is_ok(),
+        put_at_epoch(&mut replica, 6, old_epoch).is_ok(),
         "a node that is back in service should accept shards again"
     );
 }

@@ -13,7 +13,7 @@ use tenfour_types::{Attributes, ForeignId, VersionId, VersionRef, Versioning};
 const INSERT_REJECTED: IndexReply = Err(IndexRejection::PreconditionFailed);
 
 /// A replica with helpers that change and list the versions of the key `k`.
-struct KeyHistory {
+struct SingleKeyFixture {
     replica: Replica,
     next_sequence: u64,
 }
@@ -25,7 +25,7 @@ fn imported_id(sort_order: u64) -> VersionId {
     )
 }
 
-impl KeyHistory {
+impl SingleKeyFixture {
     fn new() -> Self {
         Self {
             replica: Replica::new(),
@@ -34,7 +34,7 @@ impl KeyHistory {
     }
 
     fn run(&mut self, command: IndexCommand) -> IndexReply {
-        let reply = self.replica.run(id(1, self.next_sequence), command);
+        let reply = self.replica.run_command(id(1, self.next_sequence), command);
         self.next_sequence += 1;
         reply
     }
@@ -86,7 +86,7 @@ impl KeyHistory {
     /// Deletes `version`, or adds a delete marker if it is `None`. Returns the id of the deleted
     /// version or the new marker.
     fn delete(&mut self, version: Option<VersionRef>) -> Option<VersionId> {
-        let marker = NewVersion {
+        let marker_params = NewVersion {
             versioning: Versioning::Enabled,
             nonce: 7,
             ..NewVersion::default()
@@ -96,12 +96,12 @@ impl KeyHistory {
             key: key("k"),
             version,
             conditions: DeleteConditions::default(),
-            marker_params: marker,
+            marker_params,
             deleted_ms: 0,
             bypass_governance: false,
         };
         match self.run(command) {
-            Ok(IndexSuccess::VersionDeleted { id, .. }) => id,
+            Ok(IndexSuccess::VersionDeleted { version_id: id, .. }) => id,
             other => panic!("{other:?}"),
         }
     }
@@ -137,91 +137,91 @@ impl KeyHistory {
 #[test]
 fn imported_versions_are_sorted_by_id_and_inserted_only_once() {
     for insertion_order in [[1, 2, 3], [3, 2, 1], [2, 3, 1], [1, 3, 2]] {
-        let mut history = KeyHistory::new();
-        history.replica.count_usage(100);
+        let mut fixture = SingleKeyFixture::new();
+        fixture.replica.backfill_usage(100);
         for order in insertion_order {
             assert_eq!(
-                history.insert_imported_version(imported_id(order)),
+                fixture.insert_imported_version(imported_id(order)),
                 Ok(IndexSuccess::Version(imported_id(order)))
             );
         }
         assert_eq!(
-            insertion_order.map(|order| history.insert_imported_version(imported_id(order))),
+            insertion_order.map(|order| fixture.insert_imported_version(imported_id(order))),
             [INSERT_REJECTED, INSERT_REJECTED, INSERT_REJECTED]
         );
-        assert_eq!(history.list_version_ids(), [3, 2, 1].map(imported_id));
-        assert!(is_usage_consistent(&history.replica.table).unwrap());
+        assert_eq!(fixture.list_version_ids(), [3, 2, 1].map(imported_id));
+        assert!(is_usage_consistent(&fixture.replica.table).unwrap());
         for order in insertion_order {
             assert_eq!(
-                history.delete(Some(imported_id(order).to_ref())),
+                fixture.delete(Some(imported_id(order).to_ref())),
                 Some(imported_id(order))
             );
         }
-        assert_eq!(history.replica.row_count(Space::Objects), 0);
+        assert_eq!(fixture.replica.row_count(Space::Objects), 0);
     }
 }
 
 #[test]
 fn delete_marker_from_client_stays_current_when_versions_are_imported_later() {
-    let mut history = KeyHistory::new();
-    let delete_marker_id = history.delete(None).unwrap();
-    history
+    let mut fixture = SingleKeyFixture::new();
+    let delete_marker_id = fixture.delete(None).unwrap();
+    fixture
         .insert_imported_version(imported_id(u64::MAX))
         .unwrap();
     assert_eq!(
-        history.list_version_ids(),
+        fixture.list_version_ids(),
         [delete_marker_id, imported_id(u64::MAX)]
     );
-    assert_eq!(history.replica.object("k"), None);
+    assert_eq!(fixture.replica.object("k"), None);
 }
 
 #[test]
 fn imported_null_version_replaces_only_an_older_imported_null_version() {
-    let (mut history, null_version) = (KeyHistory::new(), |order| {
+    let (mut fixture, null_version) = (SingleKeyFixture::new(), |order| {
         VersionId::imported(order, ForeignId::NULL)
     });
-    history.insert_imported_version(null_version(5)).unwrap();
+    fixture.insert_imported_version(null_version(5)).unwrap();
     assert_eq!(
-        history.insert_imported_version(null_version(4)),
+        fixture.insert_imported_version(null_version(4)),
         INSERT_REJECTED
     );
-    history.insert_imported_version(null_version(6)).unwrap();
-    assert_eq!(history.list_version_ids(), [null_version(6)]);
-    let put = history.next_put_command();
-    history.run(put).unwrap();
+    fixture.insert_imported_version(null_version(6)).unwrap();
+    assert_eq!(fixture.list_version_ids(), [null_version(6)]);
+    let put = fixture.next_put_command();
+    fixture.run(put).unwrap();
     assert_eq!(
-        history.insert_imported_version(null_version(7)),
+        fixture.insert_imported_version(null_version(7)),
         INSERT_REJECTED
     );
 }
 
 #[test]
 fn deferred_tombstone_takes_effect_only_when_a_version_is_deleted() {
-    let mut history = KeyHistory::new();
-    history.insert_imported_version(imported_id(1)).unwrap();
+    let mut fixture = SingleKeyFixture::new();
+    fixture.insert_imported_version(imported_id(1)).unwrap();
     let add_tombstone = IndexCommand::AddImportTombstone {
         bucket: BUCKET,
         key: key("k"),
         is_deferred: true,
     };
-    history.run(add_tombstone.clone()).unwrap();
+    fixture.run(add_tombstone.clone()).unwrap();
     let conditional_delete = IndexCommand::DeleteObject {
         bucket: BUCKET,
         key: key("k"),
         precondition: Precondition::Absent,
     };
-    assert!(history.run(conditional_delete).is_err());
-    assert_eq!(history.delete(Some(imported_id(9).to_ref())), None);
-    history.insert_imported_version(imported_id(2)).unwrap();
+    assert!(fixture.run(conditional_delete).is_err());
+    assert_eq!(fixture.delete(Some(imported_id(9).to_ref())), None);
+    fixture.insert_imported_version(imported_id(2)).unwrap();
 
-    history.delete(Some(imported_id(2).to_ref())).unwrap();
+    fixture.delete(Some(imported_id(2).to_ref())).unwrap();
     assert_eq!(
-        history.insert_imported_version(imported_id(2)),
+        fixture.insert_imported_version(imported_id(2)),
         INSERT_REJECTED
     );
-    history.run(add_tombstone).unwrap();
+    fixture.run(add_tombstone).unwrap();
     assert_eq!(
-        history.insert_imported_version(imported_id(2)),
+        fixture.insert_imported_version(imported_id(2)),
         INSERT_REJECTED
     );
 }
@@ -233,10 +233,10 @@ fn import_updates_attributes_only_until_a_client_changes_them() {
         retention: None,
         legal_hold,
     };
-    let rejected = Err(IndexRejection::PreconditionFailed);
-    let mut history = KeyHistory::new();
-    history.insert_imported_version(imported_id(1)).unwrap();
-    history
+    let rejected_reply = Err(IndexRejection::PreconditionFailed);
+    let mut fixture = SingleKeyFixture::new();
+    fixture.insert_imported_version(imported_id(1)).unwrap();
+    fixture
         .run(IndexCommand::AddImportTombstone {
             bucket: BUCKET,
             key: key("k"),
@@ -244,48 +244,48 @@ fn import_updates_attributes_only_until_a_client_changes_them() {
         })
         .unwrap();
     for legal_hold in [true, false] {
-        history.change(imported_attributes(legal_hold)).unwrap();
+        fixture.change(imported_attributes(legal_hold)).unwrap();
         let query = IndexQuery::Object {
             bucket: BUCKET,
             key: key("k"),
             range: None,
         };
-        let IndexResponse::Object(Some(view)) = history.replica.query(&query) else {
+        let IndexResponse::Object(Some(view)) = fixture.replica.query(&query) else {
             panic!("the object is missing");
         };
         assert_eq!(view.attributes.legal_hold, legal_hold);
     }
-    history.change(AttributeChange::LegalHold(true)).unwrap();
-    assert_eq!(history.change(imported_attributes(false)), rejected);
+    fixture.change(AttributeChange::LegalHold(true)).unwrap();
+    assert_eq!(fixture.change(imported_attributes(false)), rejected_reply);
     // New versions of the key are still imported.
-    history.insert_imported_version(imported_id(2)).unwrap();
+    fixture.insert_imported_version(imported_id(2)).unwrap();
 
-    let mut history = KeyHistory::new();
-    let put = history.next_put_command();
-    history.run(put).unwrap();
-    assert_eq!(history.change(imported_attributes(true)), rejected);
+    let mut fixture = SingleKeyFixture::new();
+    let put = fixture.next_put_command();
+    fixture.run(put).unwrap();
+    assert_eq!(fixture.change(imported_attributes(true)), rejected_reply);
 }
 
 #[test]
 fn tombstone_keeps_a_key_deleted_until_it_is_cleared() {
-    let mut history = KeyHistory::new();
-    history
+    let mut fixture = SingleKeyFixture::new();
+    fixture
         .run(IndexCommand::AddImportTombstone {
             bucket: BUCKET,
             key: key("k"),
             is_deferred: false,
         })
         .unwrap();
-    history.run(delete_command("k")).unwrap();
+    fixture.run(delete_command("k")).unwrap();
     assert_eq!(
-        history.insert_imported_version(imported_id(1)),
+        fixture.insert_imported_version(imported_id(1)),
         INSERT_REJECTED
     );
     for existed in [true, false] {
         assert_eq!(
-            history.run(IndexCommand::ClearImport { bucket: BUCKET }),
+            fixture.run(IndexCommand::ClearImport { bucket: BUCKET }),
             Ok(IndexSuccess::Deleted { existed })
         );
     }
-    assert_eq!(history.replica.row_count(Space::Objects), 0);
+    assert_eq!(fixture.replica.row_count(Space::Objects), 0);
 }

@@ -11,26 +11,29 @@ use tenfour_types::{ObjectKey, VersionId, VersionRef, Versioning};
 #[test]
 fn lifecycle_scan_progress_never_moves_backwards() {
     let mut replica = Replica::new();
-    let mut record_progress = |scan: &LifecycleScanProgress| {
-        let reply = replica.run(id(0, 0), IndexCommand::RecordLifecycle(scan.clone()));
+    let mut record_progress = |progress: &LifecycleScanProgress| {
+        let reply = replica.run_command(
+            id(0, 0),
+            IndexCommand::RecordLifecycleProgress(progress.clone()),
+        );
         assert_eq!(reply, Ok(IndexSuccess::Done));
         match replica.query(&IndexQuery::Lifecycle) {
-            IndexResponse::Lifecycle(scan) => scan,
+            IndexResponse::Lifecycle(progress) => progress,
             other => panic!("{other:?}"),
         }
     };
-    let cursor =
+    let cursor_at =
         |name: &str| Some(ObjectKey::new(name).expect("the test's object key should be valid"));
     let started_scan = LifecycleScanProgress {
         midnight_ms: 5,
         bucket: BUCKET,
-        after: cursor("b"),
+        after: cursor_at("b"),
         ..Default::default()
     };
     assert_eq!(record_progress(&started_scan), started_scan);
     assert_eq!(
         record_progress(&LifecycleScanProgress {
-            after: cursor("a"),
+            after: cursor_at("a"),
             rows: 9,
             ..started_scan.clone()
         }),
@@ -63,48 +66,55 @@ fn version_that_became_current_again_is_not_expired_as_noncurrent() {
         nonce,
         ..Default::default()
     };
-    let put = |sequence| match put_command(id(1, sequence), "k", 1, etag(1), Precondition::None) {
-        IndexCommand::PutObject {
-            bucket,
-            key,
-            precondition,
-            manifest,
-            stripes,
-        } => IndexCommand::PutVersion {
-            bucket,
-            key,
-            precondition,
-            manifest,
-            stripes,
-            new_version: new_version(sequence),
-        },
-        other => panic!("{other:?}"),
-    };
-    let mut commit_version = |sequence, command| match replica.run(id(1, sequence), command) {
+    let put_version_command =
+        |sequence| match put_command(id(1, sequence), "k", 1, etag(1), Precondition::None) {
+            IndexCommand::PutObject {
+                bucket,
+                key,
+                precondition,
+                manifest,
+                stripes,
+            } => IndexCommand::PutVersion {
+                bucket,
+                key,
+                precondition,
+                manifest,
+                stripes,
+                new_version: new_version(sequence),
+            },
+            other => panic!("{other:?}"),
+        };
+    let mut commit_version = |sequence, command| match replica.run_command(id(1, sequence), command)
+    {
         Ok(IndexSuccess::Version(version)) => version,
         other => panic!("{other:?}"),
     };
-    let [first_version, second_version] =
-        [1, 2].map(|sequence| commit_version(sequence, put(sequence)));
-    let delete = |version: VersionId, only_if_noncurrent| IndexCommand::DeleteVersion {
-        bucket: BUCKET,
-        key: key("k"),
-        version: Some(VersionRef::Id(version)),
-        conditions: DeleteConditions {
-            is_noncurrent: only_if_noncurrent,
-            ..DeleteConditions::default()
-        },
-        marker_params: new_version(9),
-        deleted_ms: 1,
-        bypass_governance: false,
-    };
+    let [first_version_id, second_version_id] =
+        [1, 2].map(|sequence| commit_version(sequence, put_version_command(sequence)));
+    let delete_version_command =
+        |version_id: VersionId, only_if_noncurrent| IndexCommand::DeleteVersion {
+            bucket: BUCKET,
+            key: key("k"),
+            version: Some(VersionRef::Id(version_id)),
+            conditions: DeleteConditions {
+                is_noncurrent: only_if_noncurrent,
+                ..DeleteConditions::default()
+            },
+            marker_params: new_version(9),
+            deleted_ms: 1,
+            bypass_governance: false,
+        };
     assert_eq!(
-        replica.run(id(1, 3), delete(second_version, true)),
+        replica.run_command(id(1, 3), delete_version_command(second_version_id, true)),
         Err(IndexRejection::PreconditionFailed)
     );
-    assert!(replica.run(id(1, 4), delete(second_version, false)).is_ok());
+    assert!(
+        replica
+            .run_command(id(1, 4), delete_version_command(second_version_id, false))
+            .is_ok()
+    );
     assert_eq!(
-        replica.run(id(1, 5), delete(first_version, true)),
+        replica.run_command(id(1, 5), delete_version_command(first_version_id, true)),
         Err(IndexRejection::PreconditionFailed)
     );
     assert!(replica.object("k").is_some());

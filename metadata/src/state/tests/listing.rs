@@ -10,15 +10,15 @@ use tenfour_types::Attributes;
 
 fn table_with_keys<'a>(keys: impl IntoIterator<Item = &'a str>) -> MemoryTable {
     let mut table = MemoryTable::default();
-    for (index, name) in keys.into_iter().enumerate() {
+    for (index, key_name) in keys.into_iter().enumerate() {
         let manifest = manifest(id(1, index as u64), 3, etag(1), Body::Extents(Vec::new()));
-        let row_key = crate::state::keys::object(BUCKET, name);
+        let row_key = crate::state::keys::object(BUCKET, key_name);
         crate::state::rows::put(&mut table, Space::Objects, row_key, &manifest).unwrap();
     }
     table
 }
 
-fn list(table: &dyn Table, request: &ListRequest) -> ListPage {
+fn query_list_page(table: &dyn Table, request: &ListRequest) -> ListPage {
     let IndexResponse::List(page) =
         query_object_group(table, 1, &IndexQuery::List(request.clone()))
             .unwrap()
@@ -77,7 +77,7 @@ proptest! {
             crate::state::rows::put(&mut table, Space::Objects, crate::state::keys::object(bucket, "a/b"), &manifest).unwrap();
         }
         let request = ListRequest { bucket: BUCKET, prefix, delimiter, after, limit };
-        let page = list(&table, &request);
+        let page = query_list_page(&table, &request);
         let listed_keys: Vec<String> = page.entries.iter().map(|entry| entry.sort_key().to_owned()).collect();
         prop_assert_eq!((listed_keys, page.has_more), naive_listing(&keys, &request));
         for entry in &page.entries {
@@ -91,11 +91,11 @@ proptest! {
     fn concatenated_pages_equal_full_listing(keys in prop::collection::btree_set("[ab/]{1,5}", 0..40), page_size in 1..5u32) {
         let table = table_with_keys(keys.iter().map(String::as_str));
         let mut request = ListRequest { bucket: BUCKET, prefix: String::new(), delimiter: Some("/".into()), after: None, limit: 1000 };
-        let full_listing = list(&table, &request).entries;
+        let full_listing = query_list_page(&table, &request).entries;
         request.limit = page_size;
         let mut paged_entries = Vec::new();
         loop {
-            let page = list(&table, &request);
+            let page = query_list_page(&table, &request);
             request.after = page.entries.last().map(|entry| entry.sort_key().to_owned());
             paged_entries.extend(page.entries);
             if !page.has_more {
@@ -150,7 +150,7 @@ fn delimited_listing_costs_one_seek_per_prefix() {
         after: None,
         limit: 1000,
     };
-    let page = list(&counting_table, &request);
+    let page = query_list_page(&counting_table, &request);
     assert_eq!((page.entries.len(), page.has_more), (10, false));
     assert!(
         counting_table.seek_count.get() <= 14,
@@ -164,14 +164,15 @@ fn delimited_listing_costs_one_seek_per_prefix() {
     );
 
     // Listing a page of keys reads one more row than it returns.
-    let (seeks, rows) = (counting_table.seek_count.take(), counting_table.rows.take());
-    assert!(seeks > 0 && rows > 0);
+    let (seek_count, visited_row_count) =
+        (counting_table.seek_count.take(), counting_table.rows.take());
+    assert!(seek_count > 0 && visited_row_count > 0);
     let request = ListRequest {
         prefix: "p3/".into(),
         after: Some("p3/050003".into()),
         ..request
     };
-    let page = list(&counting_table, &request);
+    let page = query_list_page(&counting_table, &request);
     assert_eq!((page.entries.len(), page.has_more), (1000, true));
     assert!(counting_table.seek_count.get() <= 4 && counting_table.rows.get() <= 1001);
 }
@@ -196,7 +197,10 @@ fn listing_entry_matches_object_manifest() {
         modified_ms: 1,
         checksums: Vec::new(),
     };
-    assert_eq!(list(&replica.table, &request).entries, [expected_entry]);
+    assert_eq!(
+        query_list_page(&replica.table, &request).entries,
+        [expected_entry]
+    );
 }
 
 #[test]
@@ -220,9 +224,9 @@ fn listing_shows_storage_class_of_each_object() {
         after: None,
         limit: 5,
     };
-    let entries = list(&table, &request).entries;
+    let entries = query_list_page(&table, &request).entries;
     assert!(matches!(&entries[0], ListEntry::Object { key, .. } if key == "a"));
     assert!(
-        matches!(&entries[1], ListEntry::ObjectWithStorageClass { key, class, .. } if key == "b" && class == "STANDARD_IA")
+        matches!(&entries[1], ListEntry::ObjectWithStorageClass { key, storage_class: class, .. } if key == "b" && class == "STANDARD_IA")
     );
 }

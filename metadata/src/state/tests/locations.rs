@@ -4,30 +4,34 @@
 
 use super::cluster::GroupZero;
 use super::*;
-use crate::state::{locations, prepare_restored_state, splits};
+use crate::state::{load_locations, load_splits, prepare_restored_state};
 use std::collections::BTreeSet;
 use tenfour_metadata_client::api::cluster::{
-    ClusterCommand, ClusterRejection, GroupMove, Locations,
+    ClusterCommand, ClusterRejection, GroupLocations, GroupMove,
 };
 use tenfour_metadata_client::backup::UsedIds;
 
-fn current_locations(group_0: &GroupZero) -> Locations {
-    locations(&group_0.table).unwrap().unwrap()
+fn current_locations(group_0: &GroupZero) -> GroupLocations {
+    load_locations(&group_0.table).unwrap().unwrap()
 }
 
-fn move_command(group: u16, from_replica: u64, to_replica: u64) -> ClusterCommand {
+fn move_command(group_id: u16, from_replica: u64, to_replica: u64) -> ClusterCommand {
     ClusterCommand::MoveGroup {
-        group: MetaGroupId(group),
+        group: MetaGroupId(group_id),
         from: from_replica,
-        to: to_replica,
+        destination_replica: to_replica,
     }
 }
 
-fn location_report_command(group: u16, replicas: &[u64], membership_index: u64) -> ClusterCommand {
+fn location_report_command(
+    group_id: u16,
+    replica_ids: &[u64],
+    membership_log_index: u64,
+) -> ClusterCommand {
     ClusterCommand::GroupLocated {
-        group: MetaGroupId(group),
-        replicas: replicas.iter().copied().collect(),
-        membership_index,
+        group: MetaGroupId(group_id),
+        voters: replica_ids.iter().copied().collect(),
+        membership_index: membership_log_index,
     }
 }
 
@@ -37,7 +41,7 @@ fn locations_are_unset_until_first_move() {
     group_0
         .run(location_report_command(1, &[1, 2, 3], 7))
         .unwrap();
-    assert_eq!(locations(&group_0.table).unwrap(), None);
+    assert_eq!(load_locations(&group_0.table).unwrap(), None);
     assert_eq!(
         group_0.run(ClusterCommand::CancelGroupMove),
         Err(ClusterRejection::NoMoveToCancel)
@@ -46,7 +50,7 @@ fn locations_are_unset_until_first_move() {
         group_0.run(move_command(3, 1, 4)),
         Err(ClusterRejection::CannotMove(MetaGroupId(3)))
     );
-    assert_eq!(locations(&group_0.table).unwrap(), None);
+    assert_eq!(load_locations(&group_0.table).unwrap(), None);
 }
 
 #[test]
@@ -64,7 +68,7 @@ fn moves_run_one_at_a_time_and_end_when_the_location_is_reported() {
     let current_move = GroupMove {
         group: GROUP,
         from: 1,
-        to: 4,
+        destination_replica: 4,
         is_cancelled: false,
     };
     assert_eq!(current_locations(&group_0).current_move, Some(current_move));
@@ -106,11 +110,11 @@ fn moves_run_one_at_a_time_and_end_when_the_location_is_reported() {
 #[test]
 fn split_and_move_are_mutually_exclusive_and_child_inherits_location() {
     let mut group_0 = GroupZero::new();
-    let split_command = |group| ClusterCommand::SplitGroup {
-        group: MetaGroupId(group),
+    let split_command = |group_id| ClusterCommand::SplitGroup {
+        group: MetaGroupId(group_id),
     };
     group_0
-        .run(ClusterCommand::SpreadGroups { is_enabled: true })
+        .run(ClusterCommand::SetAutoSpread { is_enabled: true })
         .unwrap();
     group_0.run(move_command(1, 1, 4)).unwrap();
     assert_eq!(
@@ -126,18 +130,18 @@ fn split_and_move_are_mutually_exclusive_and_child_inherits_location() {
         Err(ClusterRejection::SplitInProgress(GROUP))
     );
     let child_group = MetaGroupId(3);
-    for replica in 2..=4 {
+    for replica_id in 2..=4 {
         group_0
             .run(ClusterCommand::ReportSplitCopy {
-                group: child_group,
-                replica,
+                child_group,
+                replica_id,
                 has_copy: true,
             })
             .unwrap();
     }
     group_0
-        .run(ClusterCommand::DivideGroup {
-            group: child_group,
+        .run(ClusterCommand::TransferKeysToChild {
+            child_group,
             voters: [2, 3, 4].into(),
         })
         .unwrap();
@@ -150,12 +154,12 @@ fn split_and_move_are_mutually_exclusive_and_child_inherits_location() {
         Err(ClusterRejection::SplitInProgress(GROUP))
     );
     group_0
-        .run(ClusterCommand::SplitDone { group: child_group })
+        .run(ClusterCommand::SplitDone { child_group })
         .unwrap();
-    assert_eq!(splits(&group_0.table).unwrap().current, None);
+    assert_eq!(load_splits(&group_0.table).unwrap().current, None);
     group_0.run(move_command(3, 2, 5)).unwrap();
 
     // A restore clears the locations, which means that every replica hosts all groups.
     prepare_restored_state(&mut group_0.table, &UsedIds::default(), None, 1).unwrap();
-    assert_eq!(locations(&group_0.table).unwrap(), None);
+    assert_eq!(load_locations(&group_0.table).unwrap(), None);
 }

@@ -44,9 +44,9 @@ pub(super) const GROUP: MetaGroupId = MetaGroupId(1);
 pub(super) const BUCKET: BucketId = BucketId(1);
 pub(super) const MIB: u64 = 1 << 20;
 
-pub(super) fn id(lease: u64, sequence: u64) -> CommandId {
+pub(super) fn id(lease_id: u64, sequence: u64) -> CommandId {
     CommandId {
-        lease: LeaseId(lease),
+        lease: LeaseId(lease_id),
         sequence,
     }
 }
@@ -63,12 +63,12 @@ pub(super) fn etag(seed: u64) -> ETag {
 }
 
 /// Builds a stripe row, and an extent that covers the whole stripe. The stripe id's counter is
-/// `id.sequence * 1000 + number`, so `number` distinguishes the stripes of one command.
-pub(super) fn stripe(id: CommandId, number: u64, bytes: u32) -> (StripeRow, Extent) {
+/// `id.sequence * 1000 + number`, so `stripe_number` distinguishes the stripes of one command.
+pub(super) fn stripe(command_id: CommandId, stripe_number: u64, bytes: u32) -> (StripeRow, Extent) {
     let stripe_id = StripeId {
         meta_group: GROUP,
-        lease: id.lease,
-        counter: id.sequence * 1000 + number,
+        lease: command_id.lease,
+        counter: command_id.sequence * 1000 + stripe_number,
     };
     let row = StripeRow {
         id: stripe_id,
@@ -90,23 +90,28 @@ pub(super) fn stripe(id: CommandId, number: u64, bytes: u32) -> (StripeRow, Exte
 }
 
 /// Builds enough stripes to hold `bytes` bytes.
-pub(super) fn stripes(id: CommandId, bytes: u64) -> (Vec<StripeRow>, Vec<Extent>) {
+pub(super) fn stripes(command_id: CommandId, bytes: u64) -> (Vec<StripeRow>, Vec<Extent>) {
     let stripe_bytes = 10 * MIB;
     let stripe_lengths = (0..bytes.div_ceil(stripe_bytes))
         .map(|index| (bytes - index * stripe_bytes).min(stripe_bytes) as u32);
     stripe_lengths
         .enumerate()
-        .map(|(number, bytes)| stripe(id, number as u64, bytes))
+        .map(|(stripe_number, bytes)| stripe(command_id, stripe_number as u64, bytes))
         .unzip()
 }
 
-pub(super) fn manifest(id: CommandId, size: u64, object_etag: ETag, body: Body) -> Manifest {
+pub(super) fn manifest(
+    command_id: CommandId,
+    size: u64,
+    object_etag: ETag,
+    body: Body,
+) -> Manifest {
     let headers = Headers(vec![("content-type".into(), "text/plain".into())]);
     Manifest {
-        version: id,
+        version: command_id,
         size,
         etag: object_etag,
-        modified_ms: id.sequence,
+        modified_ms: command_id.sequence,
         checksums: Vec::new(),
         headers,
         body,
@@ -114,14 +119,14 @@ pub(super) fn manifest(id: CommandId, size: u64, object_etag: ETag, body: Body) 
 }
 
 pub(super) fn put_command(
-    id: CommandId,
+    command_id: CommandId,
     key_name: &str,
     size: u64,
     object_etag: ETag,
     precondition: Precondition,
 ) -> IndexCommand {
-    let (stripes, extents) = stripes(id, size);
-    let manifest = manifest(id, size, object_etag, Body::Extents(extents));
+    let (stripes, extents) = stripes(command_id, size);
+    let manifest = manifest(command_id, size, object_etag, Body::Extents(extents));
     IndexCommand::PutObject {
         bucket: BUCKET,
         key: key(key_name),
@@ -132,28 +137,28 @@ pub(super) fn put_command(
 }
 
 pub(super) fn put_envelope(
-    id: CommandId,
+    command_id: CommandId,
     key_name: &str,
     size: u64,
     object_etag: ETag,
 ) -> Envelope<IndexCommand> {
     envelope(
-        id,
-        put_command(id, key_name, size, object_etag, Precondition::None),
+        command_id,
+        put_command(command_id, key_name, size, object_etag, Precondition::None),
     )
 }
 
 pub(super) fn part_command(
-    id: CommandId,
+    command_id: CommandId,
     key_name: &str,
-    upload: UploadId,
+    upload_id: UploadId,
     part_number: u32,
     size: u64,
 ) -> IndexCommand {
-    let (stripes, extents) = stripes(id, size);
+    let (stripes, extents) = stripes(command_id, size);
     let part = Part {
         number: part_number,
-        version: id,
+        version: command_id,
         size,
         etag: etag(0),
         checksums: Vec::new(),
@@ -163,19 +168,19 @@ pub(super) fn part_command(
     IndexCommand::PutPart {
         bucket: BUCKET,
         key: key(key_name),
-        upload,
+        upload: upload_id,
         part,
         stripes,
     }
 }
 
 pub(super) fn complete_command(
-    id: CommandId,
+    command_id: CommandId,
     key_name: &str,
-    upload: UploadId,
-    part_numbers_versions_and_sizes: &[(u32, CommandId, u64)],
+    upload_id: UploadId,
+    listed_parts: &[(u32, CommandId, u64)],
 ) -> IndexCommand {
-    let part_refs = part_numbers_versions_and_sizes
+    let part_refs = listed_parts
         .iter()
         .map(|&(number, version, bytes)| PartRef {
             number,
@@ -183,27 +188,24 @@ pub(super) fn complete_command(
             bytes,
         })
         .collect();
-    let size = part_numbers_versions_and_sizes
-        .iter()
-        .map(|(_, _, bytes)| bytes)
-        .sum();
+    let size = listed_parts.iter().map(|(_, _, bytes)| bytes).sum();
     let object_etag = ETag {
-        parts: Some(part_numbers_versions_and_sizes.len() as u32),
-        ..etag(id.sequence)
+        parts: Some(listed_parts.len() as u32),
+        ..etag(command_id.sequence)
     };
     let manifest = manifest(
-        id,
+        command_id,
         size,
         object_etag,
         Body::Parts {
-            upload,
+            upload: upload_id,
             parts: part_refs,
         },
     );
     IndexCommand::CompleteUpload {
         bucket: BUCKET,
         key: key(key_name),
-        upload,
+        upload: upload_id,
         precondition: Precondition::None,
         manifest,
     }
@@ -229,7 +231,11 @@ pub(super) fn create_upload_command(key_name: &str) -> IndexCommand {
 }
 
 /// Builds a command that moves an object's data into new stripes.
-pub(super) fn repack_command(replica: &Replica, id: CommandId, key_name: &str) -> IndexCommand {
+pub(super) fn repack_command(
+    replica: &Replica,
+    command_id: CommandId,
+    key_name: &str,
+) -> IndexCommand {
     let query = IndexQuery::Object {
         bucket: BUCKET,
         key: key(key_name),
@@ -241,7 +247,7 @@ pub(super) fn repack_command(replica: &Replica, id: CommandId, key_name: &str) -
     let segments = view.map(|view| view.segments).unwrap_or_default();
     let old_extents: Vec<Extent> = segments.iter().map(|segment| segment.extent).collect();
     let (stripes, new_extents) = stripes(
-        id,
+        command_id,
         old_extents
             .iter()
             .map(|extent| u64::from(extent.bytes))
@@ -252,14 +258,14 @@ pub(super) fn repack_command(replica: &Replica, id: CommandId, key_name: &str) -
         key: key(key_name),
         version: VersionRef::Null,
         from: old_extents,
-        to: new_extents,
+        new_extents,
         stripes,
     }
 }
 
-pub(super) fn envelope(id: CommandId, command: IndexCommand) -> Envelope<IndexCommand> {
+pub(super) fn envelope(command_id: CommandId, command: IndexCommand) -> Envelope<IndexCommand> {
     Envelope {
-        id,
+        id: command_id,
         config: ConfigVersion(0),
         command,
     }
@@ -285,8 +291,8 @@ impl Replica {
             changes_per_command: Vec::new(),
             last_fence_number: 0,
         };
-        replica.fence(Fence::LeaseGranted(LeaseId(1)));
-        replica.fence(Fence::LeaseGranted(LeaseId(2)));
+        replica.apply_fence(Fence::LeaseGranted(LeaseId(1)));
+        replica.apply_fence(Fence::LeaseGranted(LeaseId(2)));
         replica
     }
 
@@ -300,20 +306,24 @@ impl Replica {
         reply
     }
 
-    pub(super) fn run(&mut self, id: CommandId, command: IndexCommand) -> IndexReply {
-        self.apply(&envelope(id, command))
+    pub(super) fn run_command(
+        &mut self,
+        command_id: CommandId,
+        command: IndexCommand,
+    ) -> IndexReply {
+        self.apply(&envelope(command_id, command))
     }
 
-    pub(super) fn fence(&mut self, fence: Fence) {
+    pub(super) fn apply_fence(&mut self, fence: Fence) {
         self.last_fence_number += 1;
         let number = self.last_fence_number;
-        self.run(id(0, 0), IndexCommand::Fence { number, fence })
+        self.run_command(id(0, 0), IndexCommand::Fence { number, fence })
             .unwrap();
     }
 
     pub(super) fn publish_watermark(
         &mut self,
-        lease: u64,
+        lease_id: u64,
         commands_below: u64,
         reads_below: u64,
     ) -> IndexReply {
@@ -322,10 +332,10 @@ impl Replica {
             stripes_below: commands_below * 1000,
             reads_below,
         };
-        self.run(
+        self.run_command(
             id(0, 0),
-            IndexCommand::Watermark {
-                lease: LeaseId(lease),
+            IndexCommand::AdvanceWatermark {
+                lease: LeaseId(lease_id),
                 watermark,
             },
         )
@@ -358,13 +368,13 @@ impl Replica {
     }
 
     /// Returns the number of bytes covered by the first page of segments of the object that command
-    /// `version` wrote, or `None` if that object can no longer be read.
-    pub(super) fn readable_bytes(&self, key_name: &str, version: CommandId) -> Option<u64> {
+    /// `put_command_id` wrote, or `None` if that object can no longer be read.
+    pub(super) fn readable_bytes(&self, key_name: &str, put_command_id: CommandId) -> Option<u64> {
         let range = (0, u64::MAX);
         let IndexResponse::Segments(segments) = self.query(&IndexQuery::Segments {
             bucket: BUCKET,
             key: key(key_name),
-            version,
+            version: put_command_id,
             range,
         }) else {
             panic!("unexpected response type")
@@ -372,7 +382,7 @@ impl Replica {
         segments.map(|segments| contiguous_segment_bytes(&segments))
     }
 
-    pub(super) fn live_bytes(&self) -> Vec<(StripeId, u32)> {
+    pub(super) fn live_bytes_per_stripe(&self) -> Vec<(StripeId, u32)> {
         let IndexResponse::Stripes(rows) = self.query(&IndexQuery::Stripes {
             after: None,
             limit: u32::MAX,
@@ -386,10 +396,10 @@ impl Replica {
 
     /// Advances the usage backfill, which adds existing rows to the usage counters. Covers up to
     /// `limit` rows, or all rows if `limit` is `u32::MAX`.
-    pub(super) fn count_usage(&mut self, limit: u32) {
+    pub(super) fn backfill_usage(&mut self, limit: u32) {
         let command_count = if limit == u32::MAX { 9 } else { 1 };
         for _ in 0..command_count {
-            self.run(id(0, 0), IndexCommand::CountUsage { limit })
+            self.run_command(id(0, 0), IndexCommand::CountUsage { limit })
                 .unwrap();
         }
     }
@@ -411,7 +421,7 @@ impl Replica {
     /// Frees the data of all overwritten and deleted objects that are not pinned. Publishes
     /// watermarks, which report that all earlier reads have finished, until the queue of data to
     /// free is empty.
-    pub(super) fn release_all(&mut self) {
+    pub(super) fn drain_release_queue(&mut self) {
         for _ in 0..10_000 {
             if self.row_count(Space::ReleaseQueue) == 0 {
                 return;
@@ -423,7 +433,7 @@ impl Replica {
             if !is_lease_live.contains(&true) {
                 // If both leases have ended, no watermark can be published. Apply a fence (a
                 // configuration change) instead: any fence also frees queued data.
-                self.fence(Fence::Epoch(Epoch(1)));
+                self.apply_fence(Fence::Epoch(Epoch(1)));
             }
         }
         panic!("the release queue did not drain");
@@ -434,7 +444,7 @@ pub(super) fn contiguous_segment_bytes(segments: &[Segment]) -> u64 {
     let mut offset = 0;
     for segment in segments {
         assert_eq!(
-            (segment.object_offset, segment.row.id),
+            (segment.object_offset, segment.stripe_row.id),
             (offset, segment.extent.stripe)
         );
         offset += u64::from(segment.extent.bytes);

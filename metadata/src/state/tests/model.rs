@@ -12,49 +12,49 @@ const OBJECT_KEYS: [&str; 4] = ["a", "a/b", "b", "ü"];
 #[derive(Clone, Debug)]
 pub(super) enum Op {
     Put {
-        lease: u64,
+        lease_id: u64,
         name: usize,
         etag_seed: u64,
         precondition: usize,
     },
     Delete {
-        lease: u64,
+        lease_id: u64,
         name: usize,
         etag_seed: u64,
         precondition: usize,
     },
     CreateUpload {
-        lease: u64,
+        lease_id: u64,
         name: usize,
     },
     PutPart {
-        lease: u64,
+        lease_id: u64,
         upload: usize,
         number: u32,
         bytes: u64,
     },
     Complete {
-        lease: u64,
+        lease_id: u64,
         upload: usize,
         leading_parts_to_skip: usize,
     },
     Abort {
-        lease: u64,
+        lease_id: u64,
         upload: usize,
     },
     Repack {
-        lease: u64,
+        lease_id: u64,
         name: usize,
     },
     ResendCommand {
         command_age: usize,
     },
-    Watermark {
-        lease: u64,
+    PublishWatermark {
+        lease_id: u64,
         advances_command_watermark: bool,
         advances_read_watermark: bool,
     },
-    EndLease,
+    EndLease2,
     CloseBucket,
     ReopenBucket,
     AdvanceConfig,
@@ -72,22 +72,22 @@ pub(super) fn ops(max_ops: usize) -> impl Strategy<Value = Vec<Op>> {
     let upload = 0..4usize;
     let op = prop_oneof![
         8 => (lease.clone(), name.clone(), etag_seed.clone(), precondition.clone())
-            .prop_map(|(lease, name, etag_seed, precondition)| Op::Put { lease, name, etag_seed, precondition }),
+            .prop_map(|(lease, name, etag_seed, precondition)| Op::Put { lease_id: lease, name, etag_seed, precondition }),
         4 => (lease.clone(), name.clone(), etag_seed, precondition)
-            .prop_map(|(lease, name, etag_seed, precondition)| Op::Delete { lease, name, etag_seed, precondition }),
-        2 => (lease.clone(), name.clone()).prop_map(|(lease, name)| Op::CreateUpload { lease, name }),
-        2 => (lease.clone(), name).prop_map(|(lease, name)| Op::Repack { lease, name }),
+            .prop_map(|(lease, name, etag_seed, precondition)| Op::Delete { lease_id: lease, name, etag_seed, precondition }),
+        2 => (lease.clone(), name.clone()).prop_map(|(lease, name)| Op::CreateUpload { lease_id: lease, name }),
+        2 => (lease.clone(), name).prop_map(|(lease, name)| Op::Repack { lease_id: lease, name }),
         6 => (lease.clone(), upload.clone(), 1..4u32, prop_oneof![Just(3), Just(6 * MIB), Just(23 * MIB)])
-            .prop_map(|(lease, upload, number, bytes)| Op::PutPart { lease, upload, number, bytes }),
+            .prop_map(|(lease, upload, number, bytes)| Op::PutPart { lease_id: lease, upload, number, bytes }),
         3 => (lease.clone(), upload.clone(), 0..3usize)
-            .prop_map(|(lease, upload, skipped_parts)| Op::Complete { lease, upload, leading_parts_to_skip: skipped_parts }),
-        1 => (lease.clone(), upload).prop_map(|(lease, upload)| Op::Abort { lease, upload }),
+            .prop_map(|(lease, upload, skipped_parts)| Op::Complete { lease_id: lease, upload, leading_parts_to_skip: skipped_parts }),
+        1 => (lease.clone(), upload).prop_map(|(lease, upload)| Op::Abort { lease_id: lease, upload }),
         8 => (0..64usize).prop_map(|age| Op::ResendCommand { command_age: age }),
         4 => (lease, any::<bool>(), any::<bool>())
-            .prop_map(|(lease, advances_commands, advances_reads)| Op::Watermark { lease, advances_command_watermark: advances_commands, advances_read_watermark: advances_reads }),
+            .prop_map(|(lease, advances_commands, advances_reads)| Op::PublishWatermark { lease_id: lease, advances_command_watermark: advances_commands, advances_read_watermark: advances_reads }),
         2 => (1..4u32).prop_map(|limit| Op::BackfillStripeIndex { limit }),
         2 => (1..4u32).prop_map(|limit| Op::BackfillUsage { limit }),
-        1 => prop_oneof![4 => Just(Op::CloseBucket), 8 => Just(Op::ReopenBucket), 4 => Just(Op::AdvanceConfig), 1 => Just(Op::EndLease)],
+        1 => prop_oneof![4 => Just(Op::CloseBucket), 8 => Just(Op::ReopenBucket), 4 => Just(Op::AdvanceConfig), 1 => Just(Op::EndLease2)],
     ];
     prop::collection::vec(op, 1..max_ops)
 }
@@ -109,14 +109,14 @@ struct Model {
 
 impl Model {
     fn apply(&mut self, envelope: &Envelope<IndexCommand>) -> IndexReply {
-        let lease = envelope.id.lease.0;
+        let lease_id = envelope.id.lease.0;
         if let Some(reply) = self.replies.get(&envelope.id) {
             return reply.clone();
         }
-        if self.is_lease_2_ended && lease == 2 {
+        if self.is_lease_2_ended && lease_id == 2 {
             return Err(IndexRejection::LeaseEnded);
         }
-        if envelope.id.sequence < self.command_watermarks.get(&lease).copied().unwrap_or(0) {
+        if envelope.id.sequence < self.command_watermarks.get(&lease_id).copied().unwrap_or(0) {
             return Err(IndexRejection::BelowWatermark);
         }
         if envelope.config.0 < self.config_version {
@@ -127,13 +127,13 @@ impl Model {
         let reply = if self.is_bucket_closed {
             Err(IndexRejection::BucketClosed)
         } else {
-            self.run(envelope)
+            self.execute_admitted_command(envelope)
         };
         self.replies.insert(envelope.id, reply.clone());
         reply
     }
 
-    fn run(&mut self, envelope: &Envelope<IndexCommand>) -> IndexReply {
+    fn execute_admitted_command(&mut self, envelope: &Envelope<IndexCommand>) -> IndexReply {
         match &envelope.command {
             IndexCommand::PutObject {
                 key,
@@ -142,7 +142,7 @@ impl Model {
                 ..
             } => {
                 self.check_precondition(key, precondition)?;
-                self.put(key, manifest);
+                self.store_object(key, manifest);
                 Ok(IndexSuccess::Done)
             }
             IndexCommand::DeleteObject {
@@ -210,7 +210,7 @@ impl Model {
                 self.uploads.remove(upload);
                 self.completed_uploads
                     .insert(*upload, (manifest.version, manifest.etag));
-                self.put(key, manifest);
+                self.store_object(key, manifest);
                 Ok(IndexSuccess::Completed {
                     version: manifest.version,
                     etag: manifest.etag,
@@ -227,7 +227,7 @@ impl Model {
                     .ok_or(IndexRejection::PreconditionFailed)
             }
             IndexCommand::Fence { .. }
-            | IndexCommand::Watermark { .. }
+            | IndexCommand::AdvanceWatermark { .. }
             | IndexCommand::ClearOverrides { .. }
             | IndexCommand::SpreadShards { .. }
             | IndexCommand::BuildStripeIndex { .. }
@@ -238,7 +238,7 @@ impl Model {
         }
     }
 
-    fn put(&mut self, key: &ObjectKey, manifest: &Manifest) {
+    fn store_object(&mut self, key: &ObjectKey, manifest: &Manifest) {
         self.objects.insert(
             key.as_str().to_owned(),
             (manifest.version, manifest.size, manifest.etag),
@@ -274,7 +274,7 @@ impl Model {
 
 /// Rewrites a PUT of a one-byte object so that it shares its stripe with the PUTs that have nearby
 /// sequence numbers. Other commands are returned unchanged.
-pub(super) fn into_shared_stripe(id: CommandId, mut command: IndexCommand) -> IndexCommand {
+pub(super) fn into_shared_stripe(command_id: CommandId, mut command: IndexCommand) -> IndexCommand {
     const OBJECTS_PER_STRIPE: u64 = 16;
     if let IndexCommand::PutObject {
         manifest, stripes, ..
@@ -288,13 +288,14 @@ pub(super) fn into_shared_stripe(id: CommandId, mut command: IndexCommand) -> In
         // lower number, the watermark could pass the stripe id, and so mark the stripe as
         // abandoned, while later PUTs still use it.
         let last_command_id = CommandId {
-            sequence: id.sequence / OBJECTS_PER_STRIPE * OBJECTS_PER_STRIPE + OBJECTS_PER_STRIPE
+            sequence: command_id.sequence / OBJECTS_PER_STRIPE * OBJECTS_PER_STRIPE
+                + OBJECTS_PER_STRIPE
                 - 1,
-            ..id
+            ..command_id
         };
         let (row, extent) = stripe(last_command_id, 999, OBJECTS_PER_STRIPE as u32);
         let extent = Extent {
-            offset: (id.sequence % OBJECTS_PER_STRIPE) as u32,
+            offset: (command_id.sequence % OBJECTS_PER_STRIPE) as u32,
             bytes: 1,
             ..extent
         };
@@ -326,34 +327,34 @@ impl Harness {
                     self.apply_and_compare(&envelope);
                 }
             }
-            Op::Watermark {
-                lease,
+            Op::PublishWatermark {
+                lease_id,
                 advances_command_watermark: advances_commands,
                 advances_read_watermark: advances_reads,
-            } => self.publish_watermark(lease, advances_commands, advances_reads),
-            Op::EndLease => {
-                self.replica.fence(Fence::LeaseEnded(LeaseId(2)));
+            } => self.publish_watermark(lease_id, advances_commands, advances_reads),
+            Op::EndLease2 => {
+                self.replica.apply_fence(Fence::LeaseEnded(LeaseId(2)));
                 self.model.is_lease_2_ended = true;
             }
             Op::CloseBucket => {
-                self.replica.fence(Fence::BucketClosed(BUCKET));
+                self.replica.apply_fence(Fence::BucketClosed(BUCKET));
                 self.model.is_bucket_closed = true;
             }
             Op::ReopenBucket => {
-                self.replica.fence(Fence::BucketReopened(BUCKET));
+                self.replica.apply_fence(Fence::BucketReopened(BUCKET));
                 self.model.is_bucket_closed = false;
             }
             Op::AdvanceConfig => {
                 self.model.config_version += 1;
                 self.replica
-                    .fence(Fence::Config(ConfigVersion(self.model.config_version)));
+                    .apply_fence(Fence::Config(ConfigVersion(self.model.config_version)));
             }
             Op::BackfillStripeIndex { limit } => {
                 self.replica
-                    .run(id(0, 0), IndexCommand::BuildStripeIndex { limit })
+                    .run_command(id(0, 0), IndexCommand::BuildStripeIndex { limit })
                     .unwrap();
             }
-            Op::BackfillUsage { limit } => self.replica.count_usage(limit),
+            Op::BackfillUsage { limit } => self.replica.backfill_usage(limit),
             ref client_op => {
                 if let Some((id, command)) = self.build_command(client_op) {
                     // Every seventh command uses the previous configuration version.
@@ -389,7 +390,7 @@ impl Harness {
         }
     }
 
-    fn publish_watermark(&mut self, lease: u64, advances_commands: bool, advances_reads: bool) {
+    fn publish_watermark(&mut self, lease_id: u64, advances_commands: bool, advances_reads: bool) {
         let commands_below = if advances_commands {
             self.last_sequence.saturating_sub(5)
         } else {
@@ -402,15 +403,15 @@ impl Harness {
         };
         let reply = self
             .replica
-            .publish_watermark(lease, commands_below, reads_below);
-        assert_eq!(reply.is_err(), self.model.is_lease_2_ended && lease == 2);
+            .publish_watermark(lease_id, commands_below, reads_below);
+        assert_eq!(reply.is_err(), self.model.is_lease_2_ended && lease_id == 2);
         if reply.is_ok() {
-            let model_watermark = self.model.command_watermarks.entry(lease).or_default();
+            let model_watermark = self.model.command_watermarks.entry(lease_id).or_default();
             *model_watermark = (*model_watermark).max(commands_below);
             let model_watermark = *model_watermark;
             self.model
                 .replies
-                .retain(|id, _| id.lease.0 != lease || id.sequence >= model_watermark);
+                .retain(|id, _| id.lease.0 != lease_id || id.sequence >= model_watermark);
         }
     }
 
@@ -432,63 +433,69 @@ impl Harness {
             };
         Some(match *op {
             Op::Put {
-                lease,
-                name,
+                lease_id,
+                name: key_index,
                 etag_seed,
                 precondition: precondition_kind,
             } => {
                 let size = [0, 1, 13 * MIB][sequence as usize % 3];
-                let id = id(lease, sequence);
+                let id = id(lease_id, sequence);
                 let command = put_command(
                     id,
-                    OBJECT_KEYS[name],
+                    OBJECT_KEYS[key_index],
                     size,
                     etag(etag_seed),
-                    build_precondition(name, etag_seed, precondition_kind),
+                    build_precondition(key_index, etag_seed, precondition_kind),
                 );
                 (id, into_shared_stripe(id, command))
             }
             Op::Delete {
-                lease,
-                name,
+                lease_id,
+                name: key_index,
                 etag_seed,
                 precondition: precondition_kind,
             } => {
-                let precondition = build_precondition(name, etag_seed, precondition_kind);
+                let precondition = build_precondition(key_index, etag_seed, precondition_kind);
                 (
-                    id(lease, sequence),
+                    id(lease_id, sequence),
                     IndexCommand::DeleteObject {
                         bucket: BUCKET,
-                        key: key(OBJECT_KEYS[name]),
+                        key: key(OBJECT_KEYS[key_index]),
                         precondition,
                     },
                 )
             }
-            Op::CreateUpload { lease, name } => {
-                let id = id(lease, sequence);
-                self.uploads.push((UploadId(id), OBJECT_KEYS[name]));
-                (id, create_upload_command(OBJECT_KEYS[name]))
+            Op::CreateUpload {
+                lease_id,
+                name: key_index,
+            } => {
+                let id = id(lease_id, sequence);
+                self.uploads.push((UploadId(id), OBJECT_KEYS[key_index]));
+                (id, create_upload_command(OBJECT_KEYS[key_index]))
             }
             Op::PutPart {
-                lease,
-                upload,
-                number,
+                lease_id,
+                upload: upload_age,
+                number: part_number,
                 bytes,
             } => {
-                let (upload, name) = self.recent_upload(upload)?;
-                let id = id(lease, sequence);
-                (id, part_command(id, name, upload, number, bytes))
+                let (upload_age, key_name) = self.recent_upload(upload_age)?;
+                let id = id(lease_id, sequence);
+                (
+                    id,
+                    part_command(id, key_name, upload_age, part_number, bytes),
+                )
             }
             Op::Complete {
-                lease,
-                upload,
+                lease_id,
+                upload: upload_age,
                 leading_parts_to_skip: skipped_parts,
             } => {
-                let (upload, name) = self.recent_upload(upload)?;
+                let (upload_age, key_name) = self.recent_upload(upload_age)?;
                 let stored_parts = self
                     .model
                     .uploads
-                    .get(&upload)
+                    .get(&upload_age)
                     .map(|(_, parts)| parts.clone())
                     .unwrap_or_default();
                 let parts: Vec<_> = stored_parts
@@ -496,23 +503,32 @@ impl Harness {
                     .skip(skipped_parts)
                     .map(|(number, (version, bytes))| (number, version, bytes))
                     .collect();
-                let id = id(lease, sequence);
-                (id, complete_command(id, name, upload, &parts))
+                let id = id(lease_id, sequence);
+                (id, complete_command(id, key_name, upload_age, &parts))
             }
-            Op::Abort { lease, upload } => {
-                let (upload, name) = self.recent_upload(upload)?;
+            Op::Abort {
+                lease_id,
+                upload: upload_age,
+            } => {
+                let (upload_age, key_name) = self.recent_upload(upload_age)?;
                 (
-                    id(lease, sequence),
+                    id(lease_id, sequence),
                     IndexCommand::AbortUpload {
                         bucket: BUCKET,
-                        key: key(name),
-                        upload,
+                        key: key(key_name),
+                        upload: upload_age,
                     },
                 )
             }
-            Op::Repack { lease, name } => {
-                let id = id(lease, sequence);
-                (id, repack_command(&self.replica, id, OBJECT_KEYS[name]))
+            Op::Repack {
+                lease_id,
+                name: key_index,
+            } => {
+                let id = id(lease_id, sequence);
+                (
+                    id,
+                    repack_command(&self.replica, id, OBJECT_KEYS[key_index]),
+                )
             }
             _ => return None,
         })
@@ -528,20 +544,20 @@ impl Harness {
     }
 
     fn assert_same_objects(&self) {
-        for name in OBJECT_KEYS {
+        for key_name in OBJECT_KEYS {
             let expected = self
                 .model
                 .objects
-                .get(name)
+                .get(key_name)
                 .map(|(version, size, _)| (*version, *size));
-            assert_eq!(self.replica.object(name), expected, "{name}");
+            assert_eq!(self.replica.object(key_name), expected, "{key_name}");
         }
     }
 
     /// Frees the data of overwritten and deleted objects. Then checks that the stripes' live bytes
     /// and the bucket's usage match the model's objects and open uploads.
-    fn release_and_check(&mut self) {
-        self.replica.release_all();
+    fn free_and_check_usage(&mut self) {
+        self.replica.drain_release_queue();
         self.assert_same_objects();
         let object_bytes: u64 = self.model.objects.values().map(|(_, size, _)| size).sum();
         let part_bytes: u64 = self
@@ -552,7 +568,7 @@ impl Harness {
             .map(|(_, bytes)| bytes)
             .sum();
         assert!(is_stripe_index_consistent(&self.replica.table).unwrap());
-        self.replica.count_usage(u32::MAX);
+        self.replica.backfill_usage(u32::MAX);
         let expected = Usage {
             objects: self.model.objects.len() as u64,
             bytes: object_bytes + part_bytes,
@@ -560,7 +576,7 @@ impl Harness {
         assert_eq!(self.replica.usage(), Some(expected));
         let live_bytes: u64 = self
             .replica
-            .live_bytes()
+            .live_bytes_per_stripe()
             .iter()
             .map(|(_, bytes)| u64::from(*bytes))
             .sum();
@@ -591,7 +607,7 @@ pub(super) fn run_ops_against_model(ops: &[Op]) -> Replica {
         );
     }
     harness.assert_same_objects();
-    harness.release_and_check();
+    harness.free_and_check_usage();
     harness.replica
 }
 

@@ -1,44 +1,47 @@
 //! Tests of pins. A pin keeps the data of one overwritten or deleted object version readable.
 
-use super::splits::{find_key_names, remove_rows_of_other_group, split};
+use super::splits::{find_key_names, remove_rows_of_other_group, split_off_child};
 use super::{BUCKET, MIB, Replica, delete_command, etag, id, key, put_envelope};
 use crate::table::Space;
 use tenfour_metadata_client::api::index::{Fence, IndexCommand, IndexRejection};
 use tenfour_types::{CommandId, LeaseId};
 
-fn pin_command(name: &str, version: CommandId) -> IndexCommand {
+fn pin_command(key_name: &str, version: CommandId) -> IndexCommand {
     IndexCommand::PinVersion {
         bucket: BUCKET,
-        key: key(name),
+        key: key(key_name),
         version,
     }
 }
 
-fn unpin_command(name: &str, version: CommandId, pin_command_id: CommandId) -> IndexCommand {
+fn unpin_command(key_name: &str, version: CommandId, pin_command_id: CommandId) -> IndexCommand {
     IndexCommand::UnpinVersion {
         bucket: BUCKET,
-        key: key(name),
+        key: key(key_name),
         version,
-        pin: pin_command_id,
+        pin_command_id,
     }
 }
 
 /// Stores and deletes an object, using sequence numbers `sequence` and `sequence + 1` of lease 1.
 /// Returns the id of the PUT command, which identifies the object's version.
-fn put_and_delete(replica: &mut Replica, sequence: u64, name: &str, size: u64) -> CommandId {
+fn put_and_delete(replica: &mut Replica, sequence: u64, key_name: &str, size: u64) -> CommandId {
     let version = id(1, sequence);
     replica
-        .apply(&put_envelope(version, name, size, etag(1)))
+        .apply(&put_envelope(version, key_name, size, etag(1)))
         .unwrap();
     replica
-        .run(id(1, sequence + 1), delete_command(name))
+        .run_command(id(1, sequence + 1), delete_command(key_name))
         .unwrap();
     version
 }
 
 fn total_live_bytes(replica: &Replica) -> u64 {
-    let stripes = replica.live_bytes();
-    stripes.iter().map(|(_, bytes)| u64::from(*bytes)).sum()
+    let live_bytes_per_stripe = replica.live_bytes_per_stripe();
+    live_bytes_per_stripe
+        .iter()
+        .map(|(_, bytes)| u64::from(*bytes))
+        .sum()
 }
 
 #[test]
@@ -47,8 +50,8 @@ fn only_the_pinned_version_is_kept_until_its_last_pin_is_removed() {
     let pinned_version = put_and_delete(&mut replica, 1, "pinned", 25 * MIB);
     let unpinned_version = put_and_delete(&mut replica, 3, "other", 7);
     let first_pin = pin_command("pinned", pinned_version);
-    replica.run(id(1, 5), first_pin).unwrap();
-    replica.release_all();
+    replica.run_command(id(1, 5), first_pin).unwrap();
+    replica.drain_release_queue();
     assert_eq!(
         replica.readable_bytes("pinned", pinned_version),
         Some(25 * MIB)
@@ -56,24 +59,24 @@ fn only_the_pinned_version_is_kept_until_its_last_pin_is_removed() {
     assert_eq!(total_live_bytes(&replica), 25 * MIB);
     for (sequence, name, version) in [(6, "other", unpinned_version), (7, "other", pinned_version)]
     {
-        let reply = replica.run(id(1, sequence), pin_command(name, version));
+        let reply = replica.run_command(id(1, sequence), pin_command(name, version));
         assert_eq!(reply, Err(IndexRejection::NoSuchVersion));
     }
 
     let second_pin = pin_command("pinned", pinned_version);
-    replica.run(id(2, 1), second_pin).unwrap();
+    replica.run_command(id(2, 1), second_pin).unwrap();
     let unpin = unpin_command("pinned", pinned_version, id(1, 5));
-    replica.run(id(1, 8), unpin).unwrap();
-    replica.release_all();
+    replica.run_command(id(1, 8), unpin).unwrap();
+    replica.drain_release_queue();
     assert_eq!(
         replica.readable_bytes("pinned", pinned_version),
         Some(25 * MIB)
     );
 
-    replica.fence(Fence::BucketRemoved(BUCKET));
+    replica.apply_fence(Fence::BucketRemoved(BUCKET));
     let unpin = unpin_command("pinned", pinned_version, id(2, 1));
-    replica.run(id(2, 2), unpin).unwrap();
-    replica.release_all();
+    replica.run_command(id(2, 2), unpin).unwrap();
+    replica.drain_release_queue();
     assert_eq!(total_live_bytes(&replica), 0);
     assert_eq!(replica.row_count(Space::ReplacedVersions), 0);
 }
@@ -83,18 +86,18 @@ fn pins_end_with_their_lease() {
     let mut replica = Replica::new();
     let version_pinned_by_lease_1 = put_and_delete(&mut replica, 1, "kept", 7);
     replica
-        .run(id(1, 3), pin_command("kept", version_pinned_by_lease_1))
+        .run_command(id(1, 3), pin_command("kept", version_pinned_by_lease_1))
         .unwrap();
     // Create more pins under lease 2 than a single command can clean up once that lease ends.
     let version_pinned_by_lease_2 = put_and_delete(&mut replica, 4, "dropped", 100);
     for sequence in 1..=600 {
         let pin = pin_command("dropped", version_pinned_by_lease_2);
-        replica.run(id(2, sequence), pin).unwrap();
+        replica.run_command(id(2, sequence), pin).unwrap();
     }
-    replica.release_all();
+    replica.drain_release_queue();
     assert_eq!(total_live_bytes(&replica), 107);
-    replica.fence(Fence::LeaseEnded(LeaseId(2)));
-    replica.release_all();
+    replica.apply_fence(Fence::LeaseEnded(LeaseId(2)));
+    replica.drain_release_queue();
     assert_eq!(total_live_bytes(&replica), 7);
     assert_eq!(
         replica.readable_bytes("kept", version_pinned_by_lease_1),
@@ -105,17 +108,17 @@ fn pins_end_with_their_lease() {
 #[test]
 fn pins_follow_their_key_in_a_split() {
     let mut parent = Replica::new();
-    parent.count_usage(u32::MAX);
+    parent.backfill_usage(u32::MAX);
     for (sequence, moves_to_child, size) in [(1, false, 7), (4, true, 100)] {
-        let name = find_key_names(1, moves_to_child).remove(0);
-        let version = put_and_delete(&mut parent, sequence, &name, size);
-        let pin = pin_command(&name, version);
-        parent.run(id(1, sequence + 2), pin).unwrap();
+        let key_name = find_key_names(1, moves_to_child).remove(0);
+        let version = put_and_delete(&mut parent, sequence, &key_name, size);
+        let pin = pin_command(&key_name, version);
+        parent.run_command(id(1, sequence + 2), pin).unwrap();
     }
-    let mut child = split(&mut parent, |_| {});
+    let mut child = split_off_child(&mut parent, |_| {});
     for (replica, expected_bytes) in [(&mut parent, 7), (&mut child, 100)] {
         remove_rows_of_other_group(replica);
-        replica.release_all();
+        replica.drain_release_queue();
         assert_eq!(total_live_bytes(replica), expected_bytes);
     }
 }

@@ -6,9 +6,9 @@ use super::*;
 use tenfour_metadata_client::api::index::{IndexRejection, IndexSuccess};
 use tenfour_types::limits::PART_BYTES_MIN;
 
-fn create_upload(replica: &mut Replica, sequence: u64, name: &str) -> UploadId {
+fn create_upload(replica: &mut Replica, sequence: u64, key_name: &str) -> UploadId {
     replica
-        .run(id(1, sequence), create_upload_command(name))
+        .run_command(id(1, sequence), create_upload_command(key_name))
         .unwrap();
     UploadId(id(1, sequence))
 }
@@ -40,7 +40,7 @@ fn replaced_version_is_readable_until_all_read_watermarks_pass_it() {
         .publish_watermark(2, 0, overwrite_log_index)
         .unwrap();
     assert_eq!(replica.readable_bytes("k", id(1, 1)), None);
-    assert_eq!(replica.live_bytes().len(), 1);
+    assert_eq!(replica.live_bytes_per_stripe().len(), 1);
     assert_eq!(
         (
             replica.row_count(Space::ReplacedVersions),
@@ -51,15 +51,15 @@ fn replaced_version_is_readable_until_all_read_watermarks_pass_it() {
 
     // An ended lease does not delay freeing a deleted object's data. Neither does a lease that was
     // granted after the delete.
-    replica.run(id(1, 3), delete_command("k")).unwrap();
+    replica.run_command(id(1, 3), delete_command("k")).unwrap();
     replica
         .publish_watermark(1, 0, replica.applied_index)
         .unwrap();
     assert_eq!(replica.readable_bytes("k", id(1, 2)), Some(7));
-    replica.fence(Fence::LeaseGranted(LeaseId(3)));
-    replica.fence(Fence::LeaseEnded(LeaseId(2)));
+    replica.apply_fence(Fence::LeaseGranted(LeaseId(3)));
+    replica.apply_fence(Fence::LeaseEnded(LeaseId(2)));
     assert_eq!(replica.readable_bytes("k", id(1, 2)), None);
-    assert_eq!(replica.live_bytes(), []);
+    assert_eq!(replica.live_bytes_per_stripe(), []);
 }
 
 #[test]
@@ -83,7 +83,9 @@ fn freeing_data_is_bounded_per_command_and_keeps_up_despite_rare_watermarks() {
     replica
         .apply(&put_envelope(id(1, 1), "huge", huge_size, etag(1)))
         .unwrap();
-    replica.run(id(1, 2), delete_command("huge")).unwrap();
+    replica
+        .run_command(id(1, 2), delete_command("huge"))
+        .unwrap();
     let log_index = replica.applied_index;
     replica.publish_watermark(1, 0, log_index).unwrap();
     replica.publish_watermark(2, 0, log_index).unwrap();
@@ -92,18 +94,21 @@ fn freeing_data_is_bounded_per_command_and_keeps_up_despite_rare_watermarks() {
         None,
         "a version whose data is partly freed should be unreadable"
     );
-    let remaining_stripes = replica.row_count(Space::Stripes);
+    let remaining_stripe_count = replica.row_count(Space::Stripes);
     assert_eq!(
-        remaining_stripes,
+        remaining_stripe_count,
         4000 - 256,
         "one command should free 256 stripes"
     );
     replica.publish_watermark(1, 0, log_index).unwrap();
-    assert_eq!(replica.row_count(Space::Stripes), remaining_stripes - 256);
-    replica.release_all();
+    assert_eq!(
+        replica.row_count(Space::Stripes),
+        remaining_stripe_count - 256
+    );
+    replica.drain_release_queue();
     assert_eq!(
         (
-            replica.live_bytes().len(),
+            replica.live_bytes_per_stripe().len(),
             replica.row_count(Space::ReplacedVersions)
         ),
         (0, 0)
@@ -131,8 +136,8 @@ fn freeing_data_is_bounded_per_command_and_keeps_up_despite_rare_watermarks() {
 #[test]
 fn complete_upload_is_atomic() {
     let mut replica = Replica::new();
-    let upload = create_upload(&mut replica, 1, "k");
-    let part = |number, sequence, bytes| (number, id(1, sequence), bytes);
+    let upload_id = create_upload(&mut replica, 1, "k");
+    let listed_part = |number, sequence, bytes| (number, id(1, sequence), bytes);
     for (sequence, number, bytes) in [
         (2, 1, 12 * MIB),
         (3, 2, PART_BYTES_MIN),
@@ -141,37 +146,46 @@ fn complete_upload_is_atomic() {
         (6, 1, 15 * MIB),
     ] {
         replica
-            .run(
+            .run_command(
                 id(1, sequence),
-                part_command(id(1, sequence), "k", upload, number, bytes),
+                part_command(id(1, sequence), "k", upload_id, number, bytes),
             )
             .unwrap();
     }
     let rejected_cases: [(Vec<_>, IndexRejection); 5] = [
         (
-            vec![part(2, 3, PART_BYTES_MIN), part(1, 6, 15 * MIB)],
+            vec![
+                listed_part(2, 3, PART_BYTES_MIN),
+                listed_part(1, 6, 15 * MIB),
+            ],
             IndexRejection::InvalidPartOrder,
         ),
-        (vec![part(1, 2, 12 * MIB)], IndexRejection::InvalidPart(1)),
-        (vec![part(3, 2, 12 * MIB)], IndexRejection::InvalidPart(3)),
         (
-            vec![part(7, 4, 3), part(9, 5, 8)],
+            vec![listed_part(1, 2, 12 * MIB)],
+            IndexRejection::InvalidPart(1),
+        ),
+        (
+            vec![listed_part(3, 2, 12 * MIB)],
+            IndexRejection::InvalidPart(3),
+        ),
+        (
+            vec![listed_part(7, 4, 3), listed_part(9, 5, 8)],
             IndexRejection::PartTooSmall(7),
         ),
-        (vec![part(7, 4, 4)], IndexRejection::InvalidPart(7)),
+        (vec![listed_part(7, 4, 4)], IndexRejection::InvalidPart(7)),
     ];
-    for (case_index, (parts, error)) in rejected_cases.into_iter().enumerate() {
+    for (case_index, (parts, expected_rejection)) in rejected_cases.into_iter().enumerate() {
         let id = id(1, 10 + case_index as u64);
         assert_eq!(
-            replica.run(id, complete_command(id, "k", upload, &parts)),
-            Err(error)
+            replica.run_command(id, complete_command(id, "k", upload_id, &parts)),
+            Err(expected_rejection)
         );
     }
     assert_eq!(replica.object("k"), None);
     let parts = [
-        part(1, 6, 15 * MIB),
-        part(2, 3, PART_BYTES_MIN),
-        part(7, 4, 3),
+        listed_part(1, 6, 15 * MIB),
+        listed_part(2, 3, PART_BYTES_MIN),
+        listed_part(7, 4, 3),
     ];
     let multipart_etag = ETag {
         parts: Some(3),
@@ -182,34 +196,37 @@ fn complete_upload_is_atomic() {
         etag: multipart_etag,
     });
     assert_eq!(
-        replica.run(id(1, 20), complete_command(id(1, 20), "k", upload, &parts)),
+        replica.run_command(
+            id(1, 20),
+            complete_command(id(1, 20), "k", upload_id, &parts)
+        ),
         completion_reply
     );
     assert_eq!(replica.object("k"), Some((id(1, 20), 20 * MIB + 3)));
     // Repeating CompleteUpload, even with another command id and from another gateway, returns the
     // original reply and changes nothing.
     assert_eq!(
-        replica.run(id(2, 1), complete_command(id(2, 1), "k", upload, &parts)),
+        replica.run_command(id(2, 1), complete_command(id(2, 1), "k", upload_id, &parts)),
         completion_reply
     );
     assert_eq!(
-        replica.run(id(1, 21), part_command(id(1, 21), "k", upload, 1, 5)),
+        replica.run_command(id(1, 21), part_command(id(1, 21), "k", upload_id, 1, 5)),
         Err(IndexRejection::NoSuchUpload)
     );
     let abort_command = IndexCommand::AbortUpload {
         bucket: BUCKET,
         key: key("k"),
-        upload,
+        upload: upload_id,
     };
     assert_eq!(
-        replica.run(id(1, 22), abort_command),
+        replica.run_command(id(1, 22), abort_command),
         Err(IndexRejection::NoSuchUpload)
     );
     // Two parts are freed: the first upload of part 1, which was overwritten, and part 9, which the
     // completion omitted. The other parts stay live.
-    replica.release_all();
+    replica.drain_release_queue();
     let live_bytes: u64 = replica
-        .live_bytes()
+        .live_bytes_per_stripe()
         .iter()
         .map(|(_, bytes)| u64::from(*bytes))
         .sum();
@@ -236,13 +253,13 @@ fn complete_upload_is_atomic() {
     );
     // Repeating CompleteUpload still succeeds after the object is deleted. It fails once the data
     // is freed, because no rows remain.
-    replica.run(id(1, 23), delete_command("k")).unwrap();
+    replica.run_command(id(1, 23), delete_command("k")).unwrap();
     assert_eq!(
-        replica.run(id(2, 2), complete_command(id(2, 2), "k", upload, &parts)),
+        replica.run_command(id(2, 2), complete_command(id(2, 2), "k", upload_id, &parts)),
         completion_reply
     );
-    replica.release_all();
-    assert_eq!(replica.live_bytes(), []);
+    replica.drain_release_queue();
+    assert_eq!(replica.live_bytes_per_stripe(), []);
     assert_eq!(
         (
             replica.row_count(Space::Parts),
@@ -250,18 +267,19 @@ fn complete_upload_is_atomic() {
         ),
         (0, 0)
     );
-    let late_reply = replica.run(id(2, 3), complete_command(id(2, 3), "k", upload, &parts));
+    let late_reply =
+        replica.run_command(id(2, 3), complete_command(id(2, 3), "k", upload_id, &parts));
     assert_eq!(late_reply, Err(IndexRejection::NoSuchUpload));
 }
 
 #[test]
 fn aborted_upload_leaves_no_rows() {
     let mut replica = Replica::new();
-    let upload = create_upload(&mut replica, 1, "k");
+    let upload_id = create_upload(&mut replica, 1, "k");
     for number in 1..=600 {
         let id = id(1, 1 + u64::from(number));
         replica
-            .run(id, part_command(id, "k", upload, number, 5))
+            .run_command(id, part_command(id, "k", upload_id, number, 5))
             .unwrap();
     }
     let IndexResponse::IsEmpty(false) = replica.query(&IndexQuery::IsEmpty { bucket: BUCKET })
@@ -269,12 +287,12 @@ fn aborted_upload_leaves_no_rows() {
         panic!()
     };
     replica
-        .run(
+        .run_command(
             id(1, 700),
             IndexCommand::AbortUpload {
                 bucket: BUCKET,
                 key: key("k"),
-                upload,
+                upload: upload_id,
             },
         )
         .unwrap();
@@ -282,14 +300,17 @@ fn aborted_upload_leaves_no_rows() {
     else {
         panic!()
     };
-    let late_part = part_command(id(1, 701), "k", upload, 1, 5);
+    let late_part = part_command(id(1, 701), "k", upload_id, 1, 5);
     assert_eq!(
-        replica.run(id(1, 701), late_part),
+        replica.run_command(id(1, 701), late_part),
         Err(IndexRejection::NoSuchUpload)
     );
-    replica.release_all();
+    replica.drain_release_queue();
     assert_eq!(
-        (replica.live_bytes().len(), replica.row_count(Space::Parts)),
+        (
+            replica.live_bytes_per_stripe().len(),
+            replica.row_count(Space::Parts)
+        ),
         (0, 0)
     );
 }
@@ -297,22 +318,24 @@ fn aborted_upload_leaves_no_rows() {
 #[test]
 fn partly_released_multipart_object_is_unreadable() {
     let mut replica = Replica::new();
-    let upload = create_upload(&mut replica, 1, "k");
+    let upload_id = create_upload(&mut replica, 1, "k");
     let parts: Vec<_> = (1..=400)
         .map(|number| (number, id(1, 1 + u64::from(number)), PART_BYTES_MIN))
         .collect();
     for &(number, id, bytes) in &parts {
         replica
-            .run(id, part_command(id, "k", upload, number, bytes))
+            .run_command(id, part_command(id, "k", upload_id, number, bytes))
             .unwrap();
     }
     replica
-        .run(
+        .run_command(
             id(1, 500),
-            complete_command(id(1, 500), "k", upload, &parts),
+            complete_command(id(1, 500), "k", upload_id, &parts),
         )
         .unwrap();
-    replica.run(id(1, 501), delete_command("k")).unwrap();
+    replica
+        .run_command(id(1, 501), delete_command("k"))
+        .unwrap();
     // One response holds at most 256 segments, so only that many parts are returned.
     assert_eq!(
         replica.readable_bytes("k", id(1, 500)),
@@ -327,10 +350,10 @@ fn partly_released_multipart_object_is_unreadable() {
         replica.row_count(Space::Parts)
     );
     assert_eq!(replica.readable_bytes("k", id(1, 500)), None);
-    replica.release_all();
+    replica.drain_release_queue();
     assert_eq!(
         (
-            replica.live_bytes().len(),
+            replica.live_bytes_per_stripe().len(),
             replica.row_count(Space::Parts),
             replica.row_count(Space::Uploads)
         ),
@@ -341,9 +364,9 @@ fn partly_released_multipart_object_is_unreadable() {
 #[test]
 fn uploads_and_parts_are_listed_in_pages() {
     let mut replica = Replica::new();
-    let names = ["a", "a", "a/1", "b", "a\0x"];
-    let uploads: Vec<UploadId> = (1..)
-        .zip(names)
+    let key_names = ["a", "a", "a/1", "b", "a\0x"];
+    let upload_ids: Vec<UploadId> = (1..)
+        .zip(key_names)
         .map(|(sequence, name)| create_upload(&mut replica, sequence, name))
         .collect();
     let list_uploads = |prefix: &str, start_after: Option<(&str, Option<UploadId>)>, limit| {
@@ -362,7 +385,7 @@ fn uploads_and_parts_are_listed_in_pages() {
             .map(|view| (view.key, view.upload))
             .collect::<Vec<_>>()
     };
-    let expected_entry = |position: usize| (names[position].to_owned(), uploads[position]);
+    let expected_entry = |position: usize| (key_names[position].to_owned(), upload_ids[position]);
     assert_eq!(
         list_uploads("", None, 100),
         [
@@ -378,7 +401,7 @@ fn uploads_and_parts_are_listed_in_pages() {
         [expected_entry(0), expected_entry(1)]
     );
     assert_eq!(
-        list_uploads("a", Some(("a", Some(uploads[0]))), 2),
+        list_uploads("a", Some(("a", Some(upload_ids[0]))), 2),
         [expected_entry(1), expected_entry(4)]
     );
     assert_eq!(
@@ -391,14 +414,14 @@ fn uploads_and_parts_are_listed_in_pages() {
     for number in 1..=5 {
         let id = id(1, 10 + u64::from(number));
         replica
-            .run(id, part_command(id, "b", uploads[3], number, 5))
+            .run_command(id, part_command(id, "b", upload_ids[3], number, 5))
             .unwrap();
     }
     let list_parts = |start_after, limit| {
         let query = IndexQuery::Parts {
             bucket: BUCKET,
             key: key("b"),
-            upload: uploads[3],
+            upload: upload_ids[3],
             after: start_after,
             limit,
         };
@@ -419,7 +442,7 @@ fn uploads_and_parts_are_listed_in_pages() {
     let wrong_key_query = IndexQuery::Parts {
         bucket: BUCKET,
         key: key("a"),
-        upload: uploads[3],
+        upload: upload_ids[3],
         after: 0,
         limit: 1,
     };
@@ -446,7 +469,7 @@ fn upload_listing_returns_only_storage_class_and_acl_headers() {
         checksum: None,
         created_ms: 5,
     };
-    replica.run(id(1, 1), create_command).unwrap();
+    replica.run_command(id(1, 1), create_command).unwrap();
     let query = IndexQuery::Uploads {
         bucket: BUCKET,
         prefix: String::new(),

@@ -36,11 +36,11 @@ fn repack_candidates(replica: &Replica, rows_per_query: u32) -> Vec<String> {
 
 /// Stores ten 100 KiB objects in one stripe, one per data shard.
 fn put_ten_small_objects(replica: &mut Replica) {
-    for number in 0..10 {
-        let id = id(1, 100 + number);
+    for object_index in 0..10 {
+        let id = id(1, 100 + object_index);
         let (row, extent) = stripe(super::id(1, 100), 0, 10 * SMALL_OBJECT_BYTES);
         let extent = Extent {
-            offset: number as u32 * SMALL_OBJECT_BYTES,
+            offset: object_index as u32 * SMALL_OBJECT_BYTES,
             bytes: SMALL_OBJECT_BYTES,
             ..extent
         };
@@ -50,7 +50,7 @@ fn put_ten_small_objects(replica: &mut Replica) {
             etag(1),
             Body::Extents(vec![extent]),
         );
-        let (key, precondition) = (key(&format!("ten/{number}")), Precondition::None);
+        let (key, precondition) = (key(&format!("ten/{object_index}")), Precondition::None);
         let put = IndexCommand::PutObject {
             bucket: BUCKET,
             key,
@@ -58,7 +58,7 @@ fn put_ten_small_objects(replica: &mut Replica) {
             manifest,
             stripes: vec![row],
         };
-        assert_eq!(replica.run(id, put), Ok(IndexSuccess::Done));
+        assert_eq!(replica.run_command(id, put), Ok(IndexSuccess::Done));
     }
 }
 
@@ -66,7 +66,7 @@ fn put_ten_small_objects(replica: &mut Replica) {
 fn small_objects_spanning_shards_or_in_mostly_dead_stripes_are_repack_candidates() {
     let mut replica = Replica::new();
     put_ten_small_objects(&mut replica);
-    for (sequence, (name, bytes)) in (1..).zip([
+    for (sequence, (key_name, bytes)) in (1..).zip([
         ("alone", SMALL_OBJECT_BYTES),
         ("empty", 0),
         ("large", 300 << 10),
@@ -75,7 +75,7 @@ fn small_objects_spanning_shards_or_in_mostly_dead_stripes_are_repack_candidates
         replica
             .apply(&put_envelope(
                 id(1, sequence),
-                name,
+                key_name,
                 u64::from(bytes),
                 etag(1),
             ))
@@ -88,15 +88,15 @@ fn small_objects_spanning_shards_or_in_mostly_dead_stripes_are_repack_candidates
             "{rows_per_query} rows at a time"
         );
     }
-    for number in 0..6 {
+    for object_index in 0..6 {
         replica
-            .run(
-                id(1, 200 + number),
-                delete_command(&format!("ten/{number}")),
+            .run_command(
+                id(1, 200 + object_index),
+                delete_command(&format!("ten/{object_index}")),
             )
             .unwrap();
     }
-    replica.release_all();
+    replica.drain_release_queue();
     assert_eq!(
         repack_candidates(&replica, 1000),
         ["alone", "ten/6", "ten/7", "ten/8", "ten/9", "tiny"]
@@ -157,7 +157,7 @@ fn noncurrent_versions_are_repack_candidates_unless_they_use_sse_c() {
             stripes,
             new_version,
         };
-        replica.run(id, put).unwrap();
+        replica.run_command(id, put).unwrap();
     }
     assert_eq!(repack_candidates(&replica, 2), ["versions"; 3]);
 }
@@ -173,25 +173,28 @@ fn repack_preserves_object_and_releases_old_extents() {
         repack_command(&replica, id(1, 2), "k"),
         repack_command(&replica, id(2, 3), "k"),
     );
-    assert_eq!(replica.run(id(1, 2), repack), Ok(IndexSuccess::Done));
+    assert_eq!(
+        replica.run_command(id(1, 2), repack),
+        Ok(IndexSuccess::Done)
+    );
     assert_eq!(
         replica.object("k"),
         Some((id(1, 1), small_object_bytes)),
         "a repack should not change the object's version"
     );
     assert_eq!(
-        replica.live_bytes().len(),
+        replica.live_bytes_per_stripe().len(),
         2,
         "the old stripe should be kept for reads in progress"
     );
     assert_eq!(
-        replica.run(id(2, 3), stale_repack),
+        replica.run_command(id(2, 3), stale_repack),
         Err(IndexRejection::PreconditionFailed),
         "a second repack that expects the old extents should fail"
     );
-    replica.release_all();
+    replica.drain_release_queue();
     assert_eq!(
-        replica.live_bytes(),
+        replica.live_bytes_per_stripe(),
         [(
             stripe(id(1, 2), 0, SMALL_OBJECT_BYTES).0.id,
             SMALL_OBJECT_BYTES
@@ -203,14 +206,14 @@ fn repack_preserves_object_and_releases_old_extents() {
         .apply(&put_envelope(id(1, 5), "k", 7, etag(1)))
         .unwrap();
     assert_eq!(
-        replica.run(id(1, 4), repack),
+        replica.run_command(id(1, 4), repack),
         Err(IndexRejection::PreconditionFailed),
         "a repack of an object that has since been overwritten should fail"
     );
-    replica.release_all();
+    replica.drain_release_queue();
     assert_eq!(
         replica
-            .live_bytes()
+            .live_bytes_per_stripe()
             .iter()
             .map(|(_, bytes)| *bytes)
             .collect::<Vec<_>>(),

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use tenfour_metadata_client::api::cluster::{ClusterCommand, ClusterRejection, ClusterSuccess};
 use tenfour_metadata_client::api::index::{DisplacedShard, IndexRejection, IndexSuccess, SlotMove};
 use tenfour_placement::{ClusterMap, DiskState, NodeState};
-use tenfour_types::{DiskId, NodeId, Override, ShardIndex};
+use tenfour_types::{DiskId, NodeId, PlacementOverride, ShardIndex};
 
 /// Creates a cluster of fourteen nodes with one disk each, and its placement groups.
 fn cluster_with_fourteen_nodes() -> GroupZero {
@@ -18,7 +18,7 @@ fn cluster_with_fourteen_nodes() -> GroupZero {
         group_0.register(node, &[node]).unwrap();
     }
     group_0
-        .run(ClusterCommand::BuildGroups { count: Some(16) })
+        .run(ClusterCommand::BuildPlacementGroups { count: Some(16) })
         .unwrap();
     group_0
 }
@@ -27,10 +27,10 @@ fn load_map(group_0: &GroupZero) -> Arc<ClusterMap> {
     cluster_map(&group_0.table).unwrap()
 }
 
-fn replace_disk(group_0: &mut GroupZero, node: u32, disk: u32) -> DiskId {
+fn replace_disk(group_0: &mut GroupZero, node_id: u32, disk_id: u32) -> DiskId {
     let command = ClusterCommand::ReplaceDisk {
-        node: NodeId(node),
-        disk: DiskId(disk),
+        node: NodeId(node_id),
+        disk: DiskId(disk_id),
     };
     match group_0.run(command) {
         Ok(ClusterSuccess::Disk(id)) => id,
@@ -70,26 +70,26 @@ fn lost_disk_is_replaced_in_one_epoch_with_unique_id() {
         Err(ClusterRejection::UnknownOrForeignDisk(DiskId(5))),
         "replacing another node's disk should be rejected"
     );
-    let first_replacement = replace_disk(&mut group_0, 5, 5);
-    assert!(!map_before.disks.contains_key(&first_replacement));
+    let first_replacement_id = replace_disk(&mut group_0, 5, 5);
+    assert!(!map_before.disks.contains_key(&first_replacement_id));
     assert_eq!(
         replace_disk(&mut group_0, 5, 5),
-        first_replacement,
+        first_replacement_id,
         "the same new disk id should be returned until the node registers that disk"
     );
-    let other_replacement = replace_disk(&mut group_0, 6, 6);
-    assert_ne!(other_replacement, first_replacement);
+    let other_replacement_id = replace_disk(&mut group_0, 6, 6);
+    assert_ne!(other_replacement_id, first_replacement_id);
     assert_eq!(
         load_map(&group_0),
         map_before,
         "the map should not change before registration"
     );
 
-    group_0.register(5, &[first_replacement.0]).unwrap();
+    group_0.register(5, &[first_replacement_id.0]).unwrap();
     let map_after = load_map(&group_0);
     assert_eq!(map_after.epoch, Epoch(map_before.epoch.0 + 1));
     assert_eq!(map_after.disks[&DiskId(5)].state, DiskState::Poisoned);
-    let slots = moving_slots(&map_after, first_replacement);
+    let slots = moving_slots(&map_after, first_replacement_id);
     assert_eq!(slots.len(), 16, "one slot per placement group should move");
     assert_eq!(
         tenfour_placement::diff(&map_before.groups, &map_after.groups).len(),
@@ -106,38 +106,41 @@ fn lost_disk_is_replaced_in_one_epoch_with_unique_id() {
 
     // The replacement disk is lost too. The request to replace it still names disk 5, the id that
     // the node was originally configured with.
-    let second_replacement = replace_disk(&mut group_0, 5, 5);
-    assert!(second_replacement != first_replacement && second_replacement != other_replacement);
-    assert_eq!(
-        replace_disk(&mut group_0, 5, first_replacement.0),
-        second_replacement
+    let second_replacement_id = replace_disk(&mut group_0, 5, 5);
+    assert!(
+        second_replacement_id != first_replacement_id
+            && second_replacement_id != other_replacement_id
     );
-    group_0.register(5, &[second_replacement.0]).unwrap();
+    assert_eq!(
+        replace_disk(&mut group_0, 5, first_replacement_id.0),
+        second_replacement_id
+    );
+    group_0.register(5, &[second_replacement_id.0]).unwrap();
     let map = load_map(&group_0);
-    assert_eq!(map.disks[&first_replacement].state, DiskState::Poisoned);
+    assert_eq!(map.disks[&first_replacement_id].state, DiskState::Poisoned);
     assert_eq!(
         map.groups[0]
             .slots
             .iter()
-            .filter(|slot| slot.disk == second_replacement)
+            .filter(|slot| slot.disk == second_replacement_id)
             .count(),
         1
     );
     let slot = map.groups[0]
         .slots
         .iter()
-        .find(|slot| slot.disk == second_replacement)
+        .find(|slot| slot.disk == second_replacement_id)
         .unwrap();
-    assert_eq!(slot.sources, [first_replacement, DiskId(5)]);
+    assert_eq!(slot.sources, [first_replacement_id, DiskId(5)]);
 }
 
 #[test]
 fn repair_report_is_ignored_if_its_epoch_predates_the_slots_last_move() {
     let mut group_0 = cluster_with_fourteen_nodes();
-    let replacement = replace_disk(&mut group_0, 5, 5);
-    group_0.register(5, &[replacement.0]).unwrap();
+    let replacement_disk_id = replace_disk(&mut group_0, 5, 5);
+    group_0.register(5, &[replacement_disk_id.0]).unwrap();
     let map_after_move = load_map(&group_0);
-    let slots = moving_slots(&map_after_move, replacement);
+    let slots = moving_slots(&map_after_move, replacement_disk_id);
     let repair_report =
         |epoch, disk, slots: &[(PlacementGroupId, ShardIndex)]| ClusterCommand::SlotsRepaired {
             disk,
@@ -146,11 +149,11 @@ fn repair_report_is_ignored_if_its_epoch_predates_the_slots_last_move() {
         };
     let earlier_epoch = Epoch(map_after_move.epoch.0 - 1);
     for ignored_report in [
-        repair_report(earlier_epoch, replacement, &slots),
+        repair_report(earlier_epoch, replacement_disk_id, &slots),
         repair_report(map_after_move.epoch, DiskId(6), &slots),
         repair_report(
             map_after_move.epoch,
-            replacement,
+            replacement_disk_id,
             &[(PlacementGroupId(99), ShardIndex::new(0).unwrap())],
         ),
     ] {
@@ -159,56 +162,63 @@ fn repair_report_is_ignored_if_its_epoch_predates_the_slots_last_move() {
             Ok(ClusterSuccess::Epoch(map_after_move.epoch))
         );
     }
-    let set_state = |node, state| ClusterCommand::SetNodeState {
+    let set_state_command = |node, state| ClusterCommand::SetNodeState {
         node: NodeId(node),
         state,
     };
-    group_0.run(set_state(9, NodeState::Down)).unwrap();
+    group_0.run(set_state_command(9, NodeState::Down)).unwrap();
     group_0
         .run(repair_report(
             map_after_move.epoch,
-            replacement,
+            replacement_disk_id,
             &slots[..10],
         ))
         .unwrap();
-    assert_eq!(moving_slots(&load_map(&group_0), replacement), slots[10..]);
+    assert_eq!(
+        moving_slots(&load_map(&group_0), replacement_disk_id),
+        slots[10..]
+    );
 
     // The slots move off the node and back, so a repair report from the earlier epoch is now
     // ignored.
-    group_0.run(set_state(5, NodeState::Out)).unwrap();
-    group_0.run(set_state(5, NodeState::Up)).unwrap();
+    group_0.run(set_state_command(5, NodeState::Out)).unwrap();
+    group_0.run(set_state_command(5, NodeState::Up)).unwrap();
     let map_after_return = load_map(&group_0);
-    let unrepaired_slots = moving_slots(&map_after_return, replacement);
+    let unrepaired_slots = moving_slots(&map_after_return, replacement_disk_id);
     assert!(!unrepaired_slots.is_empty());
     group_0
-        .run(repair_report(map_after_move.epoch, replacement, &slots))
+        .run(repair_report(
+            map_after_move.epoch,
+            replacement_disk_id,
+            &slots,
+        ))
         .unwrap();
     assert_eq!(
-        moving_slots(&load_map(&group_0), replacement),
+        moving_slots(&load_map(&group_0), replacement_disk_id),
         unrepaired_slots
     );
     group_0
         .run(repair_report(
             map_after_return.epoch,
-            replacement,
+            replacement_disk_id,
             &unrepaired_slots,
         ))
         .unwrap();
-    assert_eq!(moving_slots(&load_map(&group_0), replacement), []);
+    assert_eq!(moving_slots(&load_map(&group_0), replacement_disk_id), []);
 }
 
 #[test]
 fn marking_slots_repaired_creates_epoch_without_moves() {
     let mut group_0 = cluster_with_fourteen_nodes();
     let mut replica = empty_replica(GROUP);
-    let replacement = replace_disk(&mut group_0, 5, 5);
-    group_0.register(5, &[replacement.0]).unwrap();
+    let replacement_disk_id = replace_disk(&mut group_0, 5, 5);
+    group_0.register(5, &[replacement_disk_id.0]).unwrap();
     let map_after_move = load_map(&group_0);
     group_0.deliver_pending_fences(GROUP, &mut replica);
-    let slots = moving_slots(&map_after_move, replacement);
+    let slots = moving_slots(&map_after_move, replacement_disk_id);
     group_0
         .run(ClusterCommand::SlotsRepaired {
-            disk: replacement,
+            disk: replacement_disk_id,
             epoch: map_after_move.epoch,
             slots,
         })
@@ -228,16 +238,16 @@ fn replica_with_overrides() -> Replica {
     let mut replica = Replica::new();
     let shard_index = |index| ShardIndex::new(index).unwrap();
     let moves = vec![SlotMove {
-        group: PlacementGroupId(0),
+        placement_group: PlacementGroupId(0),
         index: shard_index(4),
         from: DiskId(40),
-        to: DiskId(41),
+        destination_disk: DiskId(41),
     }];
-    replica.fence(Fence::Moves {
+    replica.apply_fence(Fence::Moves {
         epoch: Epoch(5),
         moves,
     });
-    replica.fence(Fence::Epoch(Epoch(5)));
+    replica.apply_fence(Fence::Epoch(Epoch(5)));
     for sequence in 1..=3 {
         let mut command = put_command(
             id(1, sequence),
@@ -250,14 +260,14 @@ fn replica_with_overrides() -> Replica {
             stripes[0].epoch = Epoch(5);
             if sequence < 3 {
                 stripes[0].overrides = [(3, 77), (4, 78)]
-                    .map(|(index, disk)| Override {
+                    .map(|(index, disk)| PlacementOverride {
                         index: shard_index(index),
                         disk: DiskId(disk),
                     })
                     .to_vec();
             }
         }
-        replica.run(id(1, sequence), command).unwrap();
+        replica.run_command(id(1, sequence), command).unwrap();
     }
     replica
 }
@@ -292,7 +302,7 @@ fn stripes_with_overrides(
                 row.id,
                 row.overrides
                     .iter()
-                    .map(|entry| entry.index.get())
+                    .map(|shard_override| shard_override.index.get())
                     .collect(),
             )
         })
@@ -324,7 +334,7 @@ fn override_is_cleared_only_if_override_and_slot_are_unchanged() {
         stripes_with_overrides(&replica, Some(stripe_id(1)), 9),
         initial_overrides[1..]
     );
-    let mut send = |command| replica.run(id(0, 0), command);
+    let mut send = |command| replica.run_command(id(0, 0), command);
     // The next two commands clear nothing. Each entry is (PUT sequence number, shard index, disk
     // id). In order, the entries have: a disk other than the override's, an unknown stripe, a
     // stripe without overrides, and a slot that has moved since the command's epoch.
@@ -348,7 +358,7 @@ fn override_is_cleared_only_if_override_and_slot_are_unchanged() {
     );
     assert_eq!(stripes_with_overrides(&replica, None, 9), initial_overrides);
 
-    let mut send = |command| replica.run(id(0, 0), command);
+    let mut send = |command| replica.run_command(id(0, 0), command);
     assert_eq!(
         send(clear_overrides_command(5, &[(1, 3, 77), (2, 4, 78)])),
         Ok(IndexSuccess::Done)
@@ -363,7 +373,7 @@ fn override_is_cleared_only_if_override_and_slot_are_unchanged() {
         [(stripe_id(1), vec![4]), (stripe_id(2), vec![3])]
     );
     replica
-        .run(id(0, 0), clear_overrides_command(4, &[(2, 3, 77)]))
+        .run_command(id(0, 0), clear_overrides_command(4, &[(2, 3, 77)]))
         .unwrap();
     assert_eq!(
         stripes_with_overrides(&replica, None, 9),
@@ -375,9 +385,9 @@ fn override_is_cleared_only_if_override_and_slot_are_unchanged() {
 #[test]
 fn override_is_pointed_at_new_disk_unless_it_changed_meanwhile() {
     let mut replica = replica_with_overrides();
-    replica.fence(Fence::DisksClosed(vec![DiskId(60)]));
+    replica.apply_fence(Fence::DisksClosed(vec![DiskId(60)]));
     let relocate_command = |shards: &[(u64, usize, u32, u32)]| {
-        let relocation = |&(sequence, index, disk, new_disk): &(u64, usize, u32, u32)| {
+        let to_relocation = |&(sequence, index, disk, new_disk): &(u64, usize, u32, u32)| {
             let index = ShardIndex::new(index).unwrap();
             (
                 DisplacedShard {
@@ -389,7 +399,7 @@ fn override_is_pointed_at_new_disk_unless_it_changed_meanwhile() {
             )
         };
         IndexCommand::SpreadShards {
-            shards: shards.iter().map(relocation).collect(),
+            shards: shards.iter().map(to_relocation).collect(),
         }
     };
     // None of these entries changes anything. Each is (PUT sequence number, shard index, old disk,
@@ -402,12 +412,12 @@ fn override_is_pointed_at_new_disk_unless_it_changed_meanwhile() {
         (1, 3, 77, 60),
     ]);
     assert_eq!(
-        replica.run(id(0, 0), ineffective_command),
+        replica.run_command(id(0, 0), ineffective_command),
         Ok(IndexSuccess::Done)
     );
     for _ in 0..2 {
         assert_eq!(
-            replica.run(id(0, 0), relocate_command(&[(1, 3, 77, 50)])),
+            replica.run_command(id(0, 0), relocate_command(&[(1, 3, 77, 50)])),
             Ok(IndexSuccess::Done),
             "the command should be idempotent"
         );
@@ -424,7 +434,12 @@ fn override_is_pointed_at_new_disk_unless_it_changed_meanwhile() {
     };
     let override_disks_per_stripe: Vec<Vec<u32>> = rows
         .iter()
-        .map(|row| row.overrides.iter().map(|entry| entry.disk.0).collect())
+        .map(|row| {
+            row.overrides
+                .iter()
+                .map(|shard_override| shard_override.disk.0)
+                .collect()
+        })
         .collect();
     assert_eq!(override_disks_per_stripe, [[50, 78], [77, 78]]);
 }
@@ -432,8 +447,10 @@ fn override_is_pointed_at_new_disk_unless_it_changed_meanwhile() {
 #[test]
 fn released_stripe_is_no_longer_listed_as_having_overrides() {
     let mut replica = replica_with_overrides();
-    replica.run(id(1, 10), delete_command("k1")).unwrap();
-    replica.release_all();
+    replica
+        .run_command(id(1, 10), delete_command("k1"))
+        .unwrap();
+    replica.drain_release_queue();
     assert_eq!(
         stripes_with_overrides(&replica, None, 9),
         [(stripe_id(2), vec![3, 4])]

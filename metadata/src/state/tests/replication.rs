@@ -3,11 +3,11 @@
 //! "Replica" has two meanings here. The `Replica` type is a Raft replica of a metadata group.
 //! Elsewhere, as in S3, a replica is the copy of an object version in the destination bucket.
 
-use super::splits::{find_key_names, remove_rows_of_other_group, split};
+use super::splits::{find_key_names, remove_rows_of_other_group, split_off_child};
 use super::{BUCKET, GROUP, Replica, etag, id, key, manifest, stripes};
 use tenfour_metadata_client::api::Envelope;
 use tenfour_metadata_client::api::index::replication::{
-    Attempt, BacklogView, ExistingVersionScan, Filter, QueueChange, ReplicationStatus, Task,
+    Attempt, BacklogView, ExistingVersionScan, QueueChange, ReplicationStatus, RuleFilter, Task,
     TaskChange, TaskState, TaskView,
 };
 use tenfour_metadata_client::api::index::{
@@ -33,37 +33,41 @@ fn new_version() -> NewVersion {
     }
 }
 
-fn put(replica: &mut Replica, name: &str, status: Option<ReplicationStatus>) -> VersionId {
-    let id = next_command_id(replica);
-    let (stripes, extents) = stripes(id, 10);
-    let mut manifest = manifest(id, 10, etag(1), Body::Extents(extents));
+fn put_version_with_status(
+    replica: &mut Replica,
+    key_name: &str,
+    status: Option<ReplicationStatus>,
+) -> VersionId {
+    let command_id = next_command_id(replica);
+    let (stripes, extents) = stripes(command_id, 10);
+    let mut manifest = manifest(command_id, 10, etag(1), Body::Extents(extents));
     if let Some(status) = status {
         status.write_to(&mut manifest.headers);
     }
     let command = IndexCommand::PutVersion {
         bucket: BUCKET,
-        key: key(name),
+        key: key(key_name),
         precondition: Precondition::None,
         manifest,
         stripes,
         new_version: new_version(),
     };
-    match replica.run(id, command) {
-        Ok(IndexSuccess::Version(version)) => version,
+    match replica.run_command(command_id, command) {
+        Ok(IndexSuccess::Version(version_id)) => version_id,
         other => panic!("{other:?}"),
     }
 }
 
-fn delete(
+fn delete_version(
     replica: &mut Replica,
-    name: &str,
-    version: VersionId,
+    key_name: &str,
+    version_id: VersionId,
     is_lifecycle_expiry: bool,
 ) -> IndexReply {
     let command = IndexCommand::DeleteVersion {
         bucket: BUCKET,
-        key: key(name),
-        version: Some(VersionRef::Id(version)),
+        key: key(key_name),
+        version: Some(VersionRef::Id(version_id)),
         conditions: DeleteConditions {
             is_noncurrent: is_lifecycle_expiry,
             ..DeleteConditions::default()
@@ -72,23 +76,25 @@ fn delete(
         deleted_ms: 0,
         bypass_governance: false,
     };
-    replica.run(next_command_id(replica), command)
+    replica.run_command(next_command_id(replica), command)
 }
 
-fn set_legal_hold(replica: &mut Replica, name: &str) {
+fn set_legal_hold(replica: &mut Replica, key_name: &str) {
     let command = IndexCommand::ChangeAttributes {
         bucket: BUCKET,
-        key: key(name),
+        key: key(key_name),
         version: None,
         change: AttributeChange::LegalHold(true),
         notification: None,
     };
-    replica.run(next_command_id(replica), command).unwrap();
+    replica
+        .run_command(next_command_id(replica), command)
+        .unwrap();
 }
 
 fn change_queue(replica: &mut Replica, change: QueueChange) -> IndexReply {
     let bucket = BUCKET;
-    replica.run(
+    replica.run_command(
         id(0, 0),
         IndexCommand::ChangeReplicationQueue { bucket, change },
     )
@@ -103,41 +109,41 @@ fn change_task(replica: &mut Replica, task: &Task, change: TaskChange) -> IndexR
     change_queue(replica, change)
 }
 
-fn complete_task(replica: &mut Replica, task: &Task, remote_version_id: &str) {
+fn complete_task(replica: &mut Replica, task: &Task, destination_version_id: &str) {
     let change = TaskChange::Complete {
         revision: task.revision,
-        replica_id: Some(remote_version_id.to_owned()),
+        destination_version_id: Some(destination_version_id.to_owned()),
         now_ms: 1000,
     };
     change_task(replica, task, change).unwrap();
 }
 
 fn list_tasks(replica: &Replica, state: TaskState) -> Vec<TaskView> {
-    let (mut views, mut after) = (Vec::new(), None);
+    let (mut task_views, mut cursor) = (Vec::new(), None);
     loop {
         let bucket = BUCKET;
         let query = IndexQuery::ReplicationTasks {
             bucket,
             state,
-            after,
+            after: cursor,
         };
         let IndexResponse::ReplicationTasks(page) = replica.query(&query) else {
             panic!("unexpected response type")
         };
-        views.extend(page.tasks);
-        after = page.next;
-        if after.is_none() {
-            return views;
+        task_views.extend(page.tasks);
+        cursor = page.next;
+        if cursor.is_none() {
+            return task_views;
         }
     }
 }
 
 fn pending_tasks(replica: &Replica) -> Vec<Task> {
-    let views = list_tasks(replica, TaskState::Pending);
-    views.into_iter().map(|view| view.task).collect()
+    let task_views = list_tasks(replica, TaskState::Pending);
+    task_views.into_iter().map(|view| view.task).collect()
 }
 
-fn backlog(replica: &Replica) -> Option<BacklogView> {
+fn query_backlog(replica: &Replica) -> Option<BacklogView> {
     match replica.query(&IndexQuery::ReplicationBacklogs { after: None }) {
         IndexResponse::ReplicationBacklogs(mut views) => views.pop(),
         other => panic!("{other:?}"),
@@ -146,20 +152,20 @@ fn backlog(replica: &Replica) -> Option<BacklogView> {
 
 /// Returns the numbers of pending and of failed versions.
 fn pending_and_failed_counts(replica: &Replica) -> (u64, u64) {
-    let backlog = backlog(replica).unwrap().backlog;
-    (backlog.pending.versions, backlog.failed.versions)
+    let backlog = query_backlog(replica).unwrap().backlog;
+    (backlog.pending.version_count, backlog.failed.version_count)
 }
 
-fn replication_status(replica: &Replica, name: &str) -> Option<ReplicationStatus> {
+fn replication_status(replica: &Replica, key_name: &str) -> Option<ReplicationStatus> {
     let query = IndexQuery::Version {
         bucket: BUCKET,
-        key: key(name),
+        key: key(key_name),
         version: None,
         range: None,
         part: None,
     };
     let IndexResponse::Object(Some(view)) = replica.query(&query) else {
-        panic!("{name} is missing")
+        panic!("{key_name} is missing")
     };
     ReplicationStatus::from_headers(&view.manifest.headers)
 }
@@ -167,29 +173,32 @@ fn replication_status(replica: &Replica, name: &str) -> Option<ReplicationStatus
 #[test]
 fn versions_that_are_not_pending_create_no_replication_backlog() {
     let mut replica = Replica::new();
-    put(&mut replica, "plain", None);
-    put(&mut replica, "copy", Some(ReplicationStatus::Replica));
+    put_version_with_status(&mut replica, "plain", None);
+    put_version_with_status(&mut replica, "copy", Some(ReplicationStatus::Replica));
     set_legal_hold(&mut replica, "plain");
     set_legal_hold(&mut replica, "copy");
-    assert_eq!(backlog(&replica), None);
+    assert_eq!(query_backlog(&replica), None);
 }
 
 #[test]
 fn attribute_change_during_replication_keeps_the_version_pending() {
     let mut replica = Replica::new();
-    put(&mut replica, "a", Some(Pending));
+    put_version_with_status(&mut replica, "a", Some(Pending));
     let first_task = pending_tasks(&replica).remove(0);
     set_legal_hold(&mut replica, "a");
     complete_task(&mut replica, &first_task, "remote-1");
     assert_eq!(replication_status(&replica, "a"), Some(Pending));
     assert_eq!(
-        backlog(&replica).unwrap().oldest_pending_ms,
-        Some(first_task.since_ms)
+        query_backlog(&replica).unwrap().oldest_pending_ms,
+        Some(first_task.pending_since_ms)
     );
 
-    let view = list_tasks(&replica, TaskState::Pending).remove(0);
-    assert_eq!(view.replica_id.as_deref(), Some("remote-1"));
-    complete_task(&mut replica, &view.task, "remote-1");
+    let task_view = list_tasks(&replica, TaskState::Pending).remove(0);
+    assert_eq!(
+        task_view.destination_version_id.as_deref(),
+        Some("remote-1")
+    );
+    complete_task(&mut replica, &task_view.task, "remote-1");
     assert_eq!(
         (
             replication_status(&replica, "a"),
@@ -210,7 +219,7 @@ fn attribute_change_during_replication_keeps_the_version_pending() {
 #[test]
 fn failed_version_is_counted_until_it_is_retried_or_deleted() {
     let mut replica = Replica::new();
-    let version = put(&mut replica, "a", Some(Pending));
+    let version_id = put_version_with_status(&mut replica, "a", Some(Pending));
     let task = pending_tasks(&replica).remove(0);
     let failure = TaskChange::Fail {
         revision: task.revision,
@@ -238,7 +247,7 @@ fn failed_version_is_counted_until_it_is_retried_or_deleted() {
         ),
         (Some(Pending), (1, 0))
     );
-    delete(&mut replica, "a", version, false).unwrap();
+    delete_version(&mut replica, "a", version_id, false).unwrap();
     assert_eq!(
         (pending_and_failed_counts(&replica), pending_tasks(&replica)),
         ((0, 0), Vec::new())
@@ -246,26 +255,31 @@ fn failed_version_is_counted_until_it_is_retried_or_deleted() {
 }
 
 #[test]
-fn task_includes_remote_id_of_newest_replicated_version_if_that_is_newer() {
+fn task_includes_destination_id_of_newer_replicated_version() {
     let mut replica = Replica::new();
     for _ in 0..3 {
-        put(&mut replica, "a", Some(Pending));
+        put_version_with_status(&mut replica, "a", Some(Pending));
     }
     let initial_tasks = pending_tasks(&replica);
-    for (task, remote_version_id) in initial_tasks.iter().zip(["oldest", "middle", "newest"]) {
+    for (task, destination_version_id) in initial_tasks.iter().zip(["oldest", "middle", "newest"]) {
         // Completing a task twice queues the version again, because the second completion finds no
         // pending task at its revision.
         for _ in 0..2 {
-            complete_task(&mut replica, task, remote_version_id);
+            complete_task(&mut replica, task, destination_version_id);
         }
     }
-    let views = list_tasks(&replica, TaskState::Pending);
-    let own_and_newer_remote_ids: Vec<_> = views
+    let task_views = list_tasks(&replica, TaskState::Pending);
+    let own_and_newer_ids: Vec<_> = task_views
         .iter()
-        .map(|view| (view.replica_id.as_deref(), view.newer_replica_id.as_deref()))
+        .map(|view| {
+            (
+                view.destination_version_id.as_deref(),
+                view.newer_destination_version_id.as_deref(),
+            )
+        })
         .collect();
     assert_eq!(
-        own_and_newer_remote_ids,
+        own_and_newer_ids,
         [
             (Some("oldest"), Some("newest")),
             (Some("middle"), Some("newest")),
@@ -277,8 +291,8 @@ fn task_includes_remote_id_of_newest_replicated_version_if_that_is_newer() {
 #[test]
 fn cancel_is_ignored_if_task_revision_is_stale() {
     let mut replica = Replica::new();
-    put(&mut replica, "a", Some(Pending));
-    let cancel = |replica: &mut Replica, task: &Task| {
+    put_version_with_status(&mut replica, "a", Some(Pending));
+    let cancel_and_get_state = |replica: &mut Replica, task: &Task| {
         let revision = task.revision;
         change_task(replica, task, TaskChange::Cancel { revision }).unwrap();
         (
@@ -289,31 +303,32 @@ fn cancel_is_ignored_if_task_revision_is_stale() {
     let outdated_task = pending_tasks(&replica).remove(0);
     set_legal_hold(&mut replica, "a");
     assert_eq!(
-        cancel(&mut replica, &outdated_task),
+        cancel_and_get_state(&mut replica, &outdated_task),
         (Some(Pending), (1, 0))
     );
     let task = pending_tasks(&replica).remove(0);
-    assert_eq!(cancel(&mut replica, &task), (None, (0, 0)));
+    assert_eq!(cancel_and_get_state(&mut replica, &task), (None, (0, 0)));
 }
 
 #[test]
 fn only_one_of_two_gateways_claims_a_task() {
     let mut replica = Replica::new();
-    put(&mut replica, "a", Some(Pending));
+    put_version_with_status(&mut replica, "a", Some(Pending));
     let task = pending_tasks(&replica).remove(0);
-    let claim = |holder| TaskChange::Claim {
+    let claim = |holder_lease_id| TaskChange::Claim {
         revision: Some(task.revision),
         expected: None,
         attempt: Attempt {
-            holder: LeaseId(holder),
+            holder_lease: LeaseId(holder_lease_id),
             expires_ms: 5,
-            previous_id: None,
+            previous_destination_version_id: None,
             upload_id: None,
         },
     };
-    let replies = [1, 2, 1].map(|holder| change_task(&mut replica, &task, claim(holder)).err());
+    let rejections = [1, 2, 1]
+        .map(|holder_lease_id| change_task(&mut replica, &task, claim(holder_lease_id)).err());
     assert_eq!(
-        replies,
+        rejections,
         [None, Some(IndexRejection::PreconditionFailed), None]
     );
 }
@@ -321,34 +336,35 @@ fn only_one_of_two_gateways_claims_a_task() {
 #[test]
 fn lifecycle_expiry_is_rejected_while_replication_is_pending() {
     let mut replica = Replica::new();
-    let old_version = put(&mut replica, "a", Some(Pending));
-    put(&mut replica, "a", Some(Pending));
-    let expire = |replica: &mut Replica| delete(replica, "a", old_version, true).err();
+    let noncurrent_version_id = put_version_with_status(&mut replica, "a", Some(Pending));
+    put_version_with_status(&mut replica, "a", Some(Pending));
+    let try_expire =
+        |replica: &mut Replica| delete_version(replica, "a", noncurrent_version_id, true).err();
     assert_eq!(
-        expire(&mut replica),
+        try_expire(&mut replica),
         Some(IndexRejection::PreconditionFailed)
     );
     let task = pending_tasks(&replica).remove(0);
     complete_task(&mut replica, &task, "remote-1");
-    assert_eq!(expire(&mut replica), None);
+    assert_eq!(try_expire(&mut replica), None);
 }
 
 #[test]
 fn scan_queues_matching_versions_and_lists_a_keys_oldest_first() {
     let mut replica = Replica::new();
     for number in 0..600 {
-        put(&mut replica, &format!("in/{number:03}"), None);
+        put_version_with_status(&mut replica, &format!("in/{number:03}"), None);
     }
-    put(&mut replica, "in/copy", Some(ReplicationStatus::Replica));
-    put(&mut replica, "out", None);
-    let older_version = put(&mut replica, "in/twice", None);
-    let newer_version = put(&mut replica, "in/twice", Some(Pending));
-    let filter = Filter {
+    put_version_with_status(&mut replica, "in/copy", Some(ReplicationStatus::Replica));
+    put_version_with_status(&mut replica, "out", None);
+    let older_version_id = put_version_with_status(&mut replica, "in/twice", None);
+    let newer_version_id = put_version_with_status(&mut replica, "in/twice", Some(Pending));
+    let filter = RuleFilter {
         prefix: "in/".into(),
         includes_existing: true,
-        ..Filter::default()
+        ..RuleFilter::default()
     };
-    let scan = QueueChange::Scan {
+    let scan_change = QueueChange::Scan {
         scan: ExistingVersionScan {
             id: 7,
             filters: vec![filter],
@@ -356,32 +372,38 @@ fn scan_queues_matching_versions_and_lists_a_keys_oldest_first() {
         },
         now_ms: 5000,
     };
-    change_queue(&mut replica, scan.clone()).unwrap();
-    assert!(backlog(&replica).unwrap().backlog.scan_cursor.is_some());
-    change_queue(&mut replica, scan).unwrap();
-    assert_eq!(backlog(&replica).unwrap().backlog.scan_cursor, None);
+    change_queue(&mut replica, scan_change.clone()).unwrap();
+    assert!(
+        query_backlog(&replica)
+            .unwrap()
+            .backlog
+            .scan_cursor
+            .is_some()
+    );
+    change_queue(&mut replica, scan_change).unwrap();
+    assert_eq!(query_backlog(&replica).unwrap().backlog.scan_cursor, None);
     assert_eq!(pending_and_failed_counts(&replica), (602, 0));
 
     // The newer version was queued first, but the older one is listed first.
     let first_task = pending_tasks(&replica).remove(0);
-    assert_eq!(first_task.version, older_version);
+    assert_eq!(first_task.version, older_version_id);
     complete_task(&mut replica, &first_task, "remote-1");
-    assert_eq!(pending_tasks(&replica)[0].version, newer_version);
+    assert_eq!(pending_tasks(&replica)[0].version, newer_version_id);
 }
 
 #[test]
-fn replica_in_a_replicated_bucket_is_queued_by_a_change_or_a_resync() {
+fn received_version_in_replicated_bucket_is_queued_by_change_or_rescan() {
     let mut replica = Replica::new();
     for name in ["changed", "unchanged"] {
-        put(&mut replica, name, Some(ReplicationStatus::Replica));
+        put_version_with_status(&mut replica, name, Some(ReplicationStatus::Replica));
     }
-    let run_scan = |replica: &mut Replica, id, includes_replicas| {
-        let filter = Filter {
+    let run_scan = |replica: &mut Replica, scan_id, includes_replicas| {
+        let filter = RuleFilter {
             includes_existing: true,
-            ..Filter::default()
+            ..RuleFilter::default()
         };
         let scan = ExistingVersionScan {
-            id,
+            id: scan_id,
             filters: vec![filter],
             includes_replicas,
         };
@@ -397,8 +419,8 @@ fn replica_in_a_replicated_bucket_is_queued_by_a_change_or_a_resync() {
 #[test]
 fn discarding_the_queue_is_rejected_if_config_version_is_stale() {
     let mut replica = Replica::new();
-    put(&mut replica, "a", Some(Pending));
-    replica.fence(Fence::Config(ConfigVersion(2)));
+    put_version_with_status(&mut replica, "a", Some(Pending));
+    replica.apply_fence(Fence::Config(ConfigVersion(2)));
     let mut discard = |config_version| {
         let (bucket, change) = (BUCKET, QueueChange::Discard);
         replica.apply(&Envelope {
@@ -413,7 +435,7 @@ fn discarding_the_queue_is_rejected_if_config_version_is_stale() {
     ));
     discard(2).unwrap();
     assert_eq!(
-        (replication_status(&replica, "a"), backlog(&replica)),
+        (replication_status(&replica, "a"), query_backlog(&replica)),
         (None, None)
     );
 }
@@ -421,26 +443,26 @@ fn discarding_the_queue_is_rejected_if_config_version_is_stale() {
 #[test]
 fn split_leaves_each_task_in_the_group_of_its_key() {
     let mut parent = Replica::new();
-    parent.fence(Fence::KeySlotOwners(vec![GROUP; usize::from(KEY_SLOTS)]));
+    parent.apply_fence(Fence::KeySlotOwners(vec![GROUP; usize::from(KEY_SLOTS)]));
     parent
-        .run(id(0, 0), IndexCommand::BuildStripeIndex { limit: 9 })
+        .run_command(id(0, 0), IndexCommand::BuildStripeIndex { limit: 9 })
         .unwrap();
-    parent.count_usage(u32::MAX);
+    parent.backfill_usage(u32::MAX);
     let (parent_keys, child_keys) = (find_key_names(5, false), find_key_names(7, true));
-    for name in parent_keys.iter().chain(&child_keys) {
-        put(&mut parent, name, Some(Pending));
+    for key_name in parent_keys.iter().chain(&child_keys) {
+        put_version_with_status(&mut parent, key_name, Some(Pending));
     }
     let add_delete_marker_command = IndexCommand::AddReplicatedMarker {
         bucket: BUCKET,
         key: key(&child_keys[0]),
         conditions: DeleteConditions::default(),
-        marker: new_version(),
+        marker_params: new_version(),
         deleted_ms: 900,
     };
     parent
-        .run(next_command_id(&parent), add_delete_marker_command)
+        .run_command(next_command_id(&parent), add_delete_marker_command)
         .unwrap();
-    let mut child = split(&mut parent, |_| {});
+    let mut child = split_off_child(&mut parent, |_| {});
     for (replica, task_count) in [(&mut parent, 5), (&mut child, 8)] {
         assert_eq!(pending_tasks(replica).len(), task_count);
         remove_rows_of_other_group(replica);

@@ -5,35 +5,35 @@ use crate::state::is_stripe_index_consistent;
 use std::cell::Cell;
 use std::collections::BTreeSet;
 use tenfour_metadata_client::api::index::{DisplacedShard, StripePage, StripeSelector};
-use tenfour_types::{DiskId, Override, ShardIndex};
+use tenfour_types::{DiskId, PlacementOverride, ShardIndex};
 
 const PLACEMENT_GROUP_COUNT: u64 = 16;
 
-fn shard(index: usize) -> ShardIndex {
+fn shard_index(index: usize) -> ShardIndex {
     ShardIndex::new(index).unwrap()
 }
 
 /// Stores a one-stripe object, in the placement group that `sequence` selects. Every fifth object
 /// has a shard on a disk other than its assigned one (an override).
-fn put(replica: &mut Replica, sequence: u64) {
-    let name = format!("k{sequence}");
-    let mut command = put_command(id(1, sequence), &name, 5, etag(1), Precondition::None);
+fn put_one_stripe_object(replica: &mut Replica, sequence: u64) {
+    let key_name = format!("k{sequence}");
+    let mut command = put_command(id(1, sequence), &key_name, 5, etag(1), Precondition::None);
     if let IndexCommand::PutObject { stripes, .. } = &mut command {
         stripes[0].group = PlacementGroupId((sequence % PLACEMENT_GROUP_COUNT) as u32);
         if sequence.is_multiple_of(5) {
             let index = sequence as usize % 14;
-            stripes[0].overrides = vec![Override {
-                index: shard(index),
+            stripes[0].overrides = vec![PlacementOverride {
+                index: shard_index(index),
                 disk: DiskId(index as u32 % 3),
             }];
         }
     }
-    replica.run(id(1, sequence), command).unwrap();
+    replica.run_command(id(1, sequence), command).unwrap();
 }
 
 fn backfill_stripe_index(replica: &mut Replica, limit: u32) {
     replica
-        .run(id(0, 0), IndexCommand::BuildStripeIndex { limit })
+        .run_command(id(0, 0), IndexCommand::BuildStripeIndex { limit })
         .unwrap();
     assert!(is_stripe_index_consistent(&replica.table).unwrap());
 }
@@ -79,20 +79,20 @@ fn matching_stripes(
 #[test]
 fn stripe_index_is_backfilled_during_concurrent_changes() {
     let mut replica = Replica::new();
-    (1..=40).for_each(|sequence| put(&mut replica, sequence));
+    (1..=40).for_each(|sequence| put_one_stripe_object(&mut replica, sequence));
     let selectors = [
         StripeSelector::Group(PlacementGroupId(3)),
         StripeSelector::OverridesToDisk(DiskId(1)),
-        StripeSelector::OverridesOfSlot(PlacementGroupId(10), shard(10)),
+        StripeSelector::OverridesOfSlot(PlacementGroupId(10), shard_index(10)),
     ];
     assert_eq!(matching_stripes(&replica.table, &selectors, 9), None);
     for sequence in 41..=80 {
         backfill_stripe_index(&mut replica, 2);
-        put(&mut replica, sequence);
+        put_one_stripe_object(&mut replica, sequence);
         // Delete objects whose stripe rows lie both before and after the backfill cursor.
         for key_number in [sequence - 40, 100 - sequence] {
             replica
-                .run(
+                .run_command(
                     id(2, 2 * sequence + u64::from(key_number > 40)),
                     delete_command(&format!("k{key_number}")),
                 )
@@ -113,7 +113,7 @@ fn stripe_index_is_backfilled_during_concurrent_changes() {
             epoch: Epoch(0),
             shards: displaced_shard.into_iter().collect(),
         };
-        replica.run(id(0, 0), clear_overrides).unwrap();
+        replica.run_command(id(0, 0), clear_overrides).unwrap();
         replica
             .publish_watermark(2, 0, replica.applied_index)
             .unwrap();
@@ -122,7 +122,7 @@ fn stripe_index_is_backfilled_during_concurrent_changes() {
             .unwrap();
     }
     backfill_stripe_index(&mut replica, 99);
-    replica.release_all();
+    replica.drain_release_queue();
     let rows = stripe_rows(&replica);
     assert!(rows.len() > 9 && rows.iter().any(|row| !row.overrides.is_empty()));
     let matches_selector = |row: &StripeRow, selector: &StripeSelector| match *selector {
@@ -135,11 +135,11 @@ fn stripe_index_is_backfilled_during_concurrent_changes() {
             .iter()
             .any(|shard_override| shard_override.disk == disk),
     };
-    let groups = (0..PLACEMENT_GROUP_COUNT as u32).map(PlacementGroupId);
-    let slot_selectors = groups.clone().flat_map(|group| {
-        (0..14).map(move |index| StripeSelector::OverridesOfSlot(group, shard(index)))
+    let placement_group_ids = (0..PLACEMENT_GROUP_COUNT as u32).map(PlacementGroupId);
+    let slot_selectors = placement_group_ids.clone().flat_map(|group| {
+        (0..14).map(move |index| StripeSelector::OverridesOfSlot(group, shard_index(index)))
     });
-    let all_selectors: Vec<StripeSelector> = groups
+    let all_selectors: Vec<StripeSelector> = placement_group_ids
         .map(StripeSelector::Group)
         .chain(slot_selectors)
         .chain((0..3).map(DiskId).map(StripeSelector::OverridesToDisk))
@@ -149,7 +149,7 @@ fn stripe_index_is_backfilled_during_concurrent_changes() {
         .chain(all_selectors.chunks(100))
         .chain([all_selectors.as_slice(), &[]])
     {
-        let expected: Vec<StripeId> = rows
+        let expected_ids: Vec<StripeId> = rows
             .iter()
             .filter(|row| {
                 selectors
@@ -161,7 +161,7 @@ fn stripe_index_is_backfilled_during_concurrent_changes() {
         for limit in [1, 3, 1000] {
             assert_eq!(
                 matching_stripes(&replica.table, selectors, limit).as_ref(),
-                Some(&expected),
+                Some(&expected_ids),
                 "{selectors:?}"
             );
         }
@@ -172,9 +172,9 @@ fn stripe_index_is_backfilled_during_concurrent_changes() {
 fn stripe_id_query_returns_ids_in_range_for_given_placement_groups() {
     let mut replica = Replica::new();
     backfill_stripe_index(&mut replica, 9);
-    (1..=200).for_each(|sequence| put(&mut replica, sequence));
+    (1..=200).for_each(|sequence| put_one_stripe_object(&mut replica, sequence));
     let rows = stripe_rows(&replica);
-    let groups = vec![
+    let placement_group_ids = vec![
         PlacementGroupId(1),
         PlacementGroupId(4),
         PlacementGroupId(99),
@@ -183,7 +183,7 @@ fn stripe_id_query_returns_ids_in_range_for_given_placement_groups() {
     let (mut stripe_ids, mut cursor) = (Vec::new(), Some(start_after_id));
     while cursor.is_some() {
         let query = IndexQuery::StripeIds {
-            groups: groups.clone(),
+            groups: placement_group_ids.clone(),
             after: cursor,
             up_to: Some(last_id),
             limit: 4,
@@ -194,12 +194,14 @@ fn stripe_id_query_returns_ids_in_range_for_given_placement_groups() {
         stripe_ids.extend(page.items);
         cursor = page.up_to;
     }
-    let expected = rows[21..=170]
+    let expected_rows = rows[21..=170]
         .iter()
-        .filter(|row| groups.contains(&row.group));
+        .filter(|row| placement_group_ids.contains(&row.group));
     assert_eq!(
         stripe_ids,
-        expected.map(|row| (row.id, row.group)).collect::<Vec<_>>()
+        expected_rows
+            .map(|row| (row.id, row.group))
+            .collect::<Vec<_>>()
     );
 }
 
@@ -221,7 +223,7 @@ impl Table for CountingTable<'_> {
         start: &[u8],
         visit: &mut crate::table::RowVisitor<'_>,
     ) -> Result<(), crate::table::TableError> {
-        self.seek_count.update(|seeks| seeks + 1);
+        self.seek_count.update(|seek_count| seek_count + 1);
         self.table.scan(space, start, &mut |key, value| {
             self.row_count.update(|row_count| row_count + 1);
             visit(key, value)
@@ -233,7 +235,7 @@ impl Table for CountingTable<'_> {
 fn selector_query_reads_only_matching_rows() {
     let mut replica = Replica::new();
     backfill_stripe_index(&mut replica, 9);
-    (1..=8000).for_each(|sequence| put(&mut replica, sequence));
+    (1..=8000).for_each(|sequence| put_one_stripe_object(&mut replica, sequence));
     let measure_query = |selectors: &[StripeSelector]| {
         let (row_count, seek_count) = (Cell::default(), Cell::default());
         let counting_table = CountingTable {
@@ -262,7 +264,10 @@ fn selector_query_reads_only_matching_rows() {
     // Here there are none.
     let slot_selectors: BTreeSet<StripeSelector> = (100..700)
         .map(|group| {
-            StripeSelector::OverridesOfSlot(PlacementGroupId(group), shard(group as usize % 14))
+            StripeSelector::OverridesOfSlot(
+                PlacementGroupId(group),
+                shard_index(group as usize % 14),
+            )
         })
         .collect();
     let (stripe_count, row_count, seek_count) =

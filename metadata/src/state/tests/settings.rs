@@ -31,7 +31,7 @@ fn change_bucket(group_0: &mut GroupZero, bucket: BucketId, change: BucketChange
     group_0.run(ClusterCommand::ChangeBucket { bucket, change })
 }
 
-fn settings(group_0: &GroupZero, bucket: BucketId) -> BucketSettings {
+fn load_settings(group_0: &GroupZero, bucket: BucketId) -> BucketSettings {
     (*cluster_config(&group_0.table)
         .unwrap()
         .bucket_settings(bucket))
@@ -59,7 +59,7 @@ fn object_lock_requires_versioning_and_neither_can_then_be_disabled() {
             Err(ClusterRejection::VersioningOff)
         );
     }
-    let locked_bucket = create_bucket(
+    let locked_bucket_id = create_bucket(
         &mut group_0,
         "vault",
         settings_with_object_lock(Versioning::Enabled),
@@ -68,7 +68,7 @@ fn object_lock_requires_versioning_and_neither_can_then_be_disabled() {
     .id;
     let one_year_default_retention = DefaultRetention {
         mode: RetentionMode::Compliance,
-        count: 1,
+        period: 1,
         is_years: true,
     };
     let object_lock_change = |default_retention| {
@@ -79,7 +79,7 @@ fn object_lock_requires_versioning_and_neither_can_then_be_disabled() {
     assert_eq!(
         change_bucket(
             &mut group_0,
-            locked_bucket,
+            locked_bucket_id,
             object_lock_change(Some(one_year_default_retention))
         ),
         Ok(ClusterSuccess::Done)
@@ -87,58 +87,58 @@ fn object_lock_requires_versioning_and_neither_can_then_be_disabled() {
     for versioning in [Versioning::Off, Versioning::Suspended] {
         let reply = change_bucket(
             &mut group_0,
-            locked_bucket,
+            locked_bucket_id,
             BucketChange::Versioning(versioning),
         );
         assert_eq!(reply, Err(ClusterRejection::CannotSuspendVersioning));
     }
     assert_eq!(
-        change_bucket(&mut group_0, locked_bucket, object_lock_change(None)),
+        change_bucket(&mut group_0, locked_bucket_id, object_lock_change(None)),
         Ok(ClusterSuccess::Done)
     );
     assert_eq!(
-        settings(&group_0, locked_bucket),
+        load_settings(&group_0, locked_bucket_id),
         settings_with_object_lock(Versioning::Enabled),
         "only the default retention should be removed"
     );
 
     // Object Lock can also be enabled later, if versioning is enabled.
-    let plain_bucket = create_bucket(&mut group_0, "plain", BucketSettings::default())
+    let plain_bucket_id = create_bucket(&mut group_0, "plain", BucketSettings::default())
         .unwrap()
         .id;
     assert_eq!(
-        change_bucket(&mut group_0, plain_bucket, object_lock_change(None)),
+        change_bucket(&mut group_0, plain_bucket_id, object_lock_change(None)),
         Err(ClusterRejection::VersioningOff)
     );
     change_bucket(
         &mut group_0,
-        plain_bucket,
+        plain_bucket_id,
         BucketChange::Versioning(Versioning::Enabled),
     )
     .unwrap();
     change_bucket(
         &mut group_0,
-        plain_bucket,
+        plain_bucket_id,
         BucketChange::Versioning(Versioning::Off),
     )
     .unwrap();
     assert_eq!(
-        settings(&group_0, plain_bucket).versioning,
+        load_settings(&group_0, plain_bucket_id).versioning,
         Versioning::Suspended,
         "versioning should be suspended rather than off"
     );
     assert_eq!(
-        change_bucket(&mut group_0, plain_bucket, object_lock_change(None)),
+        change_bucket(&mut group_0, plain_bucket_id, object_lock_change(None)),
         Err(ClusterRejection::VersioningOff)
     );
     change_bucket(
         &mut group_0,
-        plain_bucket,
+        plain_bucket_id,
         BucketChange::Versioning(Versioning::Enabled),
     )
     .unwrap();
     assert_eq!(
-        change_bucket(&mut group_0, plain_bucket, object_lock_change(None)),
+        change_bucket(&mut group_0, plain_bucket_id, object_lock_change(None)),
         Ok(ClusterSuccess::Done)
     );
 }
@@ -147,14 +147,14 @@ fn object_lock_requires_versioning_and_neither_can_then_be_disabled() {
 fn only_actual_changes_advance_the_config_version() {
     let mut group_0 = GroupZero::new();
     let mut replica = empty_replica(GROUP);
-    let bucket = create_bucket(&mut group_0, "photos", BucketSettings::default())
+    let bucket_id = create_bucket(&mut group_0, "photos", BucketSettings::default())
         .unwrap()
         .id;
     let config_version = |group_0: &GroupZero| cluster_config(&group_0.table).unwrap().version;
     let old_config_version = config_version(&group_0);
     change_bucket(
         &mut group_0,
-        bucket,
+        bucket_id,
         document_change("cors", Some("<all/>")),
     )
     .unwrap();
@@ -162,11 +162,11 @@ fn only_actual_changes_advance_the_config_version() {
     assert!(new_config_version > old_config_version);
     change_bucket(
         &mut group_0,
-        bucket,
+        bucket_id,
         document_change("cors", Some("<all/>")),
     )
     .unwrap();
-    change_bucket(&mut group_0, bucket, document_change("lifecycle", None)).unwrap();
+    change_bucket(&mut group_0, bucket_id, document_change("lifecycle", None)).unwrap();
     assert_eq!(config_version(&group_0), new_config_version);
     group_0.deliver_pending_fences(GROUP, &mut replica);
     assert_eq!(
@@ -192,28 +192,30 @@ fn settings_are_removed_with_their_bucket() {
     let bucket = create_bucket(&mut group_0, "photos", versioned_settings.clone())
         .unwrap()
         .id;
-    let Ok(ClusterSuccess::Closing { round }) = group_0.run(ClusterCommand::CloseBucket { bucket })
+    let Ok(ClusterSuccess::Closing {
+        deletion_attempt: round,
+    }) = group_0.run(ClusterCommand::CloseBucket { bucket })
     else {
         panic!()
     };
     assert_eq!(
-        settings(&group_0, bucket),
+        load_settings(&group_0, bucket),
         versioned_settings,
         "a bucket should keep its settings while it is being deleted"
     );
     group_0
         .run(ClusterCommand::FinishCloseBucket {
             bucket,
-            round,
+            deletion_attempt: round,
             is_empty: true,
         })
         .unwrap();
     assert!(cluster_config(&group_0.table).unwrap().settings.is_empty());
-    let recreated_bucket = create_bucket(&mut group_0, "photos", BucketSettings::default())
+    let recreated_bucket_id = create_bucket(&mut group_0, "photos", BucketSettings::default())
         .unwrap()
         .id;
     assert_eq!(
-        settings(&group_0, recreated_bucket),
+        load_settings(&group_0, recreated_bucket_id),
         BucketSettings::default()
     );
 }
@@ -229,7 +231,7 @@ fn duplicate_change_applies_once() {
         change: document_change("cors", Some("one")),
     };
     let send_with_fixed_command_id = |group_0: &mut GroupZero, command: &ClusterCommand| {
-        crate::state::apply_cluster(&mut group_0.table, Some(id(7, 7)), command).unwrap()
+        crate::state::apply_cluster_command(&mut group_0.table, Some(id(7, 7)), command).unwrap()
     };
     let first_result = send_with_fixed_command_id(&mut group_0, &set_cors);
     change_bucket(&mut group_0, bucket, document_change("cors", None)).unwrap();
@@ -238,7 +240,7 @@ fn duplicate_change_applies_once() {
         first_result
     );
     assert!(
-        settings(&group_0, bucket).documents.is_empty(),
+        load_settings(&group_0, bucket).documents.is_empty(),
         "a late duplicate should not restore the setting"
     );
 }
@@ -250,10 +252,11 @@ fn cluster_time_is_monotonic_and_reaches_other_groups() {
     let cluster_time_ms = |group_0: &GroupZero| cluster_overview(&group_0.table).unwrap().time_ms;
     assert_eq!(cluster_time_ms(&group_0), 0);
     for (now_ms, expected_time_ms) in [(500, 500), (400, 500), (500, 500), (501, 501)] {
-        let last_fence = cluster_overview(&group_0.table).unwrap().last_fence;
+        let last_fence_number = cluster_overview(&group_0.table).unwrap().last_fence_number;
         let previous_time_ms = cluster_time_ms(&group_0);
         group_0.run(ClusterCommand::SetTime { now_ms }).unwrap();
-        let new_fence_count = cluster_overview(&group_0.table).unwrap().last_fence - last_fence;
+        let new_fence_count =
+            cluster_overview(&group_0.table).unwrap().last_fence_number - last_fence_number;
         assert_eq!(
             (cluster_time_ms(&group_0), new_fence_count),
             (

@@ -12,23 +12,29 @@ use tenfour_metadata_client::api::cluster::{ClusterCommand, ClusterRejection};
 use tenfour_metadata_client::api::index::{IndexRejection, RestripedCopy, SlotMove};
 use tenfour_types::{DiskId, Level, Shape, ShardIndex};
 
-fn shorten_stripe(row: &mut StripeRow, data_shards: usize) {
-    row.digests[data_shards..10].fill(StripeRow::OMITTED_DIGEST);
+fn shorten_stripe(row: &mut StripeRow, data_shard_count: usize) {
+    row.digests[data_shard_count..10].fill(StripeRow::OMITTED_DIGEST);
 }
 
-/// Stores a one-stripe object, after applying `change` to its stripe row.
+/// Stores a one-stripe object, after applying `change_row` to its stripe row.
 fn put_with_row_change(
     replica: &mut Replica,
     sequence: u64,
     size: u64,
-    change: impl Fn(&mut StripeRow),
+    change_row: impl Fn(&mut StripeRow),
 ) -> IndexReply {
-    let name = sequence.to_string();
-    let mut command = put_command(id(1, sequence), &name, size, etag(1), Precondition::None);
+    let key_name = sequence.to_string();
+    let mut command = put_command(
+        id(1, sequence),
+        &key_name,
+        size,
+        etag(1),
+        Precondition::None,
+    );
     if let IndexCommand::PutObject { stripes, .. } = &mut command {
-        stripes.iter_mut().for_each(change);
+        stripes.iter_mut().for_each(change_row);
     }
-    replica.run(id(1, sequence), command)
+    replica.run_command(id(1, sequence), command)
 }
 
 /// Returns the numbers of 8+4 and of 10+4 stripes.
@@ -36,7 +42,9 @@ fn shape_counts(replica: &Replica) -> Option<[u64; 2]> {
     let IndexResponse::Shapes(counts) = replica.query(&IndexQuery::Shapes) else {
         panic!("unexpected response type")
     };
-    counts.map(|counts| [8, 10].map(|shards| counts.get(Shape::new(shards).unwrap())))
+    counts.map(|counts| {
+        [8, 10].map(|data_shard_count| counts.get(Shape::new(data_shard_count).unwrap()))
+    })
 }
 
 #[test]
@@ -64,16 +72,16 @@ fn stripe_row_with_invalid_shard_layout_is_rejected() {
 fn commit_from_old_map_gets_no_override_for_an_omitted_shard() {
     let (mut replica, epoch) = (Replica::new(), Epoch(2));
     let moves = [0, 9].map(|index| SlotMove {
-        group: PlacementGroupId(0),
+        placement_group: PlacementGroupId(0),
         index: ShardIndex::new(index).unwrap(),
         from: DiskId(1),
-        to: DiskId(2),
+        destination_disk: DiskId(2),
     });
-    replica.fence(Fence::Moves {
+    replica.apply_fence(Fence::Moves {
         epoch,
         moves: moves.into(),
     });
-    replica.fence(Fence::Epoch(epoch));
+    replica.apply_fence(Fence::Epoch(epoch));
     put_with_row_change(&mut replica, 1, 9, |row| shorten_stripe(row, 8)).unwrap();
     let IndexResponse::Stripes(rows) = replica.query(&IndexQuery::Stripes {
         after: None,
@@ -84,7 +92,7 @@ fn commit_from_old_map_gets_no_override_for_an_omitted_shard() {
     let overridden_shard_indexes: Vec<usize> = rows[0]
         .overrides
         .iter()
-        .map(|entry| entry.index.get())
+        .map(|shard_override| shard_override.index.get())
         .collect();
     assert_eq!(overridden_shard_indexes, [0]);
 }
@@ -98,7 +106,7 @@ fn shape_counts_stay_exact_while_rows_change_during_backfill() {
     assert_eq!(shape_counts(&replica), None);
     for step in 0..5 {
         replica
-            .run(id(0, 0), IndexCommand::CountShapes { limit: 200 })
+            .run_command(id(0, 0), IndexCommand::CountShapes { limit: 200 })
             .unwrap();
         for (inserted_sequence, deleted_sequence) in
             [(1 + step, 10 + step), (700 + step, 600 + step)]
@@ -108,47 +116,47 @@ fn shape_counts_stay_exact_while_rows_change_during_backfill() {
             })
             .unwrap();
             replica
-                .run(
+                .run_command(
                     id(2, deleted_sequence),
                     delete_command(&deleted_sequence.to_string()),
                 )
                 .unwrap();
         }
-        replica.release_all();
+        replica.drain_release_queue();
         assert_eq!(shape_counts(&replica), Some([2 + 2 * step, 598 - 2 * step]));
     }
 }
 
 #[test]
 fn restriping_replaces_one_part_unless_the_object_has_changed() {
-    let (mut replica, upload) = (Replica::new(), UploadId(id(1, 1)));
+    let (mut replica, upload_id) = (Replica::new(), UploadId(id(1, 1)));
     replica
-        .run(id(1, 1), create_upload_command("parts"))
+        .run_command(id(1, 1), create_upload_command("parts"))
         .unwrap();
     let parts = [(2, id(1, 2), 6 * MIB), (5, id(1, 3), 9)];
     for (number, id, size) in parts {
         replica
-            .run(id, part_command(id, "parts", upload, number, size))
+            .run_command(id, part_command(id, "parts", upload_id, number, size))
             .unwrap();
     }
     replica
-        .run(
+        .run_command(
             id(1, 4),
-            complete_command(id(1, 4), "parts", upload, &parts),
+            complete_command(id(1, 4), "parts", upload_id, &parts),
         )
         .unwrap();
     let object_before_restripe = replica.object("parts");
-    let mut restripe = |sequence, source_version, part, size| {
+    let mut restripe = |sequence, source_version, part_number, size| {
         let (mut stripes, extents) = stripes(id(1, sequence), size);
         stripes.iter_mut().for_each(|row| shorten_stripe(row, 8));
         let copy = RestripedCopy {
             source: source_version,
-            part,
+            part: part_number,
             extents,
             stripes,
         };
         let (key, version) = (key("parts"), VersionRef::Null);
-        replica.run(
+        replica.run_command(
             id(1, sequence),
             IndexCommand::Restripe {
                 bucket: BUCKET,
@@ -162,8 +170,8 @@ fn restriping_replaces_one_part_unless_the_object_has_changed() {
         restripe(5, id(1, 3), Some(5), 9),
         Err(IndexRejection::PreconditionFailed)
     );
-    for (sequence, part, size) in [(6, None, 9), (7, Some(1), 9), (8, Some(5), 10)] {
-        let reply = restripe(sequence, id(1, 4), part, size);
+    for (sequence, part_number, size) in [(6, None, 9), (7, Some(1), 9), (8, Some(5), 10)] {
+        let reply = restripe(sequence, id(1, 4), part_number, size);
         assert!(
             matches!(reply, Err(IndexRejection::Malformed(_))),
             "{reply:?}"
@@ -175,7 +183,7 @@ fn restriping_replaces_one_part_unless_the_object_has_changed() {
         Some([1, 2]),
         "the old stripe should be kept for reads in progress"
     );
-    replica.release_all();
+    replica.drain_release_queue();
     assert_eq!(
         (shape_counts(&replica), replica.object("parts")),
         (Some([1, 1]), object_before_restripe)
@@ -189,16 +197,15 @@ fn cluster_map_allows_shortened_stripes_only_from_feature_level_4() {
         group_0.register(node, &[node]).unwrap();
     }
     group_0
-        .run(ClusterCommand::BuildGroups { count: Some(8) })
+        .run(ClusterCommand::BuildPlacementGroups { count: Some(8) })
         .unwrap();
-    let set_tolerated_node_losses =
-        |node_losses| ClusterCommand::SetToleratedNodeLosses { node_losses };
+    let node_losses_command = |node_losses| ClusterCommand::SetToleratedNodeLosses { node_losses };
     let data_shard_range = |group_0: &GroupZero| {
         let shapes = cluster_map(&group_0.table).unwrap().allowed_shapes();
         shapes.start().data_shards()..=shapes.end().data_shards()
     };
     assert_eq!(
-        group_0.run(set_tolerated_node_losses(1)),
+        group_0.run(node_losses_command(1)),
         Err(ClusterRejection::InvalidNodeLosses)
     );
     assert_eq!(data_shard_range(&group_0), 10..=10);
@@ -208,10 +215,10 @@ fn cluster_map_allows_shortened_stripes_only_from_feature_level_4() {
     assert_eq!(data_shard_range(&group_0), 1..=8);
     for invalid_node_losses in [0, 3] {
         assert_eq!(
-            group_0.run(set_tolerated_node_losses(invalid_node_losses)),
+            group_0.run(node_losses_command(invalid_node_losses)),
             Err(ClusterRejection::InvalidNodeLosses)
         );
     }
-    group_0.run(set_tolerated_node_losses(2)).unwrap();
+    group_0.run(node_losses_command(2)).unwrap();
     assert_eq!(data_shard_range(&group_0), 1..=2);
 }

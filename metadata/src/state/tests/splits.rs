@@ -8,7 +8,7 @@ use super::{
     key, manifest, part_command, put_command, stripe,
 };
 use crate::state::{
-    convert_to_child_tables, is_moving_usage_counted, is_stripe_index_consistent, is_trimmed,
+    convert_to_child_tables, is_leaving_usage_counted, is_stripe_index_consistent, is_trimmed,
     is_usage_consistent, pending_fences, split_log_index,
 };
 use crate::table::Space;
@@ -29,8 +29,8 @@ fn child_key_slots() -> Vec<u16> {
     (0..KEY_SLOTS).skip(1).step_by(2).collect()
 }
 
-fn moves_to_child(name: &str) -> bool {
-    key_slot(BUCKET, name) % 2 == 1
+fn moves_to_child(key_name: &str) -> bool {
+    key_slot(BUCKET, key_name) % 2 == 1
 }
 
 /// Returns `count` keys. The split moves all of them to the child if `is_moved_to_child` is set,
@@ -63,7 +63,10 @@ fn list_keys(replica: &Replica) -> Vec<String> {
 
 fn total_live_bytes(replicas: &[&Replica]) -> BTreeMap<StripeId, u32> {
     let mut live_bytes_by_stripe = BTreeMap::new();
-    for (stripe, bytes) in replicas.iter().flat_map(|replica| replica.live_bytes()) {
+    for (stripe, bytes) in replicas
+        .iter()
+        .flat_map(|replica| replica.live_bytes_per_stripe())
+    {
         *live_bytes_by_stripe.entry(stripe).or_default() += bytes;
     }
     live_bytes_by_stripe
@@ -85,26 +88,29 @@ fn assert_consistent(replica: &Replica) {
 
 /// Splits the group and returns the child. `concurrent_writes` runs while the parent is counting
 /// the usage of the keys that will move to the child.
-pub(super) fn split(parent: &mut Replica, concurrent_writes: impl FnOnce(&mut Replica)) -> Replica {
-    parent.fence(Fence::SplitStarted {
+pub(super) fn split_off_child(
+    parent: &mut Replica,
+    concurrent_writes: impl FnOnce(&mut Replica),
+) -> Replica {
+    parent.apply_fence(Fence::SplitStarted {
         parent: GROUP,
         child: CHILD,
         moving_key_slots: child_key_slots(),
     });
     parent
-        .run(id(0, 0), IndexCommand::CountUsageMovingToChild { limit: 3 })
+        .run_command(id(0, 0), IndexCommand::CountUsageMovingToChild { limit: 3 })
         .unwrap();
     concurrent_writes(parent);
-    while !is_moving_usage_counted(&parent.table, CHILD).unwrap() {
+    while !is_leaving_usage_counted(&parent.table, CHILD).unwrap() {
         parent
-            .run(id(0, 0), IndexCommand::CountUsageMovingToChild { limit: 3 })
+            .run_command(id(0, 0), IndexCommand::CountUsageMovingToChild { limit: 3 })
             .unwrap();
     }
     assert_eq!(split_log_index(&parent.table, CHILD).unwrap(), None);
     let slot_owners = (0..KEY_SLOTS)
         .map(|slot| if slot % 2 == 1 { CHILD } else { GROUP })
         .collect();
-    parent.fence(Fence::Split {
+    parent.apply_fence(Fence::Split {
         parent: GROUP,
         child: CHILD,
         key_slot_owners: slot_owners,
@@ -132,7 +138,7 @@ pub(super) fn remove_rows_of_other_group(replica: &mut Replica) {
             return;
         }
         replica
-            .run(id(0, 0), IndexCommand::Trim { limit: 3 })
+            .run_command(id(0, 0), IndexCommand::TrimAfterSplit { limit: 3 })
             .unwrap();
         assert_consistent(replica);
     }
@@ -144,30 +150,30 @@ pub(super) fn remove_rows_of_other_group(replica: &mut Replica) {
 #[test]
 fn split_partitions_keys_without_loss_or_duplicates() {
     let mut parent = Replica::new();
-    parent.fence(Fence::KeySlotOwners(vec![GROUP; usize::from(KEY_SLOTS)]));
+    parent.apply_fence(Fence::KeySlotOwners(vec![GROUP; usize::from(KEY_SLOTS)]));
     parent
-        .run(id(0, 0), IndexCommand::BuildStripeIndex { limit: 9 })
+        .run_command(id(0, 0), IndexCommand::BuildStripeIndex { limit: 9 })
         .unwrap();
-    parent.count_usage(u32::MAX);
+    parent.backfill_usage(u32::MAX);
     let (parent_keys, child_keys) = (find_key_names(9, false), find_key_names(9, true));
     let mut last_sequence = 0;
-    let mut next_id = || {
+    let mut next_command_id = || {
         last_sequence += 1;
         id(1, last_sequence)
     };
-    for name in parent_keys.iter().chain(&child_keys) {
-        let put_id = next_id();
+    for key_name in parent_keys.iter().chain(&child_keys) {
+        let put_id = next_command_id();
         parent
-            .run(
+            .run_command(
                 put_id,
-                put_command(put_id, name, 7, etag(1), Precondition::None),
+                put_command(put_id, key_name, 7, etag(1), Precondition::None),
             )
             .unwrap();
     }
     // Two objects share a stripe: one stays in the parent, and the other moves to the child.
     let (shared_stripe, _) = stripe(id(1, 500), 0, 100);
-    for (name, offset) in [(&parent_keys[0], 0), (&child_keys[0], 40)] {
-        let put_id = next_id();
+    for (key_name, offset) in [(&parent_keys[0], 0), (&child_keys[0], 40)] {
+        let put_id = next_command_id();
         let extent = Extent {
             stripe: shared_stripe.id,
             offset,
@@ -177,40 +183,45 @@ fn split_partitions_keys_without_loss_or_duplicates() {
         let (precondition, stripes) = (Precondition::None, vec![shared_stripe.clone()]);
         let command = IndexCommand::PutObject {
             bucket: BUCKET,
-            key: key(name),
+            key: key(key_name),
             precondition,
             manifest,
             stripes,
         };
-        parent.run(put_id, command).unwrap();
+        parent.run_command(put_id, command).unwrap();
     }
     // Start three multipart uploads. Complete the first, and leave the other two in progress.
     let upload_ids: Vec<UploadId> = [&child_keys[1], &child_keys[2], &parent_keys[2]]
-        .map(|name| {
-            let (create_id, part_id) = (next_id(), next_id());
-            parent.run(create_id, create_upload_command(name)).unwrap();
-            let upload = UploadId(create_id);
+        .map(|key_name| {
+            let (create_id, part_command_id) = (next_command_id(), next_command_id());
             parent
-                .run(part_id, part_command(part_id, name, upload, 1, 11 * MIB))
+                .run_command(create_id, create_upload_command(key_name))
                 .unwrap();
-            if *name == child_keys[1] {
-                let complete_id = next_id();
-                let parts = [(1, part_id, 11 * MIB)];
+            let upload_id = UploadId(create_id);
+            parent
+                .run_command(
+                    part_command_id,
+                    part_command(part_command_id, key_name, upload_id, 1, 11 * MIB),
+                )
+                .unwrap();
+            if *key_name == child_keys[1] {
+                let complete_id = next_command_id();
+                let parts = [(1, part_command_id, 11 * MIB)];
                 parent
-                    .run(
+                    .run_command(
                         complete_id,
-                        complete_command(complete_id, name, upload, &parts),
+                        complete_command(complete_id, key_name, upload_id, &parts),
                     )
                     .unwrap();
             }
-            upload
+            upload_id
         })
         .into();
 
-    let concurrent_put_id = next_id();
-    let mut child = split(&mut parent, |parent| {
+    let concurrent_put_id = next_command_id();
+    let mut child = split_off_child(&mut parent, |parent| {
         parent
-            .run(
+            .run_command(
                 concurrent_put_id,
                 put_command(
                     concurrent_put_id,
@@ -222,14 +233,14 @@ fn split_partitions_keys_without_loss_or_duplicates() {
             )
             .unwrap();
     });
-    let mut unsplit_replica = Replica {
+    let mut untrimmed_replica = Replica {
         table: parent.table.clone(),
         applied_index: parent.applied_index,
         last_fence_number: parent.last_fence_number,
         changes_per_command: Vec::new(),
     };
-    unsplit_replica.release_all();
-    let expected_live_bytes = total_live_bytes(&[&unsplit_replica]);
+    untrimmed_replica.drain_release_queue();
+    let expected_live_bytes = total_live_bytes(&[&untrimmed_replica]);
     for replica in [&parent, &child] {
         assert_consistent(replica);
     }
@@ -247,7 +258,7 @@ fn split_partitions_keys_without_loss_or_duplicates() {
         remove_rows_of_other_group(&mut child);
     }
     for replica in [&mut parent, &mut child] {
-        replica.release_all();
+        replica.drain_release_queue();
         assert_consistent(replica);
     }
     assert_eq!(
@@ -269,16 +280,16 @@ fn split_partitions_keys_without_loss_or_duplicates() {
 
     // An upload continues in the child, which now owns its object key. This works even if the new
     // part's stripe ids contain the parent's group id.
-    let part_id = next_id();
-    let command = part_command(part_id, &child_keys[2], upload_ids[1], 2, 5);
-    child.run(part_id, command.clone()).unwrap();
-    let rejected_id = next_id();
+    let part_command_id = next_command_id();
+    let command = part_command(part_command_id, &child_keys[2], upload_ids[1], 2, 5);
+    child.run_command(part_command_id, command.clone()).unwrap();
+    let rejected_id = next_command_id();
     let misrouted_command = part_command(rejected_id, &child_keys[2], upload_ids[1], 2, 5);
     // The parent rejects a part for a key that has moved. It does not record the rejection, so the
     // same command can be resent to the child.
     for _ in 0..2 {
         let error = parent
-            .run(rejected_id, misrouted_command.clone())
+            .run_command(rejected_id, misrouted_command.clone())
             .unwrap_err();
         assert!(
             matches!(
@@ -293,20 +304,25 @@ fn split_partitions_keys_without_loss_or_duplicates() {
 #[test]
 fn recorded_replies_survive_split_and_child_accepts_new_commands() {
     let mut parent = Replica::new();
-    parent.count_usage(u32::MAX);
-    let name = &find_key_names(1, true)[0];
+    parent.backfill_usage(u32::MAX);
+    let key_name = &find_key_names(1, true)[0];
     let (put_id, delete_id) = (id(1, 1), id(1, 2));
-    let put = put_command(put_id, name, 7, etag(1), Precondition::Absent);
-    let original_reply = parent.run(put_id, put.clone());
-    let mut child = split(&mut parent, |_| {});
+    let put = put_command(put_id, key_name, 7, etag(1), Precondition::Absent);
+    let original_reply = parent.run_command(put_id, put.clone());
+    let mut child = split_off_child(&mut parent, |_| {});
     assert_eq!(
-        [parent.run(put_id, put.clone()), child.run(put_id, put)],
+        [
+            parent.run_command(put_id, put.clone()),
+            child.run_command(put_id, put)
+        ],
         [original_reply.clone(), original_reply]
     );
-    child.run(delete_id, delete_command(name)).unwrap();
-    assert_eq!(child.object(name), None);
+    child
+        .run_command(delete_id, delete_command(key_name))
+        .unwrap();
+    assert_eq!(child.object(key_name), None);
     assert_eq!(
-        child.readable_bytes(name, put_id),
+        child.readable_bytes(key_name, put_id),
         Some(7),
         "a read that started in the parent should be able to continue"
     );
@@ -323,7 +339,7 @@ fn recorded_replies_survive_split_and_child_accepts_new_commands() {
     ));
     for replica in [&mut parent, &mut child] {
         remove_rows_of_other_group(replica);
-        replica.release_all();
+        replica.drain_release_queue();
         replica.publish_watermark(1, 3, 0).unwrap();
         assert_eq!(query_stripe_states(replica), [StripeState::Garbage]);
     }
@@ -332,17 +348,17 @@ fn recorded_replies_survive_split_and_child_accepts_new_commands() {
 #[test]
 fn split_preserves_total_quota() {
     let mut parent = Replica::new();
-    parent.count_usage(u32::MAX);
-    for (sequence, name) in (1..).zip(
+    parent.backfill_usage(u32::MAX);
+    for (sequence, key_name) in (1..).zip(
         find_key_names(2, false)
             .iter()
             .chain(&find_key_names(4, true)),
     ) {
         let put_id = id(1, sequence);
         parent
-            .run(
+            .run_command(
                 put_id,
-                put_command(put_id, name, 10, etag(1), Precondition::None),
+                put_command(put_id, key_name, 10, etag(1), Precondition::None),
             )
             .unwrap();
     }
@@ -350,12 +366,12 @@ fn split_preserves_total_quota() {
         objects: Some(10),
         bytes: None,
     };
-    parent.fence(Fence::QuotaShares {
+    parent.apply_fence(Fence::QuotaShares {
         bucket: BUCKET,
         revision: 4,
         shares: vec![(GROUP, share)],
     });
-    let child = split(&mut parent, |_| {});
+    let child = split_off_child(&mut parent, |_| {});
     let expected_usage = |object_count, max_objects| BucketUsage {
         used: Usage {
             objects: object_count,
@@ -365,7 +381,7 @@ fn split_preserves_total_quota() {
             objects: Some(max_objects),
             bytes: None,
         },
-        revision: 4,
+        share_revision: 4,
     };
     assert_eq!(
         [bucket_usage(&parent), bucket_usage(&child)],
@@ -376,24 +392,24 @@ fn split_preserves_total_quota() {
 #[test]
 fn both_groups_recount_if_usage_of_moved_keys_is_unknown() {
     let mut parent = Replica::new();
-    parent.count_usage(u32::MAX);
-    for (sequence, name) in (1..).zip(
+    parent.backfill_usage(u32::MAX);
+    for (sequence, key_name) in (1..).zip(
         find_key_names(2, false)
             .iter()
             .chain(&find_key_names(3, true)),
     ) {
         let put_id = id(1, sequence);
         parent
-            .run(
+            .run_command(
                 put_id,
-                put_command(put_id, name, 10, etag(1), Precondition::None),
+                put_command(put_id, key_name, 10, etag(1), Precondition::None),
             )
             .unwrap();
     }
     let slot_owners = (0..KEY_SLOTS)
         .map(|slot| if slot % 2 == 1 { CHILD } else { GROUP })
         .collect();
-    parent.fence(Fence::Split {
+    parent.apply_fence(Fence::Split {
         parent: GROUP,
         child: CHILD,
         key_slot_owners: slot_owners,
@@ -408,7 +424,7 @@ fn both_groups_recount_if_usage_of_moved_keys_is_unknown() {
     convert_to_child_tables(&mut child.table, CHILD).unwrap();
     assert_eq!(parent.usage(), None);
     for (replica, objects) in [(&mut parent, 2), (&mut child, 3)] {
-        replica.count_usage(u32::MAX);
+        replica.backfill_usage(u32::MAX);
         assert_eq!(
             replica.usage(),
             Some(Usage {
@@ -445,12 +461,12 @@ fn split_with_unknown_usage_halves_quota_shares_from_level_4() {
         for command in [
             ClusterCommand::SplitGroup { group: GROUP },
             ClusterCommand::ReportSplitCopy {
-                group: child_group,
-                replica: 1,
+                child_group,
+                replica_id: 1,
                 has_copy: true,
             },
-            ClusterCommand::DivideGroup {
-                group: child_group,
+            ClusterCommand::TransferKeysToChild {
+                child_group,
                 voters: [1].into(),
             },
         ] {
@@ -463,17 +479,17 @@ fn split_with_unknown_usage_halves_quota_shares_from_level_4() {
             .unwrap();
 
         let mut parent = Replica::new();
-        parent.count_usage(u32::MAX);
+        parent.backfill_usage(u32::MAX);
         let share = QuotaShare {
             objects: Some(11),
             bytes: None,
         };
-        parent.fence(Fence::QuotaShares {
+        parent.apply_fence(Fence::QuotaShares {
             bucket: BUCKET,
             revision: 4,
             shares: vec![(GROUP, share)],
         });
-        parent.fence(split_fence);
+        parent.apply_fence(split_fence);
         let mut child = Replica {
             table: parent.table.clone(),
             applied_index: parent.applied_index,
@@ -482,7 +498,7 @@ fn split_with_unknown_usage_halves_quota_shares_from_level_4() {
         };
         convert_to_child_tables(&mut child.table, child_group).unwrap();
         let limits = [parent, child].map(|mut replica| {
-            replica.count_usage(u32::MAX);
+            replica.backfill_usage(u32::MAX);
             bucket_usage(&replica).share.objects
         });
         assert_eq!(limits, expected_limits, "level {level}");

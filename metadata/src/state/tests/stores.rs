@@ -26,19 +26,19 @@ fn apply_workload(store: &impl Store) -> Vec<IndexReply> {
         });
         store.commit(changes.unwrap()).unwrap();
     };
-    let fence = |number, fence| envelope(id(0, 0), IndexCommand::Fence { number, fence });
+    let fence_envelope = |number, fence| envelope(id(0, 0), IndexCommand::Fence { number, fence });
     apply_batch(vec![
-        fence(1, Fence::LeaseGranted(LeaseId(1))),
-        fence(2, Fence::Config(ConfigVersion(0))),
+        fence_envelope(1, Fence::LeaseGranted(LeaseId(1))),
+        fence_envelope(2, Fence::Config(ConfigVersion(0))),
     ]);
     for iteration in 0..40u64 {
-        let puts = (0..8).map(|offset| {
-            let id = id(1, iteration * 8 + offset + 1);
+        let puts = (0..8).map(|put_index| {
+            let id = id(1, iteration * 8 + put_index + 1);
             put_envelope(
                 id,
-                &format!("key-{}", (iteration * 5 + offset * 3) % 50),
-                1 + offset * 4 * MIB,
-                etag(offset),
+                &format!("key-{}", (iteration * 5 + put_index * 3) % 50),
+                1 + put_index * 4 * MIB,
+                etag(put_index),
             )
         });
         apply_batch(puts.collect());
@@ -53,17 +53,17 @@ fn apply_workload(store: &impl Store) -> Vec<IndexReply> {
         };
         apply_batch(vec![envelope(
             id(0, 0),
-            IndexCommand::Watermark {
+            IndexCommand::AdvanceWatermark {
                 lease: LeaseId(1),
                 watermark,
             },
         )]);
     }
-    let upload = UploadId(id(1, 20_000));
-    apply_batch(vec![envelope(upload.0, create_upload_command("big"))]);
+    let upload_id = UploadId(id(1, 20_000));
+    apply_batch(vec![envelope(upload_id.0, create_upload_command("big"))]);
     let parts = (1..=900).map(|number| {
         let id = id(1, 20_000 + u64::from(number));
-        envelope(id, part_command(id, "big", upload, number, 5 * MIB))
+        envelope(id, part_command(id, "big", upload_id, number, 5 * MIB))
     });
     apply_batch(parts.collect());
     // A manifest with 900 parts tests the storage of large row values.
@@ -72,7 +72,7 @@ fn apply_workload(store: &impl Store) -> Vec<IndexReply> {
         .collect();
     apply_batch(vec![envelope(
         id(1, 30_000),
-        complete_command(id(1, 30_000), "big", upload, &parts),
+        complete_command(id(1, 30_000), "big", upload_id, &parts),
     )]);
     replies
 }
@@ -83,14 +83,14 @@ fn snapshot_bytes(store: &impl Store) -> Vec<u8> {
     bytes
 }
 
-fn sled_store(dir: &std::path::Path) -> SledStore {
+fn open_sled_store(dir: &std::path::Path) -> SledStore {
     let database = sled::Config::default()
         .path(dir)
         .segment_size(16 << 20)
         .open()
         .unwrap();
-    let file = std::fs::File::open(dir.join("db")).unwrap();
-    SledStore::open(database, "cluster", Arc::new(move || file.sync_data())).unwrap()
+    let db_file = std::fs::File::open(dir.join("db")).unwrap();
+    SledStore::open(database, "cluster", Arc::new(move || db_file.sync_data())).unwrap()
 }
 
 #[test]
@@ -98,7 +98,7 @@ fn stores_produce_identical_replies_and_interchangeable_snapshots() {
     let dir = tempfile::tempdir().unwrap();
     let memory_store = MemoryStore::new();
     let fjall_store = FjallStore::open(&dir.path().join("fjall")).unwrap();
-    let sled = sled_store(&dir.path().join("sled"));
+    let sled = open_sled_store(&dir.path().join("sled"));
     let replies = apply_workload(&memory_store);
     assert!(replies.iter().filter(|reply| reply.is_ok()).count() > 1000);
     assert!(replies == apply_workload(&fjall_store) && replies == apply_workload(&sled));
@@ -107,20 +107,20 @@ fn stores_produce_identical_replies_and_interchangeable_snapshots() {
     assert!(snapshot == snapshot_bytes(&fjall_store) && snapshot == snapshot_bytes(&sled));
 
     let expected_digest = memory_store.read(|table| digest(table)).unwrap();
-    for (name, store) in [
+    for (engine_name, store) in [
         ("memory", &MemoryStore::new() as &dyn DynStore),
         ("fjall", &fjall_store),
         ("sled", &sled),
     ] {
         let installed_digest = store.install_snapshot(&mut snapshot.as_slice());
-        assert_eq!(installed_digest, expected_digest, "{name}");
-        assert_eq!(store.digest(), expected_digest, "{name}");
+        assert_eq!(installed_digest, expected_digest, "{engine_name}");
+        assert_eq!(store.digest(), expected_digest, "{engine_name}");
     }
     drop((fjall_store, sled));
     let fjall_store = FjallStore::open(&dir.path().join("fjall")).unwrap();
-    let sled = sled_store(&dir.path().join("sled"));
+    let sled_store = open_sled_store(&dir.path().join("sled"));
     assert!(
-        snapshot == snapshot_bytes(&fjall_store) && snapshot == snapshot_bytes(&sled),
+        snapshot == snapshot_bytes(&fjall_store) && snapshot == snapshot_bytes(&sled_store),
         "the snapshots should be unchanged after a restart"
     );
     let blob_dir = dir.path().join("sled/blobs");

@@ -17,7 +17,7 @@ fn set_quota_share(replica: &mut Replica, objects: Option<u64>, bytes: Option<u6
         (MetaGroupId(2), QuotaShare::default()),
         (GROUP, QuotaShare { objects, bytes }),
     ];
-    replica.fence(Fence::QuotaShares {
+    replica.apply_fence(Fence::QuotaShares {
         bucket: BUCKET,
         revision: 1,
         shares,
@@ -31,14 +31,14 @@ fn quota_exceeded(added_objects: u64, added_bytes: u64) -> IndexReply {
     }))
 }
 
-fn put(replica: &mut Replica, sequence: u64, name: &str, size: u64) -> IndexReply {
-    replica.apply(&put_envelope(id(1, sequence), name, size, etag(1)))
+fn put(replica: &mut Replica, sequence: u64, key_name: &str, size: u64) -> IndexReply {
+    replica.apply(&put_envelope(id(1, sequence), key_name, size, etag(1)))
 }
 
 #[test]
 fn quota_share_is_enforced_to_the_byte() {
     let mut replica = Replica::new();
-    replica.count_usage(u32::MAX);
+    replica.backfill_usage(u32::MAX);
     set_quota_share(&mut replica, Some(2), Some(10));
     assert_eq!(put(&mut replica, 1, "a", 11), quota_exceeded(1, 11));
     put(&mut replica, 2, "a", 7).unwrap();
@@ -63,9 +63,9 @@ fn quota_share_is_enforced_to_the_byte() {
     set_quota_share(&mut replica, Some(0), Some(0));
     put(&mut replica, 8, "a", 9).unwrap();
     assert_eq!(put(&mut replica, 9, "a", 10), quota_exceeded(0, 1));
-    replica.run(id(1, 10), delete_command("a")).unwrap();
+    replica.run_command(id(1, 10), delete_command("a")).unwrap();
     assert_eq!(replica.usage(), Some(Usage::object(0)));
-    replica.fence(Fence::QuotaShares {
+    replica.apply_fence(Fence::QuotaShares {
         bucket: BUCKET,
         revision: 2,
         shares: Vec::new(),
@@ -76,14 +76,16 @@ fn quota_share_is_enforced_to_the_byte() {
 #[test]
 fn parts_are_counted_when_uploaded_and_not_again_on_completion() {
     let mut replica = Replica::new();
-    replica.count_usage(u32::MAX);
+    replica.backfill_usage(u32::MAX);
     set_quota_share(&mut replica, Some(1), Some(10 * MIB));
-    let upload = UploadId(id(1, 1));
-    replica.run(upload.0, create_upload_command("k")).unwrap();
-    let mut put_part = |sequence, number, size| {
-        replica.run(
+    let upload_id = UploadId(id(1, 1));
+    replica
+        .run_command(upload_id.0, create_upload_command("k"))
+        .unwrap();
+    let mut put_part = |sequence, part_number, size| {
+        replica.run_command(
             id(1, sequence),
-            part_command(id(1, sequence), "k", upload, number, size),
+            part_command(id(1, sequence), "k", upload_id, part_number, size),
         )
     };
     put_part(2, 1, 6 * MIB).unwrap();
@@ -91,27 +93,27 @@ fn parts_are_counted_when_uploaded_and_not_again_on_completion() {
     put_part(4, 2, 4 * MIB).unwrap();
     put_part(5, 1, 5 * MIB).unwrap();
     assert_eq!(replica.usage(), Some(Usage::parts(9 * MIB)));
-    let completion = complete_command(id(1, 6), "k", upload, &[(1, id(1, 5), 5 * MIB)]);
-    replica.run(id(1, 6), completion).unwrap();
+    let completion = complete_command(id(1, 6), "k", upload_id, &[(1, id(1, 5), 5 * MIB)]);
+    replica.run_command(id(1, 6), completion).unwrap();
     assert_eq!(replica.usage(), Some(Usage::object(5 * MIB)));
-    let other_upload = UploadId(id(1, 7));
+    let other_upload_id = UploadId(id(1, 7));
     replica
-        .run(other_upload.0, create_upload_command("l"))
+        .run_command(other_upload_id.0, create_upload_command("l"))
         .unwrap();
     replica
-        .run(id(1, 8), part_command(id(1, 8), "l", other_upload, 1, 3))
+        .run_command(id(1, 8), part_command(id(1, 8), "l", other_upload_id, 1, 3))
         .unwrap();
-    let completion = complete_command(id(1, 9), "l", other_upload, &[(1, id(1, 8), 3)]);
+    let completion = complete_command(id(1, 9), "l", other_upload_id, &[(1, id(1, 8), 3)]);
     assert_eq!(
-        replica.run(id(1, 9), completion),
+        replica.run_command(id(1, 9), completion),
         quota_exceeded(1, 0),
         "the completion should be rejected, and the upload's parts should be kept"
     );
-    replica.run(id(1, 10), delete_command("k")).unwrap();
+    replica.run_command(id(1, 10), delete_command("k")).unwrap();
     replica
-        .run(
+        .run_command(
             id(1, 11),
-            complete_command(id(1, 11), "l", other_upload, &[(1, id(1, 8), 3)]),
+            complete_command(id(1, 11), "l", other_upload_id, &[(1, id(1, 8), 3)]),
         )
         .unwrap();
     assert_eq!(replica.usage(), Some(Usage::object(3)));
@@ -120,21 +122,23 @@ fn parts_are_counted_when_uploaded_and_not_again_on_completion() {
 #[test]
 fn noncurrent_versions_count_against_quota_and_delete_is_never_rejected() {
     let mut replica = Replica::new();
-    replica.count_usage(u32::MAX);
+    replica.backfill_usage(u32::MAX);
     set_quota_share(&mut replica, Some(2), Some(10));
-    let put = |replica: &mut Replica, sequence| {
+    let put_new_version = |replica: &mut Replica, sequence| {
         let id = id(1, sequence);
-        replica.run(
+        replica.run_command(
             id,
             put_version(id, "k", Versioning::Enabled, Attributes::default()),
         )
     };
-    let Ok(IndexSuccess::Version(first_version)) = put(&mut replica, 1) else {
+    let Ok(IndexSuccess::Version(first_version_id)) = put_new_version(&mut replica, 1) else {
         panic!()
     };
-    put(&mut replica, 2).unwrap();
-    assert_eq!(put(&mut replica, 3), quota_exceeded(1, 5));
-    replica.run(id(1, 4), delete_version("k", None)).unwrap();
+    put_new_version(&mut replica, 2).unwrap();
+    assert_eq!(put_new_version(&mut replica, 3), quota_exceeded(1, 5));
+    replica
+        .run_command(id(1, 4), delete_version("k", None))
+        .unwrap();
     assert_eq!(
         replica.usage(),
         Some(Usage {
@@ -144,9 +148,9 @@ fn noncurrent_versions_count_against_quota_and_delete_is_never_rejected() {
         "a delete marker should count as an object of zero bytes"
     );
     replica
-        .run(
+        .run_command(
             id(1, 5),
-            delete_version("k", Some(VersionRef::Id(first_version))),
+            delete_version("k", Some(VersionRef::Id(first_version_id))),
         )
         .unwrap();
     assert_eq!(
@@ -164,16 +168,18 @@ fn usage_is_backfilled_during_concurrent_changes() {
     for sequence in 1..=40 {
         put(&mut replica, sequence, &format!("k{sequence}"), sequence).unwrap();
     }
-    let upload = UploadId(id(1, 41));
-    replica.run(upload.0, create_upload_command("u")).unwrap();
+    let upload_id = UploadId(id(1, 41));
     replica
-        .run(id(1, 42), part_command(id(1, 42), "u", upload, 1, 1000))
+        .run_command(upload_id.0, create_upload_command("u"))
+        .unwrap();
+    replica
+        .run_command(id(1, 42), part_command(id(1, 42), "u", upload_id, 1, 1000))
         .unwrap();
     assert_eq!(replica.usage(), None);
     let mut iterations_during_backfill = 0;
     for sequence in 43..=82 {
         iterations_during_backfill += u64::from(replica.usage().is_none());
-        replica.count_usage(1);
+        replica.backfill_usage(1);
         put(
             &mut replica,
             sequence,
@@ -182,15 +188,15 @@ fn usage_is_backfilled_during_concurrent_changes() {
         )
         .unwrap();
         replica
-            .run(
+            .run_command(
                 id(2, sequence),
                 delete_command(&format!("k{}", 7 * sequence % 60)),
             )
             .unwrap();
         replica
-            .run(
+            .run_command(
                 id(2, 100 + sequence),
-                part_command(id(2, 100 + sequence), "u", upload, 2, 5),
+                part_command(id(2, 100 + sequence), "u", upload_id, 2, 5),
             )
             .unwrap();
         assert!(is_usage_consistent(&replica.table).unwrap());
@@ -199,7 +205,7 @@ fn usage_is_backfilled_during_concurrent_changes() {
         iterations_during_backfill > 9,
         "only {iterations_during_backfill} iterations overlapped the backfill"
     );
-    replica.count_usage(u32::MAX);
+    replica.backfill_usage(u32::MAX);
     assert!(
         replica
             .usage()
@@ -211,22 +217,24 @@ fn usage_is_backfilled_during_concurrent_changes() {
 #[test]
 fn upload_with_many_parts_takes_a_whole_backfill_step() {
     let mut replica = Replica::new();
-    for (first_sequence, name) in [(1, "a"), (11, "b")] {
-        let upload = UploadId(id(1, first_sequence));
-        replica.run(upload.0, create_upload_command(name)).unwrap();
-        for number in 1..=3 {
-            let id = id(1, first_sequence + u64::from(number));
+    for (first_sequence, key_name) in [(1, "a"), (11, "b")] {
+        let upload_id = UploadId(id(1, first_sequence));
+        replica
+            .run_command(upload_id.0, create_upload_command(key_name))
+            .unwrap();
+        for part_number in 1..=3 {
+            let id = id(1, first_sequence + u64::from(part_number));
             replica
-                .run(id, part_command(id, name, upload, number, 1))
+                .run_command(id, part_command(id, key_name, upload_id, part_number, 1))
                 .unwrap();
         }
     }
     // The first backfill step finds no object versions to count. The second counts only the first
     // upload.
-    replica.count_usage(4);
-    replica.count_usage(4);
+    replica.backfill_usage(4);
+    replica.backfill_usage(4);
     assert_eq!(replica.usage(), None);
-    replica.count_usage(4);
+    replica.backfill_usage(4);
     assert_eq!(replica.usage(), Some(Usage::parts(6)));
 }
 
@@ -244,10 +252,10 @@ fn quota_distribution_requires_current_revision_and_ends_with_bucket() {
         panic!("CreateBucket did not return a bucket")
     };
     let bucket = bucket.id;
-    let distribute_quota = |quota, bucket, revision, bytes| {
+    let distribute_quota = |quota, bucket, revision, share_bytes| {
         let quota_share = QuotaShare {
             objects: None,
-            bytes: Some(bytes),
+            bytes: Some(share_bytes),
         };
         ClusterCommand::DistributeQuota {
             bucket,
@@ -275,7 +283,7 @@ fn quota_distribution_requires_current_revision_and_ends_with_bucket() {
             .unwrap();
     }
     let distribute_new_quota =
-        |bucket, revision, bytes| distribute_quota(new_quota, bucket, revision, bytes);
+        |bucket, revision, share_bytes| distribute_quota(new_quota, bucket, revision, share_bytes);
     assert_eq!(
         group_0.run(distribute_quota(old_quota, bucket, 0, 100)),
         Err(ClusterRejection::QuotaChanged),
@@ -298,23 +306,25 @@ fn quota_distribution_requires_current_revision_and_ends_with_bucket() {
         Err(ClusterRejection::NoSuchBucket)
     );
     group_0.deliver_pending_fences(GROUP, &mut replica);
-    replica.count_usage(u32::MAX);
+    replica.backfill_usage(u32::MAX);
     let revision_and_byte_share = |replica: &Replica| match replica.query(&IndexQuery::Usage {
         buckets: vec![bucket],
     }) {
-        IndexResponse::Usage(Some(usage)) => (usage[0].revision, usage[0].share.bytes),
+        IndexResponse::Usage(Some(usage)) => (usage[0].share_revision, usage[0].share.bytes),
         other => panic!("{other:?}"),
     };
     assert_eq!(revision_and_byte_share(&replica), (2, Some(6)));
 
-    let Ok(ClusterSuccess::Closing { round }) = group_0.run(ClusterCommand::CloseBucket { bucket })
+    let Ok(ClusterSuccess::Closing {
+        deletion_attempt: round,
+    }) = group_0.run(ClusterCommand::CloseBucket { bucket })
     else {
         panic!()
     };
     group_0
         .run(ClusterCommand::FinishCloseBucket {
             bucket,
-            round,
+            deletion_attempt: round,
             is_empty: true,
         })
         .unwrap();
@@ -325,7 +335,7 @@ fn quota_distribution_requires_current_revision_and_ends_with_bucket() {
 #[test]
 fn users_bucket_count_limit_is_enforced_and_removed_with_the_user() {
     let mut group_0 = GroupZero::new();
-    let user = || {
+    let new_user = || {
         let [access_key, secret_key, display_name] = ["eve", "secret", "eve"].map(str::to_owned);
         User {
             access_key,
@@ -336,10 +346,10 @@ fn users_bucket_count_limit_is_enforced_and_removed_with_the_user() {
         }
     };
     group_0
-        .run(ClusterCommand::PutUser { user: user() })
+        .run(ClusterCommand::PutUser { user: new_user() })
         .unwrap();
     let quota = Quota {
-        buckets: Some(1),
+        max_buckets: Some(1),
         ..Quota::default()
     };
     let documents = vec![(Quota::user_document_name("eve"), Some(quota.to_string()))];
@@ -369,7 +379,7 @@ fn users_bucket_count_limit_is_enforced_and_removed_with_the_user() {
         })
         .unwrap();
     group_0
-        .run(ClusterCommand::PutUser { user: user() })
+        .run(ClusterCommand::PutUser { user: new_user() })
         .unwrap();
     let quota_count = |identities: &Identities| Quota::user_quotas(identities).count();
     assert_eq!(

@@ -18,18 +18,18 @@ use tenfour_types::{Attributes, VersionId, VersionRef, Versioning};
 /// null version, 1 adds a delete marker, and any other kind writes a new version.
 fn replica_with_versions(steps: &[(String, u8)]) -> Replica {
     let mut replica = Replica::new();
-    for (sequence, (name, step_kind)) in (1..).zip(steps) {
-        let id = id(1, sequence);
+    for (sequence, (key_name, step_kind)) in (1..).zip(steps) {
+        let command_id = id(1, sequence);
         let versioning = if *step_kind == 0 {
             Versioning::Suspended
         } else {
             Versioning::Enabled
         };
         let command = match step_kind {
-            1 => delete_version(name, None),
-            _ => put_version(id, name, versioning, Attributes::default()),
+            1 => delete_version(key_name, None),
+            _ => put_version(command_id, key_name, versioning, Attributes::default()),
         };
-        replica.run(id, command).unwrap();
+        replica.run_command(command_id, command).unwrap();
     }
     replica
 }
@@ -88,16 +88,16 @@ fn naive_listing(
         });
         let marker_order = match version_marker {
             None => None,
-            Some(VersionRef::Id(marker_id)) => Some(marker_id.order),
+            Some(VersionRef::Id(marker_id)) => Some(marker_id.sequence),
             // If the pagination marker names a null version that no longer exists, all versions of
             // that key are listed again.
             Some(VersionRef::Null | VersionRef::Foreign(_)) => {
-                Some(null_version_id.map_or(u64::MAX, |null_version_id| null_version_id.order))
+                Some(null_version_id.map_or(u64::MAX, |null_version_id| null_version_id.sequence))
             }
         };
         key > key_marker.as_str()
             || (key == key_marker
-                && marker_order.is_some_and(|marker_order| id.order < marker_order))
+                && marker_order.is_some_and(|marker_order| id.sequence < marker_order))
     };
     let mut entries = Vec::new();
     for entry in all_versions {
@@ -145,7 +145,7 @@ proptest! {
                 // Delete the version that the pagination marker names. A client that empties a
                 // bucket does this: it deletes each page of versions, then continues after the last
                 // one.
-                replica.run(id(1, 1000), delete_version(&entry.key, Some(version))).unwrap();
+                replica.run_command(id(1, 1000), delete_version(&entry.key, Some(version))).unwrap();
             }
             let version = match marker_kind {
                 0 => None,
@@ -186,17 +186,17 @@ proptest! {
 fn listing_skips_rows_under_common_prefixes_and_deleted_keys() {
     let mut table = MemoryTable::default();
     for key_number in 0..20_000u64 {
-        let (name, version) = (
+        let (key_name, command_id) = (
             format!("p{}/{key_number:05}", key_number % 10),
             id(1, key_number),
         );
-        let manifest = manifest(version, 0, etag(1), Body::Extents(Vec::new()));
+        let manifest = manifest(command_id, 0, etag(1), Body::Extents(Vec::new()));
         let attributes = Attributes {
             id: VersionId::new(key_number + 1, 5),
             is_marker: true,
             ..Attributes::default()
         };
-        let row_key = keys::noncurrent(BUCKET, &name, attributes.id);
+        let row_key = keys::noncurrent(BUCKET, &key_name, attributes.id);
         VersionRow {
             attributes,
             manifest,
@@ -211,8 +211,12 @@ fn listing_skips_rows_under_common_prefixes_and_deleted_keys() {
     };
     let page = list_versions(&counting_table, &versions_request(Some("/"), 1000));
     assert_eq!((page.entries.len(), page.is_truncated), (10, false));
-    let (seeks, rows) = (counting_table.seek_count.take(), counting_table.rows.take());
-    assert!(seeks <= 25 && rows <= 60, "{seeks} seeks, {rows} rows");
+    let (seek_count, visited_row_count) =
+        (counting_table.seek_count.take(), counting_table.rows.take());
+    assert!(
+        seek_count <= 25 && visited_row_count <= 60,
+        "{seek_count} seeks, {visited_row_count} rows"
+    );
 
     let page = list_versions(&counting_table, &versions_request(None, 1000));
     assert_eq!((page.entries.len(), page.is_truncated), (1000, true));

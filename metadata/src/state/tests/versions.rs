@@ -52,8 +52,8 @@ enum Op {
     ResendCommand {
         command_age: usize,
     },
-    Watermark {
-        lease: u64,
+    PublishReadWatermark {
+        lease_id: u64,
     },
     SetVersioning {
         is_enabled: bool,
@@ -81,7 +81,7 @@ fn any_ops() -> impl Strategy<Value = Vec<Op>> {
             .prop_map(|(upload, number, bytes)| Op::PutPart { upload, number, bytes }),
         3 => (upload, 0..9usize).prop_map(|(upload, attributes_kind)| Op::Complete { upload, attributes_kind }),
         5 => (0..64usize).prop_map(|age| Op::ResendCommand { command_age: age }),
-        4 => (1..3u64).prop_map(|lease| Op::Watermark { lease }),
+        4 => (1..3u64).prop_map(|lease| Op::PublishReadWatermark { lease_id: lease }),
         3 => prop_oneof![3 => Just(true), 1 => Just(false)].prop_map(|is_enabled| Op::SetVersioning { is_enabled }),
         2 => Just(Op::AdvanceTime),
         1 => (0..9u64).prop_map(|last_number| Op::AcknowledgeEvents { last_event_number: last_number }),
@@ -92,7 +92,7 @@ fn any_ops() -> impl Strategy<Value = Vec<Op>> {
 
 /// The expected client-visible state of a version.
 #[derive(Clone, Debug)]
-struct Version {
+struct ModelVersion {
     command_id: CommandId,
     size: u64,
     etag: ETag,
@@ -100,7 +100,7 @@ struct Version {
     attributes: Attributes,
 }
 
-impl Version {
+impl ModelVersion {
     fn from_manifest(manifest: &Manifest, attributes: Attributes) -> Self {
         let Manifest {
             version: command_id,
@@ -118,9 +118,9 @@ impl Version {
         }
     }
 
-    fn delete_marker(command_id: CommandId, modified_ms: u64, id: VersionId) -> Self {
+    fn delete_marker(command_id: CommandId, modified_ms: u64, version_id: VersionId) -> Self {
         let attributes = Attributes {
-            id,
+            id: version_id,
             is_marker: true,
             ..Attributes::default()
         };
@@ -139,10 +139,10 @@ impl Version {
 
 /// A removed version, which reads in progress may still access.
 struct RemovedVersion {
-    name: String,
-    version: Version,
+    key_name: String,
+    version: ModelVersion,
     /// Raft log index of the command that removed the version.
-    removal_index: u64,
+    removal_log_index: u64,
 }
 
 type PartsByNumber = BTreeMap<u32, (CommandId, u64)>;
@@ -150,7 +150,7 @@ type PartsByNumber = BTreeMap<u32, (CommandId, u64)>;
 /// Reference model of S3 versioning. Each key's versions are ordered newest first.
 #[derive(Default)]
 struct Model {
-    versions_by_key: BTreeMap<String, Vec<Version>>,
+    versions_by_key: BTreeMap<String, Vec<ModelVersion>>,
     uploads: BTreeMap<UploadId, (String, PartsByNumber)>,
     completed_uploads: BTreeMap<UploadId, (CommandId, ETag, VersionId)>,
     replies: BTreeMap<CommandId, IndexReply>,
@@ -173,7 +173,7 @@ impl Model {
     ) -> IndexReply {
         // Acknowledging events is idempotent, so the reply is not recorded.
         if matches!(envelope.command, IndexCommand::RemoveEvents { .. }) {
-            return self.run(envelope, assigned_id);
+            return self.apply_without_deduplication(envelope, assigned_id);
         }
         if let Some(reply) = self.replies.get(&envelope.id) {
             return reply.clone();
@@ -181,7 +181,7 @@ impl Model {
         self.log_index = log_index;
         // The model clamps timestamps with the production code. That code has its own tests.
         let command = clamp_timestamps(&envelope.command, self.now_ms).into_owned();
-        let reply = self.run(
+        let reply = self.apply_without_deduplication(
             &Envelope {
                 command,
                 ..*envelope
@@ -192,7 +192,11 @@ impl Model {
         reply
     }
 
-    fn run(&mut self, envelope: &Envelope<IndexCommand>, assigned_id: VersionId) -> IndexReply {
+    fn apply_without_deduplication(
+        &mut self,
+        envelope: &Envelope<IndexCommand>,
+        assigned_id: VersionId,
+    ) -> IndexReply {
         match &envelope.command {
             IndexCommand::PutObject {
                 key,
@@ -203,7 +207,7 @@ impl Model {
                 check_precondition(self.current_version_of(key.as_str()), precondition)?;
                 self.add_version(
                     key.as_str(),
-                    Version::from_manifest(manifest, Attributes::default()),
+                    ModelVersion::from_manifest(manifest, Attributes::default()),
                     &NewVersion::default(),
                     None,
                 )?;
@@ -227,7 +231,7 @@ impl Model {
                     .map(|notification| notification.kind);
                 self.add_version(
                     key.as_str(),
-                    Version::from_manifest(manifest, attributes),
+                    ModelVersion::from_manifest(manifest, attributes),
                     version_params,
                     event_kind,
                 )?;
@@ -239,7 +243,7 @@ impl Model {
                 check_precondition(self.current_version_of(key.as_str()), precondition)?;
                 let existed = self.current_version_of(key.as_str()).is_some();
                 if existed {
-                    self.remove(key.as_str(), 0, false)?;
+                    self.remove_version(key.as_str(), 0, false)?;
                 }
                 Ok(IndexSuccess::Deleted { existed })
             }
@@ -247,27 +251,31 @@ impl Model {
                 key,
                 version,
                 conditions,
-                marker_params: marker,
+                marker_params,
                 deleted_ms,
                 bypass_governance,
                 ..
             } => {
-                let name = key.as_str();
-                let position = self.version_position(name, *version);
+                let key_name = key.as_str();
+                let position = self.version_position(key_name, *version);
                 let position = position.filter(|position| {
-                    version.is_some() || !self.versions_by_key[name][*position].attributes.is_marker
+                    version.is_some()
+                        || !self.versions_by_key[key_name][*position]
+                            .attributes
+                            .is_marker
                 });
                 let existing_version =
-                    position.map(|position| &self.versions_by_key[name][position]);
+                    position.map(|position| &self.versions_by_key[key_name][position]);
                 check_precondition(existing_version, &conditions.object)?;
-                let matches_condition = |expected: Option<u64>, get_field: fn(&Version) -> u64| {
-                    expected.is_none()
-                        || existing_version.is_none()
-                        || expected == existing_version.map(get_field)
-                };
+                let matches_condition =
+                    |expected: Option<u64>, get_field: fn(&ModelVersion) -> u64| {
+                        expected.is_none()
+                            || existing_version.is_none()
+                            || expected == existing_version.map(get_field)
+                    };
                 let is_only_version = self
                     .versions_by_key
-                    .get(name)
+                    .get(key_name)
                     .is_none_or(|versions| versions.len() < 2);
                 if !matches_condition(conditions.size, |version| version.size)
                     || !matches_condition(conditions.modified_s, |version| {
@@ -281,36 +289,37 @@ impl Model {
                 {
                     return Err(IndexRejection::PreconditionFailed);
                 }
-                let event_kind = marker
+                let event_kind = marker_params
                     .notification
                     .as_ref()
                     .map(|notification| notification.kind);
-                if version.is_none() && marker.versioning != Versioning::Off {
-                    let version = Version::delete_marker(envelope.id, *deleted_ms, assigned_id);
+                if version.is_none() && marker_params.versioning != Versioning::Off {
+                    let version =
+                        ModelVersion::delete_marker(envelope.id, *deleted_ms, assigned_id);
                     self.add_version(
-                        name,
+                        key_name,
                         version,
-                        marker,
+                        marker_params,
                         event_kind.map(|_| EventKind::MarkerCreated),
                     )?;
                     return Ok(IndexSuccess::VersionDeleted {
-                        id: Some(assigned_id),
+                        version_id: Some(assigned_id),
                         is_marker: true,
                     });
                 }
                 let Some(position) = position else {
                     return Ok(IndexSuccess::VersionDeleted {
-                        id: None,
+                        version_id: None,
                         is_marker: false,
                     });
                 };
                 let Attributes { id, is_marker, .. } =
-                    self.versions_by_key[name][position].attributes;
-                self.remove(name, position, *bypass_governance)?;
+                    self.versions_by_key[key_name][position].attributes;
+                self.remove_version(key_name, position, *bypass_governance)?;
                 self.events
-                    .extend(event_kind.map(|kind| (name.to_owned(), id, kind)));
+                    .extend(event_kind.map(|kind| (key_name.to_owned(), id, kind)));
                 Ok(IndexSuccess::VersionDeleted {
-                    id: Some(id),
+                    version_id: Some(id),
                     is_marker,
                 })
             }
@@ -358,13 +367,13 @@ impl Model {
                     }
                     AttributeChange::Imported { .. } => unreachable!("the model has no imports"),
                 }
-                let id = attributes.id;
+                let version_id = attributes.id;
                 self.events.extend(
-                    notification
-                        .iter()
-                        .map(|notification| (key.as_str().to_owned(), id, notification.kind)),
+                    notification.iter().map(|notification| {
+                        (key.as_str().to_owned(), version_id, notification.kind)
+                    }),
                 );
-                Ok(IndexSuccess::Version(id))
+                Ok(IndexSuccess::Version(version_id))
             }
             IndexCommand::CreateUpload { key, .. } => {
                 self.uploads.insert(
@@ -393,7 +402,7 @@ impl Model {
                 self.complete_upload(
                     *upload,
                     key.as_str(),
-                    Version::from_manifest(manifest, Attributes::default()),
+                    ModelVersion::from_manifest(manifest, Attributes::default()),
                     &NewVersion::default(),
                 )?;
                 Ok(IndexSuccess::Completed {
@@ -409,7 +418,11 @@ impl Model {
                 ..
             } => {
                 if let Some(&(version, etag, id)) = self.completed_uploads.get(upload) {
-                    return Ok(IndexSuccess::CompletedVersion { version, etag, id });
+                    return Ok(IndexSuccess::CompletedVersion {
+                        version,
+                        etag,
+                        version_id: id,
+                    });
                 }
                 let attributes = Attributes {
                     id: assigned_id,
@@ -418,16 +431,19 @@ impl Model {
                 self.complete_upload(
                     *upload,
                     key.as_str(),
-                    Version::from_manifest(manifest, attributes),
+                    ModelVersion::from_manifest(manifest, attributes),
                     version_params,
                 )?;
                 Ok(IndexSuccess::CompletedVersion {
                     version: manifest.version,
                     etag: manifest.etag,
-                    id: assigned_id,
+                    version_id: assigned_id,
                 })
             }
-            IndexCommand::RemoveEvents { below, .. } => {
+            IndexCommand::RemoveEvents {
+                below_event_number: below,
+                ..
+            } => {
                 self.acknowledged_event_count = self
                     .acknowledged_event_count
                     .max((*below as usize).min(self.events.len()));
@@ -439,14 +455,14 @@ impl Model {
 
     fn complete_upload(
         &mut self,
-        upload: UploadId,
-        name: &str,
-        version: Version,
+        upload_id: UploadId,
+        key_name: &str,
+        version: ModelVersion,
         version_params: &NewVersion,
     ) -> Result<(), IndexRejection> {
         let (_, parts) = self
             .uploads
-            .get(&upload)
+            .get(&upload_id)
             .ok_or(IndexRejection::NoSuchUpload)?;
         if parts.is_empty() {
             return Err(IndexRejection::Malformed(
@@ -463,9 +479,9 @@ impl Model {
         if let Some((number, _)) = undersized_part {
             return Err(IndexRejection::PartTooSmall(*number));
         }
-        let completion = (version.command_id, version.etag, version.attributes.id);
+        let completed_upload = (version.command_id, version.etag, version.attributes.id);
         self.add_version(
-            name,
+            key_name,
             version,
             version_params,
             version_params
@@ -473,31 +489,31 @@ impl Model {
                 .as_ref()
                 .map(|notification| notification.kind),
         )?;
-        self.uploads.remove(&upload);
-        self.completed_uploads.insert(upload, completion);
+        self.uploads.remove(&upload_id);
+        self.completed_uploads.insert(upload_id, completed_upload);
         Ok(())
     }
 
-    /// Adds `version` as the newest version of a key and queues `event`, if any.
+    /// Adds `version` as the newest version of a key and queues `event_kind`, if any.
     fn add_version(
         &mut self,
-        name: &str,
-        version: Version,
+        key_name: &str,
+        version: ModelVersion,
         version_params: &NewVersion,
-        event: Option<EventKind>,
+        event_kind: Option<EventKind>,
     ) -> Result<(), IndexRejection> {
-        let id = version.attributes.id;
+        let version_id = version.attributes.id;
         let is_versioning_enabled = version_params.versioning == Versioning::Enabled;
         let null_position = self
-            .version_position(name, Some(VersionRef::Null))
+            .version_position(key_name, Some(VersionRef::Null))
             .filter(|_| !is_versioning_enabled);
         if let Some(position) = null_position {
-            self.check_lock(&self.versions_by_key[name][position], false)?;
+            self.check_object_lock(&self.versions_by_key[key_name][position], false)?;
         }
-        let versions = self.versions_by_key.entry(name.to_owned()).or_default();
-        if id != VersionId::default() {
+        let versions = self.versions_by_key.entry(key_name.to_owned()).or_default();
+        if version_id != VersionId::default() {
             assert_eq!(
-                id.nonce,
+                version_id.nonce,
                 if is_versioning_enabled {
                     version_params.nonce
                 } else {
@@ -507,8 +523,8 @@ impl Model {
             assert!(
                 versions
                     .iter()
-                    .all(|candidate| candidate.attributes.id.order < id.order),
-                "{id:?} must be the newest"
+                    .all(|candidate| candidate.attributes.id.sequence < version_id.sequence),
+                "{version_id:?} must be the newest"
             );
         }
         if let Some(newest) = versions.first_mut() {
@@ -517,39 +533,43 @@ impl Model {
         if let Some(position) = null_position {
             let removed_version = versions.remove(position);
             self.removed_versions.push(RemovedVersion {
-                name: name.to_owned(),
+                key_name: key_name.to_owned(),
                 version: removed_version,
-                removal_index: self.log_index,
+                removal_log_index: self.log_index,
             });
         }
         versions.insert(0, version);
         self.events
-            .extend(event.map(|kind| (name.to_owned(), id, kind)));
+            .extend(event_kind.map(|kind| (key_name.to_owned(), version_id, kind)));
         Ok(())
     }
 
     /// Permanently deletes a version.
-    fn remove(
+    fn remove_version(
         &mut self,
-        name: &str,
+        key_name: &str,
         position: usize,
         bypass_governance: bool,
     ) -> Result<(), IndexRejection> {
-        self.check_lock(&self.versions_by_key[name][position], bypass_governance)?;
-        let versions = self.versions_by_key.get_mut(name).unwrap();
+        self.check_object_lock(&self.versions_by_key[key_name][position], bypass_governance)?;
+        let versions = self.versions_by_key.get_mut(key_name).unwrap();
         let removed_version = versions.remove(position);
         if let Some(newest) = versions.first_mut() {
             newest.attributes.replaced_ms = 0;
         }
         self.removed_versions.push(RemovedVersion {
-            name: name.to_owned(),
+            key_name: key_name.to_owned(),
             version: removed_version,
-            removal_index: self.log_index,
+            removal_log_index: self.log_index,
         });
         Ok(())
     }
 
-    fn check_lock(&self, version: &Version, bypass_governance: bool) -> Result<(), IndexRejection> {
+    fn check_object_lock(
+        &self,
+        version: &ModelVersion,
+        bypass_governance: bool,
+    ) -> Result<(), IndexRejection> {
         let Attributes {
             legal_hold,
             retention,
@@ -566,19 +586,19 @@ impl Model {
         }
     }
 
-    fn version_position(&self, name: &str, version: Option<VersionRef>) -> Option<usize> {
-        let versions = self.versions_by_key.get(name)?;
-        versions.iter().position(|candidate| match version {
+    fn version_position(&self, key_name: &str, version_ref: Option<VersionRef>) -> Option<usize> {
+        let versions = self.versions_by_key.get(key_name)?;
+        versions.iter().position(|candidate| match version_ref {
             None => true,
             Some(VersionRef::Null) => candidate.attributes.id.is_null(),
             Some(VersionRef::Id(id)) => candidate.attributes.id == id,
-            Some(VersionRef::Foreign(id)) => candidate.attributes.id.foreign == Some(id),
+            Some(VersionRef::Foreign(id)) => candidate.attributes.id.foreign_id == Some(id),
         })
     }
 
-    fn current_version_of(&self, name: &str) -> Option<&Version> {
+    fn current_version_of(&self, key_name: &str) -> Option<&ModelVersion> {
         self.versions_by_key
-            .get(name)?
+            .get(key_name)?
             .first()
             .filter(|version| !version.attributes.is_marker)
     }
@@ -591,14 +611,14 @@ impl Model {
     }
 
     /// Returns the entries that a full version listing should contain.
-    fn entries(&self) -> Vec<VersionListEntry> {
-        let entries_of_key = |(name, versions): (&String, &Vec<Version>)| {
-            let entry = |(position, version): (usize, &Version)| {
+    fn expected_listing(&self) -> Vec<VersionListEntry> {
+        let entries_of_key = |(key_name, versions): (&String, &Vec<ModelVersion>)| {
+            let to_entry = |(position, version): (usize, &ModelVersion)| {
                 // Listings omit grants.
                 let mut attributes = version.attributes.clone();
                 attributes.set_access(attributes.owner().map(str::to_owned), None);
                 VersionListEntry::Version(VersionEntry {
-                    key: name.clone(),
+                    key: key_name.clone(),
                     is_latest: position == 0,
                     size: version.size,
                     etag: version.etag,
@@ -608,7 +628,11 @@ impl Model {
                     attributes,
                 })
             };
-            versions.iter().enumerate().map(entry).collect::<Vec<_>>()
+            versions
+                .iter()
+                .enumerate()
+                .map(to_entry)
+                .collect::<Vec<_>>()
         };
         self.versions_by_key
             .iter()
@@ -618,7 +642,7 @@ impl Model {
 }
 
 fn check_precondition(
-    existing_version: Option<&Version>,
+    existing_version: Option<&ModelVersion>,
     precondition: &Precondition,
 ) -> Result<(), IndexRejection> {
     let (is_satisfied, requires_object) = match precondition {
@@ -661,7 +685,7 @@ impl Harness {
                 ..Model::default()
             },
         );
-        replica.fence(Fence::Time(INITIAL_TIME_MS));
+        replica.apply_fence(Fence::Time(INITIAL_TIME_MS));
         let (versioning, sent_commands, uploads) = (Versioning::Off, Vec::new(), Vec::new());
         Self {
             replica,
@@ -676,23 +700,25 @@ impl Harness {
 
     fn apply_op(&mut self, op: &Op) {
         match *op {
-            Op::ResendCommand { command_age: age } => {
+            Op::ResendCommand { command_age } => {
                 let repeated_command = self
                     .sent_commands
                     .len()
-                    .checked_sub(1 + age)
+                    .checked_sub(1 + command_age)
                     .and_then(|position| self.sent_commands.get(position))
                     .cloned();
                 repeated_command
                     .iter()
                     .for_each(|envelope| self.apply_and_compare(envelope));
             }
-            Op::Watermark { lease } => {
+            Op::PublishReadWatermark { lease_id } => {
                 let log_index = self.replica.applied_index;
-                self.replica.publish_watermark(lease, 0, log_index).unwrap();
-                self.read_watermarks[lease as usize - 1] = log_index;
+                self.replica
+                    .publish_watermark(lease_id, 0, log_index)
+                    .unwrap();
+                self.read_watermarks[lease_id as usize - 1] = log_index;
             }
-            Op::BackfillUsage { limit } => self.replica.count_usage(limit),
+            Op::BackfillUsage { limit } => self.replica.backfill_usage(limit),
             Op::SetVersioning { is_enabled } => {
                 self.versioning = if is_enabled {
                     Versioning::Enabled
@@ -702,14 +728,14 @@ impl Harness {
             }
             Op::AdvanceTime => {
                 self.model.now_ms += RETENTION_MS / 2;
-                self.replica.fence(Fence::Time(self.model.now_ms));
-                self.replica.fence(Fence::Time(self.model.now_ms - 1));
+                self.replica.apply_fence(Fence::Time(self.model.now_ms));
+                self.replica.apply_fence(Fence::Time(self.model.now_ms - 1));
             }
             ref client_op => {
                 self.last_sequence += 1;
-                let id = id(1 + self.last_sequence % 2, self.last_sequence);
-                if let Some(command) = self.build_command(id, client_op) {
-                    let envelope = envelope(id, into_shared_stripe(id, command));
+                let command_id = id(1 + self.last_sequence % 2, self.last_sequence);
+                if let Some(command) = self.build_command(command_id, client_op) {
+                    let envelope = envelope(command_id, into_shared_stripe(command_id, command));
                     self.sent_commands.push(envelope.clone());
                     self.apply_and_compare(&envelope);
                 }
@@ -727,8 +753,11 @@ impl Harness {
         let assigned_id = match reply {
             Ok(
                 IndexSuccess::Version(id)
-                | IndexSuccess::CompletedVersion { id, .. }
-                | IndexSuccess::VersionDeleted { id: Some(id), .. },
+                | IndexSuccess::CompletedVersion { version_id: id, .. }
+                | IndexSuccess::VersionDeleted {
+                    version_id: Some(id),
+                    ..
+                },
             ) => id,
             _ => VersionId::default(),
         };
@@ -753,27 +782,28 @@ impl Harness {
         }
     }
 
-    fn build_command(&mut self, id: CommandId, op: &Op) -> Option<IndexCommand> {
+    fn build_command(&mut self, command_id: CommandId, op: &Op) -> Option<IndexCommand> {
         let bucket = BUCKET;
         Some(match *op {
             Op::Put {
-                name,
-                attributes_choice: attributes_kind,
-                precondition,
+                name: key_index,
+                attributes_choice,
+                precondition: precondition_choice,
             } => {
-                let size = [0, 1, 1, 13 * MIB][id.sequence as usize % 4];
-                let precondition = self.build_precondition(
-                    self.model.current_version_of(KEY_NAMES[name]),
-                    precondition,
+                let size = [0, 1, 1, 13 * MIB][command_id.sequence as usize % 4];
+                let precondition_choice = self.build_precondition(
+                    self.model.current_version_of(KEY_NAMES[key_index]),
+                    precondition_choice,
                 );
                 let put = put_command(
-                    id,
-                    KEY_NAMES[name],
+                    command_id,
+                    KEY_NAMES[key_index],
                     size,
-                    etag(id.sequence % 3),
-                    precondition,
+                    etag(command_id.sequence % 3),
+                    precondition_choice,
                 );
-                let version_params = self.build_version_params(id, attributes_kind, EventKind::Put);
+                let version_params =
+                    self.build_version_params(command_id, attributes_choice, EventKind::Put);
                 let is_plain_put = self.versioning == Versioning::Off
                     && version_params.notification.is_none()
                     && version_params.attributes == Attributes::default();
@@ -781,13 +811,13 @@ impl Harness {
                     IndexCommand::PutObject {
                         bucket,
                         key,
-                        precondition,
+                        precondition: precondition_choice,
                         manifest,
                         stripes,
                     } if !is_plain_put => IndexCommand::PutVersion {
                         bucket,
                         key,
-                        precondition,
+                        precondition: precondition_choice,
                         manifest,
                         stripes,
                         new_version: version_params,
@@ -796,35 +826,37 @@ impl Harness {
                 }
             }
             Op::Delete {
-                name,
+                name: key_index,
                 version_choice,
-                condition_choice: condition,
+                condition_choice,
                 bypass_governance,
             } => {
-                let version = self.pick_version(KEY_NAMES[name], version_choice);
-                let marker = self.build_version_params(id, 0, EventKind::Deleted);
+                let version_ref = self.pick_version(KEY_NAMES[key_index], version_choice);
+                let marker_params = self.build_version_params(command_id, 0, EventKind::Deleted);
                 if self.versioning == Versioning::Off
-                    && version.is_none()
-                    && marker.notification.is_none()
+                    && version_ref.is_none()
+                    && marker_params.notification.is_none()
                 {
-                    return Some(delete_command(KEY_NAMES[name]));
+                    return Some(delete_command(KEY_NAMES[key_index]));
                 }
-                let position = self.model.version_position(KEY_NAMES[name], version);
-                let existing_version =
-                    position.map(|position| &self.model.versions_by_key[KEY_NAMES[name]][position]);
+                let position = self
+                    .model
+                    .version_position(KEY_NAMES[key_index], version_ref);
+                let existing_version = position
+                    .map(|position| &self.model.versions_by_key[KEY_NAMES[key_index]][position]);
                 let conditions = DeleteConditions {
-                    object: self.build_precondition(existing_version, condition),
-                    modified_s: (condition == 6).then_some(id.sequence % 2),
-                    size: (condition == 7).then(|| {
+                    object: self.build_precondition(existing_version, condition_choice),
+                    modified_s: (condition_choice == 6).then_some(command_id.sequence % 2),
+                    size: (condition_choice == 7).then(|| {
                         existing_version.map_or(0, |existing_version| {
-                            existing_version.size + u64::from(id.sequence.is_multiple_of(3))
+                            existing_version.size + u64::from(command_id.sequence.is_multiple_of(3))
                         })
                     }),
-                    is_only_version: condition == 8,
-                    is_noncurrent: condition == 9,
-                    tags: (condition == 10).then(|| {
+                    is_only_version: condition_choice == 8,
+                    is_noncurrent: condition_choice == 9,
+                    tags: (condition_choice == 10).then(|| {
                         let existing_version =
-                            existing_version.filter(|_| !id.sequence.is_multiple_of(3));
+                            existing_version.filter(|_| !command_id.sequence.is_multiple_of(3));
                         existing_version
                             .map(|existing_version| existing_version.attributes.tags.clone())
                             .unwrap_or_default()
@@ -832,18 +864,18 @@ impl Harness {
                 };
                 IndexCommand::DeleteVersion {
                     bucket,
-                    key: key(KEY_NAMES[name]),
-                    version,
+                    key: key(KEY_NAMES[key_index]),
+                    version: version_ref,
                     conditions,
-                    marker_params: marker,
-                    deleted_ms: id.sequence,
+                    marker_params,
+                    deleted_ms: command_id.sequence,
                     bypass_governance,
                 }
             }
             Op::ChangeAttributes {
-                name,
+                name: key_index,
                 version_choice,
-                change_choice: change,
+                change_choice,
                 bypass_governance,
             } => {
                 let retention = |mode, until_ms| AttributeChange::Retention {
@@ -851,10 +883,13 @@ impl Harness {
                     bypass_governance,
                 };
                 let until_ms = self.model.now_ms + RETENTION_MS / 2;
-                let change = match change {
-                    0 => AttributeChange::Tags(vec![("changed".into(), id.sequence.to_string())]),
+                let change_choice = match change_choice {
+                    0 => AttributeChange::Tags(vec![(
+                        "changed".into(),
+                        command_id.sequence.to_string(),
+                    )]),
                     1 => AttributeChange::Tags(Vec::new()),
-                    2 => AttributeChange::LegalHold(id.sequence.is_multiple_of(2)),
+                    2 => AttributeChange::LegalHold(command_id.sequence.is_multiple_of(2)),
                     3 => retention(RetentionMode::Governance, until_ms),
                     4 => retention(RetentionMode::Compliance, until_ms),
                     5 => AttributeChange::Grants(Some("[]".into())),
@@ -864,37 +899,38 @@ impl Harness {
                     },
                 };
                 let event_notification =
-                    notification_for_every_third_command(id, EventKind::TagsPut);
-                let version = self.pick_version(KEY_NAMES[name], version_choice);
+                    notification_for_every_third_command(command_id, EventKind::TagsPut);
+                let version_ref = self.pick_version(KEY_NAMES[key_index], version_choice);
                 IndexCommand::ChangeAttributes {
                     bucket,
-                    key: key(KEY_NAMES[name]),
-                    version,
-                    change,
+                    key: key(KEY_NAMES[key_index]),
+                    version: version_ref,
+                    change: change_choice,
                     notification: event_notification,
                 }
             }
-            Op::CreateUpload { name } => {
-                self.uploads.push((UploadId(id), KEY_NAMES[name]));
-                create_upload_command(KEY_NAMES[name])
+            Op::CreateUpload { name: key_index } => {
+                self.uploads
+                    .push((UploadId(command_id), KEY_NAMES[key_index]));
+                create_upload_command(KEY_NAMES[key_index])
             }
             Op::PutPart {
-                upload,
-                number,
+                upload: upload_age,
+                number: part_number,
                 bytes,
             } => {
-                let (upload, name) = self.recent_upload(upload)?;
-                part_command(id, name, upload, number, bytes)
+                let (upload_age, key_name) = self.recent_upload(upload_age)?;
+                part_command(command_id, key_name, upload_age, part_number, bytes)
             }
             Op::Complete {
-                upload,
-                attributes_kind,
+                upload: upload_age,
+                attributes_kind: attributes_choice,
             } => {
-                let (upload, name) = self.recent_upload(upload)?;
+                let (upload_age, key_name) = self.recent_upload(upload_age)?;
                 let parts = self
                     .model
                     .uploads
-                    .get(&upload)
+                    .get(&upload_age)
                     .map(|(_, parts)| parts.clone())
                     .unwrap_or_default();
                 let parts: Vec<_> = parts
@@ -902,19 +938,19 @@ impl Harness {
                     .map(|(number, (version, bytes))| (number, version, bytes))
                     .collect();
                 let version_params =
-                    self.build_version_params(id, attributes_kind, EventKind::Complete);
-                match complete_command(id, name, upload, &parts) {
+                    self.build_version_params(command_id, attributes_choice, EventKind::Complete);
+                match complete_command(command_id, key_name, upload_age, &parts) {
                     IndexCommand::CompleteUpload {
                         bucket,
                         key,
-                        upload,
+                        upload: upload_age,
                         precondition,
                         manifest,
                     } if self.versioning != Versioning::Off => {
                         IndexCommand::CompleteVersionedUpload {
                             bucket,
                             key,
-                            upload,
+                            upload: upload_age,
                             precondition,
                             manifest,
                             new_version: version_params,
@@ -923,13 +959,11 @@ impl Harness {
                     command => command,
                 }
             }
-            Op::AcknowledgeEvents {
-                last_event_number: last_number,
-            } => IndexCommand::RemoveEvents {
+            Op::AcknowledgeEvents { last_event_number } => IndexCommand::RemoveEvents {
                 notification_target: EVENT_TARGET.into(),
-                below: last_number + 1,
+                below_event_number: last_event_number + 1,
                 error: String::new(),
-                dropped: Vec::new(),
+                dropped_event_numbers: Vec::new(),
             },
             _ => return None,
         })
@@ -937,8 +971,8 @@ impl Harness {
 
     fn build_version_params(
         &self,
-        id: CommandId,
-        attributes_kind: usize,
+        command_id: CommandId,
+        attributes_choice: usize,
         event_kind: EventKind,
     ) -> NewVersion {
         let retention = |mode| {
@@ -948,9 +982,9 @@ impl Harness {
             })
         };
         let defaults = Attributes::default();
-        let attributes = match attributes_kind {
+        let attributes = match attributes_choice {
             1 => Attributes {
-                tags: vec![("made by".into(), id.sequence.to_string())],
+                tags: vec![("made by".into(), command_id.sequence.to_string())],
                 ..defaults
             },
             2 => Attributes {
@@ -971,22 +1005,22 @@ impl Harness {
             },
             _ => defaults,
         };
-        let (versioning, nonce) = (self.versioning, 1 + id.sequence * 7919);
+        let (versioning, nonce) = (self.versioning, 1 + command_id.sequence * 7919);
         NewVersion {
             versioning,
             nonce,
             attributes,
-            notification: notification_for_every_third_command(id, event_kind),
-            is_retained_by_default: false,
+            notification: notification_for_every_third_command(command_id, event_kind),
+            has_default_retention: false,
         }
     }
 
     fn build_precondition(
         &self,
-        existing_version: Option<&Version>,
-        choice: usize,
+        existing_version: Option<&ModelVersion>,
+        precondition_choice: usize,
     ) -> Precondition {
-        match choice {
+        match precondition_choice {
             1 => Precondition::Absent,
             2 => Precondition::Present,
             3 => Precondition::Match(vec![etag(1)]),
@@ -1000,9 +1034,9 @@ impl Harness {
 
     /// Picks the version id for a request: no id, the null version, the last removed version, or
     /// one of the two newest versions.
-    fn pick_version(&self, name: &str, choice: usize) -> Option<VersionRef> {
-        let version_ref = |version: &Version| VersionRef::Id(version.attributes.id);
-        match choice {
+    fn pick_version(&self, key_name: &str, version_choice: usize) -> Option<VersionRef> {
+        let version_ref = |version: &ModelVersion| VersionRef::Id(version.attributes.id);
+        match version_choice {
             0 | 1 => None,
             2 => Some(VersionRef::Null),
             3 => Some(
@@ -1016,8 +1050,8 @@ impl Harness {
             _ => self
                 .model
                 .versions_by_key
-                .get(name)
-                .and_then(|versions| versions.get(choice - 4))
+                .get(key_name)
+                .and_then(|versions| versions.get(version_choice - 4))
                 .map(version_ref),
         }
     }
@@ -1031,13 +1065,13 @@ impl Harness {
             .copied()
     }
 
-    fn readable_bytes(&self, name: &str, version: &Version) -> Option<u64> {
+    fn readable_bytes(&self, key_name: &str, version: &ModelVersion) -> Option<u64> {
         let (id, range) = (version.attributes.id, (0, u64::MAX));
         let query = IndexQuery::VersionSegments {
             bucket: BUCKET,
-            key: key(name),
+            key: key(key_name),
             version: version.command_id,
-            id,
+            version_id: id,
             range,
         };
         let IndexResponse::Segments(segments) = self.replica.query(&query) else {
@@ -1047,23 +1081,37 @@ impl Harness {
     }
 
     fn assert_same_versions(&self) {
-        assert_eq!(list_all_versions(&self.replica), self.model.entries());
-        for name in KEY_NAMES {
+        assert_eq!(
+            list_all_versions(&self.replica),
+            self.model.expected_listing()
+        );
+        for key_name in KEY_NAMES {
             let current_version = self
                 .model
-                .current_version_of(name)
+                .current_version_of(key_name)
                 .map(|version| (version.command_id, version.size));
-            assert_eq!(self.replica.object(name), current_version, "{name:?}");
-            for version in self.model.versions_by_key.get(name).into_iter().flatten() {
-                let id = Some(VersionRef::Id(version.attributes.id));
+            assert_eq!(
+                self.replica.object(key_name),
+                current_version,
+                "{key_name:?}"
+            );
+            for version in self
+                .model
+                .versions_by_key
+                .get(key_name)
+                .into_iter()
+                .flatten()
+            {
+                let version_ref = Some(VersionRef::Id(version.attributes.id));
                 let version_query = |version| IndexQuery::Version {
                     bucket: BUCKET,
-                    key: key(name),
+                    key: key(key_name),
                     version,
                     range: None,
                     part: None,
                 };
-                let IndexResponse::Object(Some(view)) = self.replica.query(&version_query(id))
+                let IndexResponse::Object(Some(view)) =
+                    self.replica.query(&version_query(version_ref))
                 else {
                     panic!("{version:?}")
                 };
@@ -1077,7 +1125,7 @@ impl Harness {
                         IndexResponse::Object(Some(view))
                     );
                 }
-                assert_eq!(self.readable_bytes(name, version), Some(version.size));
+                assert_eq!(self.readable_bytes(key_name, version), Some(version.size));
             }
         }
         // Each of the two gateway leases publishes a read watermark: the log index below which all
@@ -1085,9 +1133,9 @@ impl Harness {
         // log index of its removal.
         let min_watermark = self.read_watermarks.into_iter().min().unwrap_or(0);
         for RemovedVersion {
-            name,
+            key_name: name,
             version,
-            removal_index,
+            removal_log_index: removal_index,
         } in &self.model.removed_versions
         {
             let is_readable = *removal_index > min_watermark && !version.attributes.is_marker;
@@ -1104,7 +1152,7 @@ impl Harness {
             IndexResponse::IsEmpty(is_empty)
         );
         let IndexResponse::Events(page) = self.replica.query(&IndexQuery::Events {
-            target: EVENT_TARGET.into(),
+            notification_target: EVENT_TARGET.into(),
             limit: 500,
         }) else {
             panic!()
@@ -1128,7 +1176,7 @@ impl Harness {
     /// Frees the data of all removed versions. Then checks the stripes' live bytes, the bucket's
     /// usage and the row counts against the model's versions and open uploads.
     fn release_and_check(&mut self) {
-        self.replica.release_all();
+        self.replica.drain_release_queue();
         let version_bytes: u64 = self
             .model
             .versions_by_key
@@ -1145,12 +1193,12 @@ impl Harness {
             .sum();
         let live_bytes: u64 = self
             .replica
-            .live_bytes()
+            .live_bytes_per_stripe()
             .iter()
             .map(|(_, bytes)| u64::from(*bytes))
             .sum();
         assert_eq!(live_bytes, version_bytes + part_bytes);
-        self.replica.count_usage(u32::MAX);
+        self.replica.backfill_usage(u32::MAX);
         let objects = self
             .model
             .versions_by_key
@@ -1167,10 +1215,10 @@ impl Harness {
         assert!(is_stripe_index_consistent(&self.replica.table).unwrap());
         assert_eq!(self.replica.row_count(Space::ReplacedVersions), 0);
         // A null version that is noncurrent or a delete marker has an extra row that points to it.
-        let needs_null_pointer_row = |(position, version): &(usize, &Version)| {
+        let needs_null_pointer_row = |(position, version): &(usize, &ModelVersion)| {
             version.attributes.id.is_null() && (*position > 0 || version.attributes.is_marker)
         };
-        let row_count = |versions: &Vec<Version>| {
+        let row_count = |versions: &Vec<ModelVersion>| {
             versions.len()
                 + versions
                     .iter()
@@ -1193,20 +1241,20 @@ impl Harness {
 const EVENT_TARGET: &str = "queue";
 
 fn notification_for_every_third_command(
-    id: CommandId,
+    command_id: CommandId,
     kind: EventKind,
 ) -> Option<EventNotification> {
-    let has_notification = id.sequence.is_multiple_of(3);
+    let has_notification = command_id.sequence.is_multiple_of(3);
     has_notification.then(|| EventNotification {
         kind,
         user: "user".into(),
         address: "::1".into(),
-        request_id: id.sequence.to_string(),
+        request_id: command_id.sequence.to_string(),
         timestamp_ms: 5,
         bucket: "bucket".into(),
         owner: "user".into(),
-        rule: "rule".into(),
-        target: EVENT_TARGET.into(),
+        rule_id: "rule".into(),
+        target_name: EVENT_TARGET.into(),
     })
 }
 
@@ -1244,8 +1292,8 @@ proptest! {
 
 /// Builds a PUT command for a versioned bucket.
 pub(super) fn put_version(
-    id: CommandId,
-    name: &str,
+    command_id: CommandId,
+    key_name: &str,
     versioning: Versioning,
     attributes: Attributes,
 ) -> IndexCommand {
@@ -1255,7 +1303,7 @@ pub(super) fn put_version(
         attributes,
         ..NewVersion::default()
     };
-    match put_command(id, name, 5, etag(1), Precondition::None) {
+    match put_command(command_id, key_name, 5, etag(1), Precondition::None) {
         IndexCommand::PutObject {
             bucket,
             key,
@@ -1274,10 +1322,10 @@ pub(super) fn put_version(
     }
 }
 
-pub(super) fn delete_version(name: &str, version: Option<VersionRef>) -> IndexCommand {
+pub(super) fn delete_version(key_name: &str, version: Option<VersionRef>) -> IndexCommand {
     IndexCommand::DeleteVersion {
         bucket: BUCKET,
-        key: key(name),
+        key: key(key_name),
         version,
         conditions: DeleteConditions::default(),
         marker_params: NewVersion {
@@ -1301,23 +1349,26 @@ fn retention_expires_only_by_cluster_time() {
         retention,
         ..Attributes::default()
     };
-    let Ok(IndexSuccess::Version(version)) = replica.run(
+    let Ok(IndexSuccess::Version(version_id)) = replica.run_command(
         id(1, 1),
         put_version(id(1, 1), "k", Versioning::Enabled, locked_attributes),
     ) else {
         panic!("the PUT did not return a version id")
     };
-    let delete = || delete_version("k", Some(VersionRef::Id(version)));
+    let delete = || delete_version("k", Some(VersionRef::Id(version_id)));
     assert_eq!(
-        replica.run(id(1, 2), delete()),
+        replica.run_command(id(1, 2), delete()),
         Err(IndexRejection::Locked),
         "the version must stay locked while cluster time is unset"
     );
-    replica.fence(Fence::Time(499));
-    assert_eq!(replica.run(id(1, 3), delete()), Err(IndexRejection::Locked));
+    replica.apply_fence(Fence::Time(499));
+    assert_eq!(
+        replica.run_command(id(1, 3), delete()),
+        Err(IndexRejection::Locked)
+    );
     // `DeleteObject` and `PutObject`, the commands for unversioned buckets, cannot destroy the
     // locked version either.
-    let delete_reply = replica.run(id(1, 4), delete_command("k"));
+    let delete_reply = replica.run_command(id(1, 4), delete_command("k"));
     assert!(
         matches!(delete_reply, Err(IndexRejection::Malformed(_))),
         "{delete_reply:?}"
@@ -1327,25 +1378,28 @@ fn retention_expires_only_by_cluster_time() {
         matches!(put_reply, Err(IndexRejection::Malformed(_))),
         "{put_reply:?}"
     );
-    replica.fence(Fence::Time(500));
-    replica.fence(Fence::Time(3));
+    replica.apply_fence(Fence::Time(500));
+    replica.apply_fence(Fence::Time(3));
     assert_eq!(
         replica.query(&IndexQuery::Time),
         IndexResponse::Time(500),
         "cluster time must be monotonic"
     );
     assert_eq!(
-        replica.run(id(1, 3), delete()),
+        replica.run_command(id(1, 3), delete()),
         Err(IndexRejection::Locked),
         "a retry must get the recorded rejection"
     );
     let deletion_result = IndexSuccess::VersionDeleted {
-        id: Some(version),
+        version_id: Some(version_id),
         is_marker: false,
     };
-    assert_eq!(replica.run(id(1, 6), delete()), Ok(deletion_result.clone()));
     assert_eq!(
-        replica.run(id(1, 6), delete()),
+        replica.run_command(id(1, 6), delete()),
+        Ok(deletion_result.clone())
+    );
+    assert_eq!(
+        replica.run_command(id(1, 6), delete()),
         Ok(deletion_result),
         "a retry must get the recorded result"
     );
@@ -1355,12 +1409,14 @@ fn retention_expires_only_by_cluster_time() {
 fn bucket_with_only_noncurrent_versions_is_not_empty() {
     let mut replica = Replica::new();
     replica
-        .run(
+        .run_command(
             id(1, 1),
             put_version(id(1, 1), "k", Versioning::Enabled, Attributes::default()),
         )
         .unwrap();
-    replica.run(id(1, 2), delete_version("k", None)).unwrap();
+    replica
+        .run_command(id(1, 2), delete_version("k", None))
+        .unwrap();
     assert_eq!(replica.object("k"), None);
     let query_is_empty = |replica: &Replica| replica.query(&IndexQuery::IsEmpty { bucket: BUCKET });
     for sequence in 3..5 {
@@ -1370,7 +1426,7 @@ fn bucket_with_only_noncurrent_versions_is_not_empty() {
         };
         let newest = Some(VersionRef::Id(newest.attributes.id));
         replica
-            .run(id(1, sequence), delete_version("k", newest))
+            .run_command(id(1, sequence), delete_version("k", newest))
             .unwrap();
     }
     assert_eq!(query_is_empty(&replica), IndexResponse::IsEmpty(true));
@@ -1403,15 +1459,15 @@ fn object_without_attributes_uses_feature_level_2_format() {
         notification: None,
     };
     replica
-        .run(id(1, 2), set_tags(vec![("a".into(), "b".into())]))
+        .run_command(id(1, 2), set_tags(vec![("a".into(), "b".into())]))
         .unwrap();
     assert_ne!(stored_row(&replica), manifest.to_bytes());
-    replica.run(id(1, 3), set_tags(Vec::new())).unwrap();
+    replica.run_command(id(1, 3), set_tags(Vec::new())).unwrap();
     assert_eq!(stored_row(&replica), manifest.to_bytes());
     // Once versioning is enabled, the existing object becomes the null version, which is the key's
     // oldest version.
     replica
-        .run(
+        .run_command(
             id(1, 4),
             put_version(id(1, 4), "k", Versioning::Enabled, Attributes::default()),
         )
@@ -1432,7 +1488,7 @@ fn reserved_bucket_ids_are_empty() {
         .apply(&put_envelope(id(1, 1), "k", 5, etag(1)))
         .unwrap();
     replica
-        .run(
+        .run_command(
             id(1, 2),
             put_version(id(1, 2), "k", Versioning::Enabled, Attributes::default()),
         )
@@ -1455,7 +1511,7 @@ fn reserved_bucket_ids_are_empty() {
             precondition: Precondition::None,
         };
         assert!(matches!(
-            replica.run(id(1, bit), delete),
+            replica.run_command(id(1, bit), delete),
             Err(IndexRejection::Malformed(_))
         ));
     }
@@ -1465,10 +1521,10 @@ fn reserved_bucket_ids_are_empty() {
 fn live_bytes_are_correct_when_put_frees_other_objects_in_its_stripe() {
     let mut replica = Replica::new();
     let (shared_stripe, full_extent) = stripe(id(1, 900), 0, 100);
-    let put = |sequence: u64, name| {
+    let put_into_shared_stripe = |sequence: u64, key_name| {
         let mut put = put_version(
             id(1, sequence),
-            name,
+            key_name,
             Versioning::Suspended,
             Attributes::default(),
         );
@@ -1490,10 +1546,14 @@ fn live_bytes_are_correct_when_put_frees_other_objects_in_its_stripe() {
     // therefore free only part of the large object, and "a" is freed by one of the later PUTs to
     // the shared stripe.
     let large_put = put_command(id(1, 1), "long", 3000 * MIB, etag(1), Precondition::None);
-    replica.run(id(1, 1), large_put).unwrap();
-    replica.run(id(1, 2), put(2, "a")).unwrap();
-    replica.run(id(1, 3), delete_command("long")).unwrap();
-    replica.run(id(1, 4), delete_command("a")).unwrap();
+    replica.run_command(id(1, 1), large_put).unwrap();
+    replica
+        .run_command(id(1, 2), put_into_shared_stripe(2, "a"))
+        .unwrap();
+    replica
+        .run_command(id(1, 3), delete_command("long"))
+        .unwrap();
+    replica.run_command(id(1, 4), delete_command("a")).unwrap();
     let log_index = replica.applied_index;
     for lease in [1, 2] {
         replica.publish_watermark(lease, 0, log_index).unwrap();
@@ -1503,8 +1563,10 @@ fn live_bytes_are_correct_when_put_frees_other_objects_in_its_stripe() {
         "the watermark commands should not have freed both deleted objects"
     );
     for sequence in 5..40 {
-        replica.run(id(1, sequence), put(sequence, "b")).unwrap();
+        replica
+            .run_command(id(1, sequence), put_into_shared_stripe(sequence, "b"))
+            .unwrap();
     }
-    replica.release_all();
-    assert_eq!(replica.live_bytes(), [(shared_stripe.id, 5)]);
+    replica.drain_release_queue();
+    assert_eq!(replica.live_bytes_per_stripe(), [(shared_stripe.id, 5)]);
 }

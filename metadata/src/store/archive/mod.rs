@@ -29,7 +29,7 @@ mod reader;
 mod segments;
 
 pub(crate) use reader::ArchiveReader;
-pub(super) use segments::Segments;
+pub(super) use segments::SegmentFiles;
 
 use crate::raft_types::Entry;
 use crate::store::checksum::{CRC_BYTES, checksum};
@@ -42,8 +42,8 @@ use std::time::{Duration, Instant};
 
 /// Size at which a new segment is started.
 const SEGMENT_BYTES: u64 = 8 << 20;
-const LENGTH_BYTES: usize = 4;
-const HEADER_BYTES: usize = LENGTH_BYTES + CRC_BYTES;
+const LENGTH_FIELD_BYTES: usize = 4;
+const HEADER_BYTES: usize = LENGTH_FIELD_BYTES + CRC_BYTES;
 /// How long writes are suspended after a write error.
 const WRITE_ERROR_BACKOFF: Duration = Duration::from_secs(60);
 
@@ -52,8 +52,8 @@ const WRITE_ERROR_BACKOFF: Duration = Duration::from_secs(60);
 pub(crate) struct GroupArchive(Arc<ArchiveState>);
 
 struct ArchiveState {
-    group: u16,
-    segments: Arc<Segments>,
+    group_id: u16,
+    segments: Arc<SegmentFiles>,
     writer: Mutex<Writer>,
     /// Exclusive upper bound of the readable log indexes.
     end_index: AtomicU64,
@@ -78,14 +78,14 @@ struct OpenSegment {
 }
 
 impl GroupArchive {
-    pub(super) fn new(group: u16, segments: Arc<Segments>) -> Self {
-        let (start_index, end_index) = (AtomicU64::new(u64::MAX), AtomicU64::new(0));
+    pub(super) fn new(group_id: u16, segments: Arc<SegmentFiles>) -> Self {
+        let (contiguous_start_index, end_index) = (AtomicU64::new(u64::MAX), AtomicU64::new(0));
         Self(Arc::new(ArchiveState {
-            group,
+            group_id,
             segments,
             writer: Mutex::default(),
             end_index,
-            contiguous_start_index: start_index,
+            contiguous_start_index,
         }))
     }
 
@@ -95,15 +95,15 @@ impl GroupArchive {
     /// archives nothing for `WRITE_ERROR_BACKOFF`.
     pub(crate) fn append(&self, entries: &[Entry]) {
         let (state, mut writer) = (&*self.0, self.0.writer.lock());
-        let is_paused = writer
+        let is_suspended = writer
             .suspended_until
             .is_some_and(|resume_time| Instant::now() < resume_time);
-        if is_paused || !state.segments.is_enabled() {
+        if is_suspended || !state.segments.is_enabled() {
             return;
         }
         if let Err(error) = state.write(&mut writer, entries) {
             tracing::warn!(
-                group = state.group,
+                group = state.group_id,
                 %error,
                 "failed to write to the Raft log archive; archiving will resume in a minute"
             );
@@ -122,12 +122,12 @@ impl GroupArchive {
     /// Returns whether the archive holds all entries from `from_index` on.
     pub(crate) fn covers(&self, from_index: u64) -> bool {
         let ArchiveState {
-            group,
+            group_id: group,
             segments,
-            contiguous_start_index: start_index,
+            contiguous_start_index,
             ..
         } = &*self.0;
-        start_index.load(Ordering::Acquire) <= from_index
+        contiguous_start_index.load(Ordering::Acquire) <= from_index
             && segments
                 .first_index(*group)
                 .is_some_and(|first_index| first_index <= from_index)
@@ -136,7 +136,7 @@ impl GroupArchive {
     /// Pins the entries from `from_index` on, for a replica that will need them later. Pinned
     /// entries are evicted last. `None` removes the pin.
     pub(crate) fn pin_from(&self, from_index: Option<u64>) {
-        self.0.segments.pin_from(self.0.group, from_index);
+        self.0.segments.pin_from(self.0.group_id, from_index);
     }
 
     pub(crate) fn reader(&self) -> ArchiveReader {
@@ -151,7 +151,7 @@ impl GroupArchive {
 
 impl ArchiveState {
     fn write(&self, writer: &mut Writer, entries: &[Entry]) -> io::Result<()> {
-        let mut records = Vec::new();
+        let mut record_buffer = Vec::new();
         for entry in entries {
             let index = entry.log_id.index;
             let follows_gap = writer
@@ -160,10 +160,10 @@ impl ArchiveState {
             let is_segment_full_or_missing = writer
                 .open_segment
                 .as_ref()
-                .is_none_or(|segment| segment.bytes + records.len() as u64 >= SEGMENT_BYTES);
+                .is_none_or(|segment| segment.bytes + record_buffer.len() as u64 >= SEGMENT_BYTES);
             if follows_gap || is_segment_full_or_missing {
-                self.flush_records(writer, &mut records)?;
-                let file = self.segments.create(self.group, index, follows_gap)?;
+                self.flush_records(writer, &mut record_buffer)?;
+                let file = self.segments.create(self.group_id, index, follows_gap)?;
                 writer.open_segment = Some(OpenSegment {
                     file,
                     first_index: index,
@@ -173,45 +173,48 @@ impl ArchiveState {
                     self.contiguous_start_index.store(index, Ordering::Release);
                 }
             }
-            push_record(&mut records, self.group, entry)?;
+            push_record(&mut record_buffer, self.group_id, entry)?;
             writer.next_index = Some(index + 1);
         }
-        self.flush_records(writer, &mut records)
+        self.flush_records(writer, &mut record_buffer)
     }
 
-    fn flush_records(&self, writer: &mut Writer, records: &mut Vec<u8>) -> io::Result<()> {
+    fn flush_records(&self, writer: &mut Writer, record_buffer: &mut Vec<u8>) -> io::Result<()> {
         let (Some(segment), Some(next_index)) = (&mut writer.open_segment, writer.next_index)
         else {
             return Ok(());
         };
-        segment.file.write_all(records)?;
-        segment.bytes += records.len() as u64;
-        self.segments
-            .account_for_write(self.group, segment.first_index, records.len() as u64)?;
+        segment.file.write_all(record_buffer)?;
+        segment.bytes += record_buffer.len() as u64;
+        self.segments.account_for_write(
+            self.group_id,
+            segment.first_index,
+            record_buffer.len() as u64,
+        )?;
         self.end_index.store(next_index, Ordering::Release);
-        records.clear();
+        record_buffer.clear();
         Ok(())
     }
 }
 
-fn push_record(records: &mut Vec<u8>, group: u16, entry: &Entry) -> io::Result<()> {
+fn push_record(record_buffer: &mut Vec<u8>, group_id: u16, entry: &Entry) -> io::Result<()> {
     let encoded_entry = postcard::to_stdvec(entry).map_err(io::Error::other)?;
-    records.extend_from_slice(&(encoded_entry.len() as u32).to_le_bytes());
-    records.extend_from_slice(&checksum(
-        &checksum_prefix(group, entry.log_id.index),
+    record_buffer.extend_from_slice(&(encoded_entry.len() as u32).to_le_bytes());
+    record_buffer.extend_from_slice(&checksum(
+        &checksum_prefix(group_id, entry.log_id.index),
         &encoded_entry,
     ));
-    records.extend_from_slice(&encoded_entry);
+    record_buffer.extend_from_slice(&encoded_entry);
     Ok(())
 }
 
 /// Returns the group id and log index as bytes. A record's checksum also covers these bytes, so
 /// that a misplaced record is detected.
-fn checksum_prefix(group: u16, index: u64) -> [u8; 10] {
-    let mut key = [0; 10];
-    key[..2].copy_from_slice(&group.to_le_bytes());
-    key[2..].copy_from_slice(&index.to_le_bytes());
-    key
+fn checksum_prefix(group_id: u16, index: u64) -> [u8; 10] {
+    let mut prefix = [0; 10];
+    prefix[..2].copy_from_slice(&group_id.to_le_bytes());
+    prefix[2..].copy_from_slice(&index.to_le_bytes());
+    prefix
 }
 
 #[cfg(test)]
@@ -221,18 +224,18 @@ mod tests {
     use openraft::{CommittedLeaderId, EntryPayload};
     use std::path::Path;
 
-    fn entry(index: u64, payload_len: usize) -> Entry {
+    fn entry(log_index: u64, payload_len: usize) -> Entry {
         let mut batch = BatchBuilder::new();
-        assert!(batch.push(&vec![index as u8; payload_len]));
-        let log_id = LogId::new(CommittedLeaderId::new(1, 1), index);
+        assert!(batch.push(&vec![log_index as u8; payload_len]));
+        let log_id = LogId::new(CommittedLeaderId::new(1, 1), log_index);
         Entry {
             log_id,
             payload: EntryPayload::Normal(batch.build()),
         }
     }
 
-    fn open_segments(dir: &Path, bytes_max: u64) -> Arc<Segments> {
-        let segments = Segments::open(dir);
+    fn open_segments(dir: &Path, bytes_max: u64) -> Arc<SegmentFiles> {
+        let segments = SegmentFiles::open(dir);
         segments.set_limit(bytes_max);
         Arc::new(segments)
     }
@@ -342,8 +345,8 @@ mod tests {
             .unwrap()
             .path();
         let mut bytes = std::fs::read(&path).unwrap();
-        let middle = bytes.len() / 2;
-        bytes[middle] ^= 1;
+        let middle_offset = bytes.len() / 2;
+        bytes[middle_offset] ^= 1;
         std::fs::write(&path, bytes).unwrap();
         let indexes = read_indexes(&archive, 0, 10);
         assert!((4..=5).contains(&indexes.len()), "{indexes:?}");
@@ -353,7 +356,7 @@ mod tests {
     fn oldest_unpinned_segment_is_evicted_first() {
         let dir = tempfile::tempdir().unwrap();
         let segments = open_segments(dir.path(), 3 * SEGMENT_BYTES);
-        let archives = [1, 2].map(|group| GroupArchive::new(group, Arc::clone(&segments)));
+        let archives = [1, 2].map(|group_id| GroupArchive::new(group_id, Arc::clone(&segments)));
         archives[0].pin_from(Some(0));
         // Five segments per group.
         for index in 0..45 {
@@ -384,7 +387,7 @@ mod tests {
     fn open_segments_are_evicted_when_no_space_is_left() {
         let dir = tempfile::tempdir().unwrap();
         let segments = open_segments(dir.path(), 1 << 30);
-        let archives = [1, 2, 3].map(|group| GroupArchive::new(group, Arc::clone(&segments)));
+        let archives = [1, 2, 3].map(|group_id| GroupArchive::new(group_id, Arc::clone(&segments)));
         archives
             .iter()
             .for_each(|archive| archive.append(&[entry(7, 1_000_000)]));

@@ -1,13 +1,13 @@
 //! Sequential reader for a group's log archive.
 
-use super::{GroupArchive, HEADER_BYTES, LENGTH_BYTES, checksum_prefix};
+use super::{GroupArchive, HEADER_BYTES, LENGTH_FIELD_BYTES, checksum_prefix};
 use crate::raft_types::Entry;
 use crate::store::checksum::checksum;
 use std::fs::File;
 use std::io::{self, BufReader, ErrorKind, Read};
 use tenfour_types::limits::RAFT_ENTRY_BYTES_MAX;
 
-const BUFFER_BYTES: usize = 256 << 10;
+const READ_BUFFER_BYTES: usize = 256 << 10;
 /// Maximum encoded size of an entry.
 const ENTRY_BYTES_MAX: usize = 2 * RAFT_ENTRY_BYTES_MAX;
 
@@ -71,9 +71,9 @@ impl ArchiveReader {
         if !is_sequential {
             self.open_segment = Some(self.seek_to(index)?);
         }
-        let group = self.archive.0.group;
+        let group_id = self.archive.0.group_id;
         let open_segment = self.open_segment.as_mut().ok_or(ErrorKind::NotFound)?;
-        match open_segment.read_record(group, index) {
+        match open_segment.read_record(group_id, index) {
             // This segment was the last one when it was opened. It may have filled up since, so
             // look for the entry in a newer segment.
             Err(error)
@@ -83,7 +83,7 @@ impl ArchiveReader {
                 let segment = self.seek_to(index)?;
                 let open_segment = self.open_segment.insert(segment);
                 if open_segment.first_index == index {
-                    open_segment.read_record(group, index)
+                    open_segment.read_record(group_id, index)
                 } else {
                     Err(error)
                 }
@@ -96,11 +96,11 @@ impl ArchiveReader {
         let state = &*self.archive.0;
         let (first_index, next_segment_first_index) = state
             .segments
-            .find(state.group, index)
+            .find_segment(state.group_id, index)
             .ok_or(ErrorKind::NotFound)?;
-        let file = File::open(state.segments.path((state.group, first_index)))?;
+        let file = File::open(state.segments.path((state.group_id, first_index)))?;
         let mut segment = OpenSegment {
-            file: BufReader::with_capacity(BUFFER_BYTES, file),
+            file: BufReader::with_capacity(READ_BUFFER_BYTES, file),
             first_index,
             next_index: first_index,
             next_segment_first_index,
@@ -116,8 +116,11 @@ impl ArchiveReader {
 
 impl OpenSegment {
     /// Reads the length and checksum of the next record.
-    fn read_header(&mut self) -> io::Result<(usize, [u8; HEADER_BYTES - LENGTH_BYTES])> {
-        let (mut length_bytes, mut crc) = ([0; LENGTH_BYTES], [0; HEADER_BYTES - LENGTH_BYTES]);
+    fn read_header(&mut self) -> io::Result<(usize, [u8; HEADER_BYTES - LENGTH_FIELD_BYTES])> {
+        let (mut length_bytes, mut crc) = (
+            [0; LENGTH_FIELD_BYTES],
+            [0; HEADER_BYTES - LENGTH_FIELD_BYTES],
+        );
         self.file.read_exact(&mut length_bytes)?;
         self.file.read_exact(&mut crc)?;
         let length = u32::from_le_bytes(length_bytes) as usize;
@@ -128,12 +131,12 @@ impl OpenSegment {
         }
     }
 
-    fn read_record(&mut self, group: u16, index: u64) -> io::Result<(Entry, usize)> {
+    fn read_record(&mut self, group_id: u16, index: u64) -> io::Result<(Entry, usize)> {
         let (length, crc) = self.read_header()?;
         let mut encoded_entry = vec![0; length];
         self.file.read_exact(&mut encoded_entry)?;
         self.next_index += 1;
-        if crc != checksum(&checksum_prefix(group, index), &encoded_entry) {
+        if crc != checksum(&checksum_prefix(group_id, index), &encoded_entry) {
             return Err(ErrorKind::InvalidData.into());
         }
         let entry: Entry = postcard::from_bytes(&encoded_entry).map_err(io::Error::other)?;

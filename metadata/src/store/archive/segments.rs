@@ -23,7 +23,7 @@ type SegmentId = (u16, u64);
 
 /// The segment files of all groups. Eviction unlinks a file, so a reader that has it open can keep
 /// reading. The exception is a segment that is still being written: eviction also truncates it.
-pub(crate) struct Segments {
+pub(crate) struct SegmentFiles {
     dir: PathBuf,
     bytes_max: AtomicU64,
     inventory: Mutex<SegmentInventory>,
@@ -31,20 +31,20 @@ pub(crate) struct Segments {
 
 #[derive(Default)]
 struct SegmentInventory {
-    segments: BTreeMap<SegmentId, Segment>,
-    bytes: u64,
+    segments: BTreeMap<SegmentId, SegmentInfo>,
+    total_bytes: u64,
     /// Log index of each group's first pinned entry. A lagging replica still needs the pinned
     /// entries, so they are evicted last.
     first_pinned_indexes: BTreeMap<u16, u64>,
     last_space_check_at: Option<Instant>,
 }
 
-struct Segment {
+struct SegmentInfo {
     bytes: u64,
     created_at: SystemTime,
 }
 
-impl Segments {
+impl SegmentFiles {
     /// Lists the existing segment files of the log store in `log_dir`. Archiving is disabled until
     /// [`Segments::set_limit`] is called.
     pub(crate) fn open(log_dir: &Path) -> Self {
@@ -57,10 +57,10 @@ impl Segments {
                 continue;
             };
             let created_at = metadata.modified().unwrap_or(SystemTime::UNIX_EPOCH);
-            inventory.bytes += metadata.len();
+            inventory.total_bytes += metadata.len();
             inventory.segments.insert(
                 id,
-                Segment {
+                SegmentInfo {
                     bytes: metadata.len(),
                     created_at,
                 },
@@ -116,7 +116,7 @@ impl Segments {
         let file = File::create(self.path((group_id, first_index)))?;
         inventory.segments.insert(
             (group_id, first_index),
-            Segment {
+            SegmentInfo {
                 bytes: 0,
                 created_at: SystemTime::now(),
             },
@@ -139,7 +139,7 @@ impl Segments {
             .get_mut(&(group_id, first_index))
             .ok_or(ErrorKind::StorageFull)?;
         segment.bytes += bytes;
-        inventory.bytes += bytes;
+        inventory.total_bytes += bytes;
         Ok(())
     }
 
@@ -167,13 +167,13 @@ impl Segments {
             .map(|((_, first_index), _)| *first_index)
     }
 
-    /// Finds the segment that would hold log index `index`. Returns the first log index of that
+    /// Finds the segment that would hold log index `log_index`. Returns the first log index of that
     /// segment, and that of the following segment if there is one.
-    pub(super) fn find(&self, group_id: u16, index: u64) -> Option<(u64, Option<u64>)> {
+    pub(super) fn find_segment(&self, group_id: u16, log_index: u64) -> Option<(u64, Option<u64>)> {
         let inventory = self.inventory.lock();
         let (_, first_index) = *inventory
             .segments
-            .range((group_id, 0)..=(group_id, index))
+            .range((group_id, 0)..=(group_id, log_index))
             .next_back()?
             .0;
         let next_segment = inventory
@@ -200,7 +200,7 @@ impl Segments {
                 "failed to remove a Raft log archive segment; removal will not be retried until the process restarts"
             );
         }
-        inventory.bytes -= inventory
+        inventory.total_bytes -= inventory
             .segments
             .remove(&id)
             .map_or(0, |segment| segment.bytes);
@@ -212,12 +212,12 @@ impl Segments {
         inventory.last_space_check_at = Some(Instant::now());
         let free_bytes = rustix::fs::statvfs(&self.dir)
             .map(|stats| stats.f_bavail.saturating_mul(stats.f_frsize));
-        let disk_limit = free_bytes.map_or(u64::MAX, |free_bytes| {
-            (free_bytes + inventory.bytes) / FREE_SPACE_DIVISOR
+        let disk_limit_bytes = free_bytes.map_or(u64::MAX, |free_bytes| {
+            (free_bytes + inventory.total_bytes) / FREE_SPACE_DIVISOR
         });
-        let bytes_max = self.bytes_max.load(Ordering::Relaxed).min(disk_limit);
-        while inventory.bytes > bytes_max {
-            let exceeds_twice_the_limit = inventory.bytes > bytes_max.saturating_mul(2);
+        let bytes_max = self.bytes_max.load(Ordering::Relaxed).min(disk_limit_bytes);
+        while inventory.total_bytes > bytes_max {
+            let exceeds_twice_the_limit = inventory.total_bytes > bytes_max.saturating_mul(2);
             let oldest_including_pinned = || {
                 exceeds_twice_the_limit
                     .then(|| inventory.oldest_closed_segment(true))
@@ -254,7 +254,7 @@ impl Segments {
 
     #[cfg(test)]
     pub(super) fn bytes(&self) -> u64 {
-        self.inventory.lock().bytes
+        self.inventory.lock().total_bytes
     }
 
     #[cfg(test)]
@@ -263,7 +263,7 @@ impl Segments {
             .lock()
             .segments
             .keys()
-            .filter(|(segment_group, _)| *segment_group == group_id)
+            .filter(|(segment_group_id, _)| *segment_group_id == group_id)
             .count()
     }
 }

@@ -21,32 +21,32 @@ const IMAGE_BYTES: u64 = 256 << 20;
 const CHILD_DIR_ENV: &str = "TENFOUR_POWER_CUT_FOLDER";
 const GROUP_COUNT: u16 = 2;
 
-/// Builds a batch of 1 B to 1 MiB, usually small. Its size and content are derived from `group` and
+/// Builds a batch of 1 B to 1 MiB, usually small. Its size and content are derived from `group_id` and
 /// `index`.
-fn build_batch(group: u16, index: u64) -> BatchBuilder {
+fn build_batch(group_id: u16, index: u64) -> BatchBuilder {
     let sizes = [
         1, 100, 700, 16_300, 40_000, 4_000, 300_000, 1, 1_048_000, 2_000,
     ];
-    let size: usize = sizes[(index as usize * 7 + usize::from(group)) % sizes.len()];
+    let size: usize = sizes[(index as usize * 7 + usize::from(group_id)) % sizes.len()];
     let mut batch = BatchBuilder::new();
     let bytes: Vec<u8> = (0..size)
-        .map(|offset| (offset as u64 ^ index ^ u64::from(group) << 3) as u8)
+        .map(|offset| (offset as u64 ^ index ^ u64::from(group_id) << 3) as u8)
         .collect();
     assert!(batch.push(&bytes));
     batch
 }
 
-fn entry(group: u16, index: u64) -> Entry {
+fn entry(group_id: u16, index: u64) -> Entry {
     let log_id = LogId::new(openraft::CommittedLeaderId::new(1, 1), index);
     Entry {
         log_id,
-        payload: EntryPayload::Normal(build_batch(group, index).build()),
+        payload: EntryPayload::Normal(build_batch(group_id, index).build()),
     }
 }
 
 fn open_log_stores(dir: &Path) -> Vec<LogStore> {
     let database = Arc::new(Database::open(dir).unwrap());
-    let mut loaded_logs = database.load().unwrap();
+    let mut loaded_logs = database.recover_logs().unwrap();
     let writer = Writer::start(Arc::clone(&database)).unwrap();
     let stores = (0..GROUP_COUNT).map(|group| {
         LogStore::new(
@@ -103,14 +103,14 @@ fn child_appends_until_killed() {
 struct MountGuard<'a>(&'a Path);
 
 impl<'a> MountGuard<'a> {
-    fn new(image: &Path, mount_point: &'a Path) -> Option<Self> {
+    fn new(image_path: &Path, mount_point: &'a Path) -> Option<Self> {
         std::fs::create_dir_all(mount_point).unwrap();
-        run_succeeds(
+        try_run_program(
             "mount",
             &[
                 "-o",
                 "loop,commit=600",
-                path_str(image),
+                path_str(image_path),
                 path_str(mount_point),
             ],
         )
@@ -120,8 +120,8 @@ impl<'a> MountGuard<'a> {
 
 impl Drop for MountGuard<'_> {
     fn drop(&mut self) {
-        if !run_succeeds("umount", &[path_str(self.0)]) {
-            run_succeeds("umount", &["-l", path_str(self.0)]);
+        if !try_run_program("umount", &[path_str(self.0)]) {
+            try_run_program("umount", &["-l", path_str(self.0)]);
         }
     }
 }
@@ -130,7 +130,7 @@ fn path_str(path: &Path) -> &str {
     path.to_str().unwrap()
 }
 
-fn run_succeeds(program: &str, arguments: &[&str]) -> bool {
+fn try_run_program(program: &str, arguments: &[&str]) -> bool {
     let status_result = Command::new(program)
         .args(arguments)
         .stdout(Stdio::null())
@@ -151,15 +151,15 @@ impl Drop for KillOnDrop {
 #[test]
 fn acknowledged_entries_survive_power_cut() {
     let dir = tempfile::tempdir().unwrap();
-    let (image, image_copy) = (dir.path().join("disk"), dir.path().join("copy"));
-    std::fs::File::create(&image)
+    let (image_path, image_copy_path) = (dir.path().join("disk"), dir.path().join("copy"));
+    std::fs::File::create(&image_path)
         .unwrap()
         .set_len(IMAGE_BYTES)
         .unwrap();
     let mount_point = dir.path().join("mounted");
-    let is_formatted = run_succeeds("mkfs.ext4", &["-q", "-F", path_str(&image)]);
+    let is_formatted = try_run_program("mkfs.ext4", &["-q", "-F", path_str(&image_path)]);
     let Some(mount_guard) = is_formatted
-        .then(|| MountGuard::new(&image, &mount_point))
+        .then(|| MountGuard::new(&image_path, &mount_point))
         .flatten()
     else {
         let skip_reason = "the power-cut test needs root, mkfs.ext4 and loop devices; run it on a host that has them";
@@ -203,17 +203,20 @@ fn acknowledged_entries_survive_power_cut() {
         }
     }
     // Simulate the power cut: stop the child while the image is copied.
-    assert!(run_succeeds("kill", &["-STOP", &child.0.id().to_string()]));
+    assert!(try_run_program(
+        "kill",
+        &["-STOP", &child.0.id().to_string()]
+    ));
     assert!(
         acked_count > 40,
         "only {acked_count} entries were acknowledged"
     );
-    std::fs::copy(&image, &image_copy).unwrap();
+    std::fs::copy(&image_path, &image_copy_path).unwrap();
     drop(child);
     drop(mount_guard);
 
     let copy_mount_point = dir.path().join("after");
-    let _mount_guard = MountGuard::new(&image_copy, &copy_mount_point)
+    let _mount_guard = MountGuard::new(&image_copy_path, &copy_mount_point)
         .expect("failed to mount the copy of the disk image");
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()

@@ -1,7 +1,7 @@
 //! Runs openraft's storage test suite on the log store and state machine, once for group 0, whose
 //! tables are in sled, and once for another group, whose tables are in fjall.
 
-use crate::raft::{StateMachine, Tables};
+use crate::raft::{GroupTables, StateMachine};
 use crate::raft_types::{StorageError, TypeConfig};
 use crate::store::{Database, LogStore, Writer};
 use crate::table::{FjallStore, SledStore};
@@ -12,22 +12,26 @@ use tempfile::TempDir;
 use tenfour_types::MetaGroupId;
 
 struct TestStoreBuilder {
-    group: u16,
+    group_id: u16,
 }
 
-pub(super) fn open(dir: &Path, group: u16) -> (LogStore, StateMachine) {
+pub(super) fn open(dir: &Path, group_id: u16) -> (LogStore, StateMachine) {
     let database = Arc::new(Database::open(&dir.join("log")).unwrap());
-    let loaded_log = database.load().unwrap().remove(&group).unwrap_or_default();
+    let loaded_log = database
+        .recover_logs()
+        .unwrap()
+        .remove(&group_id)
+        .unwrap_or_default();
     let writer = Writer::start(Arc::clone(&database)).unwrap();
-    let tables = if group == 0 {
+    let tables = if group_id == 0 {
         let (sled_db, sync_file) = database.sled_handle_and_sync_fn();
-        Tables::Cluster(SledStore::open(sled_db, "cluster", sync_file).unwrap())
+        GroupTables::Cluster(SledStore::open(sled_db, "cluster", sync_file).unwrap())
     } else {
-        Tables::Index(FjallStore::open(&dir.join("tables")).unwrap())
+        GroupTables::Index(FjallStore::open(&dir.join("tables")).unwrap())
     };
-    let state_machine = StateMachine::open(MetaGroupId(group), tables, dir).unwrap();
+    let state_machine = StateMachine::open(MetaGroupId(group_id), tables, dir).unwrap();
     (
-        LogStore::new(group, database, writer, loaded_log),
+        LogStore::new(group_id, database, writer, loaded_log),
         state_machine,
     )
 }
@@ -38,19 +42,19 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachine, TempDir> for TestStoreBuil
         let dir = tempfile::tempdir_in("/dev/shm")
             .or_else(|_| tempfile::tempdir())
             .unwrap();
-        let (log, state_machine) = open(dir.path(), self.group);
+        let (log, state_machine) = open(dir.path(), self.group_id);
         Ok((dir, log, state_machine))
     }
 }
 
 #[test]
 fn openraft_suite_passes_for_object_metadata_group() {
-    Suite::test_all(TestStoreBuilder { group: 1 }).unwrap();
+    Suite::test_all(TestStoreBuilder { group_id: 1 }).unwrap();
 }
 
 #[test]
 fn openraft_suite_passes_for_group_0() {
-    Suite::test_all(TestStoreBuilder { group: 0 }).unwrap();
+    Suite::test_all(TestStoreBuilder { group_id: 0 }).unwrap();
 }
 
 mod reopened {
@@ -67,9 +71,9 @@ mod reopened {
         LogId::new(openraft::CommittedLeaderId::new(3, 1), index)
     }
 
-    fn entry(index: u64, bytes: usize) -> Entry {
+    fn entry(index: u64, payload_bytes: usize) -> Entry {
         let mut batch = BatchBuilder::new();
-        assert!(batch.push(&vec![index as u8; bytes]));
+        assert!(batch.push(&vec![index as u8; payload_bytes]));
         Entry {
             log_id: log_id(index),
             payload: EntryPayload::Normal(batch.build()),
@@ -137,7 +141,7 @@ mod reopened {
         wait_for_database_unlock(dir.path()).await;
         let database = Database::open(&dir.path().join("log")).unwrap();
         database.remove_entries(1, 14, u64::MAX).unwrap();
-        let error = database.load().err().unwrap();
+        let error = database.recover_logs().err().unwrap();
         assert!(matches!(error, StoreError::Damaged { .. }), "{error}");
     }
 

@@ -17,7 +17,7 @@
 use super::super::RoundError;
 use super::super::assignment::RepairAssignment;
 use super::RepairRound;
-use crate::stripe_table::{RowScan, ScanFallback};
+use crate::stripe_table::{ScanFallback, StripeRowScan};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::time::Duration;
@@ -36,7 +36,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const STUCK_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// Placement group slots that are moving to this node, each with its destination disk.
-type SlotDisks = BTreeMap<(PlacementGroupId, ShardIndex), DiskId>;
+type SlotDestinations = BTreeMap<(PlacementGroupId, ShardIndex), DiskId>;
 /// For each slot, the number of stripes that would lose fault tolerance if the slot were reported
 /// as complete.
 type WeakenedStripeCounts = BTreeMap<(PlacementGroupId, ShardIndex), usize>;
@@ -58,11 +58,11 @@ impl DeferredSlots {
     /// deferred.
     fn update_deferrals(
         &self,
-        weakened_stripes: &WeakenedStripeCounts,
+        weakened_stripe_counts: &WeakenedStripeCounts,
         now: Instant,
     ) -> BTreeSet<(PlacementGroupId, ShardIndex)> {
         let mut deferrals = self.0.lock();
-        deferrals.retain(|slot, _| weakened_stripes.contains_key(slot));
+        deferrals.retain(|slot, _| weakened_stripe_counts.contains_key(slot));
         let update_and_keep_if_deferred =
             |(slot, stripe_count): (&(PlacementGroupId, ShardIndex), &usize)| {
                 let (min_stripe_count, last_decreased_at) =
@@ -72,7 +72,7 @@ impl DeferredSlots {
                 }
                 (now.duration_since(*last_decreased_at) < STUCK_TIMEOUT.scaled()).then_some(*slot)
             };
-        weakened_stripes
+        weakened_stripe_counts
             .iter()
             .filter_map(update_and_keep_if_deferred)
             .collect()
@@ -81,32 +81,32 @@ impl DeferredSlots {
 
 impl RepairRound<'_> {
     /// Reports the assignment's moving slots, except `unfinished_slots`, as complete. Defers those
-    /// whose completion would weaken a stripe. `full_disks` holds the disks that are full or
+    /// whose completion would weaken a stripe. `unwritable_disks` holds the disks that are full or
     /// unhealthy.
     pub(super) async fn complete_slots(
         &self,
         assignment: &RepairAssignment<'_>,
         unfinished_slots: &HashSet<(PlacementGroupId, ShardIndex)>,
         epoch: Epoch,
-        full_disks: &BTreeSet<DiskId>,
+        unwritable_disks: &BTreeSet<DiskId>,
     ) -> Result<(), RoundError> {
         let finished_slots = assignment
             .moving_slots()
             .iter()
             .filter(|(slot, _)| !unfinished_slots.contains(slot));
-        let mut remaining_slots: SlotDisks =
+        let mut remaining_slots: SlotDestinations =
             finished_slots.map(|(slot, disk)| (*slot, *disk)).collect();
         let deadline = Instant::now() + MISPLACED_WAIT_TIMEOUT.scaled();
         while !remaining_slots.is_empty() {
-            let weakened_stripes = self
-                .count_weakened_stripes(&remaining_slots, full_disks)
+            let weakened_stripe_counts = self
+                .count_weakened_stripes(&remaining_slots, unwritable_disks)
                 .await?;
             let deferred_slots = self
                 .worker
                 .deferred_slots
-                .update_deferrals(&weakened_stripes, Instant::now());
-            if deferred_slots.len() < weakened_stripes.len() {
-                let stuck_slot_count = weakened_stripes.len() - deferred_slots.len();
+                .update_deferrals(&weakened_stripe_counts, Instant::now());
+            if deferred_slots.len() < weakened_stripe_counts.len() {
+                let stuck_slot_count = weakened_stripe_counts.len() - deferred_slots.len();
                 tracing::warn!(
                     slots = stuck_slot_count,
                     "marking placement group slots as repaired although some of their shards are \
@@ -114,16 +114,16 @@ impl RepairRound<'_> {
                      fault tolerance"
                 );
             }
-            let (waiting_slots, complete_slots): (SlotDisks, SlotDisks) = remaining_slots
-                .into_iter()
-                .partition(|(slot, _)| deferred_slots.contains(slot));
+            let (waiting_slots, complete_slots): (SlotDestinations, SlotDestinations) =
+                remaining_slots
+                    .into_iter()
+                    .partition(|(slot, _)| deferred_slots.contains(slot));
             self.report_complete(&complete_slots, epoch).await?;
             remaining_slots = waiting_slots;
             if remaining_slots.is_empty() {
                 break;
             }
-            if Instant::now() >= deadline
-                || assignment.has_uncovered_losses(&self.worker.metadata.map())
+            if Instant::now() >= deadline || assignment.has_new_losses(&self.worker.metadata.map())
             {
                 tracing::info!(
                     slots = remaining_slots.len(),
@@ -141,8 +141,8 @@ impl RepairRound<'_> {
     /// the slot were reported as complete.
     async fn count_weakened_stripes(
         &self,
-        slots: &SlotDisks,
-        full_disks: &BTreeSet<DiskId>,
+        slots: &SlotDestinations,
+        unwritable_disks: &BTreeSet<DiskId>,
     ) -> Result<WeakenedStripeCounts, RoundError> {
         let metadata = &self.worker.metadata;
         let map = metadata.refresh_map().await?;
@@ -152,17 +152,17 @@ impl RepairRound<'_> {
                 map.guaranteed_holder(mapped_group.slot(*index)).is_some()
             })
         };
-        let moved_slots: BTreeSet<(PlacementGroupId, ShardIndex)> = slots
+        let deferrable_slots: BTreeSet<(PlacementGroupId, ShardIndex)> = slots
             .keys()
             .filter(has_guaranteed_holder)
             .copied()
             .collect();
         let placement_group_ids: BTreeSet<PlacementGroupId> =
-            moved_slots.iter().map(|(group, _)| *group).collect();
+            deferrable_slots.iter().map(|(group, _)| *group).collect();
         let group_selectors = |group| {
             ShardIndex::all().map(move |index| StripeSelector::OverridesOfSlot(group, index))
         };
-        let mut row_scan = RowScan::new(
+        let mut row_scan = StripeRowScan::new(
             metadata,
             placement_group_ids
                 .into_iter()
@@ -170,25 +170,30 @@ impl RepairRound<'_> {
                 .collect(),
             ScanFallback::WithOverrides,
         );
-        let mut weakened_stripes = WeakenedStripeCounts::new();
+        let mut weakened_stripe_counts = WeakenedStripeCounts::new();
         while let Some(page) = row_scan.next_page().await? {
             for row in page {
                 let affected_slots = row
                     .shards()
                     .map(|index| (row.group, index))
-                    .filter(|slot| moved_slots.contains(slot));
+                    .filter(|slot| deferrable_slots.contains(slot));
                 let weakened_slots = affected_slots.filter(|(_, index)| {
                     map.move_reduces_tolerance(&row, *index, |home_disk| {
-                        !full_disks.contains(&home_disk)
+                        !unwritable_disks.contains(&home_disk)
                     })
                 });
-                weakened_slots.for_each(|slot| *weakened_stripes.entry(slot).or_default() += 1);
+                weakened_slots
+                    .for_each(|slot| *weakened_stripe_counts.entry(slot).or_default() += 1);
             }
         }
-        Ok(weakened_stripes)
+        Ok(weakened_stripe_counts)
     }
 
-    async fn report_complete(&self, slots: &SlotDisks, epoch: Epoch) -> Result<(), RoundError> {
+    async fn report_complete(
+        &self,
+        slots: &SlotDestinations,
+        epoch: Epoch,
+    ) -> Result<(), RoundError> {
         let mut slots_by_disk: BTreeMap<DiskId, Vec<(PlacementGroupId, ShardIndex)>> =
             BTreeMap::new();
         for (slot, disk) in slots {
@@ -223,10 +228,13 @@ mod tests {
             STUCK_TIMEOUT.scaled() / 2,
         );
         let slot = (PlacementGroupId(1), ShardIndex::new(3).unwrap());
-        let is_deferred = |stripe_count: usize, half_timeouts: u32| {
-            let weakened_stripes = WeakenedStripeCounts::from([(slot, stripe_count)]);
+        let is_deferred = |stripe_count: usize, elapsed_half_timeouts: u32| {
+            let weakened_stripe_counts = WeakenedStripeCounts::from([(slot, stripe_count)]);
             !deferred_slots
-                .update_deferrals(&weakened_stripes, started_at + half_timeout * half_timeouts)
+                .update_deferrals(
+                    &weakened_stripe_counts,
+                    started_at + half_timeout * elapsed_half_timeouts,
+                )
                 .is_empty()
         };
         assert!(

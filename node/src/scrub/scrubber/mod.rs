@@ -4,8 +4,8 @@
 mod table;
 
 use super::ScrubConfig;
-use super::progress::{Finding, ScrubCounters};
-use super::state::{Phase, STATE_KEY, ScrubState};
+use super::progress::{ScrubCounters, ShardProblem};
+use super::state::{STATE_KEY, ScrubPhase, ScrubState};
 use crate::rate_limiter::RateLimiter;
 use crate::store::{DiskStore, ShardKey, StoredCopy};
 use crate::stripe_table::RowFetchError;
@@ -81,7 +81,7 @@ impl Scrubber {
         metadata: Metadata,
         config: ScrubConfig,
         counters: Arc<ScrubCounters>,
-        latest_request_number: watch::Receiver<u64>,
+        request_number_receiver: watch::Receiver<u64>,
     ) -> Self {
         let (state, now) = (ScrubState::default(), Instant::now());
         Self {
@@ -89,7 +89,7 @@ impl Scrubber {
             metadata,
             counters,
             config,
-            request_number_receiver: latest_request_number,
+            request_number_receiver,
             state,
             checkpoint_state: state,
             table_scan: None,
@@ -130,7 +130,7 @@ impl Scrubber {
                     .start_cycle(latest_request_number, self.store.next_sequence());
                 (self.table_scan, self.repair_wait_budget) = (None, REPAIR_WAIT_MAX);
             }
-            if let Err(error) = self.step().await {
+            if let Err(error) = self.run_next_step().await {
                 tracing::warn!(target_id = %self.store.id(), %error, "failed to scrub part of a disk; will retry");
                 sleep(RETRY_INTERVAL.scaled()).await;
             }
@@ -141,15 +141,15 @@ impl Scrubber {
 
     /// Processes the next page of the cycle. If no cycle is running, waits up to `POLL_INTERVAL`
     /// for an operator's request.
-    async fn step(&mut self) -> Result<(), ScrubError> {
+    async fn run_next_step(&mut self) -> Result<(), ScrubError> {
         match self.state.phase {
-            Phase::CompareTable => {
+            ScrubPhase::CompareTable => {
                 if self.compare_next_page().await? {
-                    self.state.phase = Phase::VerifyCopies(None);
+                    self.state.phase = ScrubPhase::VerifyCopies(None);
                 }
             }
-            Phase::VerifyCopies(cursor) => self.verify_next_page(cursor).await?,
-            Phase::Idle => {
+            ScrubPhase::VerifyCopies(cursor) => self.verify_next_page(cursor).await?,
+            ScrubPhase::Idle => {
                 drop(timeout(POLL_INTERVAL, self.request_number_receiver.changed()).await);
             }
         }
@@ -161,9 +161,9 @@ impl Scrubber {
         self.wait_for_repair().await;
         let page = self
             .store
-            .run_blocking(move |store| store.copies(cursor, COPIES_PER_PAGE))
+            .run_blocking(move |store| store.list_copies(cursor, COPIES_PER_PAGE))
             .await??;
-        let limiter = RateLimiter::new(self.bytes_per_second());
+        let limiter = RateLimiter::new(self.scrub_bytes_per_second());
         let sequence_limit = self.state.sequence_limit;
         for StoredCopy {
             key, record_bytes, ..
@@ -172,22 +172,22 @@ impl Scrubber {
             .into_iter()
             .filter(|copy| copy.sequence < sequence_limit)
         {
-            let disk_requests_before_pause = self.store.request_count();
+            let previous_disk_request_count = self.store.request_count();
             limiter.acquire(record_bytes as usize).await;
-            if *self.request_number_receiver.borrow() > self.state.request_number {
+            if *self.request_number_receiver.borrow() > self.state.covered_request_number {
                 return Ok(());
             }
             let started_at = Instant::now();
             self.verify_copy(key).await?;
             self.state.bytes_read += record_bytes;
-            self.state.phase = Phase::VerifyCopies(Some(key));
+            self.state.phase = ScrubPhase::VerifyCopies(Some(key));
             self.publish_progress();
-            if self.store.request_count() != disk_requests_before_pause {
+            if self.store.request_count() != previous_disk_request_count {
                 sleep((started_at.elapsed() * PAUSE_FACTOR).min(PAUSE_MAX)).await;
             }
         }
         match page.next {
-            Some(next) => self.state.phase = Phase::VerifyCopies(Some(next)),
+            Some(next) => self.state.phase = ScrubPhase::VerifyCopies(Some(next)),
             None => self.finish_cycle(),
         }
         Ok(())
@@ -198,23 +198,23 @@ impl Scrubber {
             Ok(()) => self.counters.record_intact(self.store.id()),
             // The shard was deleted after it was listed.
             Err(ShardError::NotFound) => {}
-            Err(ShardError::Damaged) => self.report_finding(&key, Finding::Damaged),
-            Err(ShardError::DiskIo) => self.report_finding(&key, Finding::Unreadable),
+            Err(ShardError::Damaged) => self.report_bad_shard(&key, ShardProblem::Damaged),
+            Err(ShardError::DiskIo) => self.report_bad_shard(&key, ShardProblem::Unreadable),
             Err(error) => return Err(error.into()),
         }
         Ok(())
     }
 
-    fn report_finding(&self, key: &ShardKey, finding: Finding) {
+    fn report_bad_shard(&self, key: &ShardKey, problem: ShardProblem) {
         let (target_id, stripe, index) = (self.store.id(), key.stripe, key.index);
         tracing::warn!(
             %target_id,
             %stripe,
             %index,
-            ?finding,
+            finding = ?problem,
             "scrub found a bad shard; queued for repair"
         );
-        self.counters.record_finding(target_id, finding);
+        self.counters.record_problem(target_id, problem);
     }
 
     fn finish_cycle(&mut self) {
@@ -263,7 +263,7 @@ impl Scrubber {
 
     /// Returns the scrub rate: the configured maximum for a cycle that an operator requested, and
     /// otherwise the rate needed to finish on time.
-    fn bytes_per_second(&self) -> u64 {
+    fn scrub_bytes_per_second(&self) -> u64 {
         let max_rate = self.config.bytes_per_second;
         let Some(cycle_period) = self
             .config

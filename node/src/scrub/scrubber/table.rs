@@ -8,9 +8,9 @@
 //! repair.
 
 use super::{ScrubError, Scrubber};
-use crate::scrub::progress::Finding;
+use crate::scrub::progress::ShardProblem;
 use crate::store::ShardKey;
-use crate::stripe_table::{RowScan, ScanFallback, fetch_row};
+use crate::stripe_table::{ScanFallback, StripeRowScan, fetch_row};
 use tenfour_metadata_client::api::index::StripeSelector;
 use tenfour_placement::ClusterMap;
 use tenfour_types::{DiskId, PlacementGroupId, ShardIndex, StripeRow};
@@ -18,9 +18,9 @@ use tokio::time::{Instant, sleep};
 
 /// A scan of the rows that may have shards on the disk.
 pub(super) struct TableScan {
-    rows: RowScan,
+    rows: StripeRowScan,
     /// Shards that belong on this disk according to the last page of rows, but are not in the
-    /// disk's shard index. `confirm_missing` has not checked them yet.
+    /// disk's shard index. `confirm_and_report_missing` has not checked them yet.
     unconfirmed_missing_keys: Vec<ShardKey>,
 }
 
@@ -35,7 +35,7 @@ impl Scrubber {
                 let selectors =
                     stripe_selectors(&*self.metadata.refresh_map().await?, self.store.id());
                 TableScan {
-                    rows: RowScan::new(&self.metadata, selectors, ScanFallback::All),
+                    rows: StripeRowScan::new(&self.metadata, selectors, ScanFallback::All),
                     unconfirmed_missing_keys: Vec::new(),
                 }
             }
@@ -61,7 +61,7 @@ impl Scrubber {
             let (map, disk_id) = (self.metadata.map(), self.store.id());
             let expected_keys = page
                 .iter()
-                .flat_map(|row| expected_shards(&map, row, disk_id))
+                .flat_map(|row| expected_shard_keys(&map, row, disk_id))
                 .collect();
             scan.unconfirmed_missing_keys = self
                 .store
@@ -69,7 +69,8 @@ impl Scrubber {
                 .await??;
         }
         if !scan.unconfirmed_missing_keys.is_empty() {
-            self.confirm_missing(&scan.unconfirmed_missing_keys).await?;
+            self.confirm_and_report_missing(&scan.unconfirmed_missing_keys)
+                .await?;
             scan.unconfirmed_missing_keys.clear();
         }
         Ok(false)
@@ -77,10 +78,13 @@ impl Scrubber {
 
     /// Checks seemingly missing shards again, since their rows or the map may have changed. Reports
     /// those that are still missing.
-    async fn confirm_missing(&self, missing_keys: &[ShardKey]) -> Result<(), ScrubError> {
-        let mut rows = Vec::new();
+    async fn confirm_and_report_missing(
+        &self,
+        missing_keys: &[ShardKey],
+    ) -> Result<(), ScrubError> {
+        let mut keys_with_rows = Vec::new();
         for key in missing_keys {
-            rows.extend(
+            keys_with_rows.extend(
                 fetch_row(&self.metadata, key.stripe)
                     .await?
                     .map(|row| (*key, row)),
@@ -88,9 +92,9 @@ impl Scrubber {
         }
         let map = self.metadata.refresh_map().await?;
         let is_expected = |(key, row): &(ShardKey, StripeRow)| {
-            expected_shards(&map, row, self.store.id()).contains(key)
+            expected_shard_keys(&map, row, self.store.id()).contains(key)
         };
-        let expected_keys = rows
+        let expected_keys = keys_with_rows
             .into_iter()
             .filter(is_expected)
             .map(|(key, _)| key)
@@ -101,7 +105,7 @@ impl Scrubber {
             .await??
         {
             self.store.mark_missing(key);
-            self.report_finding(&key, Finding::Missing);
+            self.report_bad_shard(&key, ShardProblem::Missing);
         }
         Ok(())
     }
@@ -118,7 +122,7 @@ fn stripe_selectors(map: &ClusterMap, disk_id: DiskId) -> Vec<StripeSelector> {
 }
 
 /// Returns the shards of a stripe that must be on the disk.
-fn expected_shards(map: &ClusterMap, row: &StripeRow, disk_id: DiskId) -> Vec<ShardKey> {
+fn expected_shard_keys(map: &ClusterMap, row: &StripeRow, disk_id: DiskId) -> Vec<ShardKey> {
     let is_on_this_disk = |index: &ShardIndex| match row.override_for(*index) {
         Some(override_disk) => override_disk == disk_id,
         None => map
@@ -142,7 +146,7 @@ mod tests {
     use super::*;
     use tenfour_placement::{PlacementGroup, Slot};
     use tenfour_types::{
-        Digest, Epoch, LeaseId, MetaGroupId, Override, PlacementGroupId, StripeId,
+        Digest, Epoch, LeaseId, MetaGroupId, PlacementGroupId, PlacementOverride, StripeId,
     };
 
     #[test]
@@ -163,7 +167,7 @@ mod tests {
             counter: 1,
         };
         let digests = std::array::from_fn(|index| Digest([index as u8; 16]));
-        let overrides = vec![Override {
+        let overrides = vec![PlacementOverride {
             index: ShardIndex::new(3).unwrap(),
             disk: DiskId(4),
         }];
@@ -177,7 +181,7 @@ mod tests {
             overrides,
         };
         let shards_on = |map: &ClusterMap, disk_id| {
-            expected_shards(map, &row, DiskId(disk_id))
+            expected_shard_keys(map, &row, DiskId(disk_id))
                 .iter()
                 .map(|key| (key.index.get(), key.digest.0[0]))
                 .collect::<Vec<_>>()

@@ -4,7 +4,7 @@
 //! This is best effort: a peer whose request is rejected reconstructs the shard itself. This node
 //! therefore rejects a request instead of waiting for memory.
 
-use super::{FETCHES_MAX, Session, SessionError, StorageResponse};
+use super::{FETCHES_MAX, PeerSession, SessionError, StorageResponse};
 use crate::store::{FetchedBlocks, fetch_buffer_bytes};
 use std::sync::atomic::Ordering;
 use tenfour_rdma::{Buffer, Remote};
@@ -17,7 +17,7 @@ use tenfour_types::{ShardIndex, StripeRow};
 /// memory, which would also block client requests.
 const MEMORY_RESERVE_DIVISOR: usize = 8;
 
-impl Session {
+impl PeerSession {
     pub(super) async fn reconstruct_for_peer(
         &mut self,
         request_id: u32,
@@ -32,25 +32,29 @@ impl Session {
             || !self.waiting_fetches.is_empty()
             || self.fetches_in_flight.load(Ordering::Relaxed) >= FETCHES_MAX;
         let error_response = |error| FromNode::Fetched {
-            request: request_id,
+            request_id,
             result: Err(error),
         };
         if destination.bytes as usize != shard_bytes || shard_bytes > SHARD_BYTES_MAX {
             return self.send(&error_response(ShardError::Malformed)).await;
         }
-        let memory = if is_overloaded {
+        let output_buffer = if is_overloaded {
             None
         } else {
             self.pool.try_lease(fetch_buffer_bytes(shard_bytes))
         };
-        let (Some(reconstructor), Some(memory)) = (self.node_state.reconstructor(), memory) else {
+        let (Some(reconstructor), Some(output_buffer)) =
+            (self.node_state.reconstructor(), output_buffer)
+        else {
             return self.send(&error_response(ShardError::Overloaded)).await;
         };
         let pending_response = self.new_pending_response();
         self.fetches_in_flight.fetch_add(1, Ordering::Relaxed);
         // The task always terminates, since each of its shard fetches has a timeout.
         tokio::spawn(async move {
-            let result = reconstructor.reconstruct_shard(row, index, memory).await;
+            let result = reconstructor
+                .reconstruct_shard(row, index, output_buffer)
+                .await;
             pending_response.send(StorageResponse::Reconstructed {
                 request_id,
                 destination,
@@ -71,7 +75,7 @@ impl Session {
             Ok(blocks) => self.send_shard(request_id, destination, blocks).await,
             Err(error) => {
                 self.send(&FromNode::Fetched {
-                    request: request_id,
+                    request_id,
                     result: Err(error),
                 })
                 .await

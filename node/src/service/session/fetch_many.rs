@@ -5,7 +5,7 @@
 //! A range is rejected if no memory is free. The gateway then retries it as a single fetch, which
 //! waits for memory.
 
-use super::{FETCHES_MAX, Session, SessionError};
+use super::{FETCHES_MAX, PeerSession, SessionError};
 use crate::service::responses::{PendingResponse, StorageResponse};
 use crate::store::{FetchCallback, FetchRange, FetchedBlocks, ShardKey, fetch_buffer_bytes};
 use parking_lot::Mutex;
@@ -22,10 +22,10 @@ use tenfour_types::shard_service::{
 struct PendingFetchMany {
     request_id: u32,
     destination: Remote,
-    memory: Buffer,
+    batch_buffer: Buffer,
     results: Vec<Result<ShardChecksums, ShardError>>,
     remaining_count: usize,
-    response: PendingResponse,
+    pending_response: PendingResponse,
 }
 
 /// Records the result of the request's range at `position`, and copies its data to `offset` in the
@@ -44,27 +44,27 @@ fn complete_range(
             .memory
             .get(fetched.range)
             .ok_or(ShardError::DiskIo)?;
-        let destination = batch.memory.get_mut(offset..offset + blocks.len());
-        destination
+        let buffer_slice = batch.batch_buffer.get_mut(offset..offset + blocks.len());
+        buffer_slice
             .ok_or(ShardError::DiskIo)?
             .copy_from_slice(blocks);
-        Ok(fetched.table)
+        Ok(fetched.checksums)
     });
     if let Some(entry) = batch.results.get_mut(position) {
         *entry = result;
     }
     batch.remaining_count -= 1;
     if let Some(batch) = pending_batch.take_if(|batch| batch.remaining_count == 0) {
-        batch.response.send(StorageResponse::FetchedMany {
+        batch.pending_response.send(StorageResponse::FetchedMany {
             request_id: batch.request_id,
             destination: batch.destination,
-            memory: batch.memory,
+            memory: batch.batch_buffer,
             results: batch.results,
         });
     }
 }
 
-impl Session {
+impl PeerSession {
     pub(super) async fn fetch_many(
         &mut self,
         request_id: u32,
@@ -83,21 +83,26 @@ impl Session {
         let results = vec![Err(ShardError::Overloaded); ranges.len()];
         let has_capacity = self.waiting_fetches.is_empty()
             && self.fetches_in_flight.load(Ordering::Relaxed) < FETCHES_MAX;
-        let Some(memory) = has_capacity
+        let Some(batch_buffer) = has_capacity
             .then(|| self.pool.try_lease(total_bytes))
             .flatten()
         else {
             let request = request_id;
-            return self.send(&FromNode::FetchedMany { request, results }).await;
+            return self
+                .send(&FromNode::FetchedMany {
+                    request_id: request,
+                    results,
+                })
+                .await;
         };
         self.fetches_in_flight.fetch_add(1, Ordering::Relaxed);
         let batch = Arc::new(Mutex::new(Some(PendingFetchMany {
             request_id,
             destination,
-            memory,
+            batch_buffer,
             results,
             remaining_count: ranges.len(),
-            response: self.new_pending_response(),
+            pending_response: self.new_pending_response(),
         })));
         let (mut fetches_by_disk, mut offset) = (BTreeMap::new(), 0);
         for (position, range) in ranges.iter().enumerate() {
@@ -105,12 +110,12 @@ impl Session {
             offset += range.bytes as usize;
             let store = self.node_state.disk_for_reading(&range.shard);
             let store_and_memory = store.and_then(|store| {
-                let memory = self
+                let batch_buffer = self
                     .pool
                     .try_lease(fetch_buffer_bytes(range.bytes as usize));
-                Ok((store, memory.ok_or(ShardError::Overloaded)?))
+                Ok((store, batch_buffer.ok_or(ShardError::Overloaded)?))
             });
-            let (store, memory) = match store_and_memory {
+            let (store, batch_buffer) = match store_and_memory {
                 Ok(store_and_memory) => store_and_memory,
                 Err(error) => {
                     complete_range(&batch, position_and_offset, Err(error));
@@ -133,25 +138,29 @@ impl Session {
             let (_, fetches) = fetches_by_disk
                 .entry(range.shard.disk)
                 .or_insert_with(|| (store, Vec::new()));
-            fetches.push((fetch_range, memory, on_done));
+            fetches.push((fetch_range, batch_buffer, on_done));
         }
         for (store, fetches) in fetches_by_disk.into_values() {
-            store.fetch_many(fetches);
+            store.fetch_many_unverified(fetches);
         }
         Ok(())
     }
 
     pub(super) async fn on_fetched_many(
         &mut self,
-        request: u32,
+        request_id: u32,
         destination: Remote,
-        memory: Buffer,
+        batch_buffer: Buffer,
         results: Vec<Result<ShardChecksums, ShardError>>,
     ) -> Result<(), SessionError> {
         self.fetches_in_flight.fetch_sub(1, Ordering::Relaxed);
-        let message = FromNode::FetchedMany { request, results }.to_bytes();
+        let message = FromNode::FetchedMany {
+            request_id,
+            results,
+        }
+        .to_bytes();
         self.connection
-            .post_write_then_send(memory.freeze(), destination, message.into())
+            .post_write_then_send(batch_buffer.freeze(), destination, message.into())
             .await?;
         Ok(())
     }

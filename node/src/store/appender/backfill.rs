@@ -5,7 +5,7 @@
 //! Invariant: the *gap* (the unindexed range of the log) shrinks only by applying a batch that was
 //! scanned for that same gap. Comparing the gap's bounds is not enough: if the index is damaged
 //! during the scan, its rebuild restarts, and the new gap may have the same bounds. So
-//! `Index::generation`, which changes with every rebuild, is compared as well.
+//! `Index::rebuild_generation`, which changes with every rebuild, is compared as well.
 
 use super::Appender;
 use crate::disk::Disk;
@@ -13,7 +13,7 @@ use crate::store::index::{IndexRow, UnindexedRange};
 use crate::store::record::{RecordMemory, Tombstone};
 use crate::store::redo::RedoChanges;
 use crate::store::scan::ScannedRecord;
-use crate::store::shared::Shared;
+use crate::store::shared::SharedDiskState;
 use crate::store::space::State;
 use tenfour_types::shard_service::ShardError;
 
@@ -22,10 +22,10 @@ pub(in crate::store) struct BackfillBatch {
     /// The index's gap when the records were scanned.
     pub(in crate::store) gap: UnindexedRange,
     /// The index's generation when the records were scanned.
-    pub(in crate::store) generation: u64,
+    pub(in crate::store) index_generation: u64,
     /// The gap that remains once the records are applied.
     pub(in crate::store) remaining_gap: Option<UnindexedRange>,
-    pub(in crate::store) segment: u32,
+    pub(in crate::store) segment_number: u32,
     pub(in crate::store) records: Vec<ScannedRecord>,
 }
 
@@ -39,13 +39,13 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
     ) -> Result<Vec<Tombstone>, ShardError> {
         let BackfillBatch {
             gap,
-            generation,
+            index_generation: generation,
             remaining_gap,
-            segment: segment_number,
+            segment_number,
             records: scanned_records,
         } = batch;
-        let Shared { index, space, .. } = &*self.shared;
-        if space.lock().gap != Some(gap) || index.generation() != generation {
+        let SharedDiskState { index, space, .. } = &*self.shared;
+        if space.lock().gap != Some(gap) || index.rebuild_generation() != generation {
             return Err(ShardError::Overloaded);
         }
         let mut tombstones = Vec::new();
@@ -64,7 +64,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
                     .map_or(0, |segment| segment.header.generation_id);
                 tombstones.push(Tombstone {
                     key,
-                    generation: segment_generation,
+                    segment_generation_id: segment_generation,
                     sequence: record.sequence,
                 });
             }
@@ -77,7 +77,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
     /// Starts a checkpoint if the rebuild has no unindexed records left. That checkpoint marks the
     /// index as complete.
     pub(super) fn checkpoint_if_backfilled(&self) {
-        if self.shared.index.is_partial() && self.shared.space.lock().gap.is_none() {
+        if self.shared.index.is_incomplete() && self.shared.space.lock().gap.is_none() {
             self.start_checkpoint();
         }
     }

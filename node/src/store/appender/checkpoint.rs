@@ -94,7 +94,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
     pub(super) fn checkpoint_and_wait(&self) {
         let current_order = self.shared.space.lock().position().order;
         self.checkpoint_until(|state| state.checkpointed_order >= current_order);
-        self.shared.space.lock().clear_full();
+        self.shared.space.lock().clear_full_flags();
     }
 
     fn checkpoint_until_below_row_limit(&self) {
@@ -121,9 +121,9 @@ mod tests {
     use super::*;
     use crate::disk::{AlignedBuffer, FaultyDisk};
     use crate::store::open::{RecoveredState, recover};
-    use crate::store::progress::Progress;
-    use crate::store::queue::Queue;
-    use crate::store::shared::{Health, Shared};
+    use crate::store::progress::ScanProgress;
+    use crate::store::queue::JobQueue;
+    use crate::store::shared::{DiskHealth, SharedDiskState};
     use crate::store::superblock::{Superblock, create};
     use std::sync::Arc;
     use tenfour_types::{ClusterId, DiskId, NodeId};
@@ -145,28 +145,28 @@ mod tests {
             &disk,
             &superblock,
             16 << 20,
-            &Progress::default(),
+            &ScanProgress::default(),
             usize::MAX,
         );
         let RecoveredState {
             index,
             space,
-            torn_offsets,
+            torn_record_offsets: torn_offsets,
         } = recovery_result.unwrap();
-        let health = Arc::new(Health::new(
+        let health = Arc::new(DiskHealth::new(
             disk_id,
             dir.path().to_owned(),
             Arc::new(|_| {}),
         ));
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(SharedDiskState {
             disk,
             superblock_file,
             index,
             space,
             health,
-            rebuild_progress: Progress::default(),
+            rebuild_progress: ScanProgress::default(),
         });
-        let queue = Arc::new(Queue::new(1));
+        let queue = Arc::new(JobQueue::new(1));
         let appender =
             Appender::<_, AlignedBuffer>::new(Arc::clone(&shared), queue, torn_offsets).unwrap();
         shared.health.poison("writing records", &"no");

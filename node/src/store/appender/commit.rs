@@ -9,12 +9,12 @@
 //! - For a [`ConfirmedBatch`], the disk's directory is also known to still exist.
 //!
 //! A successful response requires a [`Durable`] token, which is available only after
-//! [`FlushedBatch::confirm`]. Code that acknowledges too early therefore does not compile.
+//! [`FlushedBatch::confirm_directory_exists`]. Code that acknowledges too early therefore does not compile.
 
-use crate::disk::{Disk, Engine};
+use crate::disk::{Disk, IoEngine};
 use crate::store::index::IndexRow;
 use crate::store::record::{RecordMemory, ShardKey, Tombstone, VerifiedRecord};
-use crate::store::shared::Shared;
+use crate::store::shared::SharedDiskState;
 use std::collections::HashSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -43,11 +43,11 @@ pub type DeleteCallback = Box<dyn FnOnce(Result<Durable, ShardError>) + Send>;
 /// Records that will be written and flushed together.
 pub(in crate::store) struct Batch<F, M> {
     pub(in crate::store) position: Option<BatchPosition<F>>,
-    records: Vec<PendingWrite<M>>,
+    pending_writes: Vec<PendingWrite<M>>,
     keys: HashSet<ShardKey>,
     /// Writes of shards that are already on the disk, or already in `records`. They write nothing,
     /// and are acknowledged with the batch.
-    duplicates: Vec<(M, StoreCallback<M>)>,
+    duplicate_writes: Vec<(M, StoreCallback<M>)>,
     bytes: usize,
 }
 
@@ -58,7 +58,7 @@ pub(in crate::store) struct BatchPosition<F> {
 
 struct PendingWrite<M> {
     record: VerifiedRecord<M>,
-    update: IndexUpdate,
+    index_update: IndexUpdate,
     callback: StoreCallback<M>,
 }
 
@@ -75,15 +75,15 @@ impl<F, M: RecordMemory> Batch<F, M> {
     pub(in crate::store) fn new() -> Self {
         Self {
             position: None,
-            records: Vec::new(),
+            pending_writes: Vec::new(),
             keys: HashSet::new(),
-            duplicates: Vec::new(),
+            duplicate_writes: Vec::new(),
             bytes: 0,
         }
     }
 
     pub(in crate::store) fn is_empty(&self) -> bool {
-        self.records.is_empty() && self.duplicates.is_empty()
+        self.pending_writes.is_empty() && self.duplicate_writes.is_empty()
     }
 
     pub(in crate::store) fn bytes(&self) -> usize {
@@ -95,10 +95,10 @@ impl<F, M: RecordMemory> Batch<F, M> {
     }
 
     pub(in crate::store) fn add_duplicate(&mut self, memory: M, callback: StoreCallback<M>) {
-        self.duplicates.push((memory, callback));
+        self.duplicate_writes.push((memory, callback));
     }
 
-    pub(in crate::store) fn add(
+    pub(in crate::store) fn add_record(
         &mut self,
         record: VerifiedRecord<M>,
         row: IndexRow,
@@ -112,9 +112,9 @@ impl<F, M: RecordMemory> Batch<F, M> {
         };
         self.bytes += record.bytes().len();
         self.keys.insert(update.key);
-        self.records.push(PendingWrite {
+        self.pending_writes.push(PendingWrite {
             record,
-            update,
+            index_update: update,
             callback,
         });
     }
@@ -122,14 +122,14 @@ impl<F, M: RecordMemory> Batch<F, M> {
     /// Writes all records contiguously, straight from their buffers.
     pub(in crate::store) fn write<D: Disk<File = F>>(
         self,
-        engine: &mut D::Engine,
-        shared: &Shared<D>,
+        engine: &mut D::IoEngine,
+        shared: &SharedDiskState<D>,
     ) -> Result<WrittenBatch<F, M>, FailedBatch<M>> {
         let Some(position) = &self.position else {
             return Ok(WrittenBatch(self));
         };
         let record_buffers: Vec<&[u8]> = self
-            .records
+            .pending_writes
             .iter()
             .map(|pending_write| pending_write.record.bytes())
             .collect();
@@ -137,7 +137,7 @@ impl<F, M: RecordMemory> Batch<F, M> {
         let write_result = io_timers
             .writes
             .time(|| engine.write(&position.file, u64::from(position.offset), &record_buffers));
-        match io_timers.count_errors(write_result) {
+        match io_timers.count_if_error(write_result) {
             Ok(()) => Ok(WrittenBatch(self)),
             // ENOSPC is fatal like any other error here, since the segment's space was already
             // allocated.
@@ -150,11 +150,11 @@ impl<F, M: RecordMemory> Batch<F, M> {
 
     pub(in crate::store) fn fail(self, error: ShardError) -> FailedBatch<M> {
         let record_callbacks = self
-            .records
+            .pending_writes
             .into_iter()
             .map(|pending_write| (pending_write.record.into_memory(), pending_write.callback));
         FailedBatch {
-            callbacks: record_callbacks.chain(self.duplicates).collect(),
+            callbacks: record_callbacks.chain(self.duplicate_writes).collect(),
             error,
         }
     }
@@ -168,8 +168,8 @@ impl<F, M: RecordMemory> WrittenBatch<F, M> {
     /// (takes it out of service).
     pub(in crate::store) fn flush<D: Disk<File = F>>(
         self,
-        engine: &mut D::Engine,
-        shared: &Shared<D>,
+        engine: &mut D::IoEngine,
+        shared: &SharedDiskState<D>,
     ) -> Result<FlushedBatch<F, M>, FailedBatch<M>> {
         if let Some(position) = &self.0.position
             && !is_planted(Bug::AckBeforeFsync)
@@ -187,11 +187,11 @@ pub(in crate::store) struct FlushedBatch<F, M>(Batch<F, M>);
 
 impl<F, M: RecordMemory> FlushedBatch<F, M> {
     /// Checks that the disk's directory is still in place, so that a restart will find the records.
-    pub(in crate::store) fn confirm<D: Disk<File = F>>(
+    pub(in crate::store) fn confirm_directory_exists<D: Disk<File = F>>(
         self,
-        shared: &Shared<D>,
+        shared: &SharedDiskState<D>,
     ) -> Result<ConfirmedBatch<M>, FailedBatch<M>> {
-        if let Err(reason) = shared.check_dir() {
+        if let Err(reason) = shared.check_dir_unchanged() {
             shared
                 .health
                 .poison("checking the disk's directory", &reason);
@@ -201,18 +201,18 @@ impl<F, M: RecordMemory> FlushedBatch<F, M> {
         }
         let index_updates = self
             .0
-            .records
+            .pending_writes
             .iter()
-            .map(|pending_write| pending_write.update)
+            .map(|pending_write| pending_write.index_update)
             .collect();
         let record_callbacks = self
             .0
-            .records
+            .pending_writes
             .into_iter()
             .map(|pending_write| (pending_write.record.into_memory(), pending_write.callback));
         Ok(ConfirmedBatch {
             index_updates,
-            callbacks: record_callbacks.chain(self.0.duplicates).collect(),
+            callbacks: record_callbacks.chain(self.0.duplicate_writes).collect(),
         })
     }
 }
@@ -252,25 +252,25 @@ impl<M> FailedBatch<M> {
 }
 
 /// Writes and flushes records that the store generates itself: tombstones, and shards moved by
-/// compaction. A failure poisons the disk, with `operation` as the description of what failed.
+/// compaction. A failure poisons the disk, with `operation_description` as the description of what failed.
 pub(in crate::store) fn write_durably<D: Disk>(
-    engine: &mut D::Engine,
-    shared: &Shared<D>,
+    engine: &mut D::IoEngine,
+    shared: &SharedDiskState<D>,
     position: &BatchPosition<D::File>,
     records: &[&[u8]],
-    operation: &str,
+    operation_description: &str,
 ) -> Result<Durable, ShardError> {
     let io_timers = &shared.health.timers;
     let write_result = io_timers
         .writes
         .time(|| engine.write(&position.file, u64::from(position.offset), records));
     if let Err(error) = io_timers
-        .count_errors(write_result)
+        .count_if_error(write_result)
         .and_then(|()| flush_with_metrics(engine, position.file.as_ref(), shared))
     {
-        shared.health.poison(operation, &error);
+        shared.health.poison(operation_description, &error);
     }
-    if let Err(reason) = shared.check_dir() {
+    if let Err(reason) = shared.check_dir_unchanged() {
         shared
             .health
             .poison("checking the disk's directory", &reason);
@@ -288,12 +288,12 @@ pub(in crate::store) fn durable_if_empty(tombstones: &[Tombstone]) -> Option<Dur
 }
 
 fn flush_with_metrics<D: Disk>(
-    engine: &mut D::Engine,
+    engine: &mut D::IoEngine,
     file: &D::File,
-    shared: &Shared<D>,
+    shared: &SharedDiskState<D>,
 ) -> std::io::Result<()> {
     let io_timers = &shared.health.timers;
-    io_timers.count_errors(io_timers.flushes.time(|| engine.flush(file)))?;
+    io_timers.count_if_error(io_timers.flushes.time(|| engine.flush(file)))?;
     shared.health.flush_count.fetch_add(1, Ordering::Relaxed);
     Ok(())
 }

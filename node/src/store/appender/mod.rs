@@ -15,14 +15,14 @@ mod moves;
 pub(super) use backfill::BackfillBatch;
 pub(super) use moves::{MoveBatch, RecordToMove};
 
-use crate::disk::{AlignedBuffer, BLOCK_BYTES, Disk, Engine};
+use crate::disk::{AlignedBuffer, BLOCK_BYTES, Disk, IoEngine};
 use crate::store::index::{IndexRow, ROWS_IN_MEMORY_MAX};
-use crate::store::queue::Queue;
+use crate::store::queue::JobQueue;
 use crate::store::record::{
     RecordMemory, ShardKey, TOMBSTONES_PER_RECORD_MAX, Tombstone, VerifiedRecord, encode_tombstones,
 };
 use crate::store::segment::FIRST_RECORD_OFFSET;
-use crate::store::shared::Shared;
+use crate::store::shared::SharedDiskState;
 use crate::store::space::{Allocation, AllocationPurpose};
 use commit::{
     Batch, BatchPosition, DeleteCallback, Durable, IndexUpdate, StoreCallback, StoreOutcome,
@@ -31,7 +31,7 @@ use commit::{
 use moves::MoveResultSender;
 use std::sync::Arc;
 use tenfour_erasure::crc64;
-use tenfour_types::record::Stamp;
+use tenfour_types::record::RecordStamp;
 use tenfour_types::shard_service::ShardError;
 
 /// Maximum number of jobs per group commit.
@@ -39,9 +39,9 @@ const BATCH_JOBS_MAX: usize = 256;
 /// A batch is committed as soon as it reaches this size.
 pub(super) const BATCH_BYTES_MAX: usize = 16 << 20;
 /// The result of `Appender::allocate`: the batch to continue with, and the allocation's segment
-/// number, offset and `Stamp` (the prefix that ties a record to its log position). The batch is a
+/// number, offset and `RecordStamp` (the prefix that ties a record to its log position). The batch is a
 /// new one if the old one had to be committed.
-type AllocationResult<F, M> = (Batch<F, M>, Result<(u32, u32, Stamp), ShardError>);
+type AllocationResult<F, M> = (Batch<F, M>, Result<(u32, u32, RecordStamp), ShardError>);
 
 pub(super) enum AppendJob<M> {
     Store(VerifiedRecord<M>, StoreCallback<M>),
@@ -73,9 +73,9 @@ impl<M: RecordMemory> AppendJob<M> {
 }
 
 pub(super) struct Appender<D: Disk, M> {
-    pub(super) shared: Arc<Shared<D>>,
-    pub(super) engine: D::Engine,
-    queue: Arc<Queue<AppendJob<M>>>,
+    pub(super) shared: Arc<SharedDiskState<D>>,
+    pub(super) engine: D::IoEngine,
+    job_queue: Arc<JobQueue<AppendJob<M>>>,
     pub(super) next_sequence: u64,
     /// Offsets of the torn (partly written) records that recovery found in the segment that was
     /// being written.
@@ -84,15 +84,15 @@ pub(super) struct Appender<D: Disk, M> {
 
 impl<D: Disk, M: RecordMemory> Appender<D, M> {
     pub(super) fn new(
-        shared: Arc<Shared<D>>,
-        queue: Arc<Queue<AppendJob<M>>>,
+        shared: Arc<SharedDiskState<D>>,
+        job_queue: Arc<JobQueue<AppendJob<M>>>,
         torn_offsets: Vec<u32>,
     ) -> std::io::Result<Self> {
         let (engine, next_sequence) = (shared.disk.engine()?, shared.space.lock().next_sequence);
         Ok(Self {
             shared,
             engine,
-            queue,
+            job_queue,
             next_sequence,
             torn_offsets,
         })
@@ -106,13 +106,13 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
             self.shared.health.poison("erasing torn records", &error);
         }
         self.shared.space.end_append();
-        while self.queue.take_batch(&mut jobs, BATCH_JOBS_MAX) {
+        while self.job_queue.take_batch(&mut jobs, BATCH_JOBS_MAX) {
             if self.shared.index.is_broken() || !self.shared.space.try_start_append() {
                 jobs.drain(..)
                     .for_each(|job| job.reject(ShardError::Overloaded));
                 continue;
             }
-            self.append(&mut jobs);
+            self.process_jobs(&mut jobs);
             self.checkpoint_if_due();
             self.shared.space.end_append();
         }
@@ -121,7 +121,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         }
     }
 
-    fn append(&mut self, jobs: &mut Vec<AppendJob<M>>) {
+    fn process_jobs(&mut self, jobs: &mut Vec<AppendJob<M>>) {
         let mut batch = Batch::new();
         // Apply backfill jobs first: the scanned records are older than any shard written in this
         // batch, and the index must see them in that order.
@@ -136,24 +136,24 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
                     self.checkpoint_if_backfilled();
                 }
                 AppendJob::Store(record, callback) => {
-                    batch = self.store(batch, record, callback);
+                    batch = self.add_record_to_batch(batch, record, callback);
                     if batch.bytes() >= BATCH_BYTES_MAX {
-                        self.commit(batch);
+                        self.commit_batch(batch);
                         batch = Batch::new();
                     }
                 }
                 AppendJob::Delete(keys, callback) => {
                     // Commit the batch before deleting: the delete must find earlier writes in the
                     // index, and later writes must not see the deleted copies.
-                    self.commit(batch);
+                    self.commit_batch(batch);
                     batch = Batch::new();
                     callback(self.delete(&keys));
                 }
                 AppendJob::Move(move_batch, result_sender) => {
-                    self.commit(batch);
+                    self.commit_batch(batch);
                     batch = Batch::new();
                     let is_last_move_batch = move_batch.records.is_empty();
-                    drop(result_sender.send(self.relocate(move_batch)));
+                    drop(result_sender.send(self.apply_move_batch(move_batch)));
                     if is_last_move_batch {
                         // An emptied segment can be reused only after a checkpoint.
                         self.start_checkpoint();
@@ -161,13 +161,13 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
                 }
             }
         }
-        self.commit(batch);
+        self.commit_batch(batch);
     }
 
     /// Adds a record to the batch, and returns the batch to continue with (see `AllocationResult`).
     /// If the shard is already stored and not marked as damaged, the record is a duplicate: it is
     /// acknowledged with the batch, but not written.
-    fn store(
+    fn add_record_to_batch(
         &mut self,
         mut batch: Batch<D::File, M>,
         mut record: VerifiedRecord<M>,
@@ -195,7 +195,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         let replaced_row = lookup_result.ok();
         let record_len = record.header().record_bytes() as u32;
         let (batch, allocation) = self.allocate(batch, record_len, AllocationPurpose::Shard);
-        let (segment, offset, stamp) = match allocation {
+        let (segment_number, offset, stamp) = match allocation {
             Ok(allocation) => allocation,
             Err(error) => {
                 if is_marked_damaged {
@@ -210,13 +210,13 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         };
         let mut batch = batch;
         let row = IndexRow {
-            segment,
+            segment: segment_number,
             offset,
             payload_bytes: record.header().payload_bytes,
-            sequence: stamp.sequence,
+            sequence: stamp.sequence_number,
         };
         if record.write_stamp(stamp) {
-            batch.add(record, row, replaced_row, callback);
+            batch.add_record(record, row, replaced_row, callback);
         } else {
             callback(StoreOutcome {
                 memory: record.into_memory(),
@@ -256,7 +256,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
             match self.shared.space.allocate(requested_bytes, purpose) {
                 Allocation::Allocated {
                     segment_number,
-                    generation,
+                    generation_id: generation,
                     offset,
                     file,
                 } => {
@@ -264,9 +264,9 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
                         batch.position = Some(BatchPosition { file, offset });
                     }
                     let (sequence, record_bytes) = (self.next_sequence, requested_bytes);
-                    let stamp = Stamp {
-                        segment: generation,
-                        sequence,
+                    let stamp = RecordStamp {
+                        segment_generation: generation,
+                        sequence_number: sequence,
                         record_bytes,
                         offset,
                     };
@@ -274,20 +274,20 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
                     return (batch, Ok((segment_number, offset, stamp)));
                 }
                 Allocation::Full if self.shared.space.lock().awaits_checkpoint() => {
-                    self.commit(batch);
+                    self.commit_batch(batch);
                     batch = Batch::new();
                     self.checkpoint_and_wait();
                 }
                 Allocation::Full => return (batch, Err(ShardError::DiskFull)),
                 Allocation::NextSegment => {
-                    self.commit(batch);
+                    self.commit_batch(batch);
                     batch = Batch::new();
                     self.shared.space.roll_segment();
                 }
                 Allocation::Pending => {
-                    self.commit(batch);
+                    self.commit_batch(batch);
                     batch = Batch::new();
-                    let Shared { health, space, .. } = &*self.shared;
+                    let SharedDiskState { health, space, .. } = &*self.shared;
                     health
                         .timers
                         .space_waits
@@ -303,7 +303,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
     /// A crash before the flush leaves nothing, or torn records that the recovery scan skips. A
     /// crash after the flush leaves complete but unacknowledged records, which may not be in the
     /// index yet.
-    fn commit(&mut self, batch: Batch<D::File, M>) {
+    fn commit_batch(&mut self, batch: Batch<D::File, M>) {
         if batch.is_empty() {
             return;
         }
@@ -314,7 +314,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         let result = batch
             .write(&mut self.engine, &shared)
             .and_then(|written_batch| written_batch.flush(&mut self.engine, &shared))
-            .and_then(|flushed_batch| flushed_batch.confirm(&shared));
+            .and_then(|flushed_batch| flushed_batch.confirm_directory_exists(&shared));
         match result {
             Ok(confirmed_batch) => {
                 self.update_index(&confirmed_batch.index_updates);
@@ -325,7 +325,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
     }
 
     pub(super) fn update_index(&self, index_updates: &[IndexUpdate]) {
-        let Shared { index, space, .. } = &*self.shared;
+        let SharedDiskState { index, space, .. } = &*self.shared;
         let mut state = space.lock();
         for IndexUpdate {
             row, replaced_row, ..
@@ -337,7 +337,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
             state.update_live_stats(row, true);
         }
         state.next_sequence = self.next_sequence;
-        index.apply(
+        index.apply_row_changes(
             index_updates
                 .iter()
                 .map(|update| (update.key, Some(update.row))),
@@ -351,7 +351,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         }
         // During an index rebuild, the delete would miss copies that are not indexed yet, and those
         // would reappear.
-        if self.shared.index.is_partial() {
+        if self.shared.index.is_incomplete() {
             return Err(ShardError::Overloaded);
         }
         let mut deleted_rows = Vec::new();
@@ -361,7 +361,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
                 // The copy does not exist. Any index row that remains for it points into a removed
                 // or reused segment, so remove the row.
                 Err(ShardError::NotFound | ShardError::Damaged) => {
-                    self.shared.index.apply([(*key, None)]);
+                    self.shared.index.apply_row_changes([(*key, None)]);
                 }
                 Err(error) => return Err(error),
             }
@@ -415,7 +415,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
 
     pub(super) fn build_tombstones(&self, deleted_rows: &[(ShardKey, IndexRow)]) -> Vec<Tombstone> {
         let state = self.shared.space.lock();
-        let segment_generation_of = |row: &IndexRow| {
+        let generation_id_of = |row: &IndexRow| {
             state
                 .segments
                 .get(&row.segment)
@@ -425,7 +425,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
             .iter()
             .map(|(key, row)| Tombstone {
                 key: *key,
-                generation: segment_generation_of(row),
+                segment_generation_id: generation_id_of(row),
                 sequence: row.sequence,
             })
             .collect()
@@ -446,11 +446,13 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         let (segment_number, _, first_stamp) = allocation?;
         let position = batch.position.ok_or(ShardError::DiskOutOfService)?;
         let offsets = (first_stamp.offset..).step_by(BLOCK_BYTES);
-        for ((sequence, offset), record) in (first_stamp.sequence..).zip(offsets).zip(&mut records)
+        for ((sequence, offset), record) in (first_stamp.sequence_number..)
+            .zip(offsets)
+            .zip(&mut records)
         {
             let record_bytes = BLOCK_BYTES as u32;
-            if !(Stamp {
-                sequence,
+            if !(RecordStamp {
+                sequence_number: sequence,
                 record_bytes,
                 offset,
                 ..first_stamp
@@ -460,7 +462,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
                 return Err(ShardError::DiskOutOfService);
             }
         }
-        self.next_sequence = first_stamp.sequence + records.len() as u64;
+        self.next_sequence = first_stamp.sequence_number + records.len() as u64;
         let record_buffers: Vec<&[u8]> = records.iter().map(|record| &**record).collect();
         let durability_proof = write_durably(
             &mut self.engine,
@@ -469,17 +471,19 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
             &record_buffers,
             "writing tombstones",
         )?;
-        let Shared { index, space, .. } = &*self.shared;
+        let SharedDiskState { index, space, .. } = &*self.shared;
         let mut state = space.lock();
         state.add_tombstone_refs(
             segment_number,
-            tombstones.iter().map(|tombstone| tombstone.generation),
+            tombstones
+                .iter()
+                .map(|tombstone| tombstone.segment_generation_id),
         );
         for (_, row) in deleted_rows {
             state.update_live_stats(row, false);
         }
         state.next_sequence = self.next_sequence;
-        index.apply(deleted_rows.iter().map(|(key, _)| (*key, None)));
+        index.apply_row_changes(deleted_rows.iter().map(|(key, _)| (*key, None)));
         space.maintenance_wakeup.notify_one();
         Ok(durability_proof)
     }

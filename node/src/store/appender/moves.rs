@@ -12,7 +12,7 @@ use crate::store::record::{RecordMemory, Tombstone, VerifiedRecord};
 use crate::store::space::AllocationPurpose;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::SyncSender;
-use tenfour_types::record::Stamp;
+use tenfour_types::record::RecordStamp;
 use tenfour_types::shard_service::ShardError;
 
 /// A verified record that is to be moved, and the index row of its current location.
@@ -36,10 +36,13 @@ pub(in crate::store) struct MoveBatch {
 pub(in crate::store) type MoveResultSender = SyncSender<Result<Vec<Tombstone>, ShardError>>;
 
 impl<D: Disk, M: RecordMemory> Appender<D, M> {
-    pub(super) fn relocate(&mut self, move_batch: MoveBatch) -> Result<Vec<Tombstone>, ShardError> {
+    pub(super) fn apply_move_batch(
+        &mut self,
+        move_batch: MoveBatch,
+    ) -> Result<Vec<Tombstone>, ShardError> {
         // Do not compact during an index rebuild: the rebuild could scan an old copy after that
         // copy's tombstone was applied, and so resurrect it.
-        if self.shared.index.is_partial() {
+        if self.shared.index.is_incomplete() {
             return Err(ShardError::Overloaded);
         }
         let old_copy_tombstones = self.move_records(move_batch.records)?;
@@ -56,32 +59,32 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         &mut self,
         candidates: Vec<RecordToMove>,
     ) -> Result<Vec<Tombstone>, ShardError> {
-        let mut records = Vec::with_capacity(candidates.len());
+        let mut records_to_move = Vec::with_capacity(candidates.len());
         for candidate in candidates {
             // Skip records that were deleted or stored again since they were read.
-            if self.shared.find_copy(&candidate.record.key())? == Some(candidate.row) {
-                records.push(candidate);
+            if self.shared.locate_if_present(&candidate.record.key())? == Some(candidate.row) {
+                records_to_move.push(candidate);
             }
         }
-        let total_bytes = records
+        let total_bytes = records_to_move
             .iter()
             .map(|candidate| candidate.record.bytes().len() as u32)
             .sum();
-        if records.is_empty() {
+        if records_to_move.is_empty() {
             return Ok(Vec::new());
         }
         let (batch, allocation) =
             self.allocate(Batch::new(), total_bytes, AllocationPurpose::MovedShard);
         let (segment_number, mut offset, first_stamp) = allocation?;
         let position = batch.position.ok_or(ShardError::DiskOutOfService)?;
-        let mut index_updates = Vec::with_capacity(records.len());
-        for (sequence, candidate) in (first_stamp.sequence..).zip(&mut records) {
+        let mut index_updates = Vec::with_capacity(records_to_move.len());
+        for (sequence, candidate) in (first_stamp.sequence_number..).zip(&mut records_to_move) {
             let (key, record_bytes) = (
                 candidate.record.key(),
                 candidate.record.bytes().len() as u32,
             );
-            if !candidate.record.write_stamp(Stamp {
-                sequence,
+            if !candidate.record.write_stamp(RecordStamp {
+                sequence_number: sequence,
                 record_bytes,
                 offset,
                 ..first_stamp
@@ -101,8 +104,8 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
             });
             offset += record_bytes;
         }
-        self.next_sequence = first_stamp.sequence + index_updates.len() as u64;
-        let record_buffers: Vec<&[u8]> = records
+        self.next_sequence = first_stamp.sequence_number + index_updates.len() as u64;
+        let record_buffers: Vec<&[u8]> = records_to_move
             .iter()
             .map(|candidate| candidate.record.bytes())
             .collect();
@@ -113,7 +116,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
             &record_buffers,
             "moving records",
         )?;
-        let old_rows: Vec<_> = records
+        let old_rows: Vec<_> = records_to_move
             .iter()
             .map(|candidate| (candidate.record.key(), candidate.row))
             .collect();
@@ -121,7 +124,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         self.update_index(&index_updates);
         self.shared
             .space
-            .moved_bytes
+            .compaction_moved_bytes
             .fetch_add(u64::from(total_bytes), Ordering::Relaxed);
         Ok(old_copy_tombstones)
     }

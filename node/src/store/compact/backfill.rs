@@ -14,11 +14,11 @@ use crate::disk::Disk;
 use crate::store::appender::{AppendJob, BackfillBatch};
 use crate::store::errors::is_out_of_descriptors;
 use crate::store::index::{ROWS_BEFORE_CHECKPOINT, UnindexedRange};
-use crate::store::queue::Queue;
+use crate::store::queue::JobQueue;
 use crate::store::record::{RecordMemory, ShardKey, Tombstone};
 use crate::store::scan::{Entry, ScannedRecord, SegmentScanner};
-use crate::store::segment::{FIRST_RECORD_OFFSET, SegmentHeader, file_name};
-use crate::store::shared::Shared;
+use crate::store::segment::{FIRST_RECORD_OFFSET, SegmentHeader, segment_file_name};
+use crate::store::shared::SharedDiskState;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::sync_channel;
 use std::time::{Duration, Instant};
@@ -42,11 +42,11 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// rest.
 const PENDING_TOMBSTONES_MAX: usize = 64 << 10;
 
-type AppendQueue<M> = Queue<AppendJob<M>>;
+type AppendQueue<M> = JobQueue<AppendJob<M>>;
 
 impl<D: Disk, M: RecordMemory> Compactor<D, M> {
     /// Scans until the index is complete or an error occurs.
-    pub(super) fn backfill(&mut self) {
+    pub(super) fn backfill_index(&mut self) {
         if let Err(error) = self.scan_unindexed_segments() {
             tracing::debug!(%error, "failed to rebuild the disk's shard index; will retry");
             sleep_unless_stopping(&self.shared, RETRY_INTERVAL);
@@ -55,10 +55,13 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
 
     fn scan_unindexed_segments(&mut self) -> Result<(), ShardError> {
         // This empty job completes only after the appender has erased the torn records.
-        submit_backfill_batch(&self.queue, None)?;
+        submit_backfill_batch(&self.append_queue, None)?;
         let (unindexed_segments, index_generation) = {
             let state = self.shared.space.lock();
-            (state.unindexed_segments(), self.shared.index.generation())
+            (
+                state.unindexed_segments(),
+                self.shared.index.rebuild_generation(),
+            )
         };
         let Some((gap, segment_headers)) = unindexed_segments else {
             return Ok(());
@@ -99,12 +102,12 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
             // No segments exist in the rest of the gap, so close it with an empty batch.
             let empty_batch = BackfillBatch {
                 gap,
-                generation: index_generation,
+                index_generation,
                 remaining_gap: None,
-                segment: 0,
+                segment_number: 0,
                 records: Vec::new(),
             };
-            submit_backfill_batch(&self.queue, Some(empty_batch))?;
+            submit_backfill_batch(&self.append_queue, Some(empty_batch))?;
         }
         tracing::info!("finished rebuilding the disk's shard index");
         Ok(())
@@ -121,11 +124,11 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
         let Self {
             shared,
             engine,
-            queue,
+            append_queue: queue,
             pending_tombstones,
             ..
         } = self;
-        let open_result = shared.disk.open(&file_name(header.number));
+        let open_result = shared.disk.open(&segment_file_name(header.number));
         let open_result = open_result.and_then(|file| Ok((shared.disk.length(&file)?, file)));
         let (file_bytes, file) = open_result.map_err(|error| {
             if is_out_of_descriptors(&error) {
@@ -152,7 +155,7 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
             while shard_count < SHARDS_PER_BATCH {
                 shared
                     .rebuild_progress
-                    .record_step()
+                    .record_disk_response()
                     .map_err(|_| ShardError::DiskOutOfService)?;
                 let Some(record) = scanner.next_record().filter(is_in_gap) else {
                     is_at_end = true;
@@ -168,7 +171,7 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
                     shard_count += 1;
                 }
                 records.push(record);
-                throttle.yield_if_busy(shared);
+                throttle.pause_if_busy(shared);
             }
             let has_unreadable_blocks = scanner.has_unreadable_blocks();
             let is_segment_done = is_at_end && (is_last_attempt || !has_unreadable_blocks);
@@ -179,9 +182,9 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
             };
             let batch = BackfillBatch {
                 gap,
-                generation: index_generation,
+                index_generation,
                 remaining_gap,
-                segment: header.number,
+                segment_number: header.number,
                 records,
             };
             let tombstones = submit_backfill_batch(queue, Some(batch))?;
@@ -217,7 +220,7 @@ struct BackfillThrottle {
 }
 
 impl BackfillThrottle {
-    fn new<D: Disk>(shared: &Shared<D>) -> Self {
+    fn new<D: Disk>(shared: &SharedDiskState<D>) -> Self {
         Self {
             slice_started_at: Instant::now(),
             request_count_at_slice_start: shared.health.request_count.load(Ordering::Relaxed),
@@ -225,7 +228,7 @@ impl BackfillThrottle {
     }
 
     /// Pauses at the end of a time slice if there were requests during it.
-    fn yield_if_busy<D: Disk>(&mut self, shared: &Shared<D>) {
+    fn pause_if_busy<D: Disk>(&mut self, shared: &SharedDiskState<D>) {
         let elapsed = self.slice_started_at.elapsed();
         if elapsed >= TIME_SLICE {
             if shared.health.request_count.load(Ordering::Relaxed)
@@ -259,7 +262,7 @@ fn submit_backfill_batch<M: RecordMemory>(
     receiver.recv().map_err(|_| ShardError::DiskOutOfService)?
 }
 
-fn sleep_unless_stopping<D: Disk>(shared: &Shared<D>, duration: Duration) {
+fn sleep_unless_stopping<D: Disk>(shared: &SharedDiskState<D>, duration: Duration) {
     let mut state = shared.space.lock();
     if !state.is_stopping {
         shared.space.compactor_wakeup.wait_for(&mut state, duration);

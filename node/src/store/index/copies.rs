@@ -30,7 +30,7 @@ pub struct CopyPage {
 
 impl Index {
     /// Returns at most `limit` copies with keys greater than `cursor`.
-    pub(in crate::store) fn page(
+    pub(in crate::store) fn list_copies(
         &self,
         cursor: Option<ShardKey>,
         limit: usize,
@@ -133,15 +133,15 @@ mod tests {
             index.write(&frozen_rows).unwrap();
         };
         // Add enough rows that listing them takes longer than a checkpoint of one row.
-        index.apply((1000..15_000).map(|counter| (make_key(counter), row)));
+        index.apply_row_changes((1000..15_000).map(|counter| (make_key(counter), row)));
         write_checkpoint();
         for counter in 0..20 {
-            index.apply([(make_key(counter), row)]);
+            index.apply_row_changes([(make_key(counter), row)]);
             let has_started = AtomicBool::new(false);
             std::thread::scope(|scope| {
                 let page_reader = scope.spawn(|| {
                     has_started.store(true, Ordering::Release);
-                    index.page(None, 1 << 20).unwrap()
+                    index.list_copies(None, 1 << 20).unwrap()
                 });
                 while !has_started.load(Ordering::Acquire) {
                     std::thread::yield_now();

@@ -10,7 +10,7 @@
 //! Invariant: nothing here panics, whatever the files contain.
 
 use super::FrozenRows;
-use super::format::{Checkpoint, SegmentSummary, is_checkpoint_mirrored};
+use super::format::{CheckpointMarker, SegmentSummary, is_checkpoint_mirrored};
 use crate::store::record::ShardKey;
 use fjall::{Database, Keyspace, KeyspaceCreateOptions, PersistMode};
 use std::collections::BTreeMap;
@@ -28,7 +28,7 @@ const OPEN_FILES_MAX: usize = 64;
 /// work queue.
 const WORKER_THREAD_COUNT: usize = 2;
 
-const CHECKPOINT_KEY: &str = "checkpoint";
+const CHECKPOINT_MARKER_KEY: &str = "checkpoint";
 /// The key of a segment's summary is this prefix, followed by the segment number.
 const SEGMENT_KEY_PREFIX: &str = "segment";
 
@@ -48,7 +48,7 @@ impl OpenDatabase {
         let mut record_count = 0;
         for entry in self.meta_keyspace.prefix(SEGMENT_KEY_PREFIX) {
             record_count += SegmentSummary::from_bytes(0, &entry.value()?)
-                .map_or(0, |summary| summary.live_stats.records);
+                .map_or(0, |summary| summary.live_stats.record_count);
         }
         Ok(record_count)
     }
@@ -108,32 +108,32 @@ impl IndexFiles {
         catch_panic(|| operation(self.0.as_ref().ok_or(fjall::Error::Unrecoverable)?))
     }
 
-    pub(super) fn load_checkpoint(&self) -> Result<Option<Checkpoint>, fjall::Error> {
+    pub(super) fn load_checkpoint(&self) -> Result<Option<CheckpointMarker>, fjall::Error> {
         Ok(self
-            .load_value(CHECKPOINT_KEY)?
-            .and_then(|value| Checkpoint::from_bytes(&value)))
+            .load_value(CHECKPOINT_MARKER_KEY)?
+            .and_then(|value| CheckpointMarker::from_bytes(&value)))
     }
 
     /// Returns whether the `rows` keyspace still has all rows of the last checkpoint. Older
     /// releases did not copy the checkpoint marker into `rows`. If one of them wrote the last
     /// checkpoint, only the loss of all rows is detected.
-    pub(super) fn is_complete(&self) -> Result<bool, fjall::Error> {
-        let checkpoint_bytes = self.load_value(CHECKPOINT_KEY)?;
+    pub(super) fn has_all_checkpointed_rows(&self) -> Result<bool, fjall::Error> {
+        let checkpoint_bytes = self.load_value(CHECKPOINT_MARKER_KEY)?;
         self.with_database(|db| match checkpoint_bytes {
             None => Ok(db.rows_keyspace.is_empty()?),
             // An undecodable checkpoint was written by a newer release.
-            Some(checkpoint_bytes) if Checkpoint::from_bytes(&checkpoint_bytes).is_none() => {
+            Some(checkpoint_bytes) if CheckpointMarker::from_bytes(&checkpoint_bytes).is_none() => {
                 Ok(false)
             }
             Some(checkpoint_bytes) if is_checkpoint_mirrored(&checkpoint_bytes) => Ok(db
                 .rows_keyspace
-                .get(CHECKPOINT_KEY)?
+                .get(CHECKPOINT_MARKER_KEY)?
                 .is_some_and(|mirrored_checkpoint| *mirrored_checkpoint == *checkpoint_bytes)),
             Some(_) => Ok(!db.rows_keyspace.is_empty()? || db.count_live_records()? == 0),
         })
     }
 
-    pub(super) fn row(&self, key: &ShardKey) -> Result<Option<Vec<u8>>, fjall::Error> {
+    pub(super) fn get_encoded_row(&self, key: &ShardKey) -> Result<Option<Vec<u8>>, fjall::Error> {
         self.with_database(|db| {
             Ok(db
                 .rows_keyspace
@@ -143,7 +143,7 @@ impl IndexFiles {
     }
 
     /// Returns up to `limit` encoded rows with keys greater than `cursor`.
-    pub(super) fn rows_after(
+    pub(super) fn encoded_rows_after(
         &self,
         cursor: Option<ShardKey>,
         limit: usize,
@@ -191,10 +191,10 @@ impl IndexFiles {
                     None => batch.remove(&db.rows_keyspace, key.to_bytes()),
                 }
             }
-            for summary in &frozen_rows.meta.segments {
+            for summary in &frozen_rows.meta.segment_summaries {
                 batch.insert(
                     &db.meta_keyspace,
-                    segment_key(summary.segment),
+                    segment_key(summary.segment_number),
                     summary.to_bytes(),
                 );
             }
@@ -203,15 +203,19 @@ impl IndexFiles {
                 frozen_rows.meta.headers_below_order,
                 frozen_rows.meta.gap,
             );
-            let checkpoint = Checkpoint {
+            let checkpoint_marker = CheckpointMarker {
                 disk_generation,
                 position,
                 headers_below_order,
                 gap,
             }
             .to_bytes();
-            batch.insert(&db.rows_keyspace, CHECKPOINT_KEY, checkpoint.clone());
-            batch.insert(&db.meta_keyspace, CHECKPOINT_KEY, checkpoint);
+            batch.insert(
+                &db.rows_keyspace,
+                CHECKPOINT_MARKER_KEY,
+                checkpoint_marker.clone(),
+            );
+            batch.insert(&db.meta_keyspace, CHECKPOINT_MARKER_KEY, checkpoint_marker);
             batch.commit()
         })
     }
@@ -235,14 +239,14 @@ impl IndexFiles {
                     .and_then(|number| number.try_into().ok());
                 let summary = number_bytes
                     .map(u32::from_be_bytes)
-                    .and_then(|number| SegmentSummary::from_bytes(number, &value));
-                segment_summaries.extend(summary.map(|summary| (summary.segment, summary)));
+                    .and_then(|segment_number| SegmentSummary::from_bytes(segment_number, &value));
+                segment_summaries.extend(summary.map(|summary| (summary.segment_number, summary)));
             }
             Ok(segment_summaries)
         })
     }
 
-    pub(super) fn disk_bytes(&self) -> u64 {
+    pub(super) fn rows_disk_bytes(&self) -> u64 {
         self.0
             .as_ref()
             .map_or(0, |db| db.rows_keyspace.disk_space())

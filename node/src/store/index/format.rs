@@ -72,7 +72,7 @@ impl UnindexedRange {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(in crate::store) struct LiveStats {
     pub(in crate::store) generation_order: u64,
-    pub(in crate::store) records: u64,
+    pub(in crate::store) record_count: u64,
     pub(in crate::store) bytes: u64,
 }
 
@@ -80,7 +80,7 @@ pub(in crate::store) struct LiveStats {
 /// on-disk database (fjall). `disk_generation` is a random id that identifies the disk, and is
 /// unrelated to segment generations.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(in crate::store) struct Checkpoint {
+pub(in crate::store) struct CheckpointMarker {
     pub(in crate::store) disk_generation: u64,
     pub(in crate::store) position: LogPosition,
     /// The segment summaries include the header of every generation whose order is below this
@@ -94,7 +94,7 @@ pub(in crate::store) struct Checkpoint {
 /// A checkpoint's summary of one segment.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(in crate::store) struct SegmentSummary {
-    pub(in crate::store) segment: u32,
+    pub(in crate::store) segment_number: u32,
     pub(in crate::store) live_stats: LiveStats,
     pub(in crate::store) header: Option<SegmentHeader>,
     pub(in crate::store) generations_referenced_by_tombstones: Vec<u64>,
@@ -104,8 +104,8 @@ pub(in crate::store) struct SegmentSummary {
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(in crate::store) struct CheckpointMeta {
     /// Summaries of the segments that changed since the previous checkpoint.
-    pub(in crate::store) segments: Vec<SegmentSummary>,
-    /// See the field of the same name in [`Checkpoint`].
+    pub(in crate::store) segment_summaries: Vec<SegmentSummary>,
+    /// See the field of the same name in [`CheckpointMarker`].
     pub(in crate::store) headers_below_order: Option<u64>,
     /// The unindexed part of the log before the checkpoint's position.
     pub(in crate::store) gap: Option<UnindexedRange>,
@@ -122,7 +122,7 @@ impl IndexRow {
     }
 
     pub(in crate::store) fn from_bytes(bytes: &[u8]) -> Option<Self> {
-        let mut fields = fields_after_version(bytes)?;
+        let mut fields = reader_after_version_byte(bytes)?;
         Some(Self {
             segment: u32::from_le_bytes(fields.take()?),
             offset: u32::from_le_bytes(fields.take()?),
@@ -132,7 +132,7 @@ impl IndexRow {
     }
 }
 
-fn fields_after_version(bytes: &[u8]) -> Option<FieldReader<'_>> {
+fn reader_after_version_byte(bytes: &[u8]) -> Option<FieldReader<'_>> {
     let (version, body) = bytes.split_first()?;
     (*version == FORMAT_VERSION).then_some(FieldReader(body))
 }
@@ -147,7 +147,7 @@ pub(in crate::store) fn is_checkpoint_mirrored(checkpoint_bytes: &[u8]) -> bool 
     checkpoint_bytes.len() > LEGACY_CHECKPOINT_BYTES
 }
 
-impl Checkpoint {
+impl CheckpointMarker {
     pub(in crate::store) fn to_bytes(self) -> Vec<u8> {
         let Self {
             disk_generation,
@@ -235,7 +235,7 @@ impl SegmentSummary {
     pub(in crate::store) fn to_bytes(&self) -> Vec<u8> {
         let LiveStats {
             generation_order: order,
-            records,
+            record_count: records,
             bytes,
         } = self.live_stats;
         let mut out = match &self.header {
@@ -265,11 +265,11 @@ impl SegmentSummary {
         let mut next_u64 = || fields.take().map(u64::from_le_bytes);
         let live_stats = LiveStats {
             generation_order: order,
-            records: next_u64()?,
+            record_count: next_u64()?,
             bytes: next_u64()?,
         };
         Some(Self {
-            segment: segment_number,
+            segment_number,
             live_stats,
             header,
             generations_referenced_by_tombstones: std::iter::from_fn(next_u64).collect(),
@@ -299,19 +299,18 @@ mod tests {
             (None, Some(gap)),
             (Some(10), Some(gap)),
         ] {
-            let checkpoint = Checkpoint {
+            let checkpoint = CheckpointMarker {
                 disk_generation: 5,
                 position,
                 headers_below_order,
                 gap,
             };
             let bytes = checkpoint.to_bytes();
-            assert_eq!(Checkpoint::from_bytes(&bytes), Some(checkpoint));
+            assert_eq!(CheckpointMarker::from_bytes(&bytes), Some(checkpoint));
             if gap.is_some() {
-                assert!(
-                    (0..bytes.len())
-                        .all(|prefix_len| Checkpoint::from_bytes(&bytes[..prefix_len]).is_none())
-                );
+                assert!((0..bytes.len()).all(|prefix_len| {
+                    CheckpointMarker::from_bytes(&bytes[..prefix_len]).is_none()
+                }));
             }
         }
     }

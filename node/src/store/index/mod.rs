@@ -32,7 +32,7 @@ mod format;
 
 pub use copies::{CopyPage, StoredCopy};
 #[cfg(any(test, feature = "fuzzing"))]
-pub(super) use format::Checkpoint;
+pub(super) use format::CheckpointMarker;
 pub use format::IndexRow;
 pub(super) use format::{CheckpointMeta, LiveStats, LogPosition, SegmentSummary, UnindexedRange};
 
@@ -66,7 +66,7 @@ pub(super) const REBUILD_MESSAGE: &str = "the disk's shard index is damaged or m
 pub(super) type RowChanges = HashMap<ShardKey, Option<IndexRow>>;
 
 #[derive(Default)]
-struct InMemoryRows {
+struct InMemoryState {
     recent_rows: RowChanges,
     frozen_rows: Option<Arc<RowChanges>>,
     /// Number of checkpoints written.
@@ -88,10 +88,10 @@ pub(super) struct Index {
     files: RwLock<Option<IndexFiles>>,
     /// Set if the files are corrupt. They are then no longer read.
     is_broken: AtomicBool,
-    /// See [`Index::generation`].
-    generation: AtomicU64,
+    /// See [`Index::rebuild_generation`].
+    rebuild_generation: AtomicU64,
     disk_generation: u64,
-    memory_layers: RwLock<InMemoryRows>,
+    in_memory: RwLock<InMemoryState>,
     /// Shards whose copy on this disk is damaged or missing. The value is true if a stripe may
     /// still reference the shard, so that it needs repair.
     damaged_shards: Mutex<HashMap<ShardKey, bool>>,
@@ -142,24 +142,24 @@ impl Index {
         let files = IndexFiles::open(dir)?;
         let checkpoint = files.load_checkpoint()?;
         let checkpointed_position = checkpoint.map(|checkpoint| checkpoint.position);
-        let is_partial = checkpoint.is_some_and(|checkpoint| checkpoint.gap.is_some());
-        let memory_layers = RwLock::new(InMemoryRows {
+        let is_incomplete = checkpoint.is_some_and(|checkpoint| checkpoint.gap.is_some());
+        let in_memory = RwLock::new(InMemoryState {
             checkpointed_position,
-            ..InMemoryRows::default()
+            ..InMemoryState::default()
         });
         let (files, is_broken, damaged_shards) = (
             RwLock::new(Some(files)),
             AtomicBool::new(false),
             Mutex::default(),
         );
-        let generation = AtomicU64::new(u64::from(is_partial));
+        let rebuild_generation = AtomicU64::new(u64::from(is_incomplete));
         Ok(Self {
             dir: dir.to_owned(),
             files,
             is_broken,
-            generation,
+            rebuild_generation,
             disk_generation,
-            memory_layers,
+            in_memory,
             damaged_shards,
         })
     }
@@ -178,14 +178,14 @@ impl Index {
     /// present. Call this after any fjall error, because fjall then accepts no further writes. The
     /// checks are needed because fjall does not report errors from its background threads. On
     /// failure the files stay closed, and the call can be retried.
-    pub(super) fn reopen(&self) -> Result<(), fjall::Error> {
+    pub(super) fn reopen_and_verify(&self) -> Result<(), fjall::Error> {
         self.close();
         let files = IndexFiles::open(&self.dir)?;
         files.check_readable()?;
         if files
             .load_checkpoint()?
             .map(|checkpoint| checkpoint.position)
-            < self.memory_layers.read().checkpointed_position
+            < self.in_memory.read().checkpointed_position
         {
             return Err(fjall::Error::Unrecoverable);
         }
@@ -194,7 +194,7 @@ impl Index {
     }
 
     /// Reads every row, to detect corruption.
-    pub(super) fn read_all(&self) -> Result<(), fjall::Error> {
+    pub(super) fn check_readable(&self) -> Result<(), fjall::Error> {
         self.files()?.check_readable()
     }
 
@@ -228,37 +228,37 @@ impl Index {
 
     /// Returns a counter that is odd while the index is incomplete. The counter increases whenever
     /// a rebuild starts or restarts, and when the index is complete again.
-    pub(super) fn generation(&self) -> u64 {
-        self.generation.load(Ordering::Acquire)
+    pub(super) fn rebuild_generation(&self) -> u64 {
+        self.rebuild_generation.load(Ordering::Acquire)
     }
 
     /// Returns whether the index is incomplete. It counts as incomplete until the rebuild's last
     /// checkpoint is durable.
-    pub(super) fn is_partial(&self) -> bool {
-        !self.generation().is_multiple_of(2)
+    pub(super) fn is_incomplete(&self) -> bool {
+        !self.rebuild_generation().is_multiple_of(2)
     }
 
-    /// Returns whether the index has been complete ever since [`Index::generation`] returned the
+    /// Returns whether the index has been complete ever since [`Index::rebuild_generation`] returned the
     /// given value. Only then does a missing row prove that the shard is not on the disk.
-    pub(super) fn was_complete_since(&self, generation: u64) -> bool {
-        generation.is_multiple_of(2) && self.generation() == generation
+    pub(super) fn was_complete_since(&self, rebuild_generation: u64) -> bool {
+        rebuild_generation.is_multiple_of(2) && self.rebuild_generation() == rebuild_generation
     }
 
     /// Marks the index as incomplete, because a rebuild starts or restarts. It stays incomplete
     /// until a checkpoint without an `UnindexedRange` is written.
     pub(super) fn mark_incomplete(&self) {
-        self.generation
-            .fetch_add(1 + u64::from(self.is_partial()), Ordering::AcqRel);
+        self.rebuild_generation
+            .fetch_add(1 + u64::from(self.is_incomplete()), Ordering::AcqRel);
     }
 
     /// Takes over the files and rows of `rebuilt_index`. Shards marked as damaged in either index
     /// stay marked.
     pub(super) fn replace_with(&self, rebuilt_index: Self) {
-        let mut memory_layers = self.memory_layers.write();
-        let checkpoint_count = memory_layers.checkpoint_count + 1;
-        *memory_layers = InMemoryRows {
+        let mut in_memory = self.in_memory.write();
+        let checkpoint_count = in_memory.checkpoint_count + 1;
+        *in_memory = InMemoryState {
             checkpoint_count,
-            ..rebuilt_index.memory_layers.into_inner()
+            ..rebuilt_index.in_memory.into_inner()
         };
         *self.files.write() = rebuilt_index.files.into_inner();
         self.damaged_shards
@@ -272,17 +272,17 @@ impl Index {
         let is_same_disk = files
             .load_checkpoint()?
             .is_none_or(|checkpoint| checkpoint.disk_generation == self.disk_generation);
-        Ok(is_same_disk && files.is_complete()?)
+        Ok(is_same_disk && files.has_all_checkpointed_rows()?)
     }
 
     /// Returns the location of the shard's record, if it is indexed.
     pub(super) fn get(&self, key: &ShardKey) -> Result<Option<IndexRow>, fjall::Error> {
         {
-            let memory_layers = self.memory_layers.read();
-            if let Some(row) = memory_layers.recent_rows.get(key) {
+            let in_memory = self.in_memory.read();
+            if let Some(row) = in_memory.recent_rows.get(key) {
                 return Ok(*row);
             }
-            if let Some(row) = memory_layers
+            if let Some(row) = in_memory
                 .frozen_rows
                 .as_ref()
                 .and_then(|rows| rows.get(key))
@@ -292,13 +292,13 @@ impl Index {
         }
         Ok(self
             .files()?
-            .row(key)?
+            .get_encoded_row(key)?
             .and_then(|value| IndexRow::from_bytes(&value)))
     }
 
     /// Returns the number of checkpoints written since the index was opened.
     pub(super) fn checkpoint_count(&self) -> u64 {
-        self.memory_layers.read().checkpoint_count
+        self.in_memory.read().checkpoint_count
     }
 
     /// Returns up to `limit` checkpointed rows with keys greater than `cursor`, in key order.
@@ -307,7 +307,7 @@ impl Index {
         cursor: Option<ShardKey>,
         limit: usize,
     ) -> Result<Vec<(ShardKey, Vec<u8>)>, fjall::Error> {
-        self.files()?.rows_after(cursor, limit)
+        self.files()?.encoded_rows_after(cursor, limit)
     }
 
     /// Visits the rows that are not checkpointed yet, frozen ones first.
@@ -315,24 +315,24 @@ impl Index {
         &self,
         visit: &mut dyn FnMut(&ShardKey, &Option<IndexRow>),
     ) {
-        let memory_layers = self.memory_layers.read();
-        let frozen_rows = memory_layers
-            .frozen_rows
-            .iter()
-            .flat_map(|rows| rows.iter());
+        let in_memory = self.in_memory.read();
+        let frozen_rows = in_memory.frozen_rows.iter().flat_map(|rows| rows.iter());
         frozen_rows
-            .chain(&memory_layers.recent_rows)
+            .chain(&in_memory.recent_rows)
             .for_each(|(key, row)| visit(key, row));
     }
 
     /// Records new locations; `None` removes a row.
-    pub(super) fn apply(&self, rows: impl IntoIterator<Item = (ShardKey, Option<IndexRow>)>) {
-        self.memory_layers.write().recent_rows.extend(rows);
+    pub(super) fn apply_row_changes(
+        &self,
+        rows: impl IntoIterator<Item = (ShardKey, Option<IndexRow>)>,
+    ) {
+        self.in_memory.write().recent_rows.extend(rows);
     }
 
     /// Returns the number of new in-memory rows, excluding frozen ones.
     pub(super) fn recent_row_count(&self) -> usize {
-        self.memory_layers.read().recent_rows.len()
+        self.in_memory.read().recent_rows.len()
     }
 
     /// Freezes the new rows for a checkpoint at `position`. Returns `None` while earlier frozen
@@ -342,12 +342,12 @@ impl Index {
         position: LogPosition,
         make_meta: impl FnOnce() -> CheckpointMeta,
     ) -> Option<FrozenRows> {
-        let mut memory_layers = self.memory_layers.write();
-        if memory_layers.frozen_rows.is_some() {
+        let mut in_memory = self.in_memory.write();
+        if in_memory.frozen_rows.is_some() {
             return None;
         }
-        let rows = Arc::new(std::mem::take(&mut memory_layers.recent_rows));
-        memory_layers.frozen_rows = Some(Arc::clone(&rows));
+        let rows = Arc::new(std::mem::take(&mut in_memory.recent_rows));
+        in_memory.frozen_rows = Some(Arc::clone(&rows));
         Some(FrozenRows {
             rows,
             position,
@@ -359,13 +359,13 @@ impl Index {
     /// reopened.
     pub(super) fn write(&self, frozen_rows: &FrozenRows) -> Result<(), fjall::Error> {
         self.files()?.write(self.disk_generation, frozen_rows)?;
-        let mut memory_layers = self.memory_layers.write();
-        memory_layers.frozen_rows = None;
-        memory_layers.checkpoint_count += 1;
-        memory_layers.checkpointed_position = Some(frozen_rows.position);
-        drop(memory_layers);
-        if frozen_rows.meta.gap.is_none() && self.is_partial() {
-            self.generation.fetch_add(1, Ordering::AcqRel);
+        let mut in_memory = self.in_memory.write();
+        in_memory.frozen_rows = None;
+        in_memory.checkpoint_count += 1;
+        in_memory.checkpointed_position = Some(frozen_rows.position);
+        drop(in_memory);
+        if frozen_rows.meta.gap.is_none() && self.is_incomplete() {
+            self.rebuild_generation.fetch_add(1, Ordering::AcqRel);
         }
         Ok(())
     }
@@ -380,13 +380,13 @@ impl Index {
         self.files()?.save_value(name, value)
     }
 
-    pub(super) fn load_checkpoint(&self) -> Result<Option<format::Checkpoint>, fjall::Error> {
+    pub(super) fn load_checkpoint(&self) -> Result<Option<format::CheckpointMarker>, fjall::Error> {
         self.files()?.load_checkpoint()
     }
 
     /// Returns the disk space used by the rows.
     pub(super) fn disk_bytes(&self) -> u64 {
-        self.files().map_or(0, |files| files.disk_bytes())
+        self.files().map_or(0, |files| files.rows_disk_bytes())
     }
 
     /// Returns the latest checkpointed summary of each segment.
@@ -493,12 +493,12 @@ mod tests {
     fn new_gap_changes_index_generation() {
         let dir = tempfile::tempdir().unwrap();
         let index = Index::open(&dir.path().join("index"), 1).unwrap().unwrap();
-        let complete_generation = index.generation();
+        let complete_generation = index.rebuild_generation();
         assert!(index.was_complete_since(complete_generation));
         index.mark_incomplete();
-        let first_gap_generation = index.generation();
+        let first_gap_generation = index.rebuild_generation();
         index.mark_incomplete();
-        assert!(index.is_partial() && index.generation() != first_gap_generation);
+        assert!(index.is_incomplete() && index.rebuild_generation() != first_gap_generation);
         index
             .write(
                 &index
@@ -506,6 +506,6 @@ mod tests {
                     .unwrap(),
             )
             .unwrap();
-        assert!(!index.is_partial() && !index.was_complete_since(complete_generation));
+        assert!(!index.is_incomplete() && !index.was_complete_since(complete_generation));
     }
 }

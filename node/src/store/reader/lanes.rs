@@ -3,7 +3,7 @@
 //! shared queue short reads would wait for long ones.
 
 use super::ReadJob;
-use crate::store::queue::{PushError, Queue};
+use crate::store::queue::{JobQueue, PushError};
 use std::sync::Arc;
 
 /// Maximum size of a fetch that uses the short lane. Matches the gateway's limit for packing small
@@ -13,17 +13,17 @@ const SHORT_READ_BYTES_MAX: u32 = 256 << 10;
 pub(in crate::store) struct ReadLanes<M> {
     /// Long fetches, verifications of whole shards, and all background jobs. This lane's thread
     /// takes smaller batches while the short lane is busy.
-    pub(in crate::store) long_lane: Arc<Queue<ReadJob<M>>>,
+    pub(in crate::store) long_lane: Arc<JobQueue<ReadJob<M>>>,
     /// Short foreground fetches.
-    pub(in crate::store) short_lane: Arc<Queue<ReadJob<M>>>,
+    pub(in crate::store) short_lane: Arc<JobQueue<ReadJob<M>>>,
 }
 
 impl<M> ReadLanes<M> {
     /// Creates lanes with `capacity` jobs each.
     pub(in crate::store) fn new(capacity: usize) -> Self {
-        let short_lane = Arc::new(Queue::new(capacity));
+        let short_lane = Arc::new(JobQueue::new(capacity));
         Self {
-            long_lane: Arc::new(Queue::with_sibling(&short_lane)),
+            long_lane: Arc::new(JobQueue::with_sibling(&short_lane)),
             short_lane,
         }
     }
@@ -35,7 +35,7 @@ impl<M> ReadLanes<M> {
         job: ReadJob<M>,
         is_background: bool,
     ) -> Result<(), PushError<ReadJob<M>>> {
-        match (is_background, is_short(&job)) {
+        match (is_background, is_short_fetch(&job)) {
             (true, _) => self.long_lane.push_background(job),
             (false, true) => self.short_lane.push(job),
             (false, false) => self.long_lane.push(job),
@@ -44,7 +44,7 @@ impl<M> ReadLanes<M> {
 
     /// Adds foreground jobs, and returns those that were rejected.
     pub(in crate::store) fn push_all(&self, jobs: Vec<ReadJob<M>>) -> Vec<PushError<ReadJob<M>>> {
-        let (short_jobs, long_jobs) = jobs.into_iter().partition(is_short);
+        let (short_jobs, long_jobs) = jobs.into_iter().partition(is_short_fetch);
         let mut rejected_jobs = self.short_lane.push_all(short_jobs);
         rejected_jobs.extend(self.long_lane.push_all(long_jobs));
         rejected_jobs
@@ -69,7 +69,7 @@ impl<M> ReadLanes<M> {
     }
 }
 
-fn is_short<M>(job: &ReadJob<M>) -> bool {
+fn is_short_fetch<M>(job: &ReadJob<M>) -> bool {
     matches!(job, ReadJob::Fetch { request, .. } if request.bytes <= SHORT_READ_BYTES_MAX)
 }
 
@@ -93,7 +93,7 @@ mod tests {
             index: ShardIndex::new(0).unwrap(),
             digest: Digest([0; _]),
         };
-        let push = |bytes: u32, is_background: bool| {
+        let try_push_fetch = |bytes: u32, is_background: bool| {
             let range = FetchRange {
                 key,
                 offset: 0,
@@ -107,12 +107,15 @@ mod tests {
             };
             lanes.push(job, is_background).is_ok()
         };
-        assert!(push(SHORT_READ_BYTES_MAX + 1, false) && push(SHORT_READ_BYTES_MAX + 1, false));
         assert!(
-            !push(SHORT_READ_BYTES_MAX + 1, false),
+            try_push_fetch(SHORT_READ_BYTES_MAX + 1, false)
+                && try_push_fetch(SHORT_READ_BYTES_MAX + 1, false)
+        );
+        assert!(
+            !try_push_fetch(SHORT_READ_BYTES_MAX + 1, false),
             "the long lane should be full"
         );
-        assert!(push(SHORT_READ_BYTES_MAX, false) && push(1, true));
+        assert!(try_push_fetch(SHORT_READ_BYTES_MAX, false) && try_push_fetch(1, true));
         assert!(
             lanes
                 .push(ReadJob::Verify(key, Box::new(|_| {})), true)
@@ -123,7 +126,7 @@ mod tests {
             (4, 1, 5)
         );
         lanes.close();
-        assert!(!push(1, false));
+        assert!(!try_push_fetch(1, false));
         assert_eq!(lanes.drain().count(), 5);
     }
 }

@@ -20,12 +20,12 @@ mod unreadable;
 pub(super) use lanes::ReadLanes;
 pub(super) use unreadable::ReadFailures;
 
-use crate::disk::{AlignedBuffer, BLOCK_BYTES, Disk, Engine, Read};
+use crate::disk::{AlignedBuffer, BLOCK_BYTES, Disk, IoEngine, Read};
 use crate::store::errors::is_out_of_descriptors;
 use crate::store::index::IndexRow;
-use crate::store::queue::Queue;
+use crate::store::queue::JobQueue;
 use crate::store::record::{RecordMemory, ShardKey};
-use crate::store::shared::Shared;
+use crate::store::shared::SharedDiskState;
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind};
 use std::ops::Range;
@@ -36,7 +36,7 @@ use tenfour_types::DiskId;
 use tenfour_types::bugs::{Bug, is_planted};
 use tenfour_types::limits::CRC_BLOCK_BYTES;
 use tenfour_types::record::{
-    RECORD_BYTES_MAX, ShardHeader, Stamp, payload_offset_bytes, record_bytes,
+    RECORD_BYTES_MAX, RecordStamp, ShardHeader, payload_offset_bytes, record_bytes,
 };
 use tenfour_types::shard_service::{ShardChecksums, ShardError};
 
@@ -66,7 +66,7 @@ pub struct FetchedBlocks<M> {
     /// Position of the requested bytes in `memory`.
     pub range: Range<usize>,
     /// The shard's length and the checksums of its blocks.
-    pub table: ShardChecksums,
+    pub checksums: ShardChecksums,
 }
 
 /// Receives the outcome of a fetch. The callback runs once, on a storage thread, so it must only
@@ -108,9 +108,9 @@ impl<M> ReadJob<M> {
 }
 
 pub(super) struct Reader<D: Disk, M> {
-    pub(super) shared: Arc<Shared<D>>,
-    pub(super) engine: D::Engine,
-    pub(super) queue: Arc<Queue<ReadJob<M>>>,
+    pub(super) shared: Arc<SharedDiskState<D>>,
+    pub(super) engine: D::IoEngine,
+    pub(super) queue: Arc<JobQueue<ReadJob<M>>>,
     pub(super) disk_id: DiskId,
     pub(super) read_failures: ReadFailures,
 }
@@ -123,9 +123,9 @@ struct PendingFetch<F, M> {
     callback: FetchCallback<M>,
     row: IndexRow,
     file: Arc<F>,
-    generation: u64,
+    segment_generation: u64,
     /// Position of the requested payload bytes in `memory`.
-    range: Range<usize>,
+    buffer_range: Range<usize>,
     /// The first read fetches the record's header, and the second the requested blocks. Holds the
     /// second's segment file offset and its range in `memory`. `None` if the blocks are close
     /// enough to the record's start for the first read to cover them.
@@ -139,10 +139,10 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
         let (mut jobs, mut pending_verifications) = (Vec::new(), VecDeque::new());
         let mut verify_buffer = None;
         loop {
-            let limit = self.batch_size();
+            let batch_limit = self.batch_limit();
             if !pending_verifications.is_empty() {
-                self.queue.try_take_batch(&mut jobs, limit);
-            } else if !self.queue.take_batch(&mut jobs, limit) {
+                self.queue.try_take_batch(&mut jobs, batch_limit);
+            } else if !self.queue.take_batch(&mut jobs, batch_limit) {
                 return;
             }
             let mut fetches = Vec::new();
@@ -183,7 +183,7 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
         }
     }
 
-    fn batch_size(&self) -> usize {
+    fn batch_limit(&self) -> usize {
         if self.queue.is_sibling_busy(CONTENTION_WINDOW) {
             CONTENDED_BATCH_JOBS_MAX
         } else {
@@ -194,8 +194,9 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
     /// Locates the copy and plans the reads.
     fn plan_fetch(&self, request: FetchRange, memory: &M) -> Result<ReadPlan<D::File>, ShardError> {
         let row = self.shared.locate(&request.key)?;
-        let (file, generation) = self.open_segment(row.segment)?;
-        let plan = ReadPlan::new(request, row, file, generation).ok_or(ShardError::Malformed)?;
+        let (file, segment_generation) = self.open_segment(row.segment)?;
+        let plan =
+            ReadPlan::new(request, row, file, segment_generation).ok_or(ShardError::Malformed)?;
         if plan.memory_bytes() > memory.len() {
             return Err(ShardError::Malformed);
         }
@@ -216,22 +217,22 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
         let mut reads = Vec::with_capacity(2 * fetches.len());
         for fetch in fetches.iter_mut() {
             let offset = u64::from(fetch.row.offset);
-            let (first_buffer, rest) = fetch
+            let (first_read_buffer, rest) = fetch
                 .memory
                 .split_at_mut_checked(fetch.first_read_bytes)
                 .unwrap_or_default();
             reads.push(Read {
                 file: &*fetch.file,
                 offset,
-                buffer: first_buffer,
+                buffer: first_read_buffer,
                 result: Ok(()),
             });
             if let Some((offset, range)) = &fetch.second_read {
-                let second_buffer = rest.get_mut(..range.len()).unwrap_or_default();
+                let second_read_buffer = rest.get_mut(..range.len()).unwrap_or_default();
                 reads.push(Read {
                     file: &*fetch.file,
                     offset: *offset,
-                    buffer: second_buffer,
+                    buffer: second_read_buffer,
                     result: Ok(()),
                 });
             }
@@ -243,7 +244,7 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
         io_timers.reads.time(|| self.engine.read(&mut reads));
         let mut results = reads
             .into_iter()
-            .map(|read| io_timers.count_errors(read.result))
+            .map(|read| io_timers.count_if_error(read.result))
             .collect::<Vec<_>>()
             .into_iter();
         for fetch in fetches {
@@ -257,10 +258,10 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
 
     fn finish_fetch(&mut self, fetch: PendingFetch<D::File, M>) {
         match self.verify_fetch(&fetch) {
-            Ok(table) => (fetch.callback)(Ok(FetchedBlocks {
+            Ok(checksums) => (fetch.callback)(Ok(FetchedBlocks {
                 memory: fetch.memory,
-                range: fetch.range,
-                table,
+                range: fetch.buffer_range,
+                checksums,
             })),
             // Mark the copy as damaged only if it was not moved or deleted between the lookup and
             // the read.
@@ -290,11 +291,11 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
                     self.read_batch(&mut retry_batch);
                     let [retried_fetch] = retry_batch;
                     match self.verify_fetch(&retried_fetch) {
-                        Ok(table) => {
+                        Ok(checksums) => {
                             (retried_fetch.callback)(Ok(FetchedBlocks {
                                 memory: retried_fetch.memory,
-                                range: retried_fetch.range,
-                                table,
+                                range: retried_fetch.buffer_range,
+                                checksums,
                             }));
                         }
                         Err(error) => (retried_fetch.callback)(Err((retried_fetch.memory, error))),
@@ -311,20 +312,20 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
             memory,
             request,
             row,
-            generation,
-            range,
+            segment_generation: generation,
+            buffer_range: range,
             ..
         } = fetch;
         map_read_error(&fetch.result)?;
-        let table = check_header(memory, request, row, *generation, self.disk_id)?;
+        let checksums = check_header(memory, request, row, *generation, self.disk_id)?;
         if !fetch.skip_verification || self.shared.index.is_marked_damaged(&request.key) {
-            check_blocks(memory, request, range, &table)?;
+            check_blocks(memory, request, range, &checksums)?;
         } else if !self.shared.is_current_generation(row.segment, *generation) {
             // The segment file was reused during the read, so the data after the header may belong
             // to other records.
             return Err(ShardError::Damaged);
         }
-        Ok(table)
+        Ok(checksums)
     }
 
     /// Reads and verifies a whole record. Retries once if compaction or a rewrite moved the record
@@ -332,12 +333,12 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
     fn verify_copy(
         &mut self,
         key: &ShardKey,
-        scratch: &mut AlignedBuffer,
+        verify_buffer: &mut AlignedBuffer,
     ) -> Result<(), ShardError> {
         let location_before_read = self.shared.locate(key);
-        match self.verify_at_current_location(key, scratch) {
+        match self.verify_at_current_location(key, verify_buffer) {
             Err(_) if self.shared.locate(key) != location_before_read => {
-                self.verify_at_current_location(key, scratch)
+                self.verify_at_current_location(key, verify_buffer)
             }
             result => result,
         }
@@ -348,16 +349,16 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
     fn verify_at_current_location(
         &mut self,
         key: &ShardKey,
-        scratch: &mut AlignedBuffer,
+        verify_buffer: &mut AlignedBuffer,
     ) -> Result<(), ShardError> {
         if self.shared.health.is_poisoned() {
             return Err(ShardError::DiskOutOfService);
         }
         let location = self.shared.locate(key);
-        let mut result = self.read_and_verify_record(key, location, scratch);
+        let mut result = self.read_and_verify_record(key, location, verify_buffer);
         for _ in 1..READ_ATTEMPTS_MAX {
             if result == Err(ShardError::DiskIo) {
-                result = self.read_and_verify_record(key, location, scratch);
+                result = self.read_and_verify_record(key, location, verify_buffer);
             }
         }
         match result {
@@ -387,32 +388,33 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
         &mut self,
         key: &ShardKey,
         location: Result<IndexRow, ShardError>,
-        scratch: &mut AlignedBuffer,
+        verify_buffer: &mut AlignedBuffer,
     ) -> Result<(), ShardError> {
         let row = location?;
-        let (file, generation) = self.open_segment(row.segment)?;
+        let (file, segment_generation) = self.open_segment(row.segment)?;
         let request = FetchRange {
             key: *key,
             offset: 0,
             bytes: row.payload_bytes,
         };
-        let plan = ReadPlan::new(request, row, file, generation).ok_or(ShardError::Damaged)?;
-        let buffer = scratch
+        let plan =
+            ReadPlan::new(request, row, file, segment_generation).ok_or(ShardError::Damaged)?;
+        let buffer = verify_buffer
             .get_mut(..plan.first_read_bytes)
             .ok_or(ShardError::Damaged)?;
         let (io_timers, engine) = (&self.shared.health.timers, &mut self.engine);
-        let result = io_timers
-            .reads
-            .time(|| crate::disk::read_one(engine, &plan.file, u64::from(row.offset), buffer));
-        map_read_error(&io_timers.count_errors(result))?;
-        let table = check_header(
-            scratch,
+        let result = io_timers.reads.time(|| {
+            crate::disk::read_one_range(engine, &plan.file, u64::from(row.offset), buffer)
+        });
+        map_read_error(&io_timers.count_if_error(result))?;
+        let checksums = check_header(
+            verify_buffer,
             &plan.request,
             &plan.row,
-            plan.generation,
+            plan.segment_generation,
             self.disk_id,
         )?;
-        check_blocks(scratch, &plan.request, &plan.range, &table)
+        check_blocks(verify_buffer, &plan.request, &plan.buffer_range, &checksums)
     }
 }
 
@@ -422,8 +424,8 @@ struct ReadPlan<F> {
     request: FetchRange,
     row: IndexRow,
     file: Arc<F>,
-    generation: u64,
-    range: Range<usize>,
+    segment_generation: u64,
+    buffer_range: Range<usize>,
     second_read: Option<(u64, Range<usize>)>,
     first_read_bytes: usize,
 }
@@ -431,16 +433,21 @@ struct ReadPlan<F> {
 impl<F> ReadPlan<F> {
     /// Returns `None` if the range cannot be verified: it is empty, out of bounds or not aligned to
     /// `CRC_BLOCK_BYTES`.
-    fn new(request: FetchRange, row: IndexRow, file: Arc<F>, generation: u64) -> Option<Self> {
+    fn new(
+        request: FetchRange,
+        row: IndexRow,
+        file: Arc<F>,
+        segment_generation: u64,
+    ) -> Option<Self> {
         let (offset, bytes, payload_bytes) = (
             request.offset as usize,
             request.bytes as usize,
             row.payload_bytes as usize,
         );
         let range_end = offset.checked_add(bytes)?;
-        let is_block_aligned = offset.is_multiple_of(CRC_BLOCK_BYTES)
+        let is_crc_block_aligned = offset.is_multiple_of(CRC_BLOCK_BYTES)
             && (range_end.is_multiple_of(CRC_BLOCK_BYTES) || range_end == payload_bytes);
-        if bytes == 0 || range_end > payload_bytes || !is_block_aligned {
+        if bytes == 0 || range_end > payload_bytes || !is_crc_block_aligned {
             return None;
         }
         let offset_in_record = payload_offset_bytes(payload_bytes) + offset;
@@ -449,7 +456,7 @@ impl<F> ReadPlan<F> {
             .min(record_bytes(payload_bytes));
         let aligned_start = offset_in_record / BLOCK_BYTES * BLOCK_BYTES;
         if aligned_start <= BLOCK_BYTES {
-            let (range, second_read, first_read_bytes) = (
+            let (buffer_range, second_read, first_read_bytes) = (
                 offset_in_record..offset_in_record + bytes,
                 None,
                 aligned_end,
@@ -458,8 +465,8 @@ impl<F> ReadPlan<F> {
                 request,
                 row,
                 file,
-                generation,
-                range,
+                segment_generation,
+                buffer_range,
                 second_read,
                 first_read_bytes,
             });
@@ -473,8 +480,8 @@ impl<F> ReadPlan<F> {
             request,
             row,
             file,
-            generation,
-            range: buffer_offset..buffer_offset + bytes,
+            segment_generation,
+            buffer_range: buffer_offset..buffer_offset + bytes,
             second_read,
             first_read_bytes: BLOCK_BYTES,
         })
@@ -496,8 +503,8 @@ impl<F> ReadPlan<F> {
             request,
             row,
             file,
-            generation,
-            range,
+            segment_generation: generation,
+            buffer_range: range,
             second_read,
             first_read_bytes,
         } = self;
@@ -509,8 +516,8 @@ impl<F> ReadPlan<F> {
             callback,
             row,
             file,
-            generation,
-            range,
+            segment_generation: generation,
+            buffer_range: range,
             second_read,
             first_read_bytes,
             result,
@@ -539,10 +546,10 @@ fn check_header(
     disk_id: DiskId,
 ) -> Result<ShardChecksums, ShardError> {
     let damaged_error = ShardError::Damaged;
-    let stamp = Stamp::read(memory, crc64).map_err(|_| damaged_error)?;
+    let stamp = RecordStamp::read(memory, crc64).map_err(|_| damaged_error)?;
     let header = ShardHeader::read(memory, crc64).map_err(|_| damaged_error)?;
-    let is_expected = stamp.segment == segment_generation
-        && stamp.sequence == row.sequence
+    let is_expected = stamp.segment_generation == segment_generation
+        && stamp.sequence_number == row.sequence
         && ShardKey::from(&header) == request.key
         && header.payload_bytes == row.payload_bytes
         && header.disk == disk_id;
@@ -560,12 +567,14 @@ fn check_header(
 fn check_blocks(
     memory: &[u8],
     request: &FetchRange,
-    range: &Range<usize>,
-    table: &ShardChecksums,
+    buffer_range: &Range<usize>,
+    checksums: &ShardChecksums,
 ) -> Result<(), ShardError> {
-    let blocks = memory.get(range.clone()).ok_or(ShardError::Damaged)?;
-    let first_block = request.offset as usize / CRC_BLOCK_BYTES;
-    let is_intact = verify_blocks(blocks, first_block, &table.block_sums).is_ok();
+    let blocks = memory
+        .get(buffer_range.clone())
+        .ok_or(ShardError::Damaged)?;
+    let first_block_index = request.offset as usize / CRC_BLOCK_BYTES;
+    let is_intact = verify_blocks(blocks, first_block_index, &checksums.block_sums).is_ok();
     if is_intact || is_planted(Bug::DigestIgnored) {
         Ok(())
     } else {

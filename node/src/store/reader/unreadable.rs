@@ -19,16 +19,16 @@ pub(in crate::store) struct ReadFailures(Vec<(u32, u32, Instant)>);
 
 impl ReadFailures {
     /// Records an unreadable copy, and returns whether to take the disk out of service.
-    pub(in crate::store) fn record_failure(&mut self, copy: &IndexRow, now: Instant) -> bool {
+    pub(in crate::store) fn record_failure(&mut self, row: &IndexRow, now: Instant) -> bool {
         self.0.retain(|(.., detected_at)| {
             now.saturating_duration_since(*detected_at) < FAILURE_WINDOW
         });
         if self
             .0
             .iter()
-            .all(|(segment, offset, _)| (*segment, *offset) != (copy.segment, copy.offset))
+            .all(|(segment, offset, _)| (*segment, *offset) != (row.segment, row.offset))
         {
-            self.0.push((copy.segment, copy.offset, now));
+            self.0.push((row.segment, row.offset, now));
         }
         self.0.len() > UNREADABLE_COPIES_MAX
     }

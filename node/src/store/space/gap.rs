@@ -23,7 +23,7 @@ impl<F> State<F> {
 
     /// Returns an upper bound on the disk space that the missing index rows will need, by assuming
     /// that all records have the minimum size.
-    pub(in crate::store) fn unindexed_rows_bytes(&self, segment_bytes: u64) -> u64 {
+    pub(in crate::store) fn estimate_missing_index_bytes(&self, segment_bytes: u64) -> u64 {
         let unindexed_count = self
             .segments
             .values()
@@ -48,7 +48,7 @@ impl<F> State<F> {
             None => {
                 let headers = self.segments.values().map(|segment| segment.header);
                 let newest_order = headers
-                    .filter(|header| !self.is_head(header.number))
+                    .filter(|header| !self.is_active_or_next(header.number))
                     .map(|header| header.order)
                     .max();
                 newest_order.map(|last_order| UnindexedRange {
@@ -117,13 +117,13 @@ mod tests {
         });
         state.checkpointed_order = 5;
         assert_eq!(state.recyclable_segments(), [0, 1, 2, 3, 5]);
-        let copy = IndexRow {
+        let live_row = IndexRow {
             segment: 1,
             offset: FIRST_RECORD_OFFSET,
             payload_bytes: 64,
             sequence: 1,
         };
-        state.update_live_stats(&copy, true);
+        state.update_live_stats(&live_row, true);
         state.mark_all_unindexed();
         assert_eq!(
             (state.live_records_and_bytes, state.recyclable_segments()),

@@ -21,7 +21,7 @@ use state::AppendLocation;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
-pub(super) struct Space<F> {
+pub(super) struct SpaceAccounting<F> {
     state: Mutex<State<F>>,
     /// Signalled when the maintenance thread has work.
     pub(super) maintenance_wakeup: Condvar,
@@ -34,7 +34,7 @@ pub(super) struct Space<F> {
     /// Compaction rate limit in bytes per second; 0 means unlimited.
     pub(super) compaction_bytes_per_second: AtomicU64,
     /// Total bytes moved by compaction.
-    pub(super) moved_bytes: AtomicU64,
+    pub(super) compaction_moved_bytes: AtomicU64,
     /// Bytes of deleted or superseded records in sealed segments, as last computed by the
     /// compactor. Cached because walking all segments is too slow for status queries.
     pub(super) dead_bytes: AtomicU64,
@@ -56,7 +56,7 @@ pub(super) enum AllocationPurpose {
 pub(super) enum Allocation<F> {
     Allocated {
         segment_number: u32,
-        generation: u64,
+        generation_id: u64,
         offset: u32,
         file: Arc<F>,
     },
@@ -68,7 +68,7 @@ pub(super) enum Allocation<F> {
     Full,
 }
 
-impl<F> Space<F> {
+impl<F> SpaceAccounting<F> {
     pub(super) fn new(segment_bytes: u32, capacity_bytes: u64, state: State<F>) -> Self {
         let space = Self {
             state: Mutex::new(state),
@@ -78,7 +78,7 @@ impl<F> Space<F> {
             segment_bytes,
             capacity_bytes,
             compaction_bytes_per_second: AtomicU64::new(COMPACTION_BYTES_PER_SECOND_DEFAULT),
-            moved_bytes: AtomicU64::new(0),
+            compaction_moved_bytes: AtomicU64::new(0),
             dead_bytes: AtomicU64::new(0),
         };
         // Start with the lowest free segment count at which tombstones may be written to the active
@@ -98,20 +98,21 @@ impl<F> Space<F> {
     }
 
     /// Allocates space for one record at the end of the log.
-    pub(super) fn allocate(&self, bytes: u32, purpose: AllocationPurpose) -> Allocation<F> {
+    pub(super) fn allocate(&self, record_bytes: u32, purpose: AllocationPurpose) -> Allocation<F> {
         let mut state = self.lock();
-        match state.append_location(bytes, purpose, self.segments_to_leave_free(purpose)) {
+        match state.append_location(record_bytes, purpose, self.segments_to_leave_free(purpose)) {
             AppendLocation::ActiveSegment => {}
             AppendLocation::NextSegment => return Allocation::NextSegment,
             AppendLocation::Full => return Allocation::Full,
-            placement @ (AppendLocation::NotReady | AppendLocation::SpareSegment) => {
-                state.needs_spare |= matches!(placement, AppendLocation::SpareSegment);
+            append_location @ (AppendLocation::NotReady | AppendLocation::SpareSegment) => {
+                state.needs_spare_segment |=
+                    matches!(append_location, AppendLocation::SpareSegment);
                 self.maintenance_wakeup.notify_one();
                 return Allocation::Pending;
             }
         }
-        state.update_mean_record_size(bytes);
-        let needs_maintenance = state.needs_maintenance(bytes);
+        state.update_mean_record_size(record_bytes);
+        let needs_maintenance = state.needs_maintenance(record_bytes);
         let State {
             active_head,
             segments,
@@ -122,28 +123,29 @@ impl<F> Space<F> {
         };
         let (segment_number, offset, file) =
             (head.segment_number, head.end_offset, Arc::clone(&head.file));
-        head.end_offset += bytes;
+        head.end_offset += record_bytes;
         if needs_maintenance {
             self.maintenance_wakeup.notify_one();
         }
-        let generation = segments
+        let generation_id = segments
             .get(&segment_number)
             .map_or(0, |segment| segment.header.generation_id);
         Allocation::Allocated {
             segment_number,
-            generation,
+            generation_id,
             offset,
             file,
         }
     }
 
     /// Waits until [`Self::allocate`] no longer returns `Pending`.
-    pub(super) fn wait_for_space(&self, bytes: u32, purpose: AllocationPurpose) {
+    pub(super) fn wait_for_space(&self, record_bytes: u32, purpose: AllocationPurpose) {
         let mut state = self.lock();
         while !state.is_stopping {
-            match state.append_location(bytes, purpose, self.segments_to_leave_free(purpose)) {
+            match state.append_location(record_bytes, purpose, self.segments_to_leave_free(purpose))
+            {
                 AppendLocation::NotReady => {}
-                AppendLocation::SpareSegment => state.needs_spare = true,
+                AppendLocation::SpareSegment => state.needs_spare_segment = true,
                 AppendLocation::ActiveSegment
                 | AppendLocation::NextSegment
                 | AppendLocation::Full => return,
@@ -169,7 +171,7 @@ impl<F> Space<F> {
     }
 
     /// Returns the number of live shards on the disk, and their total size.
-    pub(super) fn live_totals(&self) -> (u64, u64) {
+    pub(super) fn live_records_and_bytes(&self) -> (u64, u64) {
         self.lock().live_records_and_bytes
     }
 }

@@ -41,7 +41,7 @@ const OPEN_FILES_MAX: usize = 64;
 pub(in crate::store) struct State<F> {
     pub(in crate::store) segments: BTreeMap<u32, Segment>,
     /// The `generation_id` of every existing segment, whether or not it holds live records.
-    pub(in crate::store) current_generations: HashSet<u64>,
+    pub(in crate::store) current_generation_ids: HashSet<u64>,
     /// Segments without live records.
     pub(super) dead_segments: BTreeSet<u32>,
     /// Free segments that were truncated to their headers. Reusing one takes as much space as a new
@@ -52,20 +52,20 @@ pub(in crate::store) struct State<F> {
     pub(in crate::store) active_head: Option<WriteHead<F>>,
     pub(in crate::store) next_head: Option<WriteHead<F>>,
     /// Whether no segment is available for shards.
-    pub(in crate::store) is_full: bool,
+    pub(in crate::store) is_full_for_shards: bool,
     /// Whether no segment is available even for moved records or tombstones.
     pub(in crate::store) is_completely_full: bool,
     /// Cached number of free segments. Recomputed when a segment is taken, and otherwise only ever
     /// raised.
     pub(in crate::store) free_segment_count: u64,
     /// Number of further segment files that fit on the disk, as of the last check.
-    pub(in crate::store) creatable_file_count: u64,
+    pub(in crate::store) creatable_segment_count: u64,
     /// Disk usage of the index when it was last complete, which is the space that a rebuild needs.
     /// `None` if the index has been incomplete since startup.
     pub(in crate::store) complete_index_bytes: Option<u64>,
     /// Whether tombstones or moved records are waiting for one of the spare segments reserved for
     /// them.
-    pub(in crate::store) needs_spare: bool,
+    pub(in crate::store) needs_spare_segment: bool,
     pub(in crate::store) is_stopping: bool,
     /// An append is in progress. Initially true, because torn records found by recovery are erased
     /// first.
@@ -100,7 +100,7 @@ pub(in crate::store) struct State<F> {
     /// Whether some of the space ahead of the write positions was allocated but not zeroed.
     pub(in crate::store) has_unzeroed_space: bool,
     pub(super) open_files: HashMap<u32, Arc<F>>,
-    pub(super) open_file_order: VecDeque<u32>,
+    pub(super) open_file_eviction_queue: VecDeque<u32>,
 }
 
 /// A segment's current generation and its live data.
@@ -149,10 +149,11 @@ impl<F> WriteHead<F> {
     /// Whether the next segment should be prepared once `bytes` more are appended. This becomes
     /// true before any writer reaches the tombstone reserve and has to stop.
     pub(in crate::store) fn needs_next_segment(&self, bytes: u32) -> bool {
-        let remaining = self
+        let remaining_bytes = self
             .limit_offset
             .saturating_sub(self.end_offset.saturating_add(bytes));
-        remaining < ZERO_AHEAD_BYTES_MAX.max(self.tombstone_reserve_bytes() + MOVE_BATCH_BYTES_MAX)
+        remaining_bytes
+            < ZERO_AHEAD_BYTES_MAX.max(self.tombstone_reserve_bytes() + MOVE_BATCH_BYTES_MAX)
     }
 }
 
@@ -174,9 +175,10 @@ impl<F> State<F> {
             .map(|segment| segment.header.order + 1)
             .max()
             .unwrap_or(1);
-        let has_no_live_records = |(_, segment): &(&u32, &Segment)| segment.live_stats.records == 0;
+        let has_no_live_records =
+            |(_, segment): &(&u32, &Segment)| segment.live_stats.record_count == 0;
         Self {
-            current_generations: segments
+            current_generation_ids: segments
                 .values()
                 .map(|segment| segment.header.generation_id)
                 .collect(),
@@ -189,7 +191,7 @@ impl<F> State<F> {
             includes_headers_in_checkpoints: false,
             live_records_and_bytes: segments.values().fold((0, 0), |totals, segment| {
                 (
-                    totals.0 + segment.live_stats.records,
+                    totals.0 + segment.live_stats.record_count,
                     totals.1 + segment.live_stats.bytes,
                 )
             }),
@@ -197,12 +199,12 @@ impl<F> State<F> {
             truncated_segments: BTreeSet::new(),
             active_head: None,
             next_head: None,
-            is_full: false,
+            is_full_for_shards: false,
             is_completely_full: false,
             free_segment_count: 0,
-            creatable_file_count: u64::MAX,
+            creatable_segment_count: u64::MAX,
             complete_index_bytes: None,
-            needs_spare: false,
+            needs_spare_segment: false,
             is_stopping: false,
             is_appending: true,
             is_rebuilding: false,
@@ -217,7 +219,7 @@ impl<F> State<F> {
             has_large_records: false,
             has_unzeroed_space: false,
             open_files: HashMap::new(),
-            open_file_order: VecDeque::new(),
+            open_file_eviction_queue: VecDeque::new(),
         }
     }
 
@@ -225,12 +227,12 @@ impl<F> State<F> {
         &self,
         bytes: u32,
         purpose: AllocationPurpose,
-        reserved_segment_count: u64,
+        segments_to_leave_free: u64,
     ) -> AppendLocation {
-        let fits = |head: &WriteHead<F>, reserve_bytes: u32| {
+        let record_fits = |head: &WriteHead<F>, reserve_bytes: u32| {
             head.end_offset.saturating_add(bytes) <= head.limit_offset.saturating_sub(reserve_bytes)
         };
-        let placement_if_zeroed = |head: &WriteHead<F>| {
+        let active_segment_if_ready = |head: &WriteHead<F>| {
             if head.end_offset.saturating_add(bytes) <= head.ready_end_offset {
                 AppendLocation::ActiveSegment
             } else {
@@ -243,27 +245,29 @@ impl<F> State<F> {
         );
         // The next segment is still unused, so it counts as free.
         let is_below_reserve =
-            self.free_segment_count + u64::from(self.next_head.is_some()) < reserved_segment_count;
+            self.free_segment_count + u64::from(self.next_head.is_some()) < segments_to_leave_free;
         match (&self.active_head, &self.next_head) {
             (Some(_), _) if is_below_reserve => AppendLocation::Full,
-            (Some(head), Some(_)) if fits(head, 0) => placement_if_zeroed(head),
+            (Some(head), Some(_)) if record_fits(head, 0) => active_segment_if_ready(head),
             (_, Some(_))
                 if purpose == AllocationPurpose::Shard
-                    && self.free_segment_count < reserved_segment_count =>
+                    && self.free_segment_count < segments_to_leave_free =>
             {
                 AppendLocation::Full
             }
             // Switch segments even for a tombstone that is not allowed to use the next segment: the
             // switch seals the active segment, and only a sealed segment can be compacted.
             (_, Some(_)) => AppendLocation::NextSegment,
-            (Some(head), None) if is_tombstone && fits(head, 0) => placement_if_zeroed(head),
-            (Some(head), None) if fits(head, head.tombstone_reserve_bytes()) => {
-                placement_if_zeroed(head)
+            (Some(head), None) if is_tombstone && record_fits(head, 0) => {
+                active_segment_if_ready(head)
+            }
+            (Some(head), None) if record_fits(head, head.tombstone_reserve_bytes()) => {
+                active_segment_if_ready(head)
             }
             (_, None) if purpose != AllocationPurpose::Shard && !self.is_completely_full => {
                 AppendLocation::SpareSegment
             }
-            (_, None) if self.is_full => AppendLocation::Full,
+            (_, None) if self.is_full_for_shards => AppendLocation::Full,
             (_, None) => AppendLocation::NotReady,
         }
     }
@@ -301,12 +305,12 @@ impl<F> State<F> {
         if self.has_large_records {
             return ALLOCATE_AHEAD_BYTES;
         }
-        let filled_segments = self.segments.len().saturating_sub(
+        let filled_segment_count = self.segments.len().saturating_sub(
             1 + usize::from(self.next_head.is_some()) + self.truncated_segments.len(),
         );
         let used_bytes = head.end_offset.saturating_add(
             head.limit_offset
-                .saturating_mul(u32::try_from(filled_segments).unwrap_or(u32::MAX)),
+                .saturating_mul(u32::try_from(filled_segment_count).unwrap_or(u32::MAX)),
         );
         used_bytes
             .clamp(ZERO_AHEAD_BYTES_MIN, ZERO_AHEAD_BYTES_MAX)
@@ -318,22 +322,25 @@ impl<F> State<F> {
         if self.has_unzeroed_space && !self.has_large_records {
             return true;
         }
-        let (lacks_next_segment, is_full) = (self.next_head.is_none(), self.is_full);
+        let (lacks_next_segment, is_full_for_shards) =
+            (self.next_head.is_none(), self.is_full_for_shards);
         self.active_head.as_ref().is_none_or(|head| {
             let end_offset = head.end_offset.saturating_add(bytes);
             let needs_zeroing = head.ready_end_offset.saturating_sub(end_offset)
                 < self.zero_ahead_bytes()
                 && head.ready_end_offset < head.limit_offset;
-            needs_zeroing || (lacks_next_segment && !is_full && head.needs_next_segment(bytes))
+            needs_zeroing
+                || (lacks_next_segment && !is_full_for_shards && head.needs_next_segment(bytes))
         })
     }
 
     /// Whether some segment without live records needs only a checkpoint before it can be recycled.
     pub(in crate::store) fn awaits_checkpoint(&self) -> bool {
-        let current_order = self.position().order;
+        let active_segment_order = self.position().order;
         let needs_checkpoint = |segment: &Segment| {
             let order = segment.header.order;
-            (self.checkpointed_order..current_order).contains(&order) && !self.is_unindexed(order)
+            (self.checkpointed_order..active_segment_order).contains(&order)
+                && !self.is_unindexed(order)
         };
         !self.is_checkpoint_blocked
             && self
@@ -348,14 +355,14 @@ impl<F> State<F> {
     pub(in crate::store) fn start_generation(&mut self, header: SegmentHeader) -> bool {
         let previous_segment = self.segments.insert(header.number, Segment::new(header));
         if let Some(previous) = &previous_segment {
-            self.current_generations
+            self.current_generation_ids
                 .remove(&previous.header.generation_id);
             self.live_records_and_bytes = (
-                self.live_records_and_bytes.0 - previous.live_stats.records,
+                self.live_records_and_bytes.0 - previous.live_stats.record_count,
                 self.live_records_and_bytes.1 - previous.live_stats.bytes,
             );
         }
-        self.current_generations.insert(header.generation_id);
+        self.current_generation_ids.insert(header.generation_id);
         self.dead_segments.insert(header.number);
         self.dirty_segments.insert(header.number);
         self.next_order = self.next_order.max(header.order + 1);
@@ -383,10 +390,10 @@ impl<F> State<F> {
     pub(in crate::store) fn add_tombstone_refs(
         &mut self,
         segment_number: u32,
-        generations: impl Iterator<Item = u64>,
+        generation_ids: impl Iterator<Item = u64>,
     ) {
         if let Some(segment) = self.segments.get_mut(&segment_number) {
-            segment.tombstoned_generations.extend(generations);
+            segment.tombstoned_generations.extend(generation_ids);
             self.dirty_segments.insert(segment_number);
         }
     }
@@ -405,10 +412,10 @@ impl<F> State<F> {
 
     pub(in crate::store) fn cache_file(&mut self, segment_number: u32, file: Arc<F>) {
         if self.open_files.insert(segment_number, file).is_none() {
-            self.open_file_order.push_back(segment_number);
+            self.open_file_eviction_queue.push_back(segment_number);
         }
-        while self.open_file_order.len() > OPEN_FILES_MAX {
-            if let Some(oldest_number) = self.open_file_order.pop_front() {
+        while self.open_file_eviction_queue.len() > OPEN_FILES_MAX {
+            if let Some(oldest_number) = self.open_file_eviction_queue.pop_front() {
                 self.open_files.remove(&oldest_number);
             }
         }
@@ -416,43 +423,42 @@ impl<F> State<F> {
 
     /// Adds a row's record to the live counts, or subtracts it. Ignores a row that points into an
     /// earlier generation of its segment; an old index may still have such rows.
-    pub(in crate::store) fn update_live_stats(&mut self, copy: &IndexRow, is_added: bool) {
-        let record_bytes = record_bytes(copy.payload_bytes as usize) as u64;
-        let segment = self.segments.get_mut(&copy.segment);
-        if let Some(segment) =
-            segment.filter(|segment| copy.sequence >= segment.header.min_sequence)
+    pub(in crate::store) fn update_live_stats(&mut self, row: &IndexRow, is_added: bool) {
+        let record_bytes = record_bytes(row.payload_bytes as usize) as u64;
+        let segment = self.segments.get_mut(&row.segment);
+        if let Some(segment) = segment.filter(|segment| row.sequence >= segment.header.min_sequence)
         {
-            self.dirty_segments.insert(copy.segment);
+            self.dirty_segments.insert(row.segment);
             let live_stats = &mut segment.live_stats;
             if is_added {
-                live_stats.records += 1;
+                live_stats.record_count += 1;
                 live_stats.bytes += record_bytes;
                 self.live_records_and_bytes = (
                     self.live_records_and_bytes.0 + 1,
                     self.live_records_and_bytes.1 + record_bytes,
                 );
-                self.dead_segments.remove(&copy.segment);
+                self.dead_segments.remove(&row.segment);
             } else {
                 let (removed_records, removed_bytes) = (
-                    live_stats.records.min(1),
+                    live_stats.record_count.min(1),
                     live_stats.bytes.min(record_bytes),
                 );
-                live_stats.records -= removed_records;
+                live_stats.record_count -= removed_records;
                 live_stats.bytes -= removed_bytes;
                 self.live_records_and_bytes = (
                     self.live_records_and_bytes.0 - removed_records,
                     self.live_records_and_bytes.1 - removed_bytes,
                 );
-                if live_stats.records == 0 {
-                    self.dead_segments.insert(copy.segment);
-                    self.clear_full();
+                if live_stats.record_count == 0 {
+                    self.dead_segments.insert(row.segment);
+                    self.clear_full_flags();
                 }
             }
         }
     }
 
-    pub(in crate::store) fn clear_full(&mut self) {
-        (self.is_full, self.is_completely_full) = (false, false);
+    pub(in crate::store) fn clear_full_flags(&mut self) {
+        (self.is_full_for_shards, self.is_completely_full) = (false, false);
     }
 
     /// Returns the metadata for the next checkpoint. It summarises the segments that changed since
@@ -461,19 +467,19 @@ impl<F> State<F> {
     pub(in crate::store) fn take_checkpoint_meta(&mut self) -> CheckpointMeta {
         let dirty_segments = std::mem::take(&mut self.dirty_segments);
         let summarise = |segment: &Segment| SegmentSummary {
-            segment: segment.header.number,
+            segment_number: segment.header.number,
             live_stats: segment.live_stats,
             header: self
                 .includes_headers_in_checkpoints
                 .then_some(segment.header),
             generations_referenced_by_tombstones: segment
                 .tombstoned_generations
-                .intersection(&self.current_generations)
+                .intersection(&self.current_generation_ids)
                 .copied()
                 .collect(),
         };
         CheckpointMeta {
-            segments: dirty_segments
+            segment_summaries: dirty_segments
                 .iter()
                 .filter_map(|number| self.segments.get(number))
                 .map(summarise)
@@ -497,7 +503,7 @@ impl<F> State<F> {
         }
     }
 
-    pub(in crate::store) fn is_head(&self, segment_number: u32) -> bool {
+    pub(in crate::store) fn is_active_or_next(&self, segment_number: u32) -> bool {
         [&self.active_head, &self.next_head]
             .into_iter()
             .flatten()
@@ -510,21 +516,21 @@ impl<F> State<F> {
     /// - precedes the checkpoint, or was prepared before the last restart and never used, and
     /// - is indexed. An unindexed segment only appears to be empty.
     pub(in crate::store) fn recyclable_segments(&self) -> Vec<u32> {
-        let current_order = self.position().order;
-        let is_free = |segment: &Segment| {
-            !self.is_head(segment.header.number)
+        let active_segment_order = self.position().order;
+        let is_recyclable = |segment: &Segment| {
+            !self.is_active_or_next(segment.header.number)
                 && !self.is_unindexed(segment.header.order)
                 && (segment.header.order < self.checkpointed_order
-                    || segment.header.order > current_order)
+                    || segment.header.order > active_segment_order)
                 && segment.tombstoned_generations.iter().all(|generation| {
                     *generation == segment.header.generation_id
-                        || !self.current_generations.contains(generation)
+                        || !self.current_generation_ids.contains(generation)
                 })
         };
         self.dead_segments
             .iter()
             .copied()
-            .filter(|number| self.segments.get(number).is_some_and(is_free))
+            .filter(|number| self.segments.get(number).is_some_and(is_recyclable))
             .collect()
     }
 }
@@ -552,11 +558,10 @@ mod tests {
         };
         state.start_generation(make_header(1, 1));
         state.start_generation(make_header(2, 2));
-        let copies = [make_row(1, 5_000), make_row(2, 70_000), make_row(2, 1)];
-        copies
-            .iter()
-            .for_each(|copy| state.update_live_stats(copy, true));
-        state.update_live_stats(&copies[1], false);
+        let rows = [make_row(1, 5_000), make_row(2, 70_000), make_row(2, 1)];
+        rows.iter()
+            .for_each(|row| state.update_live_stats(row, true));
+        state.update_live_stats(&rows[1], false);
         let live_bytes = [5_000, 1]
             .map(|bytes| record_bytes(bytes) as u64)
             .iter()
@@ -590,37 +595,37 @@ mod tests {
         for number in 0..1000 {
             state.start_generation(make_header(number, u64::from(number) + 1));
         }
-        let checkpointed_segments = |state: &mut State<()>| -> Vec<u32> {
+        let take_summarised_segments = |state: &mut State<()>| -> Vec<u32> {
             state
                 .take_checkpoint_meta()
-                .segments
+                .segment_summaries
                 .iter()
-                .map(|summary| summary.segment)
+                .map(|summary| summary.segment_number)
                 .collect()
         };
         assert_eq!(
             (
-                checkpointed_segments(&mut state).len(),
-                checkpointed_segments(&mut state)
+                take_summarised_segments(&mut state).len(),
+                take_summarised_segments(&mut state)
             ),
             (1000, vec![])
         );
-        let copy = IndexRow {
+        let row = IndexRow {
             segment: 5,
             offset: FIRST_RECORD_OFFSET,
             payload_bytes: 64,
             sequence: 1,
         };
-        state.update_live_stats(&copy, true);
+        state.update_live_stats(&row, true);
         state.add_tombstone_refs(7, [105].into_iter());
         state.start_generation(make_header(9, 1001));
-        assert_eq!(checkpointed_segments(&mut state), [5, 7, 9]);
-        state.update_live_stats(&copy, false);
+        assert_eq!(take_summarised_segments(&mut state), [5, 7, 9]);
+        state.update_live_stats(&row, false);
         state.clear_tombstone_refs(&make_header(7, 8));
-        assert_eq!(checkpointed_segments(&mut state), [5, 7]);
+        assert_eq!(take_summarised_segments(&mut state), [5, 7]);
         state.include_headers_in_checkpoints();
         let CheckpointMeta {
-            segments,
+            segment_summaries: segments,
             headers_below_order,
             ..
         } = state.take_checkpoint_meta();
@@ -632,7 +637,8 @@ mod tests {
         assert!(
             segments
                 .iter()
-                .all(|summary| summary.header == Some(state.segments[&summary.segment].header))
+                .all(|summary| summary.header
+                    == Some(state.segments[&summary.segment_number].header))
         );
     }
 

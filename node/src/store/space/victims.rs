@@ -5,7 +5,7 @@
 //! record. Compaction therefore terminates, however large records are relative to a segment.
 
 use super::state::MOVE_BATCH_BYTES_MAX;
-use super::{Segment, Space, State};
+use super::{Segment, SpaceAccounting, State};
 use crate::disk::BLOCK_BYTES;
 use crate::store::index::LiveStats;
 use crate::store::record::TOMBSTONES_PER_RECORD_MAX;
@@ -18,7 +18,7 @@ const VICTIMS_MAX: usize = 16;
 /// Maximum number of tombstone records per flush.
 const TOMBSTONE_RECORDS_MAX: usize = 16;
 
-impl<F> Space<F> {
+impl<F> SpaceAccounting<F> {
     /// Returns the maximum bytes that compaction moves per flush, unless a single record is longer.
     /// The value is small relative to a segment, since a batch must fit into one segment.
     pub(in crate::store) fn move_batch_bytes(&self) -> u32 {
@@ -40,7 +40,7 @@ impl<F> Space<F> {
 }
 
 impl<F> State<F> {
-    pub(in crate::store) fn is_nearly_full(&self, space: &Space<F>) -> bool {
+    pub(in crate::store) fn is_nearly_full(&self, space: &SpaceAccounting<F>) -> bool {
         self.count_free_segments(space) <= space.spare_segment_count() + space.segments_max() / 16
     }
 
@@ -49,7 +49,7 @@ impl<F> State<F> {
     /// dead (not part of a live record). On a nearly full disk, a sixteenth is enough.
     pub(in crate::store) fn select_victims(
         &self,
-        space: &Space<F>,
+        space: &SpaceAccounting<F>,
         is_eligible: impl Fn(u64, u64) -> bool,
     ) -> Vec<SegmentHeader> {
         let usable_bytes = u64::from(space.segment_bytes - FIRST_RECORD_OFFSET);
@@ -65,21 +65,21 @@ impl<F> State<F> {
                 tombstoned_generations,
             } = segment;
             live_stats.bytes <= live_bytes_max
-                && (live_stats.records > 0 || !tombstoned_generations.is_empty())
-                && is_eligible(header.generation_id, live_stats.records)
+                && (live_stats.record_count > 0 || !tombstoned_generations.is_empty())
+                && is_eligible(header.generation_id, live_stats.record_count)
         };
         let mut candidates: Vec<&Segment> = self.sealed_segments().filter(is_candidate).collect();
         candidates.sort_unstable_by_key(|segment| segment.live_stats.bytes);
         let (mut live_bytes, mut max_record_bytes, mut victim_count) =
             (0, u64::from(space.move_batch_bytes()), 0);
-        for (segments_for_live_data, segment) in (0..).zip(candidates.iter().take(VICTIMS_MAX)) {
+        for (output_segment_count, segment) in (0..).zip(candidates.iter().take(VICTIMS_MAX)) {
             live_bytes += segment.live_stats.bytes;
-            max_record_bytes = max_record_bytes.max(longest_record_bytes_max(segment.live_stats));
+            max_record_bytes = max_record_bytes.max(longest_record_upper_bound(segment.live_stats));
             if live_bytes == 0
-                || live_bytes + (segments_for_live_data + 1) * max_record_bytes
-                    <= segments_for_live_data * usable_bytes
+                || live_bytes + (output_segment_count + 1) * max_record_bytes
+                    <= output_segment_count * usable_bytes
             {
-                victim_count = segments_for_live_data as usize + 1;
+                victim_count = output_segment_count as usize + 1;
             }
         }
         candidates
@@ -90,7 +90,7 @@ impl<F> State<F> {
     }
 
     /// Returns the dead bytes in sealed segments that cannot be recycled yet.
-    fn dead_bytes(&self, space: &Space<F>) -> u64 {
+    fn dead_bytes(&self, space: &SpaceAccounting<F>) -> u64 {
         let usable_bytes = u64::from(space.segment_bytes - FIRST_RECORD_OFFSET);
         self.sealed_segments()
             .map(|segment| usable_bytes.saturating_sub(segment.live_stats.bytes))
@@ -99,13 +99,13 @@ impl<F> State<F> {
 
     /// Returns the segments that are no longer written to and cannot be recycled yet.
     fn sealed_segments(&self) -> impl Iterator<Item = &Segment> {
-        let (current_order, recyclable_segments) =
+        let (active_segment_order, recyclable_segments) =
             (self.position().order, self.recyclable_segments());
         self.segments
             .values()
             .filter(move |Segment { header, .. }| {
-                !self.is_head(header.number)
-                    && header.order < current_order
+                !self.is_active_or_next(header.number)
+                    && header.order < active_segment_order
                     && recyclable_segments.binary_search(&header.number).is_err()
             })
     }
@@ -113,8 +113,8 @@ impl<F> State<F> {
 
 /// Returns an upper bound on the size of a segment's longest record, given that each of the other
 /// records takes at least one block.
-fn longest_record_bytes_max(live_stats: LiveStats) -> u64 {
-    let other_records_bytes = live_stats.records.saturating_sub(1) * BLOCK_BYTES as u64;
+fn longest_record_upper_bound(live_stats: LiveStats) -> u64 {
+    let other_records_bytes = live_stats.record_count.saturating_sub(1) * BLOCK_BYTES as u64;
     live_stats
         .bytes
         .saturating_sub(other_records_bytes)
@@ -125,9 +125,9 @@ fn longest_record_bytes_max(live_stats: LiveStats) -> u64 {
 mod tests {
     use crate::disk::{Disk, FaultyDisk};
     use crate::store::open::{RecoveredState, recover};
-    use crate::store::progress::Progress;
-    use crate::store::shared::{Health, Shared};
-    use crate::store::view::StoreView;
+    use crate::store::progress::ScanProgress;
+    use crate::store::shared::{DiskHealth, SharedDiskState};
+    use crate::store::view::ErasedDiskState;
     use crate::store::{Superblock, superblock};
     use std::sync::Arc;
     use std::sync::mpsc::channel;
@@ -151,18 +151,18 @@ mod tests {
             &disk,
             &superblock,
             4 << 20,
-            &Progress::default(),
+            &ScanProgress::default(),
             usize::MAX,
         )
         .unwrap();
-        let health = Arc::new(Health::new(disk_id, disk.dir(), Arc::new(|_| {})));
-        let shared = Arc::new(Shared {
+        let health = Arc::new(DiskHealth::new(disk_id, disk.dir(), Arc::new(|_| {})));
+        let shared = Arc::new(SharedDiskState {
             disk,
             superblock_file,
             index,
             space,
             health,
-            rebuild_progress: Progress::default(),
+            rebuild_progress: ScanProgress::default(),
         });
         let (sender, receiver) = channel();
         let shared_clone = Arc::clone(&shared);

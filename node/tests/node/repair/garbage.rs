@@ -10,9 +10,9 @@ use tenfour_metadata_client::api::{ClusterQuery, ClusterResponse};
 use tenfour_node::GarbageCollector;
 use tenfour_types::StripeId;
 
-type Copies = BTreeSet<(DiskId, ShardKey)>;
+type ShardCopySet = BTreeSet<(DiskId, ShardKey)>;
 
-impl Cluster {
+impl TestCluster {
     fn start_collectors(&self) -> Vec<GarbageCollector> {
         self.nodes
             .values()
@@ -21,16 +21,16 @@ impl Cluster {
     }
 
     /// Returns all shard copies on all disks.
-    fn stored_copies(&self) -> Copies {
-        let mut stored_copies = Copies::new();
+    fn stored_copies(&self) -> ShardCopySet {
+        let mut stored_copies = ShardCopySet::new();
         for status in self
             .nodes
             .values()
             .flat_map(|running_node| running_node.node.disk_statuses())
         {
-            let node = self.metadata.map().node_of(status.disk).unwrap();
-            let store = self.nodes[&node.0].node.disk(status.disk).unwrap();
-            let page = store.copies(None, 1 << 20).unwrap();
+            let node_id = self.metadata.map().node_of(status.disk).unwrap();
+            let disk_store = self.nodes[&node_id.0].node.disk(status.disk).unwrap();
+            let page = disk_store.list_copies(None, 1 << 20).unwrap();
             assert_eq!(page.next, None);
             stored_copies.extend(page.copies.into_iter().map(|copy| (status.disk, copy.key)));
         }
@@ -38,7 +38,7 @@ impl Cluster {
     }
 
     /// Returns the copies that the stripe table references.
-    async fn referenced_copies(&self) -> Copies {
+    async fn referenced_copies(&self) -> ShardCopySet {
         let map = self.metadata.refresh_map().await.unwrap();
         let copies_referenced_by = |row: StripeRow| {
             let map = Arc::clone(&map);
@@ -107,31 +107,31 @@ impl Cluster {
         }
     }
 
-    async fn delete_object(&self, number: u64) {
-        let key = ObjectKey::new(&format!("object-{number}")).unwrap();
-        let group = self.metadata.group_of(self.bucket.id, &key);
-        let command = self.lease.allocate_command();
+    async fn delete_object(&self, object_number: u64) {
+        let key = ObjectKey::new(&format!("object-{object_number}")).unwrap();
+        let meta_group = self.metadata.group_of(self.bucket.id, &key);
+        let command_ticket = self.lease.allocate_command();
         let delete_command = IndexCommand::DeleteObject {
             bucket: self.bucket.id,
             key,
             precondition: Precondition::None,
         };
         let envelope = Envelope {
-            id: command.id(),
+            id: command_ticket.id(),
             config: self.metadata.config().version,
             command: delete_command,
         };
         self.metadata
-            .commit(group, envelope)
+            .commit(meta_group, envelope)
             .await
             .unwrap()
             .unwrap();
-        command.mark_decided();
+        command_ticket.mark_decided();
     }
 
     /// Stores a shard copy that no stripe row references.
     async fn store_orphan(&mut self, stripe: StripeId, disk_id: u32) {
-        let shard = payload(9, SHARD_BYTES_MIN);
+        let shard = test_payload(9, SHARD_BYTES_MIN);
         let (block_crcs, index) = (block_sums(&shard), ShardIndex::new(3).unwrap());
         let digest = shard_digest(stripe, index, shard.len() as u32, &block_crcs);
         let (payload_bytes, epoch) = (shard.len() as u32, self.metadata.map().epoch);
@@ -172,10 +172,10 @@ async fn wait_for_rounds(collectors: &[GarbageCollector], extra_rounds: u64) {
 
 #[test]
 fn garbage_is_collected_and_open_stripes_are_kept() {
-    run(async |provider| {
-        let mut cluster = Cluster::start(provider).await;
-        for (number, bytes) in object_numbers_and_shard_sizes() {
-            cluster.put_object(number, bytes).await;
+    run_over_shm(async |provider| {
+        let mut cluster = TestCluster::start(provider).await;
+        for (number, shard_bytes) in object_numbers_and_shard_sizes() {
+            cluster.put_object(number, shard_bytes).await;
         }
         let collectors = cluster.start_collectors();
         // Create two unreferenced copies. One belongs to an open stripe, which is allocated and may
@@ -196,7 +196,7 @@ fn garbage_is_collected_and_open_stripes_are_kept() {
             cluster.put_object(number, 4032).await;
             cluster.delete_object(number + 10).await;
         }
-        cluster.lease.publish().await.unwrap();
+        cluster.lease.publish_watermarks().await.unwrap();
         wait_for_rounds(&collectors, 2).await;
         let belongs_to_open_stripe = |(_, key): &(DiskId, ShardKey)| key.stripe == open_stripe.id();
         assert_eq!(
@@ -216,7 +216,7 @@ fn garbage_is_collected_and_open_stripes_are_kept() {
         );
         drop(open_stripe);
         cluster.wait_for_stripe_count(15).await;
-        cluster.lease.publish().await.unwrap();
+        cluster.lease.publish_watermarks().await.unwrap();
         cluster.wait_until_collected().await;
         assert_eq!(cluster.stripe_rows().await.len(), 15);
         // `copies_tombstoned` is updated shortly after the deletion, so wait for the current
@@ -229,11 +229,11 @@ fn garbage_is_collected_and_open_stripes_are_kept() {
         assert_eq!(tombstoned_count, 10 * 14 + 2);
 
         // Simulate a shard that arrives long after its writer's lease has ended.
-        let ended_lease = cluster.metadata.acquire_lease("gone").await.unwrap();
-        let stripe = ended_lease
+        let writer_lease = cluster.metadata.acquire_lease("gone").await.unwrap();
+        let stripe = writer_lease
             .allocate_stripe(tenfour_types::MetaGroupId(2))
             .id();
-        ended_lease.end().await.unwrap();
+        writer_lease.end().await.unwrap();
         cluster.store_orphan(stripe, 7).await;
         cluster.wait_until_collected().await;
         drop(collectors);
@@ -243,12 +243,12 @@ fn garbage_is_collected_and_open_stripes_are_kept() {
 
 #[test]
 fn moving_shards_leaves_no_surplus_copies_and_loses_nothing() {
-    run(async |provider| {
-        let mut cluster = Cluster::start(provider).await;
+    run_over_shm(async |provider| {
+        let mut cluster = TestCluster::start(provider).await;
         let collectors = cluster.start_collectors();
         cluster.set_heartbeats([3, 9], false).await;
-        for (number, bytes) in object_numbers_and_shard_sizes() {
-            cluster.put_object(number, bytes).await;
+        for (number, shard_bytes) in object_numbers_and_shard_sizes() {
+            cluster.put_object(number, shard_bytes).await;
         }
         cluster.set_heartbeats([3, 9], true).await;
         let repairs: Vec<_> = cluster
@@ -286,14 +286,14 @@ fn moving_shards_leaves_no_surplus_copies_and_loses_nothing() {
 
 #[test]
 fn gc_deletes_nothing_while_state_mark_is_unrecognised() {
-    run(async |provider| {
-        let mut cluster = Cluster::start(provider).await;
+    run_over_shm(async |provider| {
+        let mut cluster = TestCluster::start(provider).await;
         let collectors = cluster.start_collectors();
-        for (number, bytes) in object_numbers_and_shard_sizes() {
-            cluster.put_object(number, bytes).await;
+        for (number, shard_bytes) in object_numbers_and_shard_sizes() {
+            cluster.put_object(number, shard_bytes).await;
         }
         cluster.wait_until_collected().await;
-        let mark = match cluster
+        let original_state_mark = match cluster
             .metadata
             .cluster_query(ClusterQuery::StateMark)
             .await
@@ -305,9 +305,9 @@ fn gc_deletes_nothing_while_state_mark_is_unrecognised() {
         // Simulate a metadata service that was wiped or restored. Such a service lacks some
         // objects, and has a different state mark (a random id that changes on every wipe or
         // restore).
-        let set_mark = async |old_mark: StateMark, new_mark| {
+        let replace_state_mark = async |old_mark: StateMark, new_mark| {
             let command = ClusterCommand::SetStateMark {
-                expected_mark: Some(old_mark.mark),
+                expected_mark: Some(old_mark.id),
                 state_mark: new_mark,
             };
             cluster
@@ -318,10 +318,10 @@ fn gc_deletes_nothing_while_state_mark_is_unrecognised() {
                 .unwrap();
         };
         let unknown_mark = StateMark {
-            mark: 1,
-            adopts_all: false,
+            id: 1,
+            adopts_all_shards: false,
         };
-        set_mark(mark, unknown_mark).await;
+        replace_state_mark(original_state_mark, unknown_mark).await;
         let initial_copies = cluster.stored_copies();
         for number in 0..10 {
             cluster.delete_object(number).await;
@@ -334,11 +334,11 @@ fn gc_deletes_nothing_while_state_mark_is_unrecognised() {
             wait_for_rounds(&collectors, 1).await;
         }
         assert_eq!(cluster.stored_copies(), initial_copies);
-        set_mark(
+        replace_state_mark(
             unknown_mark,
             StateMark {
-                mark: 2,
-                adopts_all: true,
+                id: 2,
+                adopts_all_shards: true,
             },
         )
         .await;
@@ -351,8 +351,8 @@ fn gc_deletes_nothing_while_state_mark_is_unrecognised() {
 
 #[test]
 fn node_with_used_disks_rejects_reinitialised_metadata() {
-    run(async |provider| {
-        let mut cluster = Cluster::start(provider).await;
+    run_over_shm(async |provider| {
+        let mut cluster = TestCluster::start(provider).await;
         let collectors = cluster.start_collectors();
         wait_for_rounds(&collectors, 1).await;
         drop(collectors);
@@ -363,27 +363,27 @@ fn node_with_used_disks_rejects_reinitialised_metadata() {
         let find_unknown_disk =
             async || node.find_disk_unknown_to_metadata(metadata).await.unwrap();
         assert_eq!(find_unknown_disk().await, None);
-        let listen_address = cluster.server.local_addr();
-        cluster.server.shutdown().await;
+        let listen_address = cluster.metadata_server.local_addr();
+        cluster.metadata_server.shutdown().await;
         let new_metadata;
-        (cluster.server, new_metadata) =
-            start_metadata(&cluster.dir.path().join("new-meta"), listen_address).await;
+        (cluster.metadata_server, new_metadata) =
+            start_metadata_service(&cluster.dir.path().join("new-meta"), listen_address).await;
         assert_eq!(find_unknown_disk().await, Some(DiskId(5)));
-        for (adopts_all, expected) in [(false, Some(DiskId(5))), (true, None)] {
-            let old_mark = (adopts_all).then_some(1);
-            let mark = StateMark {
-                mark: 1 + u128::from(adopts_all),
-                adopts_all,
+        for (adopts_all, expected_unknown_disk) in [(false, Some(DiskId(5))), (true, None)] {
+            let expected_mark = (adopts_all).then_some(1);
+            let state_mark = StateMark {
+                id: 1 + u128::from(adopts_all),
+                adopts_all_shards: adopts_all,
             };
             new_metadata
                 .cluster_command(ClusterCommand::SetStateMark {
-                    expected_mark: old_mark,
-                    state_mark: mark,
+                    expected_mark,
+                    state_mark,
                 })
                 .await
                 .unwrap()
                 .unwrap();
-            assert_eq!(find_unknown_disk().await, expected);
+            assert_eq!(find_unknown_disk().await, expected_unknown_disk);
         }
         drop(new_metadata);
         cluster.shut_down().await;

@@ -40,10 +40,10 @@ async fn start_node_with_two_disks(dir: &Path) -> (Node, [(DiskId, FaultyDisk); 
 
 #[test]
 fn hung_disk_does_not_block_repair_of_other_disks() {
-    run(async |provider| {
-        let mut cluster = Cluster::start(provider).await;
-        for (number, bytes) in object_numbers_and_shard_sizes() {
-            cluster.put_object(number, bytes).await;
+    run_over_shm(async |provider| {
+        let mut cluster = TestCluster::start(provider).await;
+        for (number, shard_bytes) in object_numbers_and_shard_sizes() {
+            cluster.put_object(number, shard_bytes).await;
         }
         // Add a node with two disks, with automatic rebalancing paused.
         let (node, disks) = start_node_with_two_disks(cluster.dir.path()).await;
@@ -57,8 +57,8 @@ fn hung_disk_does_not_block_repair_of_other_disks() {
             disks: disk_ids.map(|id| (id, 1)).to_vec(),
         };
         let rate = RebalanceRate {
-            slots: Some(0),
-            bytes_per_second: None,
+            max_moving_slots: Some(0),
+            max_bytes_per_second: None,
         };
         let admit_command = ClusterCommand::AdmitNodes {
             nodes: vec![NodeId(15)],
@@ -89,13 +89,17 @@ fn hung_disk_does_not_block_repair_of_other_disks() {
             ShardIndex::new(0).unwrap(),
         );
         let moves = [0, 1].map(PlacementGroupId).into_iter().zip(disk_ids).map(
-            |(group, destination_disk)| {
-                let source_disk = map.placement_group(group).unwrap().slot(index).disk;
+            |(placement_group, destination_disk)| {
+                let source_disk = map
+                    .placement_group(placement_group)
+                    .unwrap()
+                    .slot(index)
+                    .disk;
                 SlotMove {
-                    group,
+                    placement_group,
                     index,
                     from: source_disk,
-                    to: destination_disk,
+                    destination_disk,
                 }
             },
         );
@@ -110,25 +114,25 @@ fn hung_disk_does_not_block_repair_of_other_disks() {
             .unwrap()
             .unwrap();
         let repair = node.start_repair(cluster.metadata.clone());
-        let is_slot_repaired = async |group| {
+        let is_move_complete = async |placement_group_id| {
             let map = cluster.metadata.refresh_map().await.unwrap();
-            map.placement_group(PlacementGroupId(group))
+            map.placement_group(PlacementGroupId(placement_group_id))
                 .unwrap()
                 .slot(index)
                 .sources
                 .is_empty()
         };
         let started_at = Instant::now();
-        while !is_slot_repaired(1).await {
+        while !is_move_complete(1).await {
             assert!(
                 started_at.elapsed() < 2 * REPAIR_TIMEOUT,
                 "repair is blocked by the hung disk"
             );
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
-        assert!(!is_slot_repaired(0).await);
+        assert!(!is_move_complete(0).await);
         disks[0].1.set_faults(Faults::default());
-        while !is_slot_repaired(0).await {
+        while !is_move_complete(0).await {
             assert!(started_at.elapsed() < 3 * REPAIR_TIMEOUT);
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
@@ -141,13 +145,14 @@ fn hung_disk_does_not_block_repair_of_other_disks() {
 
 #[test]
 fn hung_disk_does_not_block_gc_of_other_disks() {
-    run(async |provider| {
+    run_over_shm(async |provider| {
         let dir = tempfile::tempdir().unwrap();
         let listen_address = std::net::TcpListener::bind("127.0.0.1:0")
             .unwrap()
             .local_addr()
             .unwrap();
-        let (server, metadata) = start_metadata(&dir.path().join("meta"), listen_address).await;
+        let (server, metadata) =
+            start_metadata_service(&dir.path().join("meta"), listen_address).await;
         let (node, disks) = start_node_with_two_disks(dir.path()).await;
         let lease = metadata.acquire_lease("gone").await.unwrap();
         let stripe = lease.allocate_stripe(metadata.index_groups()[0]).id();
@@ -160,7 +165,10 @@ fn hung_disk_does_not_block_gc_of_other_disks() {
         ))
         .unwrap();
         for (disk_id, disk) in &disks {
-            let (shard, index) = (payload(9, SHARD_BYTES_MIN), ShardIndex::new(3).unwrap());
+            let (shard, index) = (
+                test_payload(9, SHARD_BYTES_MIN),
+                ShardIndex::new(3).unwrap(),
+            );
             let (block_crcs, payload_bytes, payload_offset) = (
                 block_sums(&shard),
                 shard.len() as u32,
@@ -178,14 +186,14 @@ fn hung_disk_does_not_block_gc_of_other_disks() {
                 disk: *disk_id,
                 digest,
             };
-            let mut memory = domain
+            let mut record_buffer = domain
                 .pool()
                 .lease(record_bytes(shard.len()))
                 .await
                 .unwrap();
-            assert!(header.write(&block_crcs, crc64, &mut memory[..payload_offset]));
-            memory[payload_offset..payload_offset + shard.len()].copy_from_slice(&shard);
-            let record = VerifiedRecord::verify(memory, payload_offset + shard.len());
+            assert!(header.write(&block_crcs, crc64, &mut record_buffer[..payload_offset]));
+            record_buffer[payload_offset..payload_offset + shard.len()].copy_from_slice(&shard);
+            let record = VerifiedRecord::verify(record_buffer, payload_offset + shard.len());
             let record = record.unwrap_or_else(|(_, error)| panic!("{error}"));
             node.disk(*disk_id)
                 .unwrap()
@@ -200,7 +208,7 @@ fn hung_disk_does_not_block_gc_of_other_disks() {
         });
         let collector = node.start_gc(metadata.clone());
         let shard_count_on_disk =
-            |position: usize| node.disk(disks[position].0).unwrap().status().shards;
+            |disk_index: usize| node.disk(disks[disk_index].0).unwrap().status().shards;
         let started_at = Instant::now();
         while shard_count_on_disk(1) > 0 {
             assert!(

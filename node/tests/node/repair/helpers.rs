@@ -7,10 +7,10 @@ use tenfour_types::level::REMOTE_RECONSTRUCTION_LEVEL;
 
 #[test]
 fn lost_shards_are_reconstructed_by_helper_nodes() {
-    run_on(Provider::Tcp, async |provider| {
-        let mut cluster = Cluster::start(provider).await;
-        for (number, bytes) in object_numbers_and_shard_sizes() {
-            cluster.put_object(number, bytes).await;
+    run_with_provider(Provider::Tcp, async |provider| {
+        let mut cluster = TestCluster::start(provider).await;
+        for (number, shard_bytes) in object_numbers_and_shard_sizes() {
+            cluster.put_object(number, shard_bytes).await;
         }
         replace_disk(&mut cluster).await;
         assert!(cluster.metadata.level() >= REMOTE_RECONSTRUCTION_LEVEL);
@@ -18,11 +18,11 @@ fn lost_shards_are_reconstructed_by_helper_nodes() {
         let helper_repairs: Vec<_> = helper_repairs
             .map(|(_, running_node)| running_node.node.start_repair(cluster.metadata.clone()))
             .collect();
-        let repair = cluster.nodes[&5]
+        let replaced_node_repair = cluster.nodes[&5]
             .node
             .start_repair(cluster.metadata.clone());
         cluster.wait_until_repaired().await;
-        let progress = repair.progress();
+        let progress = replaced_node_repair.progress();
         let helper_bytes_read: u64 = helper_repairs
             .iter()
             .map(|helper_repair| helper_repair.progress().bytes_read)
@@ -41,7 +41,7 @@ fn lost_shards_are_reconstructed_by_helper_nodes() {
             .filter(|helper_repair| helper_repair.progress().bytes_read > 0)
             .count();
         assert!(helper_count > 3, "only {helper_count} nodes took part");
-        drop((repair, helper_repairs));
+        drop((replaced_node_repair, helper_repairs));
         cluster.shut_down().await;
     });
 }

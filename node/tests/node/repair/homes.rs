@@ -5,9 +5,9 @@ use super::*;
 use std::path::Path;
 
 /// Replaces the disk of node 5 with an empty one.
-pub(super) async fn replace_disk(cluster: &mut Cluster) {
+pub(super) async fn replace_disk(cluster: &mut TestCluster) {
     cluster.stop_node(5).await;
-    crate::support::remove_dir(&cluster.disk_dir(5));
+    crate::support::remove_dir_with_retries(&cluster.disk_dir(5));
     let replace_command = ClusterCommand::ReplaceDisk {
         node: NodeId(5),
         disk: DiskId(5),
@@ -26,10 +26,10 @@ pub(super) async fn replace_disk(cluster: &mut Cluster) {
 
 #[test]
 fn lost_disk_is_rebuilt_across_repair_restart() {
-    run_on(Provider::Tcp, async |provider| {
-        let mut cluster = Cluster::start(provider).await;
-        for (number, bytes) in object_numbers_and_shard_sizes() {
-            cluster.put_object(number, bytes).await;
+    run_with_provider(Provider::Tcp, async |provider| {
+        let mut cluster = TestCluster::start(provider).await;
+        for (number, shard_bytes) in object_numbers_and_shard_sizes() {
+            cluster.put_object(number, shard_bytes).await;
         }
         replace_disk(&mut cluster).await;
         let map = cluster.metadata.refresh_map().await.unwrap();
@@ -69,13 +69,13 @@ fn lost_disk_is_rebuilt_across_repair_restart() {
 
 #[test]
 fn nothing_is_read_while_too_many_nodes_are_down() {
-    run(async |provider| {
-        let mut cluster = Cluster::start(provider).await;
-        for (number, bytes) in object_numbers_and_shard_sizes() {
-            cluster.put_object(number, bytes).await;
+    run_over_shm(async |provider| {
+        let mut cluster = TestCluster::start(provider).await;
+        for (number, shard_bytes) in object_numbers_and_shard_sizes() {
+            cluster.put_object(number, shard_bytes).await;
         }
-        for node in 1..=4 {
-            cluster.stop_node(node).await;
+        for node_number in 1..=4 {
+            cluster.stop_node(node_number).await;
         }
         replace_disk(&mut cluster).await;
         let repair = cluster.nodes[&5]
@@ -86,8 +86,8 @@ fn nothing_is_read_while_too_many_nodes_are_down() {
             assert!(started_at.elapsed() < REPAIR_TIMEOUT);
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
-        for node in 1..=4 {
-            cluster.start_node(node, node).await;
+        for node_number in 1..=4 {
+            cluster.start_node(node_number, node_number).await;
         }
         cluster.wait_until_repaired().await;
         let progress = repair.progress();
@@ -102,8 +102,8 @@ fn nothing_is_read_while_too_many_nodes_are_down() {
 
 #[test]
 fn unrepairable_stripe_backs_off_without_blocking_others() {
-    run(async |provider| {
-        let mut cluster = Cluster::start(provider).await;
+    run_over_shm(async |provider| {
+        let mut cluster = TestCluster::start(provider).await;
         for number in 0..2 {
             cluster.put_object(number, 4032).await;
         }
@@ -113,7 +113,7 @@ fn unrepairable_stripe_backs_off_without_blocking_others() {
         );
         let delete_shard = async |row: &StripeRow, index: ShardIndex| {
             let home_disk = map.home_disk_of(row, index).unwrap();
-            let store = cluster.nodes[&map.node_of(home_disk).unwrap().0]
+            let disk_store = cluster.nodes[&map.node_of(home_disk).unwrap().0]
                 .node
                 .disk(home_disk)
                 .unwrap();
@@ -122,16 +122,16 @@ fn unrepairable_stripe_backs_off_without_blocking_others() {
                 index,
                 digest: row.digests[index.get()],
             };
-            store.delete_async(vec![key]).await.unwrap();
-            (store, key)
+            disk_store.delete_async(vec![key]).await.unwrap();
+            (disk_store, key)
         };
         let mut lost_shards = Vec::new();
         for index in ShardIndex::all().take(PARITY_SHARDS + 1) {
             lost_shards.push(delete_shard(&rows[0], index).await);
         }
-        let (store, key) = &lost_shards[0];
-        store.mark_missing(*key);
-        let node = &cluster.nodes[&map.node_of(store.id()).unwrap().0].node;
+        let (disk_store, key) = &lost_shards[0];
+        disk_store.mark_missing(*key);
+        let node = &cluster.nodes[&map.node_of(disk_store.id()).unwrap().0].node;
         let repair = node.start_repair(cluster.metadata.clone());
         // Each attempt reads all surviving shards.
         let (bytes_per_attempt, mut attempt_times) =
@@ -151,29 +151,29 @@ fn unrepairable_stripe_backs_off_without_blocking_others() {
         );
 
         let index = ShardIndex::all()
-            .find(|index| map.home_disk_of(&rows[1], *index) == Some(store.id()))
+            .find(|index| map.home_disk_of(&rows[1], *index) == Some(disk_store.id()))
             .unwrap();
-        let (store, key) = delete_shard(&rows[1], index).await;
-        store.mark_missing(key);
+        let (disk_store, key) = delete_shard(&rows[1], index).await;
+        disk_store.mark_missing(key);
         let started_at = Instant::now();
-        while store.verify_async(key).await != Ok(()) {
+        while disk_store.verify_async(key).await != Ok(()) {
             assert!(
                 started_at.elapsed() < REPAIR_TIMEOUT / 2,
                 "the repair waited for the unrepairable stripe's backoff"
             );
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
-        drop((repair, store, lost_shards));
+        drop((repair, disk_store, lost_shards));
         cluster.shut_down().await;
     });
 }
 
 #[test]
 fn poisoned_disks_are_read_as_last_resort() {
-    run_on(Provider::Tcp, async |provider| {
-        let mut cluster = Cluster::start(provider).await;
-        for (number, bytes) in object_numbers_and_shard_sizes() {
-            cluster.put_object(number, bytes).await;
+    run_with_provider(Provider::Tcp, async |provider| {
+        let mut cluster = TestCluster::start(provider).await;
+        for (number, shard_bytes) in object_numbers_and_shard_sizes() {
+            cluster.put_object(number, shard_bytes).await;
         }
         for disk_id in 1..=5 {
             let poison_command = ClusterCommand::PoisonDisk {
@@ -204,7 +204,7 @@ fn poisoned_disks_are_read_as_last_resort() {
 
 /// Deletes two shards of a stripe from one disk, and checks that repair rebuilds both while reading
 /// the ten source shards only once.
-async fn assert_two_lost_shards_are_rebuilt_in_one_pass(cluster: &Cluster) {
+async fn assert_two_lost_shards_are_rebuilt_in_one_pass(cluster: &TestCluster) {
     let map = cluster.metadata.refresh_map().await.unwrap();
     let find_colocated_pair = |row: StripeRow| {
         row.overrides.iter().find_map(|shard_override| {
@@ -229,28 +229,28 @@ async fn assert_two_lost_shards_are_rebuilt_in_one_pass(cluster: &Cluster) {
         .find_map(find_colocated_pair)
         .unwrap();
     let node = &cluster.nodes[&map.node_of(disk_id).unwrap().0].node;
-    let store = node.disk(disk_id).unwrap();
-    store.delete_async(keys.clone()).await.unwrap();
-    keys.iter().for_each(|key| store.mark_missing(*key));
+    let disk_store = node.disk(disk_id).unwrap();
+    disk_store.delete_async(keys.clone()).await.unwrap();
+    keys.iter().for_each(|key| disk_store.mark_missing(*key));
     let repair = node.start_repair(cluster.metadata.clone());
     let started_at = Instant::now();
     // A shard disappears from `damaged_keys` as soon as its rewrite starts, so wait until
     // verification succeeds instead.
     for key in keys {
-        while store.verify_async(key).await != Ok(()) {
+        while disk_store.verify_async(key).await != Ok(()) {
             assert!(started_at.elapsed() < REPAIR_TIMEOUT);
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     }
-    assert_eq!(store.damaged_keys(), []);
+    assert_eq!(disk_store.damaged_keys(), []);
     assert_eq!(repair.progress().bytes_read, 10 * shard_bytes);
 }
 
 #[test]
 fn displaced_shards_are_copied_back_and_lost_node_is_rebuilt() {
-    run(async |provider| {
-        let mut cluster = Cluster::start(provider).await;
-        let start_repairs = |cluster: &Cluster| {
+    run_over_shm(async |provider| {
+        let mut cluster = TestCluster::start(provider).await;
+        let start_repairs = |cluster: &TestCluster| {
             cluster
                 .nodes
                 .values()
@@ -260,8 +260,8 @@ fn displaced_shards_are_copied_back_and_lost_node_is_rebuilt() {
         // Two nodes are down during the writes, so their shards go to disks that already hold a
         // shard of the stripe.
         cluster.set_heartbeats([3, 9], false).await;
-        for (number, bytes) in object_numbers_and_shard_sizes() {
-            cluster.put_object(number, bytes).await;
+        for (number, shard_bytes) in object_numbers_and_shard_sizes() {
+            cluster.put_object(number, shard_bytes).await;
         }
         assert!(
             cluster
@@ -318,8 +318,8 @@ fn displaced_shards_are_copied_back_and_lost_node_is_rebuilt() {
 
 #[test]
 fn shard_is_rebuilt_despite_wrong_stored_parity() {
-    run(async |provider| {
-        let mut cluster = Cluster::start(provider).await;
+    run_over_shm(async |provider| {
+        let mut cluster = TestCluster::start(provider).await;
         // Store a parity shard with wrong contents, but matching checksums, in each stripe. Repair
         // picks its ten source shards differently for each stripe, and for most stripes they
         // include the wrong one.
@@ -335,20 +335,20 @@ fn shard_is_rebuilt_despite_wrong_stored_parity() {
             let index = ShardIndex::new(0).unwrap();
             let home_disk = map.home_disk_of(&row, index).unwrap();
             let node = &cluster.nodes[&map.node_of(home_disk).unwrap().0].node;
-            let store = node.disk(home_disk).unwrap();
+            let disk_store = node.disk(home_disk).unwrap();
             let key = ShardKey {
                 stripe: row.id,
                 index,
                 digest: row.digests[0],
             };
-            store.delete_async(vec![key]).await.unwrap();
-            store.mark_missing(key);
+            disk_store.delete_async(vec![key]).await.unwrap();
+            disk_store.mark_missing(key);
             repairs.push(node.start_repair(cluster.metadata.clone()));
-            lost_shards.push((store, key));
+            lost_shards.push((disk_store, key));
         }
         let started_at = Instant::now();
-        for (store, key) in lost_shards {
-            while store.verify_async(key).await != Ok(()) {
+        for (disk_store, key) in lost_shards {
+            while disk_store.verify_async(key).await != Ok(()) {
                 assert!(started_at.elapsed() < REPAIR_TIMEOUT, "{key:?}");
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
@@ -363,19 +363,21 @@ fn shard_is_rebuilt_despite_wrong_stored_parity() {
 /// shard.
 #[test]
 fn unrepairable_parity_shard_does_not_block_data_shard_repair() {
-    run(async |provider| {
-        let mut cluster = Cluster::start(provider).await;
+    run_over_shm(async |provider| {
+        let mut cluster = TestCluster::start(provider).await;
         let map = cluster.metadata.refresh_map().await.unwrap();
         let [last_data_index, parity_index] = [9, 10].map(|index| ShardIndex::new(index).unwrap());
-        let first_group = map
+        let first_placement_group = map
             .placement_group(tenfour_types::PlacementGroupId(0))
             .unwrap();
-        let down_node = map
-            .node_of(first_group.slot(last_data_index).disk)
+        let down_node_number = map
+            .node_of(first_placement_group.slot(last_data_index).disk)
             .unwrap()
             .0;
         // While its node is down, the data shard goes to the parity shard's disk.
-        cluster.set_heartbeats([down_node, down_node], false).await;
+        cluster
+            .set_heartbeats([down_node_number, down_node_number], false)
+            .await;
         cluster
             .put_object_with_modified_shards(0, 4032, |shards| shards[parity_index.get()][7] ^= 1)
             .await;
@@ -383,22 +385,22 @@ fn unrepairable_parity_shard_does_not_block_data_shard_repair() {
         let disk_id = row.override_for(last_data_index).unwrap();
         assert_eq!(map.home_disk_of(&row, parity_index), Some(disk_id));
         let node = &cluster.nodes[&map.node_of(disk_id).unwrap().0].node;
-        let store = node.disk(disk_id).unwrap();
+        let disk_store = node.disk(disk_id).unwrap();
         let keys = [last_data_index, parity_index].map(|index| ShardKey {
             stripe: row.id,
             index,
             digest: row.digests[index.get()],
         });
-        store.delete_async(keys.to_vec()).await.unwrap();
-        keys.iter().for_each(|key| store.mark_missing(*key));
+        disk_store.delete_async(keys.to_vec()).await.unwrap();
+        keys.iter().for_each(|key| disk_store.mark_missing(*key));
         let repair = node.start_repair(cluster.metadata.clone());
         let started_at = Instant::now();
-        while store.verify_async(keys[0]).await != Ok(()) {
+        while disk_store.verify_async(keys[0]).await != Ok(()) {
             assert!(started_at.elapsed() < REPAIR_TIMEOUT);
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         assert!(
-            store.verify_async(keys[1]).await.is_err(),
+            disk_store.verify_async(keys[1]).await.is_err(),
             "repair stored a parity shard although it cannot match its digest"
         );
         drop(repair);
@@ -406,10 +408,10 @@ fn unrepairable_parity_shard_does_not_block_data_shard_repair() {
     });
 }
 
-/// Flips a bit in each occurrence of the 64-byte pattern `bytes` in a disk's segments, and returns
+/// Flips a bit in each occurrence of the 64-byte pattern `pattern` in a disk's segments, and returns
 /// the number of occurrences.
-fn corrupt_matching_bytes(dir: &Path, bytes: &[u8]) -> usize {
-    let mut occurrences = 0;
+fn corrupt_matching_bytes(dir: &Path, pattern: &[u8]) -> usize {
+    let mut occurrence_count = 0;
     for path in std::fs::read_dir(dir)
         .unwrap()
         .map(|entry| entry.unwrap().path())
@@ -422,27 +424,27 @@ fn corrupt_matching_bytes(dir: &Path, bytes: &[u8]) -> usize {
         {
             continue;
         }
-        let segment = std::fs::read(&path).unwrap();
+        let segment_contents = std::fs::read(&path).unwrap();
         let file = std::fs::File::options().write(true).open(&path).unwrap();
-        for (chunk_index, _) in segment
+        for (chunk_index, _) in segment_contents
             .chunks(64)
             .enumerate()
-            .filter(|(_, chunk)| *chunk == bytes)
+            .filter(|(_, chunk)| *chunk == pattern)
         {
-            file.write_all_at(&[bytes[7] ^ 1], chunk_index as u64 * 64 + 7)
+            file.write_all_at(&[pattern[7] ^ 1], chunk_index as u64 * 64 + 7)
                 .unwrap();
-            occurrences += 1;
+            occurrence_count += 1;
         }
     }
-    occurrences
+    occurrence_count
 }
 
 #[test]
 fn damaged_copy_is_rebuilt_in_place() {
-    run(async |provider| {
-        let mut cluster = Cluster::start(provider).await;
-        for (number, bytes) in object_numbers_and_shard_sizes() {
-            cluster.put_object(number, bytes).await;
+    run_over_shm(async |provider| {
+        let mut cluster = TestCluster::start(provider).await;
+        for (number, shard_bytes) in object_numbers_and_shard_sizes() {
+            cluster.put_object(number, shard_bytes).await;
         }
         let map = cluster.metadata.refresh_map().await.unwrap();
         let row = cluster
@@ -453,13 +455,13 @@ fn damaged_copy_is_rebuilt_in_place() {
             .unwrap();
         let index = ShardIndex::new(4).unwrap();
         let home_disk = map.home_disk_of(&row, index).unwrap();
-        let node = map.node_of(home_disk).unwrap().0;
+        let node_number = map.node_of(home_disk).unwrap().0;
         // The row does not identify the object, so try the payloads of all objects.
         let corrupted_count: usize = (0..20)
             .map(|number| {
                 corrupt_matching_bytes(
-                    &cluster.disk_dir(node),
-                    &payload(number * 100 + 4, row.shard_bytes())[..64],
+                    &cluster.disk_dir(node_number),
+                    &test_payload(number * 100 + 4, row.shard_bytes())[..64],
                 )
             })
             .sum();
@@ -469,18 +471,21 @@ fn damaged_copy_is_rebuilt_in_place() {
             .values()
             .map(|running_node| running_node.node.start_repair(cluster.metadata.clone()))
             .collect();
-        let store = cluster.nodes[&node].node.disk(home_disk).unwrap();
+        let disk_store = cluster.nodes[&node_number].node.disk(home_disk).unwrap();
         let verify_shard = async || {
             let key = ShardKey {
                 stripe: row.id,
                 index,
                 digest: row.digests[index.get()],
             };
-            store.verify_async(key).await
+            disk_store.verify_async(key).await
         };
-        assert!(verify_shard().await.is_err(), "the corrupted shard should fail verification");
         assert!(
-            store
+            verify_shard().await.is_err(),
+            "the corrupted shard should fail verification"
+        );
+        assert!(
+            disk_store
                 .damaged_keys()
                 .iter()
                 .any(|damaged_key| damaged_key.stripe == row.id)
@@ -490,9 +495,9 @@ fn damaged_copy_is_rebuilt_in_place() {
             assert!(started_at.elapsed() < REPAIR_TIMEOUT);
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
-        assert_eq!(store.damaged_keys(), []);
+        assert_eq!(disk_store.damaged_keys(), []);
         drop(repairs);
-        drop(store);
+        drop(disk_store);
         cluster.shut_down().await;
     });
 }
@@ -503,8 +508,8 @@ fn damaged_copy_is_rebuilt_in_place() {
 #[test]
 fn shard_is_rebuilt_despite_undetected_corruption_in_a_source() {
     const STRIPE_COUNT: u64 = 8;
-    run(async |provider| {
-        let mut cluster = Cluster::start(provider).await;
+    run_over_shm(async |provider| {
+        let mut cluster = TestCluster::start(provider).await;
         for number in 0..STRIPE_COUNT {
             cluster.put_object(number, 40_000).await;
         }
@@ -517,10 +522,10 @@ fn shard_is_rebuilt_despite_undetected_corruption_in_a_source() {
             let dir = cluster.disk_dir(map.node_of(corrupt_disk).unwrap().0);
             corrupted_count += (0..STRIPE_COUNT)
                 .map(|number| {
-                    corrupt_matching_bytes(&dir, &payload(number * 100 + 4, 40_000)[..64])
+                    corrupt_matching_bytes(&dir, &test_payload(number * 100 + 4, 40_000)[..64])
                 })
                 .sum::<usize>();
-            let store = cluster.nodes[&map.node_of(home_disk).unwrap().0]
+            let disk_store = cluster.nodes[&map.node_of(home_disk).unwrap().0]
                 .node
                 .disk(home_disk)
                 .unwrap();
@@ -529,9 +534,9 @@ fn shard_is_rebuilt_despite_undetected_corruption_in_a_source() {
                 index: missing_index,
                 digest: row.digests[missing_index.get()],
             };
-            store.delete_async(vec![key]).await.unwrap();
-            store.mark_missing(key);
-            lost_shards.push((store, key));
+            disk_store.delete_async(vec![key]).await.unwrap();
+            disk_store.mark_missing(key);
+            lost_shards.push((disk_store, key));
         }
         assert_eq!(
             (lost_shards.len(), corrupted_count),
@@ -543,8 +548,8 @@ fn shard_is_rebuilt_despite_undetected_corruption_in_a_source() {
             .map(|running_node| running_node.node.start_repair(cluster.metadata.clone()))
             .collect();
         let started_at = Instant::now();
-        for (store, key) in lost_shards {
-            while store.verify_async(key).await != Ok(()) {
+        for (disk_store, key) in lost_shards {
+            while disk_store.verify_async(key).await != Ok(()) {
                 assert!(started_at.elapsed() < REPAIR_TIMEOUT, "{key:?}");
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }

@@ -8,7 +8,7 @@ mod homes;
 mod scrub;
 mod spread;
 
-use crate::support::{CLUSTER, payload};
+use crate::support::{CLUSTER, test_payload};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -34,8 +34,8 @@ use tenfour_types::limits::{DATA_SHARDS, PARITY_SHARDS, SHARD_BYTES_MIN, TOTAL_S
 use tenfour_types::record::{ShardHeader, payload_offset_bytes, record_bytes, shard_digest};
 use tenfour_types::shard_service::{DiskStatus, FromNode, Hello, ShardError};
 use tenfour_types::{
-    Body, BucketName, DiskId, ETag, Extent, Headers, Manifest, NodeId, ObjectKey, Override,
-    ShardIndex, StripeId, StripeRow, Wire,
+    Body, BucketName, DiskId, ETag, Extent, Headers, Manifest, NodeId, ObjectKey,
+    PlacementOverride, ShardIndex, StripeId, StripeRow, Wire,
 };
 
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(30);
@@ -53,11 +53,14 @@ fn cluster_key() -> ClusterKey {
 }
 
 /// Starts an empty metadata service.
-async fn start_metadata(dir: &Path, listen_address: SocketAddr) -> (MetadataServer, Metadata) {
+async fn start_metadata_service(
+    dir: &Path,
+    listen_address: SocketAddr,
+) -> (MetadataServer, Metadata) {
     let config = MetadataServerConfig {
         node_down_after: NODE_DOWN_TIMEOUT,
         node_out_after: None,
-        bootstrap: true,
+        may_bootstrap: true,
         root_user: Some(User {
             access_key: ROOT_ACCESS_KEY.to_owned(),
             secret_key: "secret".to_owned(),
@@ -96,14 +99,14 @@ struct RunningNode {
     staging_slots: Vec<tenfour_rdma::Remote>,
 }
 
-struct Cluster {
+struct TestCluster {
     dir: tempfile::TempDir,
     provider: Provider,
-    server: MetadataServer,
+    metadata_server: MetadataServer,
     metadata: Metadata,
     lease: Lease,
     bucket: Bucket,
-    domain: Domain,
+    rdma_domain: Domain,
     nodes: BTreeMap<u32, RunningNode>,
     /// Nodes for which heartbeats are sent.
     live_nodes: Arc<Mutex<BTreeSet<u32>>>,
@@ -114,14 +117,15 @@ struct Cluster {
     scrub_config: ScrubConfig,
 }
 
-impl Cluster {
+impl TestCluster {
     async fn start(provider: Provider) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let listen_address = std::net::TcpListener::bind("127.0.0.1:0")
             .unwrap()
             .local_addr()
             .unwrap();
-        let (server, metadata) = start_metadata(&dir.path().join("meta"), listen_address).await;
+        let (server, metadata) =
+            start_metadata_service(&dir.path().join("meta"), listen_address).await;
         let name = BucketName::new("bucket").unwrap();
         let create_bucket = ClusterCommand::CreateBucket {
             name,
@@ -156,11 +160,11 @@ impl Cluster {
         let mut cluster = Self {
             dir,
             provider,
-            server,
+            metadata_server: server,
             metadata,
             lease,
             bucket,
-            domain,
+            rdma_domain: domain,
             nodes,
             live_nodes,
             full_nodes,
@@ -170,10 +174,10 @@ impl Cluster {
         for number in 1..=14 {
             cluster.start_node(number, number).await;
         }
-        let build_groups_command = ClusterCommand::BuildGroups { count: Some(8) };
+        let build_placement_groups = ClusterCommand::BuildPlacementGroups { count: Some(8) };
         cluster
             .metadata
-            .cluster_command(build_groups_command)
+            .cluster_command(build_placement_groups)
             .await
             .unwrap()
             .unwrap();
@@ -235,7 +239,7 @@ impl Cluster {
             timeout: Duration::from_secs(5),
         };
         let connection = self
-            .domain
+            .rdma_domain
             .connect(&node.endpoints()[0], options)
             .await
             .unwrap();
@@ -265,13 +269,13 @@ impl Cluster {
 
     /// Stops or resumes the nodes' heartbeats, and waits until the map shows the nodes as down or
     /// up.
-    async fn set_heartbeats(&self, nodes: [u32; 2], is_alive: bool) {
-        for node in nodes {
+    async fn set_heartbeats(&self, node_numbers: [u32; 2], is_alive: bool) {
+        for node_number in node_numbers {
             let mut live_nodes = self.live_nodes.lock().unwrap();
             let _ = if is_alive {
-                live_nodes.insert(node)
+                live_nodes.insert(node_number)
             } else {
-                live_nodes.remove(&node)
+                live_nodes.remove(&node_number)
             };
         }
         let expected_state = if is_alive {
@@ -282,7 +286,7 @@ impl Cluster {
         let started_at = Instant::now();
         loop {
             let map = self.metadata.refresh_map().await.unwrap();
-            if nodes
+            if node_numbers
                 .iter()
                 .all(|node| map.nodes[&NodeId(*node)].state == expected_state)
             {
@@ -295,8 +299,8 @@ impl Cluster {
 
     /// Writes a single-stripe object. If a shard's assigned disk is unusable, the shard is stored
     /// on the disk of the next shard index. The stripe row records that location as an override.
-    async fn put_object(&mut self, number: u64, shard_bytes: usize) {
-        self.put_object_with_modified_shards(number, shard_bytes, |_| {})
+    async fn put_object(&mut self, object_number: u64, shard_bytes: usize) {
+        self.put_object_with_modified_shards(object_number, shard_bytes, |_| {})
             .await;
     }
 
@@ -304,34 +308,35 @@ impl Cluster {
     /// computed.
     async fn put_object_with_modified_shards(
         &mut self,
-        number: u64,
+        object_number: u64,
         shard_bytes: usize,
         modify_shards: impl FnOnce(&mut [Vec<u8>]),
     ) {
         let map = self.metadata.refresh_map().await.unwrap();
-        let object_key = ObjectKey::new(&format!("object-{number}")).unwrap();
+        let object_key = ObjectKey::new(&format!("object-{object_number}")).unwrap();
         let meta_group = self.metadata.group_of(self.bucket.id, &object_key);
         let mut stripe_ticket = self.lease.allocate_stripe(meta_group);
-        let group = tenfour_types::PlacementGroupId((number % map.groups.len() as u64) as u32);
+        let placement_group =
+            tenfour_types::PlacementGroupId((object_number % map.groups.len() as u64) as u32);
         let data: Vec<Vec<u8>> = (0..DATA_SHARDS as u64)
-            .map(|shard| payload(number * 100 + shard, shard_bytes))
+            .map(|shard_index| test_payload(object_number * 100 + shard_index, shard_bytes))
             .collect();
         let mut parity = vec![vec![0; shard_bytes]; PARITY_SHARDS];
         let data_slices: Vec<&[u8]> = data.iter().map(Vec::as_slice).collect();
-        let mut outputs: Vec<&mut [u8]> = parity.iter_mut().map(Vec::as_mut_slice).collect();
+        let mut parity_slices: Vec<&mut [u8]> = parity.iter_mut().map(Vec::as_mut_slice).collect();
         let codec = tenfour_erasure::best();
-        let (data_views, parity_outputs) = (
+        let (data_inputs, parity_outputs) = (
             data_slices.as_slice().try_into().unwrap(),
-            outputs.as_mut_slice(),
+            parity_slices.as_mut_slice(),
         );
         codec
-            .encode(data_views, parity_outputs.try_into().unwrap(), None)
+            .encode(data_inputs, parity_outputs.try_into().unwrap(), None)
             .unwrap();
         let mut shards: Vec<Vec<u8>> = data.into_iter().chain(parity).collect();
         modify_shards(&mut shards);
         let mut row = StripeRow {
             id: stripe_ticket.id(),
-            group,
+            group: placement_group,
             epoch: map.epoch,
             data_bytes: (shard_bytes * DATA_SHARDS) as u32,
             live_bytes: 0,
@@ -343,28 +348,36 @@ impl Cluster {
             let digest = shard_digest(row.id, index, shard_bytes as u32, &block_crcs);
             row.digests[index.get()] = digest;
             let home_disk = map.home_disk_of(&row, index).unwrap();
-            let disk = if map.is_usable(home_disk) {
+            let destination_disk = if map.is_usable(home_disk) {
                 home_disk
             } else {
                 let next_index = ShardIndex::new((index.get() + 1) % TOTAL_SHARDS).unwrap();
                 map.home_disk_of(&row, next_index).unwrap()
             };
-            if disk != home_disk {
-                row.overrides.push(Override { index, disk });
+            if destination_disk != home_disk {
+                row.overrides.push(PlacementOverride {
+                    index,
+                    disk: destination_disk,
+                });
             }
             let header = ShardHeader {
                 stripe: row.id,
                 index,
                 payload_bytes: shard_bytes as u32,
                 epoch: map.epoch,
-                disk,
+                disk: destination_disk,
                 digest,
             };
-            self.store_shard(&header, &block_crcs, shard, map.node_of(disk).unwrap().0)
-                .await;
+            self.store_shard(
+                &header,
+                &block_crcs,
+                shard,
+                map.node_of(destination_disk).unwrap().0,
+            )
+            .await;
         }
-        let command = self.lease.allocate_command();
-        let command_id = command.id();
+        let command_ticket = self.lease.allocate_command();
+        let command_id = command_ticket.id();
         let size = row.data_bytes;
         let extent = Extent {
             stripe: row.id,
@@ -401,7 +414,7 @@ impl Cluster {
             .await
             .unwrap()
             .unwrap();
-        command.mark_decided();
+        command_ticket.mark_decided();
         stripe_ticket.mark_committed();
     }
 
@@ -410,10 +423,10 @@ impl Cluster {
         header: &ShardHeader,
         block_crcs: &[u64],
         shard: &[u8],
-        node: u32,
+        node_number: u32,
     ) {
         let mut record = self
-            .domain
+            .rdma_domain
             .pool()
             .lease(record_bytes(shard.len()))
             .await
@@ -425,7 +438,7 @@ impl Cluster {
             .freeze()
             .slice(0..payload_offset + shard.len())
             .unwrap();
-        let running_node = self.nodes.get_mut(&node).unwrap();
+        let running_node = self.nodes.get_mut(&node_number).unwrap();
         let destination = running_node.staging_slots[0]
             .subrange(0, source.len() as u32)
             .unwrap();
@@ -448,12 +461,18 @@ impl Cluster {
 
     async fn stripe_rows(&self) -> Vec<StripeRow> {
         let mut rows = Vec::new();
-        for group in self.metadata.index_groups() {
+        for meta_group in self.metadata.index_groups() {
             let query = IndexQuery::Stripes {
                 after: None,
                 limit: 4096,
             };
-            match self.metadata.query(group, query).await.unwrap().response {
+            match self
+                .metadata
+                .query(meta_group, query)
+                .await
+                .unwrap()
+                .response
+            {
                 IndexResponse::Stripes(page) => rows.extend(page),
                 other => panic!("{other:?}"),
             }
@@ -534,7 +553,7 @@ impl Cluster {
             self.stop_node(number).await;
         }
         drop((self.lease, self.metadata));
-        self.server.shutdown().await;
+        self.metadata_server.shutdown().await;
     }
 }
 
@@ -545,15 +564,15 @@ async fn send_heartbeats(
     full_nodes: Arc<Mutex<BTreeSet<u32>>>,
 ) {
     loop {
-        let nodes = live_nodes.lock().unwrap().clone();
-        for node in nodes {
-            let used_bytes = if full_nodes.lock().unwrap().contains(&node) {
+        let node_numbers = live_nodes.lock().unwrap().clone();
+        for node_number in node_numbers {
+            let used_bytes = if full_nodes.lock().unwrap().contains(&node_number) {
                 CAPACITY_BYTES
             } else {
                 0
             };
             let disk_status = DiskStatus {
-                disk: DiskId(node),
+                disk: DiskId(node_number),
                 healthy: true,
                 shards: 0,
                 used_bytes,
@@ -562,13 +581,13 @@ async fn send_heartbeats(
             };
             let (epoch, disk_statuses) = (metadata.map().epoch, vec![disk_status]);
             let heartbeat = Heartbeat {
-                node: NodeId(node),
+                node: NodeId(node_number),
                 epoch,
                 disks: disk_statuses,
                 ..Heartbeat::default()
             };
             // A lost heartbeat is harmless: another follows.
-            let _ = metadata.heartbeat(heartbeat).await;
+            let _ = metadata.send_heartbeat(heartbeat).await;
         }
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
@@ -587,11 +606,11 @@ async fn next_message(connection: &Connection) -> Option<FromNode> {
     }
 }
 
-fn run<F: Future<Output = ()>>(test: impl Fn(Provider) -> F) {
-    run_on(Provider::Shm, test);
+fn run_over_shm<F: Future<Output = ()>>(test: impl Fn(Provider) -> F) {
+    run_with_provider(Provider::Shm, test);
 }
 
-fn run_on<F: Future<Output = ()>>(provider: Provider, test: impl Fn(Provider) -> F) {
+fn run_with_provider<F: Future<Output = ()>>(provider: Provider, test: impl Fn(Provider) -> F) {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .enable_all()

@@ -6,7 +6,7 @@ use crate::damaged::{flip_bytes, flush_memtables, list_files};
 use std::fs::File;
 use std::path::PathBuf;
 use tenfour_node::store::FIRST_RECORD_OFFSET;
-use tenfour_types::record::Stamp;
+use tenfour_types::record::RecordStamp;
 
 struct RecordOnDisk {
     segment_path: PathBuf,
@@ -19,7 +19,7 @@ impl RecordOnDisk {
     fn key(&self) -> ShardKey {
         ShardKey::from(&self.header)
     }
-    fn write(&self, offset: usize, bytes: &[u8]) {
+    fn overwrite(&self, offset: usize, bytes: &[u8]) {
         let file = File::options()
             .write(true)
             .open(&self.segment_path)
@@ -42,21 +42,22 @@ fn read_records(dir: &Path) -> Vec<RecordOnDisk> {
     };
     let mut records = Vec::new();
     for segment_path in paths.filter(is_segment) {
-        let segment = std::fs::read(&segment_path).unwrap();
-        for (block_number, block) in segment.chunks(4096).enumerate() {
-            if let (Ok(_), Ok(header)) =
-                (Stamp::read(block, crc64), ShardHeader::read(block, crc64))
-            {
-                let (file, file_offset, bytes) = (
+        let segment_contents = std::fs::read(&segment_path).unwrap();
+        for (block_number, block) in segment_contents.chunks(4096).enumerate() {
+            if let (Ok(_), Ok(header)) = (
+                RecordStamp::read(block, crc64),
+                ShardHeader::read(block, crc64),
+            ) {
+                let (record_segment_path, file_offset, record_bytes) = (
                     segment_path.clone(),
                     block_number as u64 * 4096,
                     header.record_bytes(),
                 );
                 records.push(RecordOnDisk {
-                    segment_path: file,
+                    segment_path: record_segment_path,
                     file_offset,
                     header,
-                    bytes,
+                    bytes: record_bytes,
                 });
             }
         }
@@ -67,8 +68,8 @@ fn read_records(dir: &Path) -> Vec<RecordOnDisk> {
 
 /// Damages shards on four nodes, in a different way on each node. No stripe loses more than four
 /// shards. Returns the number of damaged shards per node.
-async fn damage_shards(cluster: &Cluster) -> BTreeMap<u32, u64> {
-    let records_on_node = |node: u32| read_records(&cluster.disk_dir(node));
+async fn damage_shards(cluster: &TestCluster) -> BTreeMap<u32, u64> {
+    let records_on_node = |node_number: u32| read_records(&cluster.disk_dir(node_number));
     let mut damaged_count_by_node = BTreeMap::new();
 
     let corrupt_records: Vec<RecordOnDisk> = records_on_node(1).into_iter().step_by(3).collect();
@@ -76,7 +77,7 @@ async fn damage_shards(cluster: &Cluster) -> BTreeMap<u32, u64> {
         let offset = payload_offset_bytes(record.header.payload_bytes as usize) + record_index;
         let byte =
             std::fs::read(&record.segment_path).unwrap()[record.file_offset as usize + offset];
-        record.write(offset, &[byte ^ (1 << (record_index % 8))]);
+        record.overwrite(offset, &[byte ^ (1 << (record_index % 8))]);
     }
     damaged_count_by_node.insert(1, corrupt_records.len() as u64);
 
@@ -85,13 +86,13 @@ async fn damage_shards(cluster: &Cluster) -> BTreeMap<u32, u64> {
     let misdirected_block = std::fs::read(&node_records[0].segment_path).unwrap()
         [node_records[0].file_offset as usize..][..4096]
         .to_vec();
-    node_records[1].write(0, &misdirected_block);
+    node_records[1].overwrite(0, &misdirected_block);
     let large_record = node_records
         .iter()
         .skip(2)
         .find(|record| record.bytes > 8192)
         .unwrap();
-    large_record.write(large_record.bytes - 8192, &[0; 4096]);
+    large_record.overwrite(large_record.bytes - 8192, &[0; 4096]);
     damaged_count_by_node.insert(2, 2);
 
     // Node 3: simulate a torn write, and delete a shard that its stripe row still references.
@@ -100,7 +101,7 @@ async fn damage_shards(cluster: &Cluster) -> BTreeMap<u32, u64> {
         .iter()
         .find(|record| record.bytes > 8192)
         .unwrap();
-    torn_record.write(
+    torn_record.overwrite(
         torn_record.bytes / 8192 * 4096,
         &vec![0; torn_record.bytes - torn_record.bytes / 8192 * 4096],
     );
@@ -131,10 +132,10 @@ async fn damage_shards(cluster: &Cluster) -> BTreeMap<u32, u64> {
 
 #[test]
 fn one_cycle_finds_all_damage_and_rewrites_no_intact_shard() {
-    run(async |provider| {
-        let mut cluster = Cluster::start(provider).await;
-        for (number, bytes) in object_numbers_and_shard_sizes() {
-            cluster.put_object(number, bytes).await;
+    run_over_shm(async |provider| {
+        let mut cluster = TestCluster::start(provider).await;
+        for (number, shard_bytes) in object_numbers_and_shard_sizes() {
+            cluster.put_object(number, shard_bytes).await;
         }
         let damaged_count_by_node = damage_shards(&cluster).await;
         assert!(
@@ -156,7 +157,7 @@ fn one_cycle_finds_all_damage_and_rewrites_no_intact_shard() {
         tasks.values().for_each(|(_, scrub)| scrub.request_cycle(1));
         let started_at = Instant::now();
         let expected_rebuild_count =
-            |node: &u32| damaged_count_by_node.get(node).copied().unwrap_or(0);
+            |node_number: &u32| damaged_count_by_node.get(node_number).copied().unwrap_or(0);
         while !tasks.iter().all(|(node, (repair, scrub))| {
             let progress = scrub.progress();
             // Also wait for `shards_rebuilt`, which is updated shortly after the rebuilt shard is
@@ -171,12 +172,12 @@ fn one_cycle_finds_all_damage_and_rewrites_no_intact_shard() {
         for (node, (repair, scrub)) in &tasks {
             let (progress, expected_count) = (scrub.progress(), expected_rebuild_count(node));
             assert_eq!(
-                progress.damaged + progress.missing,
+                progress.damaged_shards + progress.missing_shards,
                 expected_count,
                 "node {node}: {progress:?}"
             );
             assert_eq!(
-                progress.missing,
+                progress.missing_shards,
                 u64::from(*node == 3),
                 "node {node}: {progress:?}"
             );
@@ -194,10 +195,10 @@ fn one_cycle_finds_all_damage_and_rewrites_no_intact_shard() {
 
 #[test]
 fn cycle_ends_when_writes_outpace_scrub() {
-    run(async |provider| {
-        let mut cluster = Cluster::start(provider).await;
-        for (number, bytes) in object_numbers_and_shard_sizes() {
-            cluster.put_object(number, bytes).await;
+    run_over_shm(async |provider| {
+        let mut cluster = TestCluster::start(provider).await;
+        for (number, shard_bytes) in object_numbers_and_shard_sizes() {
+            cluster.put_object(number, shard_bytes).await;
         }
         let bytes_per_second = cluster.nodes[&1].node.disk_statuses()[0].used_bytes;
         cluster.scrub_config = ScrubConfig {
@@ -220,7 +221,7 @@ fn cycle_ends_when_writes_outpace_scrub() {
             );
         }
         assert!(
-            scrub.progress().intact <= 20,
+            scrub.progress().intact_shards <= 20,
             "the scrub read shards written during the cycle: {:?}",
             scrub.progress()
         );
@@ -231,10 +232,10 @@ fn cycle_ends_when_writes_outpace_scrub() {
 
 #[test]
 fn index_rebuild_does_not_trigger_repair_or_garbage_collection() {
-    run(async |provider| {
-        let mut cluster = Cluster::start(provider).await;
-        for (number, bytes) in object_numbers_and_shard_sizes() {
-            cluster.put_object(number, bytes).await;
+    run_over_shm(async |provider| {
+        let mut cluster = TestCluster::start(provider).await;
+        for (number, shard_bytes) in object_numbers_and_shard_sizes() {
+            cluster.put_object(number, shard_bytes).await;
         }
         cluster.stop_node(5).await;
         let index_dir = cluster.disk_dir(5).join("index");
@@ -272,7 +273,11 @@ fn index_rebuild_does_not_trigger_repair_or_garbage_collection() {
         for (node, (repair, scrub, collector)) in &tasks {
             let progress = scrub.progress();
             assert_eq!(
-                (progress.damaged, progress.unreadable, progress.missing),
+                (
+                    progress.damaged_shards,
+                    progress.unreadable_shards,
+                    progress.missing_shards
+                ),
                 (0, 0, 0),
                 "node {node}"
             );

@@ -6,7 +6,7 @@ use tenfour_metadata_client::api::cluster::RebalanceRate;
 use tenfour_metadata_client::api::index::SlotMove;
 use tenfour_metadata_client::api::{ClusterQuery, ClusterResponse};
 
-impl Cluster {
+impl TestCluster {
     async fn run_cluster_command(&self, command: ClusterCommand) {
         self.metadata
             .cluster_command(command)
@@ -41,12 +41,12 @@ impl Cluster {
 
 #[test]
 fn shards_spread_to_unused_nodes_when_their_assigned_disks_are_full() {
-    run(async |provider| {
-        let mut cluster = Cluster::start(provider).await;
+    run_over_shm(async |provider| {
+        let mut cluster = TestCluster::start(provider).await;
         // The shards of the down nodes go to disks that already hold a shard of the stripe.
         cluster.set_heartbeats([3, 9], false).await;
-        for (number, bytes) in object_numbers_and_shard_sizes() {
-            cluster.put_object(number, bytes).await;
+        for (number, shard_bytes) in object_numbers_and_shard_sizes() {
+            cluster.put_object(number, shard_bytes).await;
         }
         cluster.set_heartbeats([3, 9], true).await;
         cluster.full_nodes.lock().unwrap().extend([3, 9]);
@@ -66,8 +66,8 @@ fn shards_spread_to_unused_nodes_when_their_assigned_disks_are_full() {
         cluster
             .run_cluster_command(ClusterCommand::SetRebalanceRate {
                 rate: RebalanceRate {
-                    slots: Some(0),
-                    bytes_per_second: None,
+                    max_moving_slots: Some(0),
+                    max_bytes_per_second: None,
                 },
             })
             .await;
@@ -80,8 +80,8 @@ fn shards_spread_to_unused_nodes_when_their_assigned_disks_are_full() {
             })
             .await;
         cluster.wait_until_disks_reported_full(2).await;
-        let repairs = [15, 16].map(|node| {
-            cluster.nodes[&node]
+        let repairs = [15, 16].map(|node_number| {
+            cluster.nodes[&node_number]
                 .node
                 .start_repair(cluster.metadata.clone())
         });
@@ -130,8 +130,8 @@ fn shards_spread_to_unused_nodes_when_their_assigned_disks_are_full() {
 /// well. The move must not complete until the first shard has returned to node A.
 #[test]
 fn slot_move_completes_only_after_misplaced_shards_leave_the_new_node() {
-    run(async |provider| {
-        let mut cluster = Cluster::start(provider).await;
+    run_over_shm(async |provider| {
+        let mut cluster = TestCluster::start(provider).await;
         cluster.set_heartbeats([3, 3], false).await;
         cluster.put_object(0, 4032).await;
         cluster.set_heartbeats([3, 3], true).await;
@@ -149,10 +149,10 @@ fn slot_move_completes_only_after_misplaced_shards_leave_the_new_node() {
             .unwrap();
         let source_disk = map.home_disk_of(&row, moved_shard_index).unwrap();
         let slot_move = SlotMove {
-            group: row.group,
+            placement_group: row.group,
             index: moved_shard_index,
             from: source_disk,
-            to: shard_override.disk,
+            destination_disk: shard_override.disk,
         };
         let move_command = ClusterCommand::MoveSlots {
             epoch: map.epoch,
@@ -170,7 +170,7 @@ fn slot_move_completes_only_after_misplaced_shards_leave_the_new_node() {
         let destination_repair = cluster.nodes[&node_number]
             .node
             .start_repair(cluster.metadata.clone());
-        let store = cluster.nodes[&node_number]
+        let disk_store = cluster.nodes[&node_number]
             .node
             .disk(shard_override.disk)
             .unwrap();
@@ -179,7 +179,7 @@ fn slot_move_completes_only_after_misplaced_shards_leave_the_new_node() {
             index: moved_shard_index,
             digest: row.digests[moved_shard_index.get()],
         };
-        while store.verify_async(key).await != Ok(()) {
+        while disk_store.verify_async(key).await != Ok(()) {
             assert!(started_at.elapsed() < REPAIR_TIMEOUT);
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
@@ -203,7 +203,7 @@ fn slot_move_completes_only_after_misplaced_shards_leave_the_new_node() {
             .map(|(_, running_node)| running_node.node.start_repair(cluster.metadata.clone()))
             .collect();
         cluster.wait_until_repaired().await;
-        drop((destination_repair, other_repairs, store));
+        drop((destination_repair, other_repairs, disk_store));
         cluster.shut_down().await;
     });
 }

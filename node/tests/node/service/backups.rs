@@ -6,7 +6,7 @@ use std::io::Read;
 use std::sync::Arc;
 use tenfour_erasure::{block_sums, crc64};
 use tenfour_metadata_client::backup::{
-    Catalogue, GroupSnapshot, Sealer, chunk_shape, chunk_stripe_id, stripe_id_with_shape,
+    Catalogue, ChunkSealer, GroupSnapshot, chunk_shape, chunk_stripe_id, stripe_id_with_shape,
 };
 use tenfour_node::offline_recovery::{IncompleteBackup, NodeAddress, RecoveryDisks};
 use tenfour_types::limits::{DATA_SHARDS, PARITY_SHARDS};
@@ -16,7 +16,7 @@ use tenfour_types::{LeaseId, MetaGroupId, Shape, ShardIndex, StripeId};
 /// Erasure-codes `bytes` as one stripe, and stores all but the first `lost_shard_count` shards on
 /// the node's only disk.
 async fn store_stripe(
-    client: &mut Client,
+    client: &mut TestClient,
     stripe: StripeId,
     mut bytes: Vec<u8>,
     lost_shard_count: usize,
@@ -58,19 +58,19 @@ async fn store_stripe(
             buffer[payload_offset..payload_offset + shard_bytes].copy_from_slice(payload);
             payload_offset + shard_bytes
         };
-        client.write(0, fill_buffer).await;
-        assert_eq!(client.next_stored().await.unwrap(), (0, Ok(())));
+        client.write_to_staging_slot(0, fill_buffer).await;
+        assert_eq!(client.next_store_result().await.unwrap(), (0, Ok(())));
     }
 }
 
 #[test]
 fn backups_only_node_serves_restore_and_rejects_gateways() {
-    run(async |provider| {
-        let mut cluster = NodeFixture::start(provider).await;
+    run_over_each_provider(async |provider| {
+        let mut fixture = NodeFixture::start(provider).await;
         let group_snapshot = GroupSnapshot {
             group: MetaGroupId(0),
-            applied: 3,
-            first_chunk: 1,
+            applied_index: 3,
+            first_chunk_number: 1,
             chunk_count: 1,
             bytes: 9,
         };
@@ -80,8 +80,8 @@ fn backups_only_node_serves_restore_and_rejects_gateways() {
             created_ms: 1,
             snapshots: vec![group_snapshot],
         };
-        let mut client = cluster.connect_client(provider).await;
-        let sealer = Sealer::new(&cluster_key(), CLUSTER);
+        let mut client = fixture.connect_client(provider).await;
+        let sealer = ChunkSealer::new(&cluster_key(), CLUSTER);
         for (chunk_number, content) in [(1, b"the state".to_vec()), (0, catalogue.to_bytes())] {
             let stripe = chunk_stripe_id(7, chunk_number);
             store_stripe(
@@ -92,22 +92,23 @@ fn backups_only_node_serves_restore_and_rejects_gateways() {
             )
             .await;
         }
-        assert_eq!(client.store(1, 4096).await, Ok(()));
+        assert_eq!(client.store_shard(1, 4096).await, Ok(()));
         drop(client);
         for backups_only in [false, true] {
-            cluster.config.backups_only = backups_only;
-            cluster.restart().await;
+            fixture.config.backups_only = backups_only;
+            fixture.restart().await;
             let gateway_hello = Hello {
                 cluster: CLUSTER,
                 node: NODE,
                 will_store: true,
             };
-            let connect_result = Client::connect(cluster.node(), provider, &gateway_hello).await;
+            let connect_result =
+                TestClient::connect(fixture.node(), provider, &gateway_hello).await;
             assert_eq!(
                 matches!(connect_result, Err(ConnectError::Rejected)),
                 backups_only
             );
-            let endpoints = cluster.node().endpoints().to_vec();
+            let endpoints = fixture.node().endpoints().to_vec();
             let unreachable_endpoint = Endpoint::Shm("/nowhere/node.sock".into());
             let addresses = [
                 ("reachable", endpoints),
@@ -137,7 +138,7 @@ fn backups_only_node_serves_restore_and_rejects_gateways() {
                 assert_eq!(snapshot_bytes, b"the state");
                 let used_ids = disks.used_ids();
                 assert_eq!(
-                    (used_ids.lease, used_ids.highest_backup_number),
+                    (used_ids.highest_lease_id, used_ids.highest_backup_number),
                     (LeaseId(5), 7)
                 );
                 assert_eq!(used_ids.disks, [(NODE, DISK_ID)]);
@@ -154,27 +155,28 @@ fn backups_only_node_serves_restore_and_rejects_gateways() {
 
 #[test]
 fn backup_in_8_plus_4_stripes_survives_four_lost_shards_but_not_five() {
-    run(async |provider| {
-        let cluster = NodeFixture::start(provider).await;
-        let mut client = cluster.connect_client(provider).await;
-        let content: Vec<u8> = (0..50_000_u32).map(|number| (number % 251) as u8).collect();
+    run_over_each_provider(async |provider| {
+        let fixture = NodeFixture::start(provider).await;
+        let mut client = fixture.connect_client(provider).await;
+        let snapshot_content: Vec<u8> =
+            (0..50_000_u32).map(|number| (number % 251) as u8).collect();
         let snapshot = GroupSnapshot {
             group: MetaGroupId(0),
-            applied: 3,
-            first_chunk: 1,
+            applied_index: 3,
+            first_chunk_number: 1,
             chunk_count: 1,
             bytes: 50_000,
         };
         for (backup_number, lost_shard_count) in [(7, 4), (8, 5)] {
-            let sealer = Sealer::new(&cluster_key(), CLUSTER);
+            let sealer = ChunkSealer::new(&cluster_key(), CLUSTER);
             let catalogue = Catalogue {
                 cluster: CLUSTER,
                 number: backup_number,
                 created_ms: 1,
                 snapshots: vec![snapshot],
             };
-            for (chunk_number, content, lost_shard_count) in [
-                (1, content.clone(), lost_shard_count),
+            for (chunk_number, snapshot_content, lost_shard_count) in [
+                (1, snapshot_content.clone(), lost_shard_count),
                 (0, catalogue.to_bytes(), 4),
             ] {
                 let stripe = stripe_id_with_shape(
@@ -184,7 +186,7 @@ fn backup_in_8_plus_4_stripes_survives_four_lost_shards_but_not_five() {
                 store_stripe(
                     &mut client,
                     stripe,
-                    sealer.seal(stripe, &content).unwrap(),
+                    sealer.seal(stripe, &snapshot_content).unwrap(),
                     lost_shard_count,
                 )
                 .await;
@@ -192,7 +194,7 @@ fn backup_in_8_plus_4_stripes_survives_four_lost_shards_but_not_five() {
         }
         let address = NodeAddress {
             name: "node".to_owned(),
-            endpoints: cluster.node().endpoints().to_vec(),
+            endpoints: fixture.node().endpoints().to_vec(),
         };
         let (disks, _) = RecoveryDisks::from_nodes(CLUSTER, cluster_key(), &[address])
             .await
@@ -209,7 +211,7 @@ fn backup_in_8_plus_4_stripes_survives_four_lost_shards_but_not_five() {
                 .snapshot_reader(7, &snapshot)
                 .read_to_end(&mut restored_bytes)
                 .unwrap();
-            assert!(restored_bytes == content);
+            assert!(restored_bytes == snapshot_content);
             assert!(
                 disks
                     .snapshot_reader(8, &snapshot)

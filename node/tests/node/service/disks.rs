@@ -25,7 +25,7 @@ fn poisoned_disk_returns_error_and_is_reported() {
         let node = Node::start_with_disks(config, move |_| Ok(disk_for_node.clone()))
             .await
             .unwrap();
-        let mut client = Client::connect(
+        let mut client = TestClient::connect(
             &node,
             Provider::Shm,
             &Hello {
@@ -36,7 +36,7 @@ fn poisoned_disk_returns_error_and_is_reported() {
         )
         .await
         .unwrap();
-        assert_eq!(client.store(1, 4096).await, Ok(()));
+        assert_eq!(client.store_shard(1, 4096).await, Ok(()));
         let mut poisoned_disks = node.watch_poisoned_disks();
         assert!(poisoned_disks.borrow_and_update().is_empty());
         // The disk store zeroes space ahead of its writes. Wait until that has finished, so that
@@ -47,14 +47,14 @@ fn poisoned_disk_returns_error_and_is_reported() {
             ..Faults::default()
         });
         assert_eq!(
-            client.store(2, 4096).await,
+            client.store_shard(2, 4096).await,
             Err(ShardError::DiskOutOfService)
         );
         poisoned_disks.changed().await.unwrap();
         assert_eq!(*poisoned_disks.borrow_and_update(), vec![DISK_ID]);
         assert!(!node.disk_statuses()[0].healthy && node.poison_reason(DISK_ID).is_some());
         assert_eq!(
-            client.store(2, 4096).await,
+            client.store_shard(2, 4096).await,
             Err(ShardError::DiskOutOfService)
         );
         assert_eq!(
@@ -87,23 +87,25 @@ fn full_disk_rejects_writes_and_serves_reads() {
             node: NODE,
             will_store: true,
         };
-        let mut client = Client::connect(&node, Provider::Shm, &hello).await.unwrap();
-        assert_eq!(client.store(0, SHARD_BYTES_MAX).await, Ok(()));
+        let mut client = TestClient::connect(&node, Provider::Shm, &hello)
+            .await
+            .unwrap();
+        assert_eq!(client.store_shard(0, SHARD_BYTES_MAX).await, Ok(()));
         disk.set_faults(Faults {
             capacity_bytes: Some(0),
             ..Faults::default()
         });
         let mut stored_count = 1;
-        while client.store(stored_count, SHARD_BYTES_MAX).await == Ok(()) {
+        while client.store_shard(stored_count, SHARD_BYTES_MAX).await == Ok(()) {
             stored_count += 1;
         }
         assert_eq!(
-            client.store(stored_count, SHARD_BYTES_MAX).await,
+            client.store_shard(stored_count, SHARD_BYTES_MAX).await,
             Err(ShardError::DiskFull)
         );
-        for number in 0..stored_count {
+        for shard_number in 0..stored_count {
             assert_eq!(
-                client.fetch_and_verify(number, SHARD_BYTES_MAX).await,
+                client.fetch_and_verify(shard_number, SHARD_BYTES_MAX).await,
                 Ok(())
             );
         }
@@ -140,25 +142,27 @@ fn slow_disk_does_not_block_other_disks() {
             node: NODE,
             will_store: true,
         };
-        let mut client = Client::connect(&node, Provider::Shm, &hello).await.unwrap();
-        assert_eq!(client.store(1, 4096).await, Ok(()));
+        let mut client = TestClient::connect(&node, Provider::Shm, &hello)
+            .await
+            .unwrap();
+        assert_eq!(client.store_shard(1, 4096).await, Ok(()));
         disks
             .iter()
             .for_each(|(_, disk)| crate::support::wait_until_idle(disk));
-        let delay = Duration::from_millis(300);
+        let io_delay = Duration::from_millis(300);
         disks[1].1.set_faults(Faults {
-            flush_delay: delay,
-            read_delay: delay,
+            flush_delay: io_delay,
+            read_delay: io_delay,
             ..Faults::default()
         });
         client
-            .write(0, |buffer| encode_record(buffer, 2, 4096, DiskId(8)).1)
+            .write_to_staging_slot(0, |buffer| encode_record(buffer, 2, 4096, DiskId(8)).1)
             .await;
         client
-            .write(1, |buffer| encode_record(buffer, 3, 4096, DISK_ID).1)
+            .write_to_staging_slot(1, |buffer| encode_record(buffer, 3, 4096, DISK_ID).1)
             .await;
-        assert_eq!(client.next_stored().await, Some((1, Ok(()))));
-        assert_eq!(client.next_stored().await, Some((0, Ok(()))));
+        assert_eq!(client.next_store_result().await, Some((1, Ok(()))));
+        assert_eq!(client.next_store_result().await, Some((0, Ok(()))));
         node.shutdown().await;
     });
 }
@@ -180,18 +184,20 @@ fn storage_thread_panic_does_not_hang_peer() {
             node: NODE,
             will_store: true,
         };
-        let mut client = Client::connect(&node, Provider::Shm, &hello).await.unwrap();
-        assert_eq!(client.store(1, 4096).await, Ok(()));
+        let mut client = TestClient::connect(&node, Provider::Shm, &hello)
+            .await
+            .unwrap();
+        assert_eq!(client.store_shard(1, 4096).await, Ok(()));
         crate::support::wait_until_idle_for(&disk, Duration::from_millis(300));
         disk.set_faults(Faults {
             panic_on: Some(DiskOp::Write),
             ..Faults::default()
         });
         client
-            .write(0, |buffer| encode_record(buffer, 2, 4096, DISK_ID).1)
+            .write_to_staging_slot(0, |buffer| encode_record(buffer, 2, 4096, DISK_ID).1)
             .await;
         assert_eq!(
-            client.next_stored().await,
+            client.next_store_result().await,
             None,
             "the connection must be closed"
         );
@@ -199,9 +205,11 @@ fn storage_thread_panic_does_not_hang_peer() {
             .wait_for(|poisoned_disks| *poisoned_disks == [DISK_ID])
             .await
             .unwrap();
-        let mut client = Client::connect(&node, Provider::Shm, &hello).await.unwrap();
+        let mut client = TestClient::connect(&node, Provider::Shm, &hello)
+            .await
+            .unwrap();
         assert_eq!(
-            client.store(3, 4096).await,
+            client.store_shard(3, 4096).await,
             Err(ShardError::DiskOutOfService)
         );
         node.shutdown().await;
@@ -248,7 +256,7 @@ fn empty_directory_is_rejected_for_existing_disk() {
 
 #[test]
 fn disks_that_fail_to_open_do_not_block_others() {
-    run(|provider| async move {
+    run_over_each_provider(|provider| async move {
         let dir = tempfile::tempdir().unwrap();
         let mut config = config(&dir, provider);
         let good_disk = config.disks[0].clone();
@@ -324,8 +332,8 @@ fn disks_that_fail_to_open_do_not_block_others() {
             node: NODE,
             will_store: true,
         };
-        let mut client = Client::connect(&node, provider, &hello).await.unwrap();
-        assert_eq!(client.store(1, SHARD_BYTES_MIN).await, Ok(()));
+        let mut client = TestClient::connect(&node, provider, &hello).await.unwrap();
+        assert_eq!(client.store_shard(1, SHARD_BYTES_MIN).await, Ok(()));
         drop(client);
         node.shutdown().await;
         config.disks.remove(0);
@@ -382,12 +390,12 @@ fn slow_opening_disk_does_not_block_others() {
             epoch: Epoch(7),
             ..ClusterMap::default()
         });
-        let (release_tx, release_rx) = mpsc::channel::<()>();
-        let release_rx = Mutex::new(release_rx);
+        let (unblock_open_tx, unblock_open_rx) = mpsc::channel::<()>();
+        let unblock_open_rx = Mutex::new(unblock_open_rx);
         let endpoint = config.fabric[0].endpoint.clone();
         let start_task = tokio::spawn(Node::start_with_disks(config, move |disk_config| {
             if disk_config.id == SLOW_DISK {
-                release_rx.lock().unwrap().recv().unwrap();
+                unblock_open_rx.lock().unwrap().recv().unwrap();
             }
             RealDisk::open(&disk_config.dir)
         }));
@@ -400,7 +408,7 @@ fn slow_opening_disk_does_not_block_others() {
             Instant::now(),
         );
         let mut client = loop {
-            match Client::connect_to(&endpoint, Provider::Shm, &hello).await {
+            match TestClient::connect_to(&endpoint, Provider::Shm, &hello).await {
                 Ok(client) => break client,
                 Err(error) => assert!(started_at.elapsed() < Duration::from_secs(60), "{error}"),
             }
@@ -411,7 +419,7 @@ fn slow_opening_disk_does_not_block_others() {
             Epoch(7),
             "the node must report its map epoch before all disks are open"
         );
-        assert_eq!(client.store(1, 4096).await, Ok(()));
+        assert_eq!(client.store_shard(1, 4096).await, Ok(()));
         assert_eq!(client.fetch_and_verify(1, 4096).await, Ok(()));
         let node = start_task.await.unwrap().unwrap();
         let result = client.store_on_disk(2, 4096, SLOW_DISK).await;
@@ -439,7 +447,7 @@ fn slow_opening_disk_does_not_block_others() {
             ),
             (0, 0)
         );
-        release_tx.send(()).unwrap();
+        unblock_open_tx.send(()).unwrap();
         node.watch_open_disks()
             .wait_for(|open_disks| open_disks.contains_key(&SLOW_DISK))
             .await
@@ -457,7 +465,7 @@ fn slow_opening_disk_does_not_block_others() {
 #[test]
 fn only_the_hung_disk_is_marked_lost() {
     const HUNG_DISK: DiskId = DiskId(20);
-    run(|provider| async move {
+    run_over_each_provider(|provider| async move {
         let dir = tempfile::tempdir().unwrap();
         let mut config = config(&dir, provider);
         config.disks.push(DiskConfig {
@@ -465,11 +473,11 @@ fn only_the_hung_disk_is_marked_lost() {
             ..config.disks[0].clone()
         });
         config.hung_disk_timeout = Duration::from_millis(100);
-        let (release_tx, release_rx) = mpsc::channel::<()>();
-        let release_rx = Mutex::new(release_rx);
+        let (unblock_open_tx, unblock_open_rx) = mpsc::channel::<()>();
+        let unblock_open_rx = Mutex::new(unblock_open_rx);
         let open_disk = move |disk_config: &DiskConfig| {
             if disk_config.id == HUNG_DISK {
-                let _ = release_rx.lock().unwrap().recv();
+                let _ = unblock_open_rx.lock().unwrap().recv();
                 return Err(std::io::ErrorKind::TimedOut.into());
             }
             RealDisk::open(&disk_config.dir)
@@ -489,14 +497,14 @@ fn only_the_hung_disk_is_marked_lost() {
             matches!(&offline_disks[..], [disk] if disk.disk == HUNG_DISK && !disk.is_opening),
             "the hung disk must be reported as offline: {offline_disks:?}"
         );
-        drop(release_tx);
+        drop(unblock_open_tx);
         node.shutdown().await;
     });
 }
 
 #[test]
 fn late_mounted_disk_is_not_lost() {
-    run(|provider| async move {
+    run_over_each_provider(|provider| async move {
         let dir = tempfile::tempdir().unwrap();
         let mut config = config(&dir, provider);
         let [mount_point, stash_dir] = ["late", "elsewhere"].map(|name| dir.path().join(name));
@@ -548,16 +556,19 @@ fn locked_disk_is_served_once_released() {
         Node::start(config.clone()).await.unwrap().shutdown().await;
         // Hold the disk's lock. This simulates a killed node process that cannot exit because
         // another disk hangs.
-        let superblock = std::fs::File::open(locked_dir.join(SUPERBLOCK_FILE_NAME)).unwrap();
-        superblock.lock().unwrap();
+        let superblock_file = std::fs::File::open(locked_dir.join(SUPERBLOCK_FILE_NAME)).unwrap();
+        superblock_file.lock().unwrap();
         let node = Node::start(config).await.unwrap();
-        let reason = loop {
+        let open_failure_reason = loop {
             match node.unopened_disks().pop() {
                 Some((_, reason)) => break reason,
                 None => tokio::time::sleep(Duration::from_millis(50)).await,
             }
         };
-        assert!(reason.contains("another process"), "{reason}");
+        assert!(
+            open_failure_reason.contains("another process"),
+            "{open_failure_reason}"
+        );
         // Sleep long enough for the node to retry opening the disk.
         tokio::time::sleep(Duration::from_secs(12)).await;
         assert_eq!(
@@ -565,7 +576,7 @@ fn locked_disk_is_served_once_released() {
             1,
             "the locked disk must still be reported as unopened"
         );
-        drop(superblock);
+        drop(superblock_file);
         node.watch_open_disks()
             .wait_for(|open_disks| open_disks.contains_key(&LOCKED_DISK))
             .await

@@ -5,7 +5,7 @@ mod disks;
 mod peers;
 mod shards;
 
-use crate::support::{CLUSTER, DISK_ID, NODE, encode_record, header_for, payload};
+use crate::support::{CLUSTER, DISK_ID, NODE, encode_record, test_payload, test_shard_header};
 use bytes::Bytes;
 use std::time::Duration;
 use tenfour_node::{DiskConfig, Node, NodeConfig};
@@ -73,8 +73,8 @@ impl NodeFixture {
         self.node.as_ref().unwrap()
     }
 
-    async fn connect_client(&self, provider: Provider) -> Client {
-        Client::connect(
+    async fn connect_client(&self, provider: Provider) -> TestClient {
+        TestClient::connect(
             self.node(),
             provider,
             &Hello {
@@ -93,15 +93,15 @@ impl NodeFixture {
     }
 }
 
-struct Client {
-    domain: Domain,
+struct TestClient {
+    rdma_domain: Domain,
     connection: Connection,
     staging_slots: Vec<Remote>,
     epoch: Epoch,
     last_request_id: u32,
 }
 
-impl Client {
+impl TestClient {
     async fn connect(node: &Node, provider: Provider, hello: &Hello) -> Result<Self, ConnectError> {
         Self::connect_to(&node.endpoints()[0], provider, hello).await
     }
@@ -128,7 +128,7 @@ impl Client {
             Ok(hello)
         );
         let mut client = Self {
-            domain,
+            rdma_domain: domain,
             connection,
             staging_slots: Vec::new(),
             epoch: Epoch(0),
@@ -164,19 +164,28 @@ impl Client {
             .unwrap();
     }
 
-    /// Writes the bytes produced by `fill` to one of the node's staging slots, without waiting for
-    /// the response. A staging slot is a buffer into which a peer writes shard records. `fill`
+    /// Writes the bytes produced by `fill_buffer` to one of the node's staging slots, without waiting for
+    /// the response. A staging slot is a buffer into which a peer writes shard records. `fill_buffer`
     /// returns the number of bytes to write.
-    async fn write(&self, slot: u16, fill: impl FnOnce(&mut Buffer) -> usize) {
-        let mut buffer = self.domain.pool().lease(RECORD_BYTES_MAX).await.unwrap();
-        let length = fill(&mut buffer);
+    async fn write_to_staging_slot(
+        &self,
+        slot_index: u16,
+        fill_buffer: impl FnOnce(&mut Buffer) -> usize,
+    ) {
+        let mut buffer = self
+            .rdma_domain
+            .pool()
+            .lease(RECORD_BYTES_MAX)
+            .await
+            .unwrap();
+        let length = fill_buffer(&mut buffer);
         let source = buffer.freeze().slice(0..length).unwrap();
-        let destination = self.staging_slots[usize::from(slot)]
+        let destination = self.staging_slots[usize::from(slot_index)]
             .subrange(0, length as u32)
             .unwrap();
         drop(
             self.connection
-                .post_write(source, destination, Some(u32::from(slot)))
+                .post_write(source, destination, Some(u32::from(slot_index)))
                 .await
                 .unwrap(),
         );
@@ -184,10 +193,10 @@ impl Client {
 
     /// Returns the staging slot index and the result from the next `Stored` message. Saves the new
     /// grant (remote write key) that the node issues for that slot.
-    async fn next_stored(&mut self) -> Option<(u16, Result<(), ShardError>)> {
+    async fn next_store_result(&mut self) -> Option<(u16, Result<(), ShardError>)> {
         match self.next_message().await? {
             FromNode::Stored {
-                slot,
+                slot_index: slot,
                 result,
                 next_grant,
             } => {
@@ -203,7 +212,11 @@ impl Client {
         }
     }
 
-    async fn store(&mut self, shard_number: u64, shard_bytes: usize) -> Result<(), ShardError> {
+    async fn store_shard(
+        &mut self,
+        shard_number: u64,
+        shard_bytes: usize,
+    ) -> Result<(), ShardError> {
         self.store_on_disk(shard_number, shard_bytes, DISK_ID).await
     }
 
@@ -213,29 +226,29 @@ impl Client {
         shard_bytes: usize,
         disk_id: DiskId,
     ) -> Result<(), ShardError> {
-        self.write(0, |buffer| {
+        self.write_to_staging_slot(0, |buffer| {
             encode_record(buffer, shard_number, shard_bytes, disk_id).1
         })
         .await;
-        let (slot, result) = self.next_stored().await.unwrap();
-        assert_eq!(slot, 0);
+        let (slot_index, result) = self.next_store_result().await.unwrap();
+        assert_eq!(slot_index, 0);
         result
     }
 
-    async fn fetch(
+    async fn fetch_range(
         &mut self,
         shard: ShardRef,
         offset: u32,
         bytes: u32,
     ) -> Result<(Vec<u8>, ShardChecksums), ShardError> {
         let request_id = self.next_request_id();
-        let buffer = self.domain.pool().lease(bytes as usize).await.unwrap();
+        let buffer = self.rdma_domain.pool().lease(bytes as usize).await.unwrap();
         let grant = self
             .connection
             .grant_write(buffer, 0..bytes as usize, GRANT_TTL)
             .unwrap();
         self.send(&ToNode::Fetch {
-            request: request_id,
+            request_id,
             shard,
             offset,
             bytes,
@@ -244,12 +257,12 @@ impl Client {
         .await;
         match self.next_message().await.unwrap() {
             FromNode::Fetched {
-                request: echoed_request_id,
+                request_id: echoed_request_id,
                 result,
             } => {
                 assert_eq!(echoed_request_id, request_id);
                 let received_buffer = grant.seal().await;
-                result.map(|table| (received_buffer.to_vec(), table))
+                result.map(|checksums| (received_buffer.to_vec(), checksums))
             }
             other => panic!("expected Fetched, found {other:?}"),
         }
@@ -263,7 +276,7 @@ impl Client {
         shard_bytes: usize,
     ) -> Result<(), ShardError> {
         let request_id = self.next_request_id();
-        let buffer = self.domain.pool().lease(shard_bytes).await.unwrap();
+        let buffer = self.rdma_domain.pool().lease(shard_bytes).await.unwrap();
         let grant = self
             .connection
             .grant_write(buffer, 0..shard_bytes, GRANT_TTL)
@@ -271,7 +284,7 @@ impl Client {
         let (epoch, bytes, destination) = (Epoch(epoch), shard_bytes as u32, grant.remote());
         self.send(&ToNode::FetchAtEpoch {
             epoch,
-            request: request_id,
+            request_id,
             shard,
             offset: 0,
             bytes,
@@ -292,7 +305,7 @@ impl Client {
         shard_bytes: usize,
     ) -> Result<(Vec<u8>, ShardChecksums), ShardError> {
         let request_id = self.next_request_id();
-        let buffer = self.domain.pool().lease(shard_bytes).await.unwrap();
+        let buffer = self.rdma_domain.pool().lease(shard_bytes).await.unwrap();
         let grant = self
             .connection
             .grant_write(buffer, 0..shard_bytes, GRANT_TTL)
@@ -300,7 +313,7 @@ impl Client {
         let (epoch, bytes, destination) = (self.epoch, shard_bytes as u32, grant.remote());
         self.send(&ToNode::FetchUnverified {
             epoch,
-            request: request_id,
+            request_id,
             shard,
             offset: 0,
             bytes,
@@ -310,7 +323,7 @@ impl Client {
         match self.next_message().await.unwrap() {
             FromNode::Fetched { result, .. } => {
                 let received_buffer = grant.seal().await;
-                result.map(|table| (received_buffer.to_vec(), table))
+                result.map(|checksums| (received_buffer.to_vec(), checksums))
             }
             other => panic!("expected Fetched, found {other:?}"),
         }
@@ -321,12 +334,12 @@ impl Client {
         shard_number: u64,
         shard_bytes: usize,
     ) -> Result<(), ShardError> {
-        let (data, table) = self
-            .fetch(shard_ref(shard_number, shard_bytes), 0, shard_bytes as u32)
+        let (data, checksums) = self
+            .fetch_range(shard_ref(shard_number, shard_bytes), 0, shard_bytes as u32)
             .await?;
-        assert!(data == payload(shard_number, shard_bytes));
+        assert!(data == test_payload(shard_number, shard_bytes));
         assert_eq!(
-            table.block_sums,
+            checksums.block_sums,
             tenfour_erasure::block_sums(&data).to_vec()
         );
         Ok(())
@@ -340,7 +353,11 @@ fn shard_ref(shard_number: u64, shard_bytes: usize) -> ShardRef {
         disk,
         digest,
         ..
-    } = header_for(shard_number, &payload(shard_number, shard_bytes), DISK_ID);
+    } = test_shard_header(
+        shard_number,
+        &test_payload(shard_number, shard_bytes),
+        DISK_ID,
+    );
     ShardRef {
         stripe,
         index,
@@ -350,7 +367,7 @@ fn shard_ref(shard_number: u64, shard_bytes: usize) -> ShardRef {
 }
 
 /// Runs `test` once over shared memory and once over TCP, each with a timeout.
-fn run<F: Future<Output = ()>>(test: impl Fn(Provider) -> F) {
+fn run_over_each_provider<F: Future<Output = ()>>(test: impl Fn(Provider) -> F) {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .enable_all()

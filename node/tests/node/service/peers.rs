@@ -11,10 +11,14 @@ use tenfour_types::limits::SHARD_BYTES_MIN;
 use tenfour_types::{ClusterId, NodeId};
 
 /// Returns a cluster map with one node, one disk and one placement group. The placement group
-/// assigns shard 0 to `first_slot_disk`, and all other shards to the test disk.
-fn map_at_epoch(epoch: u64, first_slot_disk: DiskId, node_state: NodeState) -> Arc<ClusterMap> {
+/// assigns shard 0 to `first_shard_disk`, and all other shards to the test disk.
+fn map_at_epoch(epoch: u64, first_shard_disk: DiskId, node_state: NodeState) -> Arc<ClusterMap> {
     let make_slot = |index| Slot {
-        disk: if index == 0 { first_slot_disk } else { DISK_ID },
+        disk: if index == 0 {
+            first_shard_disk
+        } else {
+            DISK_ID
+        },
         sources: Vec::new(),
     };
     let node_info = MapNode {
@@ -40,23 +44,23 @@ fn map_at_epoch(epoch: u64, first_slot_disk: DiskId, node_state: NodeState) -> A
 
 #[test]
 fn requests_are_rejected_on_stale_epoch_or_when_node_is_out() {
-    run(async |provider| {
-        let cluster = NodeFixture::start(provider).await;
-        let mut client = cluster.connect_client(provider).await;
-        let node = cluster.node();
+    run_over_each_provider(async |provider| {
+        let fixture = NodeFixture::start(provider).await;
+        let mut client = fixture.connect_client(provider).await;
+        let node = fixture.node();
         let shard_bytes = SHARD_BYTES_MIN;
         // The test records carry epoch 1.
-        node.set_map(&map_at_epoch(1, DISK_ID, NodeState::Up));
-        assert_eq!(client.store(1, shard_bytes).await, Ok(()));
-        node.set_map(&map_at_epoch(2, DISK_ID, NodeState::Up));
+        node.set_cluster_map(&map_at_epoch(1, DISK_ID, NodeState::Up));
+        assert_eq!(client.store_shard(1, shard_bytes).await, Ok(()));
+        node.set_cluster_map(&map_at_epoch(2, DISK_ID, NodeState::Up));
         assert_eq!(
-            client.store(2, shard_bytes).await,
+            client.store_shard(2, shard_bytes).await,
             Ok(()),
             "an old epoch should be accepted while no placement group slot has moved"
         );
-        node.set_map(&map_at_epoch(3, DiskId(99), NodeState::Up));
+        node.set_cluster_map(&map_at_epoch(3, DiskId(99), NodeState::Up));
         assert_eq!(
-            client.store(3, shard_bytes).await,
+            client.store_shard(3, shard_bytes).await,
             Err(ShardError::StaleEpoch)
         );
         assert_eq!(
@@ -94,7 +98,7 @@ fn requests_are_rejected_on_stale_epoch_or_when_node_is_out() {
                 .await,
             Err(ShardError::UnknownDisk)
         );
-        node.set_map(&map_at_epoch(4, DiskId(99), NodeState::Out));
+        node.set_cluster_map(&map_at_epoch(4, DiskId(99), NodeState::Out));
         assert_eq!(
             client
                 .fetch_at_epoch(4, shard_ref(2, shard_bytes), shard_bytes)
@@ -110,13 +114,13 @@ fn requests_are_rejected_on_stale_epoch_or_when_node_is_out() {
 
 #[test]
 fn protocol_violation_closes_only_that_connection() {
-    run(async |provider| {
-        let cluster = NodeFixture::start(provider).await;
-        let mut good_client = cluster.connect_client(provider).await;
-        for case in 0..4 {
-            let mut bad_client = cluster.connect_client(provider).await;
+    run_over_each_provider(async |provider| {
+        let fixture = NodeFixture::start(provider).await;
+        let mut good_client = fixture.connect_client(provider).await;
+        for violation_index in 0..4 {
+            let mut bad_client = fixture.connect_client(provider).await;
             let empty_buffer = bad_client
-                .domain
+                .rdma_domain
                 .pool()
                 .lease(64)
                 .await
@@ -124,7 +128,7 @@ fn protocol_violation_closes_only_that_connection() {
                 .freeze()
                 .slice(0..0)
                 .unwrap();
-            match case {
+            match violation_index {
                 0 => drop(
                     bad_client
                         .connection
@@ -156,12 +160,19 @@ fn protocol_violation_closes_only_that_connection() {
                 _ => {
                     let shards = vec![shard_ref(1, 64); 257];
                     bad_client
-                        .send(&ToNode::Verify { request: 1, shards })
+                        .send(&ToNode::Verify {
+                            request_id: 1,
+                            shards,
+                        })
                         .await;
                 }
             }
-            assert_eq!(bad_client.next_message().await, None, "case {case}");
-            assert_eq!(good_client.store(case, 4096).await, Ok(()));
+            assert_eq!(
+                bad_client.next_message().await,
+                None,
+                "case {violation_index}"
+            );
+            assert_eq!(good_client.store_shard(violation_index, 4096).await, Ok(()));
             bad_client.staging_slots.clear();
         }
     });
@@ -169,16 +180,16 @@ fn protocol_violation_closes_only_that_connection() {
 
 #[test]
 fn peers_of_another_cluster_or_for_another_node_are_rejected() {
-    run(async |provider| {
-        let cluster = NodeFixture::start(provider).await;
+    run_over_each_provider(async |provider| {
+        let fixture = NodeFixture::start(provider).await;
         let foreign_hellos =
-            [(ClusterId([1; 16]), NODE), (CLUSTER, NodeId(99))].map(|(cluster, node)| Hello {
-                cluster,
+            [(ClusterId([1; 16]), NODE), (CLUSTER, NodeId(99))].map(|(fixture, node)| Hello {
+                cluster: fixture,
                 node,
                 will_store: true,
             });
         for hello in foreign_hellos {
-            let error = Client::connect(cluster.node(), provider, &hello)
+            let error = TestClient::connect(fixture.node(), provider, &hello)
                 .await
                 .err();
             assert!(matches!(error, Some(ConnectError::Rejected)), "{error:?}");
@@ -195,7 +206,7 @@ fn peers_of_another_cluster_or_for_another_node_are_rejected() {
             timeout: GRANT_TTL,
         };
         let error = domain
-            .connect(&cluster.node().endpoints()[0], options)
+            .connect(&fixture.node().endpoints()[0], options)
             .await
             .err();
         assert!(matches!(error, Some(ConnectError::Rejected)), "{error:?}");
@@ -204,8 +215,8 @@ fn peers_of_another_cluster_or_for_another_node_are_rejected() {
 
 #[test]
 fn disconnected_clients_leak_no_staging_slots() {
-    run(async |provider| {
-        let cluster = NodeFixture::start(provider).await;
+    run_over_each_provider(async |provider| {
+        let fixture = NodeFixture::start(provider).await;
         // Each client takes 16 staging slots (buffers for incoming shards), and only 30 MiB of
         // staging memory is available. If a disconnected client's slots leaked, the next client
         // would get fewer than 16.
@@ -216,33 +227,34 @@ fn disconnected_clients_leak_no_staging_slots() {
                     node: NODE,
                     will_store: true,
                 };
-                match Client::connect(cluster.node(), provider, &hello).await {
+                match TestClient::connect(fixture.node(), provider, &hello).await {
                     Ok(client) if client.staging_slots.len() == 16 => break client,
                     // The node has not released the previous client's slots yet.
                     _ => tokio::time::sleep(Duration::from_millis(20)).await,
                 }
             };
-            for slot in 0..round as u16 {
+            for slot_index in 0..round as u16 {
                 client
-                    .write(slot, |buffer| {
-                        encode_record(buffer, 100 * round + u64::from(slot), 40_000, DISK_ID).1
+                    .write_to_staging_slot(slot_index, |buffer| {
+                        encode_record(buffer, 100 * round + u64::from(slot_index), 40_000, DISK_ID)
+                            .1
                     })
                     .await;
             }
             drop(client);
         }
-        let mut client = cluster.connect_client(provider).await;
-        assert_eq!(client.store(1, 4096).await, Ok(()));
+        let mut client = fixture.connect_client(provider).await;
+        assert_eq!(client.store_shard(1, 4096).await, Ok(()));
     });
 }
 
 #[test]
 fn twenty_gateways_connect_and_first_three_get_16_staging_slots_each() {
-    run(async |provider| {
-        let cluster = NodeFixture::start_with_staging_bytes(provider, 96 << 20).await;
+    run_over_each_provider(async |provider| {
+        let fixture = NodeFixture::start_with_staging_bytes(provider, 96 << 20).await;
         let mut clients = Vec::new();
         for _ in 0..20 {
-            clients.push(cluster.connect_client(provider).await);
+            clients.push(fixture.connect_client(provider).await);
         }
         let slot_counts: Vec<usize> = clients
             .iter()
@@ -252,15 +264,15 @@ fn twenty_gateways_connect_and_first_three_get_16_staging_slots_each() {
             slot_counts.starts_with(&[16, 16, 16]) && slot_counts.iter().all(|slots| *slots > 0),
             "{slot_counts:?}"
         );
-        for (number, client) in (0..).zip(&mut clients) {
-            assert_eq!(client.store(number, 4096).await, Ok(()));
+        for (shard_number, client) in (0..).zip(&mut clients) {
+            assert_eq!(client.store_shard(shard_number, 4096).await, Ok(()));
         }
     });
 }
 
 #[test]
 fn too_many_slots_per_peer_is_a_config_error() {
-    run(|provider| async move {
+    run_over_each_provider(|provider| async move {
         let dir = tempfile::tempdir().unwrap();
         let mut config = config(&dir, provider);
         config.slots_per_peer = u16::MAX;

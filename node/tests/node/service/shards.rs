@@ -4,10 +4,10 @@ use super::*;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
-use tenfour_node::store::{FIRST_RECORD_OFFSET, ShardKey, file_name};
+use tenfour_node::store::{FIRST_RECORD_OFFSET, ShardKey, segment_file_name};
 use tenfour_placement::ClusterMap;
 use tenfour_types::limits::{CRC_BLOCK_BYTES, SHARD_BYTES_MIN, TOTAL_SHARDS};
-use tenfour_types::record::{TABLE_OFFSET, payload_offset_bytes, record_bytes};
+use tenfour_types::record::{BLOCK_TABLE_OFFSET, payload_offset_bytes, record_bytes};
 use tenfour_types::{
     Digest, LeaseId, MetaGroupId, PlacementGroupId, ShardIndex, StripeId, StripeRow,
 };
@@ -31,29 +31,34 @@ fn lost_stripe_row() -> StripeRow {
 
 #[test]
 fn shard_round_trips_and_survives_restart() {
-    run(async |provider| {
-        let mut cluster = NodeFixture::start(provider).await;
-        cluster.node().set_map(&Arc::new(ClusterMap {
+    run_over_each_provider(async |provider| {
+        let mut fixture = NodeFixture::start(provider).await;
+        fixture.node().set_cluster_map(&Arc::new(ClusterMap {
             epoch: Epoch(6),
             ..ClusterMap::default()
         }));
-        let mut client = cluster.connect_client(provider).await;
+        let mut client = fixture.connect_client(provider).await;
         assert_eq!((client.staging_slots.len(), client.epoch), (16, Epoch(6)));
         let shard_sizes = [SHARD_BYTES_MIN, 64, 100_032, SHARD_BYTES_MAX];
-        for (number, bytes) in shard_sizes.into_iter().enumerate() {
-            assert_eq!(client.store(number as u64, bytes).await, Ok(()));
+        for (shard_number, shard_bytes) in shard_sizes.into_iter().enumerate() {
+            assert_eq!(
+                client.store_shard(shard_number as u64, shard_bytes).await,
+                Ok(())
+            );
         }
         for is_restarted in [false, true] {
-            for (number, bytes) in shard_sizes.into_iter().enumerate() {
+            for (shard_number, shard_bytes) in shard_sizes.into_iter().enumerate() {
                 assert_eq!(
-                    client.fetch_and_verify(number as u64, bytes).await,
+                    client
+                        .fetch_and_verify(shard_number as u64, shard_bytes)
+                        .await,
                     Ok(()),
                     "after restart: {is_restarted}"
                 );
             }
             let block_bytes = CRC_BLOCK_BYTES as u32;
             let (data, _) = client
-                .fetch(
+                .fetch_range(
                     shard_ref(3, SHARD_BYTES_MAX),
                     7 * block_bytes,
                     3 * block_bytes,
@@ -61,42 +66,42 @@ fn shard_round_trips_and_survives_restart() {
                 .await
                 .unwrap();
             assert!(
-                data == payload(3, SHARD_BYTES_MAX)
+                data == test_payload(3, SHARD_BYTES_MAX)
                     [7 * block_bytes as usize..10 * block_bytes as usize]
             );
             if !is_restarted {
-                cluster.restart().await;
-                client = cluster.connect_client(provider).await;
+                fixture.restart().await;
+                client = fixture.connect_client(provider).await;
             }
         }
-        cluster.node.take().unwrap().shutdown().await;
+        fixture.node.take().unwrap().shutdown().await;
     });
 }
 
 #[test]
 fn concurrent_shard_writes_share_flushes() {
-    run(async |provider| {
-        let cluster = NodeFixture::start(provider).await;
-        let mut client = cluster.connect_client(provider).await;
+    run_over_each_provider(async |provider| {
+        let fixture = NodeFixture::start(provider).await;
+        let mut client = fixture.connect_client(provider).await;
         for round in 0..4 {
-            for slot in 0..16_u16 {
-                let number = round * 100 + u64::from(slot);
+            for slot_index in 0..16_u16 {
+                let shard_number = round * 100 + u64::from(slot_index);
                 client
-                    .write(slot, |buffer| {
-                        encode_record(buffer, number, SHARD_BYTES_MIN, DISK_ID).1
+                    .write_to_staging_slot(slot_index, |buffer| {
+                        encode_record(buffer, shard_number, SHARD_BYTES_MIN, DISK_ID).1
                     })
                     .await;
             }
             let mut acknowledged_slots = Vec::new();
             for _ in 0..16 {
-                let (slot, result) = client.next_stored().await.unwrap();
+                let (slot_index, result) = client.next_store_result().await.unwrap();
                 assert_eq!(result, Ok(()));
-                acknowledged_slots.push(slot);
+                acknowledged_slots.push(slot_index);
             }
             acknowledged_slots.sort_unstable();
             assert_eq!(acknowledged_slots, (0..16).collect::<Vec<_>>());
         }
-        let [status] = &cluster.node().disk_statuses()[..] else {
+        let [status] = &fixture.node().disk_statuses()[..] else {
             panic!("expected exactly one disk")
         };
         assert_eq!((status.shards, status.healthy), (64, true));
@@ -110,17 +115,20 @@ fn concurrent_shard_writes_share_flushes() {
 
 #[test]
 fn concurrent_fetches_all_complete() {
-    run(async |provider| {
-        let cluster = NodeFixture::start(provider).await;
-        let mut client = cluster.connect_client(provider).await;
-        for number in 0..4 {
-            assert_eq!(client.store(number, SHARD_BYTES_MAX).await, Ok(()));
+    run_over_each_provider(async |provider| {
+        let fixture = NodeFixture::start(provider).await;
+        let mut client = fixture.connect_client(provider).await;
+        for shard_number in 0..4 {
+            assert_eq!(
+                client.store_shard(shard_number, SHARD_BYTES_MAX).await,
+                Ok(())
+            );
         }
         // Send more fetches than the node can buffer at once.
         let shard_bytes = SHARD_BYTES_MAX;
         let mut grants = Vec::new();
         for request_id in 0..40_u32 {
-            let buffer = client.domain.pool().lease(shard_bytes).await.unwrap();
+            let buffer = client.rdma_domain.pool().lease(shard_bytes).await.unwrap();
             let grant = client
                 .connection
                 .grant_write(buffer, 0..shard_bytes, GRANT_TTL)
@@ -128,7 +136,7 @@ fn concurrent_fetches_all_complete() {
             let shard = shard_ref(u64::from(request_id % 4), shard_bytes);
             client
                 .send(&ToNode::Fetch {
-                    request: request_id,
+                    request_id,
                     shard,
                     offset: 0,
                     bytes: shard_bytes as u32,
@@ -138,21 +146,23 @@ fn concurrent_fetches_all_complete() {
             grants.push(Some(grant));
         }
         for _ in 0..40 {
-            let Some(FromNode::Fetched { request, result }) = client.next_message().await else {
+            let Some(FromNode::Fetched { request_id, result }) = client.next_message().await else {
                 panic!("expected Fetched")
             };
             assert!(result.is_ok());
-            let received_buffer = grants[request as usize].take().unwrap().seal().await;
-            assert!(received_buffer[..] == payload(u64::from(request % 4), shard_bytes)[..]);
+            let received_buffer = grants[request_id as usize].take().unwrap().seal().await;
+            assert!(
+                received_buffer[..] == test_payload(u64::from(request_id % 4), shard_bytes)[..]
+            );
         }
     });
 }
 
 #[test]
 fn invalid_request_returns_error_and_staging_slot_stays_usable() {
-    run(async |provider| {
-        let cluster = NodeFixture::start(provider).await;
-        let mut client = cluster.connect_client(provider).await;
+    run_over_each_provider(async |provider| {
+        let fixture = NodeFixture::start(provider).await;
+        let mut client = fixture.connect_client(provider).await;
         assert_eq!(
             client.store_on_disk(1, 4096, DiskId(99)).await,
             Err(ShardError::UnknownDisk)
@@ -164,38 +174,46 @@ fn invalid_request_returns_error_and_staging_slot_stays_usable() {
                 length
             }
         };
-        for (offset, expected) in [
+        for (offset, expected_error) in [
             (70, ShardError::Malformed),
             (130, ShardError::ChecksumMismatch),
             (2000, ShardError::ChecksumMismatch),
         ] {
-            client.write(0, record_with_flipped_bit(offset)).await;
-            assert_eq!(client.next_stored().await, Some((0, Err(expected))));
+            client
+                .write_to_staging_slot(0, record_with_flipped_bit(offset))
+                .await;
+            assert_eq!(
+                client.next_store_result().await,
+                Some((0, Err(expected_error)))
+            );
         }
         for length in [0, 1, 127, 500] {
             client
-                .write(0, |buffer| {
+                .write_to_staging_slot(0, |buffer| {
                     encode_record(buffer, 1, 4096, DISK_ID);
                     length
                 })
                 .await;
             assert_eq!(
-                client.next_stored().await,
+                client.next_store_result().await,
                 Some((0, Err(ShardError::Malformed)))
             );
         }
         assert_eq!(
-            client.fetch(shard_ref(1, 4096), 0, 4096).await.unwrap_err(),
+            client
+                .fetch_range(shard_ref(1, 4096), 0, 4096)
+                .await
+                .unwrap_err(),
             ShardError::NotFound
         );
-        assert_eq!(client.store(1, 4096).await, Ok(()));
+        assert_eq!(client.store_shard(1, 4096).await, Ok(()));
         // Send a zero-length write. The staging slot still holds the previous record, which must
         // not be accepted as a new one.
         client
             .connection
             .write(
                 client
-                    .domain
+                    .rdma_domain
                     .pool()
                     .lease(4096)
                     .await
@@ -209,7 +227,7 @@ fn invalid_request_returns_error_and_staging_slot_stays_usable() {
             .await
             .unwrap();
         assert_eq!(
-            client.next_stored().await,
+            client.next_store_result().await,
             Some((0, Err(ShardError::Malformed)))
         );
         let unknown_disk_shard = ShardRef {
@@ -217,12 +235,15 @@ fn invalid_request_returns_error_and_staging_slot_stays_usable() {
             ..shard_ref(1, 4096)
         };
         assert_eq!(
-            client.fetch(unknown_disk_shard, 0, 4096).await.unwrap_err(),
+            client
+                .fetch_range(unknown_disk_shard, 0, 4096)
+                .await
+                .unwrap_err(),
             ShardError::UnknownDisk
         );
         assert_eq!(
             client
-                .fetch(shard_ref(1, 4096), 64, 4032)
+                .fetch_range(shard_ref(1, 4096), 64, 4032)
                 .await
                 .unwrap_err(),
             ShardError::Malformed
@@ -232,13 +253,16 @@ fn invalid_request_returns_error_and_staging_slot_stays_usable() {
             ..shard_ref(1, 4096)
         };
         assert_eq!(
-            client.fetch(wrong_digest_shard, 0, 4096).await.unwrap_err(),
+            client
+                .fetch_range(wrong_digest_shard, 0, 4096)
+                .await
+                .unwrap_err(),
             ShardError::NotFound
         );
         let request = client.next_request_id();
         client
             .send(&ToNode::Verify {
-                request,
+                request_id: request,
                 shards: vec![shard_ref(1, 4096), shard_ref(2, 4096), unknown_disk_shard],
             })
             .await;
@@ -249,38 +273,41 @@ fn invalid_request_returns_error_and_staging_slot_stays_usable() {
         ];
         assert_eq!(
             client.next_message().await,
-            Some(FromNode::Verified { request, results })
+            Some(FromNode::Verified {
+                request_id: request,
+                results
+            })
         );
         client
             .send(&ToNode::Verify {
-                request,
+                request_id: request,
                 shards: Vec::new(),
             })
             .await;
         assert_eq!(
             client.next_message().await,
             Some(FromNode::Verified {
-                request,
+                request_id: request,
                 results: Vec::new()
             })
         );
         // Repair is not running on this node, so the node rejects requests to reconstruct a shard.
         let (row, index) = (Box::new(lost_stripe_row()), ShardIndex::new(2).unwrap());
-        let buffer = client.domain.pool().lease(4096).await.unwrap();
+        let buffer = client.rdma_domain.pool().lease(4096).await.unwrap();
         let grant = client
             .connection
             .grant_write(buffer, 0..SHARD_BYTES_MIN, GRANT_TTL)
             .unwrap();
         let error_response = |error| {
             Some(FromNode::Fetched {
-                request,
+                request_id: request,
                 result: Err(error),
             })
         };
         let destination = grant.remote();
         client
             .send(&ToNode::Reconstruct {
-                request,
+                request_id: request,
                 row: row.clone(),
                 index,
                 destination,
@@ -293,7 +320,7 @@ fn invalid_request_returns_error_and_staging_slot_stays_usable() {
         let destination = destination.subrange(0, 64).unwrap();
         client
             .send(&ToNode::Reconstruct {
-                request,
+                request_id: request,
                 row,
                 index,
                 destination,
@@ -303,12 +330,16 @@ fn invalid_request_returns_error_and_staging_slot_stays_usable() {
             client.next_message().await,
             error_response(ShardError::Malformed)
         );
-        client.send(&ToNode::Status { request }).await;
+        client
+            .send(&ToNode::Status {
+                request_id: request,
+            })
+            .await;
         assert_eq!(
             client.next_message().await,
             Some(FromNode::Status {
-                request,
-                disks: cluster.node().disk_statuses()
+                request_id: request,
+                disks: fixture.node().disk_statuses()
             })
         );
     });
@@ -316,24 +347,24 @@ fn invalid_request_returns_error_and_staging_slot_stays_usable() {
 
 #[test]
 fn unverified_fetch_skips_checks_until_copy_is_marked_damaged() {
-    run(async |provider| {
-        let (shard_bytes, cluster) = (40_000, NodeFixture::start(provider).await);
-        let disk_store = cluster.node().disk(DISK_ID).unwrap();
-        let mut client = cluster.connect_client(provider).await;
-        for number in [1, 2] {
-            assert_eq!(client.store(number, shard_bytes).await, Ok(()));
+    run_over_each_provider(async |provider| {
+        let (shard_bytes, fixture) = (40_000, NodeFixture::start(provider).await);
+        let disk_store = fixture.node().disk(DISK_ID).unwrap();
+        let mut client = fixture.connect_client(provider).await;
+        for shard_number in [1, 2] {
+            assert_eq!(client.store_shard(shard_number, shard_bytes).await, Ok(()));
         }
-        let expected = (
-            payload(1, shard_bytes),
-            tenfour_erasure::block_sums(&payload(1, shard_bytes)).to_vec(),
+        let expected_payload_and_checksums = (
+            test_payload(1, shard_bytes),
+            tenfour_erasure::block_sums(&test_payload(1, shard_bytes)).to_vec(),
         );
-        let (data, table) = client
+        let (data, checksums) = client
             .fetch_unverified(shard_ref(1, shard_bytes), shard_bytes)
             .await
             .unwrap();
-        assert!((data, table.block_sums) == expected);
+        assert!((data, checksums.block_sums) == expected_payload_and_checksums);
 
-        let segment_path = cluster.config.disks[0].dir.join(file_name(0));
+        let segment_path = fixture.config.disks[0].dir.join(segment_file_name(0));
         let file = File::options()
             .read(true)
             .write(true)
@@ -345,18 +376,29 @@ fn unverified_fetch_skips_checks_until_copy_is_marked_damaged() {
             file.write_all_at(&[byte[0] ^ 8], offset).unwrap();
         };
         flip_bit(payload_offset_bytes(shard_bytes) + 20_000);
-        let (data, table) = client
+        let (data, checksums) = client
             .fetch_unverified(shard_ref(1, shard_bytes), shard_bytes)
             .await
             .unwrap();
-        assert!(data != expected.0 && table.block_sums == expected.1);
+        assert!(
+            data != expected_payload_and_checksums.0
+                && checksums.block_sums == expected_payload_and_checksums.1
+        );
         assert_eq!(disk_store.damaged_keys(), []);
         let (request, shards) = (client.next_request_id(), vec![shard_ref(1, shard_bytes)]);
-        client.send(&ToNode::Verify { request, shards }).await;
+        client
+            .send(&ToNode::Verify {
+                request_id: request,
+                shards,
+            })
+            .await;
         let results = vec![Err(ShardError::Damaged)];
         assert_eq!(
             client.next_message().await,
-            Some(FromNode::Verified { request, results })
+            Some(FromNode::Verified {
+                request_id: request,
+                results
+            })
         );
         assert_eq!(
             disk_store.damaged_keys(),
@@ -370,19 +412,19 @@ fn unverified_fetch_skips_checks_until_copy_is_marked_damaged() {
             ShardError::Damaged
         );
         // Store the shard again, as repair would.
-        assert_eq!(client.store(1, shard_bytes).await, Ok(()));
+        assert_eq!(client.store_shard(1, shard_bytes).await, Ok(()));
         assert!(
             client
                 .fetch_unverified(shard_ref(1, shard_bytes), shard_bytes)
                 .await
                 .unwrap()
                 .0
-                == expected.0
+                == expected_payload_and_checksums.0
         );
         assert_eq!(disk_store.damaged_keys(), []);
 
         // Even for an unverified fetch, the node checks the header and the block checksum table.
-        flip_bit(record_bytes(shard_bytes) + TABLE_OFFSET + 3);
+        flip_bit(record_bytes(shard_bytes) + BLOCK_TABLE_OFFSET + 3);
         assert_eq!(
             client
                 .fetch_unverified(shard_ref(2, shard_bytes), shard_bytes)

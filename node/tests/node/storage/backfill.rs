@@ -3,14 +3,14 @@
 //! missing.
 
 use super::{SEGMENT_BYTES, SMALL_BYTES};
-use crate::damaged::{retry_until_rebuilt, retry_while_busy};
+use crate::damaged::{retry_until_rebuilt, retry_while_overloaded};
 use crate::support::{
-    Fixture, TestStore, create, delete, fetch, key, open, open_with_backfill, settings,
-    start_shard_write, store, verify, wait,
+    DiskFixture, TestStore, create_disk_store, delete, fetch_and_check, key, open,
+    open_with_backfill, start_shard_write, store, test_disk_settings, verify_on_disk, wait,
 };
 use std::time::Duration;
 use tenfour_node::disk::{Disk as _, Faults};
-use tenfour_node::store::{DiskSettings, file_name};
+use tenfour_node::store::{DiskSettings, segment_file_name};
 use tenfour_types::Level;
 use tenfour_types::shard_service::ShardError;
 
@@ -23,8 +23,8 @@ fn slow_read_faults() -> Faults {
     }
 }
 
-fn store_shards(disk_store: &TestStore, numbers: impl Iterator<Item = u64>) {
-    let result_receivers: Vec<_> = numbers
+fn store_shards(disk_store: &TestStore, shard_numbers: impl Iterator<Item = u64>) {
+    let result_receivers: Vec<_> = shard_numbers
         .map(|number| start_shard_write(disk_store, number, SMALL_BYTES))
         .collect();
     assert!(
@@ -36,38 +36,44 @@ fn store_shards(disk_store: &TestStore, numbers: impl Iterator<Item = u64>) {
 
 fn delete_shards(
     disk_store: &TestStore,
-    numbers: impl Iterator<Item = u64>,
+    shard_numbers: impl Iterator<Item = u64>,
 ) -> Result<(), ShardError> {
     delete(
         disk_store,
-        numbers.map(|number| key(number, SMALL_BYTES)).collect(),
+        shard_numbers
+            .map(|number| key(number, SMALL_BYTES))
+            .collect(),
     )
 }
 
 /// Waits for the rebuild, then checks which shards are present and which are absent.
-fn assert_contents(
+fn assert_shards_after_rebuild(
     disk_store: &TestStore,
     is_present: impl Fn(u64) -> bool,
-    numbers: std::ops::Range<u64>,
+    shard_numbers: std::ops::Range<u64>,
 ) {
-    let present_numbers = numbers.clone().filter(|number| is_present(*number));
+    let present_numbers = shard_numbers.clone().filter(|number| is_present(*number));
     let mut expected_keys: Vec<_> = present_numbers
         .map(|number| key(number, SMALL_BYTES))
         .collect();
     expected_keys.sort_unstable();
-    for number in numbers {
+    for number in shard_numbers {
         let expected_result = if is_present(number) {
             Ok(())
         } else {
             Err(ShardError::NotFound)
         };
         assert_eq!(
-            retry_until_rebuilt(disk_store, || fetch(disk_store, number, SMALL_BYTES)),
+            retry_until_rebuilt(disk_store, || fetch_and_check(
+                disk_store,
+                number,
+                SMALL_BYTES
+            )),
             expected_result,
             "{number}"
         );
     }
-    let listed_copies = retry_until_rebuilt(disk_store, || disk_store.copies(None, 10_000))
+    let listed_copies = retry_until_rebuilt(disk_store, || disk_store.list_copies(None, 10_000))
         .unwrap()
         .copies;
     assert_eq!(
@@ -83,8 +89,8 @@ fn assert_contents(
 
 #[test]
 fn disk_accepts_writes_and_never_reports_not_found_during_index_rebuild() {
-    let (mut fixture, disk_settings) = (Fixture::new(), settings(SEGMENT_BYTES, 100));
-    let disk_store = create(fixture.disk.clone(), disk_settings).unwrap();
+    let (mut fixture, disk_settings) = (DiskFixture::new(), test_disk_settings(SEGMENT_BYTES, 100));
+    let disk_store = create_disk_store(fixture.disk.clone(), disk_settings).unwrap();
     store_shards(&disk_store, 0..1000);
     assert_eq!(delete_shards(&disk_store, (0..1000).step_by(3)), Ok(()));
     drop(disk_store);
@@ -96,29 +102,29 @@ fn disk_accepts_writes_and_never_reports_not_found_during_index_rebuild() {
     // The most recently written shards are indexed last.
     assert_eq!(
         (
-            fetch(&disk_store, 998, SMALL_BYTES),
-            verify(&disk_store, 998, SMALL_BYTES)
+            fetch_and_check(&disk_store, 998, SMALL_BYTES),
+            verify_on_disk(&disk_store, 998, SMALL_BYTES)
         ),
         (overloaded_result, overloaded_result)
     );
     assert_eq!(
         (
-            fetch(&disk_store, 999, SMALL_BYTES),
-            fetch(&disk_store, 5000, SMALL_BYTES)
+            fetch_and_check(&disk_store, 999, SMALL_BYTES),
+            fetch_and_check(&disk_store, 5000, SMALL_BYTES)
         ),
         (overloaded_result, overloaded_result)
     );
     assert_eq!(
         (
             store(&disk_store, 1000, SMALL_BYTES),
-            fetch(&disk_store, 1000, SMALL_BYTES)
+            fetch_and_check(&disk_store, 1000, SMALL_BYTES)
         ),
         (Ok(()), Ok(()))
     );
     assert_eq!(
         (
             store(&disk_store, 997, SMALL_BYTES),
-            fetch(&disk_store, 997, SMALL_BYTES)
+            fetch_and_check(&disk_store, 997, SMALL_BYTES)
         ),
         (Ok(()), Ok(()))
     );
@@ -128,7 +134,7 @@ fn disk_accepts_writes_and_never_reports_not_found_during_index_rebuild() {
         "a delete should be rejected during the rebuild, since an unindexed record of the shard could bring it back"
     );
     assert!(
-        disk_store.copies(None, 10).is_err()
+        disk_store.list_copies(None, 10).is_err()
             && disk_store
                 .find_missing(vec![key(998, SMALL_BYTES)])
                 .is_err()
@@ -139,11 +145,11 @@ fn disk_accepts_writes_and_never_reports_not_found_during_index_rebuild() {
     );
     fixture.disk.set_faults(Faults::default());
     let is_present = |number: u64| number >= 1000 || !number.is_multiple_of(3);
-    assert_contents(&disk_store, is_present, 0..1001);
+    assert_shards_after_rebuild(&disk_store, is_present, 0..1001);
     assert_eq!(delete_shards(&disk_store, [997].into_iter()), Ok(()));
     drop(disk_store);
     let disk_store = open(fixture.disk.clone(), disk_settings).unwrap();
-    assert_contents(
+    assert_shards_after_rebuild(
         &disk_store,
         |number| is_present(number) && number != 997,
         0..1001,
@@ -171,8 +177,9 @@ fn wait_for_scanned_segments(disk_store: &TestStore, segment_count: u64) -> u64 
 #[test]
 fn index_rebuild_resumes_after_restart() {
     for feature_level in [Level(2), Level::NEWEST] {
-        let (mut fixture, disk_settings) = (Fixture::new(), settings(SEGMENT_BYTES, 100));
-        let disk_store = create(fixture.disk.clone(), disk_settings).unwrap();
+        let (mut fixture, disk_settings) =
+            (DiskFixture::new(), test_disk_settings(SEGMENT_BYTES, 100));
+        let disk_store = create_disk_store(fixture.disk.clone(), disk_settings).unwrap();
         store_shards(&disk_store, 0..1500);
         assert_eq!(delete_shards(&disk_store, (0..1500).step_by(3)), Ok(()));
         drop(disk_store);
@@ -188,12 +195,12 @@ fn index_rebuild_resumes_after_restart() {
         fixture.disk.set_faults(slow_read_faults());
         let disk_store = open_with_backfill(fixture.disk.clone(), disk_settings, 0).unwrap();
         assert_eq!(
-            fetch(&disk_store, 1501, SMALL_BYTES),
+            fetch_and_check(&disk_store, 1501, SMALL_BYTES),
             Ok(()),
             "shards stored during the rebuild should be available immediately"
         );
         assert_eq!(
-            fetch(&disk_store, 1499, SMALL_BYTES),
+            fetch_and_check(&disk_store, 1499, SMALL_BYTES),
             Err(ShardError::Overloaded)
         );
         let remaining_segments = wait_for_scanned_segments(&disk_store, 0);
@@ -203,9 +210,9 @@ fn index_rebuild_resumes_after_restart() {
         );
         fixture.disk.set_faults(Faults::default());
         let is_present = |number: u64| number >= 1500 || !number.is_multiple_of(3);
-        assert_contents(&disk_store, is_present, 0..1510);
+        assert_shards_after_rebuild(&disk_store, is_present, 0..1510);
         drop(disk_store);
-        assert_contents(
+        assert_shards_after_rebuild(
             &open(fixture.disk.clone(), disk_settings).unwrap(),
             is_present,
             0..1510,
@@ -215,8 +222,8 @@ fn index_rebuild_resumes_after_restart() {
 
 #[test]
 fn foreground_replay_finishes_interrupted_rebuild() {
-    let (mut fixture, disk_settings) = (Fixture::new(), settings(SEGMENT_BYTES, 100));
-    let disk_store = create(fixture.disk.clone(), disk_settings).unwrap();
+    let (mut fixture, disk_settings) = (DiskFixture::new(), test_disk_settings(SEGMENT_BYTES, 100));
+    let disk_store = create_disk_store(fixture.disk.clone(), disk_settings).unwrap();
     store_shards(&disk_store, 0..1000);
     assert_eq!(delete_shards(&disk_store, 0..300), Ok(()));
     drop(disk_store);
@@ -229,14 +236,14 @@ fn foreground_replay_finishes_interrupted_rebuild() {
     fixture.disk.set_faults(Faults::default());
     let disk_store = open(fixture.disk.clone(), disk_settings).unwrap();
     assert_eq!(disk_store.status().shards, 900);
-    assert_contents(&disk_store, |number| number >= 300, 0..1200);
+    assert_shards_after_rebuild(&disk_store, |number| number >= 300, 0..1200);
 }
 
 #[test]
 fn unindexed_segment_is_not_reused() {
     let (mut fixture, disk_settings): (_, DiskSettings) =
-        (Fixture::new(), settings(SEGMENT_BYTES, 12));
-    let disk_store = create(fixture.disk.clone(), disk_settings).unwrap();
+        (DiskFixture::new(), test_disk_settings(SEGMENT_BYTES, 12));
+    let disk_store = create_disk_store(fixture.disk.clone(), disk_settings).unwrap();
     store_shards(&disk_store, 0..400);
     drop(disk_store);
     fixture.cut_power(0, None);
@@ -259,7 +266,11 @@ fn unindexed_segment_is_not_reused() {
     );
     for number in (0..400).chain(stored_numbers) {
         assert_eq!(
-            retry_until_rebuilt(&disk_store, || fetch(&disk_store, number, SMALL_BYTES)),
+            retry_until_rebuilt(&disk_store, || fetch_and_check(
+                &disk_store,
+                number,
+                SMALL_BYTES
+            )),
             Ok(()),
             "{number}"
         );
@@ -270,15 +281,16 @@ fn unindexed_segment_is_not_reused() {
 fn space_is_reserved_for_rebuilding_a_lost_index() {
     // Until the index is rebuilt, the disk store reserves space for it: 1/64 of the size of the
     // unindexed segments.
-    let (segment_bytes, spare_segments) = (64 << 10, 3);
-    let (mut fixture, disk_settings) = (Fixture::new(), settings(segment_bytes, 1000));
-    let disk_store = create(fixture.disk.clone(), disk_settings).unwrap();
+    let (segment_bytes, spare_segment_count) = (64 << 10, 3);
+    let (mut fixture, disk_settings) =
+        (DiskFixture::new(), test_disk_settings(segment_bytes, 1000));
+    let disk_store = create_disk_store(fixture.disk.clone(), disk_settings).unwrap();
     store_shards(&disk_store, 0..2800);
     drop(disk_store);
     fixture.cut_power(0, None);
     let file_names = fixture.disk.file_names();
     let used_segment_count = (0..)
-        .take_while(|number| file_names.contains(&file_name(*number)))
+        .take_while(|number| file_names.contains(&segment_file_name(*number)))
         .count() as u64;
     assert!(used_segment_count >= 200, "{used_segment_count} segments");
     let used_bytes = (1 << 50) - fixture.disk.free_bytes().unwrap();
@@ -290,7 +302,7 @@ fn space_is_reserved_for_rebuilding_a_lost_index() {
     });
     let disk_store = open_with_backfill(fixture.disk.clone(), disk_settings, 0).unwrap();
     let free_segment_count = disk_store.status().capacity_bytes / u64::from(segment_bytes)
-        + spare_segments
+        + spare_segment_count
         - used_segment_count;
     assert!(
         disk_store.rebuild_progress().is_some(),
@@ -301,13 +313,13 @@ fn space_is_reserved_for_rebuilding_a_lost_index() {
         "expected space for 12 to 16 more segments, found {free_segment_count}"
     );
     fixture.disk.set_faults(Faults::default());
-    assert_contents(&disk_store, |_| true, 0..2800);
+    assert_shards_after_rebuild(&disk_store, |_| true, 0..2800);
 }
 
 #[test]
 fn shard_stored_again_during_rebuild_is_deduplicated() {
-    let (mut fixture, disk_settings) = (Fixture::new(), settings(SEGMENT_BYTES, 40));
-    let disk_store = create(fixture.disk.clone(), disk_settings).unwrap();
+    let (mut fixture, disk_settings) = (DiskFixture::new(), test_disk_settings(SEGMENT_BYTES, 40));
+    let disk_store = create_disk_store(fixture.disk.clone(), disk_settings).unwrap();
     store_shards(&disk_store, 0..300);
     drop(disk_store);
     fixture.cut_power(0, None);
@@ -315,14 +327,14 @@ fn shard_stored_again_during_rebuild_is_deduplicated() {
     let disk_store = open_with_backfill(fixture.disk.clone(), disk_settings, 0).unwrap();
     store_shards(&disk_store, 250..300);
     fixture.disk.set_faults(Faults::default());
-    assert_contents(&disk_store, |_| true, 0..300);
+    assert_shards_after_rebuild(&disk_store, |_| true, 0..300);
     assert_eq!(delete_shards(&disk_store, 250..300), Ok(()));
     assert_eq!(
-        retry_while_busy(|| fetch(&disk_store, 299, SMALL_BYTES)),
+        retry_while_overloaded(|| fetch_and_check(&disk_store, 299, SMALL_BYTES)),
         Err(ShardError::NotFound)
     );
     drop(disk_store);
-    assert_contents(
+    assert_shards_after_rebuild(
         &open(fixture.disk.clone(), disk_settings).unwrap(),
         |number| number < 250,
         0..300,

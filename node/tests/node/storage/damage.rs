@@ -3,12 +3,12 @@
 
 use super::{SEGMENT_BYTES, SMALL_BYTES};
 use crate::support::{
-    Fixture, TestStore, copy_dir, create, delete, fetch, fetch_range, key, open, settings, store,
-    verify,
+    DiskFixture, TestStore, copy_dir, create_disk_store, delete, fetch_and_check, fetch_range, key,
+    open, store, test_disk_settings, verify_on_disk,
 };
 use std::time::Duration;
 use tenfour_node::disk::Faults;
-use tenfour_node::store::{FIRST_RECORD_OFFSET, ShardKey, file_name};
+use tenfour_node::store::{FIRST_RECORD_OFFSET, ShardKey, segment_file_name};
 use tenfour_types::StripeId;
 use tenfour_types::limits::CRC_BLOCK_BYTES;
 use tenfour_types::record::record_bytes;
@@ -22,50 +22,54 @@ fn flipped_bit_damages_only_its_record() {
         0, 9, 17, 25, 57, 64, 65, 90, 110, 120, 128, 140, 300, 5000, 30_000,
     ];
     for should_rebuild_index in [false, true] {
-        for offset in offsets_in_record {
-            let mut fixture = Fixture::new();
-            let disk_store = create(fixture.disk.clone(), settings(SEGMENT_BYTES, 4)).unwrap();
+        for offset_in_record in offsets_in_record {
+            let mut fixture = DiskFixture::new();
+            let disk_store =
+                create_disk_store(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 4))
+                    .unwrap();
             for number in 0..3 {
                 assert_eq!(store(&disk_store, number, shard_bytes), Ok(()));
             }
-            let byte_offset = FIRST_RECORD_OFFSET as usize + record_len + offset;
+            let offset_in_segment = FIRST_RECORD_OFFSET as usize + record_len + offset_in_record;
             fixture
                 .disk
-                .corrupt(&file_name(0), |contents| contents[byte_offset] ^= 4);
+                .corrupt_file(&segment_file_name(0), |contents| {
+                    contents[offset_in_segment] ^= 4;
+                });
             let (disk_store, expected_error) = if should_rebuild_index {
                 drop(disk_store);
                 fixture.cut_power(0, None);
                 // At startup, a record in the last segment that fails verification is treated as a
                 // torn write and dropped.
                 (
-                    open(fixture.disk.clone(), settings(SEGMENT_BYTES, 4)).unwrap(),
+                    open(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 4)).unwrap(),
                     ShardError::NotFound,
                 )
             } else {
                 (disk_store, ShardError::Damaged)
             };
             assert_eq!(
-                fetch(&disk_store, 1, shard_bytes),
+                fetch_and_check(&disk_store, 1, shard_bytes),
                 Err(expected_error),
-                "offset {offset}"
+                "offset {offset_in_record}"
             );
             assert_eq!(
-                verify(&disk_store, 1, shard_bytes),
+                verify_on_disk(&disk_store, 1, shard_bytes),
                 Err(expected_error),
-                "offset {offset}"
+                "offset {offset_in_record}"
             );
             assert_eq!(
                 (
-                    fetch(&disk_store, 0, shard_bytes),
-                    fetch(&disk_store, 2, shard_bytes)
+                    fetch_and_check(&disk_store, 0, shard_bytes),
+                    fetch_and_check(&disk_store, 2, shard_bytes)
                 ),
                 (Ok(()), Ok(())),
-                "offset {offset}"
+                "offset {offset_in_record}"
             );
             // The store must write the repaired shard, and not skip it as a duplicate of the
             // damaged record.
             assert_eq!(store(&disk_store, 1, shard_bytes), Ok(()));
-            assert_eq!(fetch(&disk_store, 1, shard_bytes), Ok(()));
+            assert_eq!(fetch_and_check(&disk_store, 1, shard_bytes), Ok(()));
             assert_eq!(disk_store.status().shards, 3);
         }
     }
@@ -73,16 +77,19 @@ fn flipped_bit_damages_only_its_record() {
 
 #[test]
 fn record_erased_as_torn_is_reported_to_repair() {
-    let (mut fixture, shard_bytes) = (Fixture::new(), 40_000 / 64 * 64);
-    let disk_store = create(fixture.disk.clone(), settings(SEGMENT_BYTES, 4)).unwrap();
+    let (mut fixture, shard_bytes) = (DiskFixture::new(), 40_000 / 64 * 64);
+    let disk_store =
+        create_disk_store(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 4)).unwrap();
     (0..3).for_each(|number| assert_eq!(store(&disk_store, number, shard_bytes), Ok(())));
-    let payload_offset = FIRST_RECORD_OFFSET as usize + record_bytes(shard_bytes) + 30_000;
+    let corrupted_offset = FIRST_RECORD_OFFSET as usize + record_bytes(shard_bytes) + 30_000;
     fixture
         .disk
-        .corrupt(&file_name(0), |contents| contents[payload_offset] ^= 4);
+        .corrupt_file(&segment_file_name(0), |contents| {
+            contents[corrupted_offset] ^= 4;
+        });
     drop(disk_store);
     fixture.cut_power(0, None);
-    let disk_store = open(fixture.disk.clone(), settings(SEGMENT_BYTES, 4)).unwrap();
+    let disk_store = open(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 4)).unwrap();
     assert_eq!(disk_store.damaged_keys(), [key(1, shard_bytes)]);
     assert_eq!(store(&disk_store, 1, shard_bytes), Ok(()));
     assert_eq!(disk_store.damaged_keys(), []);
@@ -90,8 +97,9 @@ fn record_erased_as_torn_is_reported_to_repair() {
 
 #[test]
 fn torn_copy_never_replaces_earlier_intact_copy() {
-    let (mut fixture, shard_bytes) = (Fixture::new(), 40_000 / 64 * 64);
-    let disk_store = create(fixture.disk.clone(), settings(SEGMENT_BYTES, 8)).unwrap();
+    let (mut fixture, shard_bytes) = (DiskFixture::new(), 40_000 / 64 * 64);
+    let disk_store =
+        create_disk_store(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 8)).unwrap();
     assert_eq!(store(&disk_store, 1, shard_bytes), Ok(()));
     // Make the store write a second copy of shard 1, as compaction or repair would. Then write
     // shard 2 after it.
@@ -105,18 +113,20 @@ fn torn_copy_never_replaces_earlier_intact_copy() {
     );
     drop(disk_store);
     let torn_offset = FIRST_RECORD_OFFSET as usize + record_bytes(shard_bytes) + 4096;
-    fixture.disk.corrupt(&file_name(0), |contents| {
-        contents[torn_offset..torn_offset + 4096].fill(0);
-    });
+    fixture
+        .disk
+        .corrupt_file(&segment_file_name(0), |contents| {
+            contents[torn_offset..torn_offset + 4096].fill(0);
+        });
     // Restart twice, writing more shards in between. At the second restart the torn copy is no
     // longer in the last segment, so recovery does not verify its payload.
     for _ in 0..2 {
         fixture.cut_power(0, None);
-        let disk_store = open(fixture.disk.clone(), settings(SEGMENT_BYTES, 8)).unwrap();
+        let disk_store = open(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 8)).unwrap();
         assert_eq!(
             (
-                fetch(&disk_store, 1, shard_bytes),
-                fetch(&disk_store, 2, SMALL_BYTES)
+                fetch_and_check(&disk_store, 1, shard_bytes),
+                fetch_and_check(&disk_store, 2, SMALL_BYTES)
             ),
             (Ok(()), Ok(()))
         );
@@ -130,33 +140,34 @@ fn data_unreadable_during_startup_is_not_erased_or_overwritten() {
     let record_len = record_bytes(shard_bytes);
     // In the first case, the unreadable block is in the second record's payload. In the second
     // case, it is in the last record's header.
-    for (unreadable_relative_offset, affected_shard, expected_damaged_keys) in [
+    for (offset_from_first_record, affected_shard_number, expected_damaged_keys) in [
         (record_len + 8192, 1, vec![key(1, shard_bytes)]),
         (2 * record_len, 2, vec![]),
     ] {
-        let mut fixture = Fixture::new();
-        let disk_store = create(fixture.disk.clone(), settings(SEGMENT_BYTES, 4)).unwrap();
+        let mut fixture = DiskFixture::new();
+        let disk_store =
+            create_disk_store(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 4)).unwrap();
         (0..3).for_each(|number| assert_eq!(store(&disk_store, number, shard_bytes), Ok(())));
         drop(disk_store);
         fixture.cut_power(0, None);
         let unreadable_offset =
-            Some(u64::from(FIRST_RECORD_OFFSET) + unreadable_relative_offset as u64);
+            Some(u64::from(FIRST_RECORD_OFFSET) + offset_from_first_record as u64);
         fixture.disk.set_faults(Faults {
             unreadable_offset,
             ..Faults::default()
         });
-        let disk_store = open(fixture.disk.clone(), settings(SEGMENT_BYTES, 4)).unwrap();
+        let disk_store = open(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 4)).unwrap();
         assert_eq!(disk_store.damaged_keys(), expected_damaged_keys);
-        assert!(fetch(&disk_store, affected_shard, shard_bytes).is_err());
+        assert!(fetch_and_check(&disk_store, affected_shard_number, shard_bytes).is_err());
         assert_eq!(store(&disk_store, 3, shard_bytes), Ok(()));
         drop(disk_store);
         fixture.cut_power(0, None);
-        let disk_store = open(fixture.disk.clone(), settings(SEGMENT_BYTES, 4)).unwrap();
+        let disk_store = open(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 4)).unwrap();
         (0..4).for_each(|number| {
             assert_eq!(
-                fetch(&disk_store, number, shard_bytes),
+                fetch_and_check(&disk_store, number, shard_bytes),
                 Ok(()),
-                "shard {number}, after shard {affected_shard} was unreadable"
+                "shard {number}, after shard {affected_shard_number} was unreadable"
             );
         });
     }
@@ -165,12 +176,15 @@ fn data_unreadable_during_startup_is_not_erased_or_overwritten() {
 #[test]
 fn only_requested_blocks_are_verified() {
     let shard_bytes = 100_032;
-    let fixture = Fixture::new();
-    let disk_store = create(fixture.disk.clone(), settings(SEGMENT_BYTES, 4)).unwrap();
+    let fixture = DiskFixture::new();
+    let disk_store =
+        create_disk_store(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 4)).unwrap();
     assert_eq!(store(&disk_store, 1, shard_bytes), Ok(()));
-    fixture.disk.corrupt(&file_name(0), |contents| {
-        contents[FIRST_RECORD_OFFSET as usize + 50_000] ^= 1;
-    });
+    fixture
+        .disk
+        .corrupt_file(&segment_file_name(0), |contents| {
+            contents[FIRST_RECORD_OFFSET as usize + 50_000] ^= 1;
+        });
     let block_bytes = CRC_BLOCK_BYTES as u32;
     assert!(fetch_range(&disk_store, key(1, shard_bytes), 0, block_bytes).is_ok());
     assert_eq!(
@@ -195,8 +209,9 @@ fn only_requested_blocks_are_verified() {
 
 #[test]
 fn lost_and_misdirected_writes_are_detected() {
-    let fixture = Fixture::new();
-    let disk_store = create(fixture.disk.clone(), settings(SEGMENT_BYTES, 4)).unwrap();
+    let fixture = DiskFixture::new();
+    let disk_store =
+        create_disk_store(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 4)).unwrap();
     assert_eq!(store(&disk_store, 1, SMALL_BYTES), Ok(()));
     assert_eq!(store(&disk_store, 2, SMALL_BYTES), Ok(()));
     // Simulate a lost write: the disk acknowledges the write, but the space still holds zeroes.
@@ -206,24 +221,33 @@ fn lost_and_misdirected_writes_are_detected() {
         ..Faults::default()
     });
     assert_eq!(store(&disk_store, 3, SMALL_BYTES), Ok(()));
-    assert_eq!(fetch(&disk_store, 3, SMALL_BYTES), Err(ShardError::Damaged));
+    assert_eq!(
+        fetch_and_check(&disk_store, 3, SMALL_BYTES),
+        Err(ShardError::Damaged)
+    );
     // Simulate a misdirected write: an intact record ends up in the wrong place.
     let (first_record_offset, record_len) =
         (FIRST_RECORD_OFFSET as usize, record_bytes(SMALL_BYTES));
-    fixture.disk.corrupt(&file_name(0), |contents| {
-        contents.copy_within(
-            first_record_offset..first_record_offset + record_len,
-            first_record_offset + record_len,
-        );
-    });
-    assert_eq!(fetch(&disk_store, 2, SMALL_BYTES), Err(ShardError::Damaged));
-    assert_eq!(fetch(&disk_store, 1, SMALL_BYTES), Ok(()));
+    fixture
+        .disk
+        .corrupt_file(&segment_file_name(0), |contents| {
+            contents.copy_within(
+                first_record_offset..first_record_offset + record_len,
+                first_record_offset + record_len,
+            );
+        });
+    assert_eq!(
+        fetch_and_check(&disk_store, 2, SMALL_BYTES),
+        Err(ShardError::Damaged)
+    );
+    assert_eq!(fetch_and_check(&disk_store, 1, SMALL_BYTES), Ok(()));
 }
 
 #[test]
 fn misdirected_block_damages_only_the_record_it_hit() {
-    let mut fixture = Fixture::new();
-    let disk_store = create(fixture.disk.clone(), settings(SEGMENT_BYTES, 4)).unwrap();
+    let mut fixture = DiskFixture::new();
+    let disk_store =
+        create_disk_store(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 4)).unwrap();
     (0..10).for_each(|number| assert_eq!(store(&disk_store, number, SMALL_BYTES), Ok(())));
     drop(disk_store);
     // Copy the ninth record's header over the third record's. The copied header has a higher
@@ -234,59 +258,68 @@ fn misdirected_block_damages_only_the_record_it_hit() {
         first_record_offset + 8 * record_len,
         first_record_offset + 2 * record_len,
     );
-    fixture.disk.corrupt(&file_name(0), |contents| {
-        contents.copy_within(source_offset..source_offset + 4096, destination_offset);
-    });
+    fixture
+        .disk
+        .corrupt_file(&segment_file_name(0), |contents| {
+            contents.copy_within(source_offset..source_offset + 4096, destination_offset);
+        });
     fixture.cut_power(0, None);
-    let disk_store = open(fixture.disk.clone(), settings(SEGMENT_BYTES, 4)).unwrap();
-    let lost_shards: Vec<_> = (0..10)
-        .filter(|number| fetch(&disk_store, *number, SMALL_BYTES) != Ok(()))
+    let disk_store = open(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 4)).unwrap();
+    let lost_shard_numbers: Vec<_> = (0..10)
+        .filter(|number| fetch_and_check(&disk_store, *number, SMALL_BYTES) != Ok(()))
         .collect();
-    assert_eq!(lost_shards, [2]);
+    assert_eq!(lost_shard_numbers, [2]);
 }
 
 #[test]
 fn read_error_fails_only_that_read() {
-    let fixture = Fixture::new();
-    let disk_store = create(fixture.disk.clone(), settings(SEGMENT_BYTES, 4)).unwrap();
+    let fixture = DiskFixture::new();
+    let disk_store =
+        create_disk_store(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 4)).unwrap();
     assert_eq!(store(&disk_store, 1, SMALL_BYTES), Ok(()));
     fixture.disk.set_faults(Faults {
         fail_reads: true,
         ..Faults::default()
     });
-    assert_eq!(fetch(&disk_store, 1, SMALL_BYTES), Err(ShardError::DiskIo));
-    assert_eq!(verify(&disk_store, 1, SMALL_BYTES), Err(ShardError::DiskIo));
+    assert_eq!(
+        fetch_and_check(&disk_store, 1, SMALL_BYTES),
+        Err(ShardError::DiskIo)
+    );
+    assert_eq!(
+        verify_on_disk(&disk_store, 1, SMALL_BYTES),
+        Err(ShardError::DiskIo)
+    );
     fixture.disk.set_faults(Faults::default());
-    assert_eq!(fetch(&disk_store, 1, SMALL_BYTES), Ok(()));
+    assert_eq!(fetch_and_check(&disk_store, 1, SMALL_BYTES), Ok(()));
     assert!(disk_store.status().healthy);
 }
 
 #[test]
 fn damaged_segment_header_affects_no_other_segment() {
-    let mut fixture = Fixture::new();
-    let disk_settings = settings(SEGMENT_BYTES, 8);
-    let disk_store = create(fixture.disk.clone(), disk_settings).unwrap();
+    let mut fixture = DiskFixture::new();
+    let disk_settings = test_disk_settings(SEGMENT_BYTES, 8);
+    let disk_store = create_disk_store(fixture.disk.clone(), disk_settings).unwrap();
     for number in 0..150 {
         assert_eq!(store(&disk_store, number, SMALL_BYTES), Ok(()));
     }
     drop(disk_store);
     fixture
         .disk
-        .corrupt(&file_name(0), |contents| contents[..4096].fill(0));
+        .corrupt_file(&segment_file_name(0), |contents| contents[..4096].fill(0));
     fixture.cut_power(0, None);
     let disk_store = open(fixture.disk.clone(), disk_settings).unwrap();
     assert!(
-        (0..150).all(|number| fetch(&disk_store, number, SMALL_BYTES) == Ok(())),
+        (0..150).all(|number| fetch_and_check(&disk_store, number, SMALL_BYTES) == Ok(())),
         "the store must fall back to the segment header's second copy"
     );
     drop(disk_store);
     fixture
         .disk
-        .corrupt(&file_name(0), |contents| contents[..8192].fill(0));
+        .corrupt_file(&segment_file_name(0), |contents| contents[..8192].fill(0));
     fixture.cut_power(0, None);
     let disk_store = open(fixture.disk.clone(), disk_settings).unwrap();
     let lost_count = (0..150)
-        .filter(|number| fetch(&disk_store, *number, SMALL_BYTES) != Ok(()))
+        .filter(|number| fetch_and_check(&disk_store, *number, SMALL_BYTES) != Ok(()))
         .count();
     assert_eq!(
         lost_count as u32,
@@ -301,19 +334,19 @@ fn damaged_segment_header_affects_no_other_segment() {
         "the segment must be quarantined, not removed"
     );
     assert_eq!(store(&disk_store, 0, SMALL_BYTES), Ok(()));
-    assert_eq!(fetch(&disk_store, 0, SMALL_BYTES), Ok(()));
+    assert_eq!(fetch_and_check(&disk_store, 0, SMALL_BYTES), Ok(()));
 }
 
 #[test]
 fn losing_active_segment_keeps_other_segments_across_reopens() {
-    let (mut fixture, disk_settings) = (Fixture::new(), settings(SEGMENT_BYTES, 8));
-    let disk_store = create(fixture.disk.clone(), disk_settings).unwrap();
+    let (mut fixture, disk_settings) = (DiskFixture::new(), test_disk_settings(SEGMENT_BYTES, 8));
+    let disk_store = create_disk_store(fixture.disk.clone(), disk_settings).unwrap();
     let records_per_segment =
         u64::from(SEGMENT_BYTES - FIRST_RECORD_OFFSET) / record_bytes(SMALL_BYTES) as u64;
     (0..records_per_segment + 5)
         .for_each(|number| assert_eq!(store(&disk_store, number, SMALL_BYTES), Ok(())));
     // Wait for the next segment to be preallocated.
-    while !fixture.disk.file_names().contains(&file_name(2)) {
+    while !fixture.disk.file_names().contains(&segment_file_name(2)) {
         std::thread::sleep(Duration::from_millis(10));
     }
     drop(disk_store);
@@ -321,7 +354,7 @@ fn losing_active_segment_keeps_other_segments_across_reopens() {
     copy_dir(&fixture.index_dir(), &checkpointed_index_dir);
     fixture
         .disk
-        .corrupt(&file_name(1), |contents| contents[..8192].fill(0));
+        .corrupt_file(&segment_file_name(1), |contents| contents[..8192].fill(0));
     for previous_open_count in 0..3 {
         let disk_store = open(fixture.disk.clone(), disk_settings).unwrap();
         assert_eq!(
@@ -329,10 +362,11 @@ fn losing_active_segment_keeps_other_segments_across_reopens() {
             records_per_segment,
             "opened {previous_open_count} times before"
         );
-        assert!(
-            (0..records_per_segment)
-                .all(|number| fetch(&disk_store, number, SMALL_BYTES) == Ok(()))
-        );
+        assert!((0..records_per_segment).all(|number| fetch_and_check(
+            &disk_store,
+            number,
+            SMALL_BYTES
+        ) == Ok(())));
     }
     let disk_store = open(fixture.disk.clone(), disk_settings).unwrap();
     assert_eq!(store(&disk_store, 1000, SMALL_BYTES), Ok(()));
@@ -340,21 +374,21 @@ fn losing_active_segment_keeps_other_segments_across_reopens() {
     // Simulate a crash before the next checkpoint.
     fixture.cut_power(0, Some(&checkpointed_index_dir));
     let disk_store = open(fixture.disk.clone(), disk_settings).unwrap();
-    assert!((0..records_per_segment).chain([1000]).all(|number| fetch(
-        &disk_store,
-        number,
-        SMALL_BYTES
-    ) == Ok(())));
+    assert!(
+        (0..records_per_segment)
+            .chain([1000])
+            .all(|number| fetch_and_check(&disk_store, number, SMALL_BYTES) == Ok(()))
+    );
 }
 
 #[test]
 fn one_unreadable_header_quarantines_its_segment_but_many_prevent_opening() {
     let (fixture, shard_bytes, disk_settings) = (
-        Fixture::new(),
+        DiskFixture::new(),
         40_000 / 64 * 64,
-        settings(SEGMENT_BYTES, 40),
+        test_disk_settings(SEGMENT_BYTES, 40),
     );
-    let disk_store = create(fixture.disk.clone(), disk_settings).unwrap();
+    let disk_store = create_disk_store(fixture.disk.clone(), disk_settings).unwrap();
     (0..60).for_each(|number| assert_eq!(store(&disk_store, number, shard_bytes), Ok(())));
     drop(disk_store);
     let open_with_failing_reads = |failing_segment_count, failing_read_count| {
@@ -368,7 +402,7 @@ fn one_unreadable_header_quarantines_its_segment_but_many_prevent_opening() {
     };
     let count_lost_shards = |disk_store: &TestStore| {
         (0..60)
-            .filter(|number| fetch(disk_store, *number, shard_bytes) != Ok(()))
+            .filter(|number| fetch_and_check(disk_store, *number, shard_bytes) != Ok(()))
             .count()
     };
     let count_quarantined_segments = || {
@@ -408,7 +442,7 @@ fn one_unreadable_header_quarantines_its_segment_but_many_prevent_opening() {
     // header unreadable too.
     (60..120).for_each(|number| assert_eq!(store(&disk_store, number, shard_bytes), Ok(())));
     drop(disk_store);
-    assert!(fixture.disk.file_names().contains(&file_name(0)));
+    assert!(fixture.disk.file_names().contains(&segment_file_name(0)));
     drop(open_with_failing_reads(1, u32::MAX).unwrap());
     assert_eq!(
         count_quarantined_segments(),
@@ -419,15 +453,21 @@ fn one_unreadable_header_quarantines_its_segment_but_many_prevent_opening() {
 
 #[test]
 fn one_unreadable_copy_is_queued_for_repair_but_many_poison_the_disk() {
-    let fixture = Fixture::new();
-    let disk_store = create(fixture.disk.clone(), settings(SEGMENT_BYTES, 4)).unwrap();
+    let fixture = DiskFixture::new();
+    let disk_store =
+        create_disk_store(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 4)).unwrap();
     (0..10).for_each(|number| assert_eq!(store(&disk_store, number, SMALL_BYTES), Ok(())));
     fixture.disk.set_faults(Faults {
         fail_reads: true,
         ..Faults::default()
     });
-    assert!((0..20).all(|_| verify(&disk_store, 0, SMALL_BYTES) == Err(ShardError::DiskIo)));
-    assert_eq!(fetch(&disk_store, 1, SMALL_BYTES), Err(ShardError::DiskIo));
+    assert!(
+        (0..20).all(|_| verify_on_disk(&disk_store, 0, SMALL_BYTES) == Err(ShardError::DiskIo))
+    );
+    assert_eq!(
+        fetch_and_check(&disk_store, 1, SMALL_BYTES),
+        Err(ShardError::DiskIo)
+    );
     let mut damaged_keys = disk_store.damaged_keys();
     damaged_keys.sort_unstable();
     assert_eq!(damaged_keys, [key(0, SMALL_BYTES), key(1, SMALL_BYTES)]);
@@ -438,7 +478,7 @@ fn one_unreadable_copy_is_queued_for_repair_but_many_poison_the_disk() {
 
     // A shard is removed from `damaged_keys` when it passes verification or is stored again.
     fixture.disk.set_faults(Faults::default());
-    assert_eq!(verify(&disk_store, 0, SMALL_BYTES), Ok(()));
+    assert_eq!(verify_on_disk(&disk_store, 0, SMALL_BYTES), Ok(()));
     assert_eq!(disk_store.damaged_keys(), [key(1, SMALL_BYTES)]);
     assert_eq!(store(&disk_store, 1, SMALL_BYTES), Ok(()));
     assert_eq!(
@@ -451,9 +491,14 @@ fn one_unreadable_copy_is_queued_for_repair_but_many_poison_the_disk() {
         ..Faults::default()
     });
     assert!(
-        (0..8).all(|number| verify(&disk_store, number, SMALL_BYTES) == Err(ShardError::DiskIo))
+        (0..8)
+            .all(|number| verify_on_disk(&disk_store, number, SMALL_BYTES)
+                == Err(ShardError::DiskIo))
     );
-    assert_eq!(verify(&disk_store, 8, SMALL_BYTES), Err(ShardError::DiskIo));
+    assert_eq!(
+        verify_on_disk(&disk_store, 8, SMALL_BYTES),
+        Err(ShardError::DiskIo)
+    );
     assert!(
         disk_store.is_poisoned(),
         "nine unreadable shards must poison the disk"
@@ -466,8 +511,9 @@ fn one_unreadable_copy_is_queued_for_repair_but_many_poison_the_disk() {
 
 #[test]
 fn damage_list_includes_missing_shards_and_excludes_unreferenced_ones() {
-    let fixture = Fixture::new();
-    let disk_store = create(fixture.disk.clone(), settings(SEGMENT_BYTES, 4)).unwrap();
+    let fixture = DiskFixture::new();
+    let disk_store =
+        create_disk_store(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 4)).unwrap();
     assert_eq!(store(&disk_store, 1, SMALL_BYTES), Ok(()));
     let (present_key, missing_key) = (key(1, SMALL_BYTES), key(2, SMALL_BYTES));
     assert_eq!(
@@ -485,11 +531,13 @@ fn damage_list_includes_missing_shards_and_excludes_unreferenced_ones() {
         (Vec::new(), Ok(Vec::new()))
     );
 
-    fixture.disk.corrupt(&file_name(0), |contents| {
-        contents[FIRST_RECORD_OFFSET as usize + 200] ^= 1;
-    });
+    fixture
+        .disk
+        .corrupt_file(&segment_file_name(0), |contents| {
+            contents[FIRST_RECORD_OFFSET as usize + 200] ^= 1;
+        });
     assert_eq!(
-        verify(&disk_store, 1, SMALL_BYTES),
+        verify_on_disk(&disk_store, 1, SMALL_BYTES),
         Err(ShardError::Damaged)
     );
     assert_eq!(disk_store.damaged_keys(), [present_key]);
@@ -500,13 +548,14 @@ fn damage_list_includes_missing_shards_and_excludes_unreferenced_ones() {
         Ok(()),
         "the write must not be skipped as a duplicate of the damaged record"
     );
-    assert_eq!(verify(&disk_store, 1, SMALL_BYTES), Ok(()));
+    assert_eq!(verify_on_disk(&disk_store, 1, SMALL_BYTES), Ok(()));
 }
 
 #[test]
 fn writes_are_not_deduplicated_when_damage_list_overflows() {
-    let fixture = Fixture::new();
-    let disk_store = create(fixture.disk.clone(), settings(SEGMENT_BYTES, 4)).unwrap();
+    let fixture = DiskFixture::new();
+    let disk_store =
+        create_disk_store(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 4)).unwrap();
     assert_eq!(store(&disk_store, 1, SMALL_BYTES), Ok(()));
     for counter in 1000..1000 + (64 << 10) {
         let present_key = key(1, SMALL_BYTES);
@@ -518,16 +567,18 @@ fn writes_are_not_deduplicated_when_damage_list_overflows() {
             ..present_key
         });
     }
-    fixture.disk.corrupt(&file_name(0), |contents| {
-        contents[FIRST_RECORD_OFFSET as usize + 200] ^= 1;
-    });
+    fixture
+        .disk
+        .corrupt_file(&segment_file_name(0), |contents| {
+            contents[FIRST_RECORD_OFFSET as usize + 200] ^= 1;
+        });
     assert_eq!(
-        verify(&disk_store, 1, SMALL_BYTES),
+        verify_on_disk(&disk_store, 1, SMALL_BYTES),
         Err(ShardError::Damaged)
     );
     assert_eq!(store(&disk_store, 1, SMALL_BYTES), Ok(()));
     assert_eq!(
-        verify(&disk_store, 1, SMALL_BYTES),
+        verify_on_disk(&disk_store, 1, SMALL_BYTES),
         Ok(()),
         "the second write must replace the damaged record"
     );
@@ -535,20 +586,20 @@ fn writes_are_not_deduplicated_when_damage_list_overflows() {
 
 #[test]
 fn copies_in_lost_segment_are_listed_until_tombstoned() {
-    let mut fixture = Fixture::new();
-    let disk_settings = settings(SEGMENT_BYTES, 8);
-    let disk_store = create(fixture.disk.clone(), disk_settings).unwrap();
+    let mut fixture = DiskFixture::new();
+    let disk_settings = test_disk_settings(SEGMENT_BYTES, 8);
+    let disk_store = create_disk_store(fixture.disk.clone(), disk_settings).unwrap();
     for number in 0..60 {
         assert_eq!(store(&disk_store, number, SMALL_BYTES), Ok(()));
     }
     drop(disk_store);
     fixture
         .disk
-        .corrupt(&file_name(0), |contents| contents[..8192].fill(0));
+        .corrupt_file(&segment_file_name(0), |contents| contents[..8192].fill(0));
     let index_dir = fixture.index_dir();
     fixture.cut_power(0, Some(&index_dir));
     let disk_store = open(fixture.disk.clone(), disk_settings).unwrap();
-    assert_eq!(disk_store.copies(None, 100).unwrap().copies.len(), 60);
+    assert_eq!(disk_store.list_copies(None, 100).unwrap().copies.len(), 60);
     assert_eq!(
         disk_store.find_missing(vec![key(0, SMALL_BYTES)]),
         Ok(vec![key(0, SMALL_BYTES)]),
@@ -561,5 +612,5 @@ fn copies_in_lost_segment_are_listed_until_tombstoned() {
         ),
         Ok(())
     );
-    assert_eq!(disk_store.copies(None, 100).unwrap().copies, []);
+    assert_eq!(disk_store.list_copies(None, 100).unwrap().copies, []);
 }

@@ -2,7 +2,10 @@
 //! own directory is removed or replaced.
 
 use super::{SEGMENT_BYTES, SMALL_BYTES};
-use crate::support::{CLUSTER, DISK_ID, Fixture, NODE, create, open, remove_dir, settings, store};
+use crate::support::{
+    CLUSTER, DISK_ID, DiskFixture, NODE, create_disk_store, open, remove_dir_with_retries, store,
+    test_disk_settings,
+};
 use tenfour_node::disk::{Faults, RealDisk};
 use tenfour_node::store::{DiskSettings, OpenError, SUPERBLOCK_FILE_NAME};
 use tenfour_types::shard_service::ShardError;
@@ -10,8 +13,9 @@ use tenfour_types::{ClusterId, DiskId, NodeId};
 
 #[test]
 fn removed_directory_is_detected_before_acknowledgement() {
-    let fixture = Fixture::new();
-    let disk_store = create(fixture.disk.clone(), settings(SEGMENT_BYTES, 4)).unwrap();
+    let fixture = DiskFixture::new();
+    let disk_store =
+        create_disk_store(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 4)).unwrap();
     assert_eq!(store(&disk_store, 1, SMALL_BYTES), Ok(()));
     fixture.disk.remove_dir();
     assert_eq!(
@@ -27,10 +31,14 @@ fn removed_moved_or_replaced_real_directory_is_detected() {
         let dir = tempfile::tempdir().unwrap();
         let disk_dir = dir.path().join("target");
         std::fs::create_dir(&disk_dir).unwrap();
-        let disk_store = create(RealDisk::open(&disk_dir).unwrap(), settings(8 << 20, 4)).unwrap();
+        let disk_store = create_disk_store(
+            RealDisk::open(&disk_dir).unwrap(),
+            test_disk_settings(8 << 20, 4),
+        )
+        .unwrap();
         assert_eq!(store(&disk_store, 1, SMALL_BYTES), Ok(()));
         match case {
-            "removed" => remove_dir(&disk_dir),
+            "removed" => remove_dir_with_retries(&disk_dir),
             "moved" => std::fs::rename(&disk_dir, dir.path().join("elsewhere")).unwrap(),
             "linked" => {
                 std::fs::hard_link(
@@ -40,15 +48,15 @@ fn removed_moved_or_replaced_real_directory_is_detected() {
                 .unwrap();
             }
             _ => {
-                let copy_dir_path = dir.path().join("copy");
-                std::fs::create_dir(&copy_dir_path).unwrap();
+                let replacement_dir = dir.path().join("copy");
+                std::fs::create_dir(&replacement_dir).unwrap();
                 std::fs::copy(
                     disk_dir.join(SUPERBLOCK_FILE_NAME),
-                    copy_dir_path.join(SUPERBLOCK_FILE_NAME),
+                    replacement_dir.join(SUPERBLOCK_FILE_NAME),
                 )
                 .unwrap();
-                remove_dir(&disk_dir);
-                std::fs::rename(copy_dir_path, &disk_dir).unwrap();
+                remove_dir_with_retries(&disk_dir);
+                std::fs::rename(replacement_dir, &disk_dir).unwrap();
             }
         }
         assert_eq!(
@@ -64,19 +72,19 @@ fn removed_moved_or_replaced_real_directory_is_detected() {
 fn directory_without_matching_superblock_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let open_disk = || RealDisk::open(dir.path()).unwrap();
-    let disk_settings = settings(8 << 20, 4);
+    let disk_settings = test_disk_settings(8 << 20, 4);
     assert!(matches!(
         open(open_disk(), disk_settings),
         Err(OpenError::Missing)
     ));
-    let disk_store = create(open_disk(), disk_settings).unwrap();
+    let disk_store = create_disk_store(open_disk(), disk_settings).unwrap();
     assert!(matches!(
         open(open_disk(), disk_settings),
         Err(OpenError::InUse)
     ));
     drop(disk_store);
     assert!(matches!(
-        create(open_disk(), disk_settings),
+        create_disk_store(open_disk(), disk_settings),
         Err(OpenError::Exists { disk: DISK_ID })
     ));
     let mismatched_settings = DiskSettings {
@@ -122,46 +130,47 @@ fn directory_without_matching_superblock_is_rejected() {
         Err(OpenError::Missing)
     ));
     assert!(matches!(
-        create(open_disk(), disk_settings),
+        create_disk_store(open_disk(), disk_settings),
         Err(OpenError::NotEmpty)
     ));
 }
 
 #[test]
 fn unreadable_superblock_is_not_treated_as_damaged_or_replaced() {
-    let fixture = Fixture::new();
-    drop(create(fixture.disk.clone(), settings(SEGMENT_BYTES, 4)).unwrap());
+    let fixture = DiskFixture::new();
+    drop(create_disk_store(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 4)).unwrap());
     fixture.disk.set_faults(Faults {
         fail_reads: true,
         ..Faults::default()
     });
     for result in [
-        open(fixture.disk.clone(), settings(SEGMENT_BYTES, 4)),
-        create(fixture.disk.clone(), settings(SEGMENT_BYTES, 4)),
+        open(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 4)),
+        create_disk_store(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 4)),
     ] {
         assert!(
-            matches!(result, Err(OpenError::Disk(_))),
+            matches!(result, Err(OpenError::Io(_))),
             "{:?}",
             result.err()
         );
     }
     fixture.disk.set_faults(Faults::default());
-    drop(open(fixture.disk.clone(), settings(SEGMENT_BYTES, 4)).unwrap());
+    drop(open(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 4)).unwrap());
 }
 
 #[test]
 fn interrupted_creation_can_be_retried() {
-    let mut fixture = Fixture::new();
+    let mut fixture = DiskFixture::new();
     fixture.disk.set_faults(Faults {
         flushes_before_failure: Some(0),
         ..Faults::default()
     });
-    assert!(create(fixture.disk.clone(), settings(SEGMENT_BYTES, 4)).is_err());
+    assert!(create_disk_store(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 4)).is_err());
     fixture.cut_power(3, None);
     assert!(matches!(
-        open(fixture.disk.clone(), settings(SEGMENT_BYTES, 4)),
+        open(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 4)),
         Err(OpenError::Missing | OpenError::SuperblockDamaged)
     ));
-    let disk_store = create(fixture.disk.clone(), settings(SEGMENT_BYTES, 4)).unwrap();
+    let disk_store =
+        create_disk_store(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 4)).unwrap();
     assert_eq!(store(&disk_store, 1, SMALL_BYTES), Ok(()));
 }

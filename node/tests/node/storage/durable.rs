@@ -3,8 +3,8 @@
 
 use super::{SEGMENT_BYTES, SMALL_BYTES};
 use crate::support::{
-    DISK_ID, Fixture, create, delete, fetch, key, open, settings, start_shard_write, start_verify,
-    store, verify, wait,
+    DISK_ID, DiskFixture, create_disk_store, delete, fetch_and_check, key, open, start_shard_write,
+    start_verify, store, test_disk_settings, verify_on_disk, wait,
 };
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -17,8 +17,9 @@ use tenfour_types::shard_service::ShardError;
 
 #[test]
 fn group_flush_precedes_every_acknowledgement() {
-    let fixture = Fixture::new();
-    let disk_store = create(fixture.disk.clone(), settings(4 << 20, 4)).unwrap();
+    let fixture = DiskFixture::new();
+    let disk_store =
+        create_disk_store(fixture.disk.clone(), test_disk_settings(4 << 20, 4)).unwrap();
     assert_eq!(store(&disk_store, 0, SMALL_BYTES), Ok(()));
     fixture.wait_until_idle();
     let initial_flush_count = disk_store.status().flushes;
@@ -58,8 +59,9 @@ fn group_flush_precedes_every_acknowledgement() {
 #[test]
 fn large_records_skip_prezeroing_and_survive_power_cuts() {
     for seed in 0..3 {
-        let mut fixture = Fixture::new();
-        let disk_store = create(fixture.disk.clone(), settings(64 << 20, 2)).unwrap();
+        let mut fixture = DiskFixture::new();
+        let disk_store =
+            create_disk_store(fixture.disk.clone(), test_disk_settings(64 << 20, 2)).unwrap();
         let shard_bytes_of = |number| {
             if number % 10 == 9 {
                 SMALL_BYTES
@@ -69,13 +71,13 @@ fn large_records_skip_prezeroing_and_survive_power_cuts() {
         };
         assert_eq!(store(&disk_store, 0, shard_bytes_of(0)), Ok(()));
         fixture.wait_until_idle();
-        let (writes_before, _) = fixture.disk.write_and_flush_counts();
+        let (initial_write_count, _) = fixture.disk.write_and_flush_counts();
         for number in 1..20 {
             assert_eq!(store(&disk_store, number, shard_bytes_of(number)), Ok(()));
         }
         let (writes_after_large_records, _) = fixture.disk.write_and_flush_counts();
         assert_eq!(
-            writes_after_large_records - writes_before,
+            writes_after_large_records - initial_write_count,
             19,
             "space for large records must not be pre-zeroed"
         );
@@ -90,28 +92,35 @@ fn large_records_skip_prezeroing_and_survive_power_cuts() {
         );
         fixture.cut_power(seed, None);
         drop(disk_store);
-        let disk_store = open(fixture.disk.clone(), settings(64 << 20, 2)).unwrap();
+        let disk_store = open(fixture.disk.clone(), test_disk_settings(64 << 20, 2)).unwrap();
         assert_eq!(store(&disk_store, 20, shard_bytes_of(20)), Ok(()));
         for number in 100..130 {
-            assert_eq!(fetch(&disk_store, number, SMALL_BYTES), Ok(()));
+            assert_eq!(fetch_and_check(&disk_store, number, SMALL_BYTES), Ok(()));
         }
         for number in 0..=20 {
-            assert_eq!(fetch(&disk_store, number, shard_bytes_of(number)), Ok(()));
+            assert_eq!(
+                fetch_and_check(&disk_store, number, shard_bytes_of(number)),
+                Ok(())
+            );
         }
     }
 }
 
 #[test]
 fn failed_flush_acknowledges_nothing_and_poisons_permanently() {
-    let mut fixture = Fixture::new();
+    let mut fixture = DiskFixture::new();
     let poison_call_count = Arc::new(AtomicU32::new(0));
     let callback_call_count = Arc::clone(&poison_call_count);
     let on_poison = Arc::new(move |disk_id| {
         assert_eq!(disk_id, DISK_ID);
         callback_call_count.fetch_add(1, Ordering::SeqCst);
     });
-    let disk_store =
-        DiskStore::create(fixture.disk.clone(), settings(SEGMENT_BYTES, 4), on_poison).unwrap();
+    let disk_store = DiskStore::create(
+        fixture.disk.clone(),
+        test_disk_settings(SEGMENT_BYTES, 4),
+        on_poison,
+    )
+    .unwrap();
     assert_eq!(store(&disk_store, 1, SMALL_BYTES), Ok(()));
     fixture.wait_until_idle();
     fixture.disk.set_faults(Faults {
@@ -130,16 +139,16 @@ fn failed_flush_acknowledges_nothing_and_poisons_permanently() {
         Err(ShardError::DiskOutOfService)
     );
     assert_eq!(
-        fetch(&disk_store, 1, SMALL_BYTES),
+        fetch_and_check(&disk_store, 1, SMALL_BYTES),
         Ok(()),
         "existing shards should stay readable: they are checksummed, and may be the last good copies"
     );
     assert_eq!(
-        fetch(&disk_store, 2, SMALL_BYTES),
+        fetch_and_check(&disk_store, 2, SMALL_BYTES),
         Err(ShardError::NotFound)
     );
     assert_eq!(
-        verify(&disk_store, 1, SMALL_BYTES),
+        verify_on_disk(&disk_store, 1, SMALL_BYTES),
         Err(ShardError::DiskOutOfService),
         "a shard on a poisoned disk must not count as verified"
     );
@@ -157,10 +166,10 @@ fn failed_flush_acknowledges_nothing_and_poisons_permanently() {
     );
     assert_eq!(poison_call_count.load(Ordering::SeqCst), 1);
     fixture.cut_power(0, None);
-    let disk_store = open(fixture.disk.clone(), settings(SEGMENT_BYTES, 4)).unwrap();
-    assert_eq!(fetch(&disk_store, 1, SMALL_BYTES), Ok(()));
+    let disk_store = open(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 4)).unwrap();
+    assert_eq!(fetch_and_check(&disk_store, 1, SMALL_BYTES), Ok(()));
     assert_eq!(
-        fetch(&disk_store, 2, SMALL_BYTES),
+        fetch_and_check(&disk_store, 2, SMALL_BYTES),
         Err(ShardError::NotFound)
     );
 }
@@ -168,8 +177,9 @@ fn failed_flush_acknowledges_nothing_and_poisons_permanently() {
 #[test]
 fn failed_or_torn_write_poisons_and_leaves_no_partial_shard() {
     for is_torn in [false, true] {
-        let mut fixture = Fixture::new();
-        let disk_store = create(fixture.disk.clone(), settings(SEGMENT_BYTES, 4)).unwrap();
+        let mut fixture = DiskFixture::new();
+        let disk_store =
+            create_disk_store(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 4)).unwrap();
         assert_eq!(store(&disk_store, 1, SMALL_BYTES), Ok(()));
         fixture.wait_until_idle();
         let faults = Faults::default();
@@ -190,21 +200,24 @@ fn failed_or_torn_write_poisons_and_leaves_no_partial_shard() {
         );
         drop(disk_store);
         for seed in 0..8 {
-            let mut restarted_fixture = Fixture {
+            let mut restarted_fixture = DiskFixture {
                 disk: fixture.disk.clone(),
-                ..Fixture::new()
+                ..DiskFixture::new()
             };
             restarted_fixture.cut_power(seed, None);
-            let disk_store =
-                open(restarted_fixture.disk.clone(), settings(SEGMENT_BYTES, 4)).unwrap();
-            assert_eq!(fetch(&disk_store, 1, SMALL_BYTES), Ok(()));
+            let disk_store = open(
+                restarted_fixture.disk.clone(),
+                test_disk_settings(SEGMENT_BYTES, 4),
+            )
+            .unwrap();
+            assert_eq!(fetch_and_check(&disk_store, 1, SMALL_BYTES), Ok(()));
             assert_eq!(
-                fetch(&disk_store, 2, 40_000),
+                fetch_and_check(&disk_store, 2, 40_000),
                 Err(ShardError::NotFound),
                 "torn {is_torn}, seed {seed}"
             );
             assert_eq!(store(&disk_store, 2, 40_000), Ok(()));
-            assert_eq!(fetch(&disk_store, 2, 40_000), Ok(()));
+            assert_eq!(fetch_and_check(&disk_store, 2, 40_000), Ok(()));
         }
         fixture.cut_power(1, None);
     }
@@ -212,8 +225,9 @@ fn failed_or_torn_write_poisons_and_leaves_no_partial_shard() {
 
 #[test]
 fn recovery_flushes_records_left_in_page_cache() {
-    let mut fixture = Fixture::new();
-    let disk_store = create(fixture.disk.clone(), settings(SEGMENT_BYTES, 4)).unwrap();
+    let mut fixture = DiskFixture::new();
+    let disk_store =
+        create_disk_store(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 4)).unwrap();
     assert_eq!(store(&disk_store, 1, SMALL_BYTES), Ok(()));
     fixture.wait_until_idle();
     fixture.disk.set_faults(Faults {
@@ -229,13 +243,17 @@ fn recovery_flushes_records_left_in_page_cache() {
         .disk
         .after_process_crash(&fixture.dir.path().join("index-died"));
     assert_eq!(wait(&result_receiver), Ok(()));
-    let power_cut_fixture = Fixture {
+    let power_cut_fixture = DiskFixture {
         disk: disk_after_crash.after_power_cut(0, &fixture.dir.path().join("index-lost")),
-        ..Fixture::new()
+        ..DiskFixture::new()
     };
-    let disk_store = open(power_cut_fixture.disk.clone(), settings(SEGMENT_BYTES, 4)).unwrap();
+    let disk_store = open(
+        power_cut_fixture.disk.clone(),
+        test_disk_settings(SEGMENT_BYTES, 4),
+    )
+    .unwrap();
     assert_eq!(
-        fetch(&disk_store, 2, SMALL_BYTES),
+        fetch_and_check(&disk_store, 2, SMALL_BYTES),
         Err(ShardError::NotFound),
         "the test requires that the record was not yet flushed when the process died"
     );
@@ -246,7 +264,7 @@ fn recovery_flushes_records_left_in_page_cache() {
         flush_delay: Duration::from_millis(300),
         ..Faults::default()
     });
-    let disk_store = open(fixture.disk.clone(), settings(SEGMENT_BYTES, 4)).unwrap();
+    let disk_store = open(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 4)).unwrap();
     assert_eq!(store(&disk_store, 2, SMALL_BYTES), Ok(()));
     assert_eq!(
         disk_store.status().shards,
@@ -254,31 +272,35 @@ fn recovery_flushes_records_left_in_page_cache() {
         "storing the shard again must not add a second copy"
     );
     fixture.cut_power(0, None);
-    let disk_store = open(fixture.disk.clone(), settings(SEGMENT_BYTES, 4)).unwrap();
-    assert_eq!(fetch(&disk_store, 2, SMALL_BYTES), Ok(()));
+    let disk_store = open(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 4)).unwrap();
+    assert_eq!(fetch_and_check(&disk_store, 2, SMALL_BYTES), Ok(()));
 }
 
 #[test]
 fn storage_thread_panic_poisons_disk_and_fails_waiters() {
-    for operation in [DiskOp::Create, DiskOp::Write, DiskOp::Read] {
-        let fixture = Fixture::new();
+    for panicking_operation in [DiskOp::Create, DiskOp::Write, DiskOp::Read] {
+        let fixture = DiskFixture::new();
         let poison_call_count = Arc::new(AtomicU32::new(0));
         let callback_call_count = Arc::clone(&poison_call_count);
         let on_poison = Arc::new(move |_| {
             callback_call_count.fetch_add(1, Ordering::SeqCst);
         });
-        let disk_store =
-            DiskStore::create(fixture.disk.clone(), settings(SEGMENT_BYTES, 4), on_poison).unwrap();
+        let disk_store = DiskStore::create(
+            fixture.disk.clone(),
+            test_disk_settings(SEGMENT_BYTES, 4),
+            on_poison,
+        )
+        .unwrap();
         assert_eq!(store(&disk_store, 0, SMALL_BYTES), Ok(()));
         fixture.wait_until_idle();
         fixture.disk.set_faults(Faults {
-            panic_on: Some(operation),
+            panic_on: Some(panicking_operation),
             ..Faults::default()
         });
         // The job in progress is dropped with the panicking thread, which closes its result
         // channel. Every other job must get a response. No caller may be left waiting.
         let result_receivers: Vec<_> = (1..200)
-            .map(|number| match operation {
+            .map(|number| match panicking_operation {
                 DiskOp::Read => start_verify(&disk_store, 0, SMALL_BYTES),
                 DiskOp::Create | DiskOp::Write => {
                     start_shard_write(&disk_store, number, SMALL_BYTES)
@@ -293,21 +315,21 @@ fn storage_thread_panic_poisons_disk_and_fails_waiters() {
             results
                 .iter()
                 .all(|result| *result != Err(RecvTimeoutError::Timeout)),
-            "{operation:?}"
+            "{panicking_operation:?}"
         );
         // The disk is poisoned first, and stops serving reads shortly afterwards.
         for _ in 0..500 {
-            if fetch(&disk_store, 0, SMALL_BYTES) == Err(ShardError::DiskOutOfService) {
+            if fetch_and_check(&disk_store, 0, SMALL_BYTES) == Err(ShardError::DiskOutOfService) {
                 break;
             }
             std::thread::sleep(Duration::from_millis(10));
         }
         assert!(
             disk_store.poison_reason().unwrap().contains("panicked"),
-            "{operation:?}"
+            "{panicking_operation:?}"
         );
         assert_eq!(
-            fetch(&disk_store, 0, SMALL_BYTES),
+            fetch_and_check(&disk_store, 0, SMALL_BYTES),
             Err(ShardError::DiskOutOfService)
         );
         assert_eq!(
@@ -319,14 +341,19 @@ fn storage_thread_panic_poisons_disk_and_fails_waiters() {
             Err(ShardError::DiskOutOfService)
         );
         drop(disk_store);
-        assert_eq!(poison_call_count.load(Ordering::SeqCst), 1, "{operation:?}");
+        assert_eq!(
+            poison_call_count.load(Ordering::SeqCst),
+            1,
+            "{panicking_operation:?}"
+        );
     }
 }
 
 #[test]
 fn recovery_rewrites_records_whose_flush_failed() {
-    let mut fixture = Fixture::new();
-    let disk_store = create(fixture.disk.clone(), settings(SEGMENT_BYTES, 4)).unwrap();
+    let mut fixture = DiskFixture::new();
+    let disk_store =
+        create_disk_store(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 4)).unwrap();
     assert_eq!(store(&disk_store, 1, SMALL_BYTES), Ok(()));
     fixture.wait_until_idle();
     fixture.disk.set_faults(Faults {
@@ -343,7 +370,7 @@ fn recovery_rewrites_records_whose_flush_failed() {
     fixture.disk = fixture
         .disk
         .after_process_crash(&fixture.dir.path().join("index-died"));
-    let disk_store = open(fixture.disk.clone(), settings(SEGMENT_BYTES, 4)).unwrap();
+    let disk_store = open(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 4)).unwrap();
     assert_eq!(store(&disk_store, 2, SMALL_BYTES), Ok(()));
     assert_eq!(
         disk_store.status().shards,
@@ -351,14 +378,15 @@ fn recovery_rewrites_records_whose_flush_failed() {
         "storing the shard again must not add a second copy"
     );
     fixture.cut_power(0, None);
-    let disk_store = open(fixture.disk.clone(), settings(SEGMENT_BYTES, 4)).unwrap();
-    assert_eq!(fetch(&disk_store, 2, SMALL_BYTES), Ok(()));
+    let disk_store = open(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 4)).unwrap();
+    assert_eq!(fetch_and_check(&disk_store, 2, SMALL_BYTES), Ok(()));
 }
 
 #[test]
 fn fetches_do_not_wait_for_queued_verifications() {
-    let fixture = Fixture::new();
-    let disk_store = create(fixture.disk.clone(), settings(SEGMENT_BYTES, 4)).unwrap();
+    let fixture = DiskFixture::new();
+    let disk_store =
+        create_disk_store(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 4)).unwrap();
     assert_eq!(store(&disk_store, 1, SMALL_BYTES), Ok(()));
     fixture.disk.set_faults(Faults {
         read_delay: Duration::from_millis(5),
@@ -367,7 +395,7 @@ fn fetches_do_not_wait_for_queued_verifications() {
     let verify_receivers: Vec<_> = (0..100)
         .map(|_| start_verify(&disk_store, 1, SMALL_BYTES))
         .collect();
-    assert_eq!(fetch(&disk_store, 1, SMALL_BYTES), Ok(()));
+    assert_eq!(fetch_and_check(&disk_store, 1, SMALL_BYTES), Ok(()));
     let completed_verification_count = verify_receivers
         .iter()
         .filter(|receiver| receiver.try_recv().is_ok())

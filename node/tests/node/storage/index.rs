@@ -3,8 +3,8 @@
 
 use super::{SEGMENT_BYTES, SMALL_BYTES, store_when_space_is_free};
 use crate::support::{
-    Fixture, TestStore, copy_dir, create, delete, fetch, key, open, run_in_subprocess, settings,
-    start_shard_write, store, verify, wait,
+    DiskFixture, TestStore, copy_dir, create_disk_store, delete, fetch_and_check, key, open,
+    run_in_subprocess, start_shard_write, store, test_disk_settings, verify_on_disk, wait,
 };
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::time::Duration;
@@ -13,10 +13,13 @@ use tenfour_types::record::record_bytes;
 use tenfour_types::shard_service::ShardError;
 
 /// Lists the keys of all stored shards, fetching `page_size` at a time.
-fn list_all_copies(disk_store: &TestStore, page_size: usize) -> Vec<tenfour_node::store::ShardKey> {
+fn list_all_shard_keys(
+    disk_store: &TestStore,
+    page_size: usize,
+) -> Vec<tenfour_node::store::ShardKey> {
     let (mut keys, mut cursor) = (Vec::new(), None);
     loop {
-        let page = disk_store.copies(cursor, page_size).unwrap();
+        let page = disk_store.list_copies(cursor, page_size).unwrap();
         keys.extend(page.copies.iter().map(|copy| copy.key));
         match page.next {
             Some(next_cursor) => assert!(
@@ -30,9 +33,9 @@ fn list_all_copies(disk_store: &TestStore, page_size: usize) -> Vec<tenfour_node
 
 #[test]
 fn shard_deleted_and_stored_again_survives_rebuild() {
-    let mut fixture = Fixture::new();
-    let disk_settings = settings(SEGMENT_BYTES, 4);
-    let disk_store = create(fixture.disk.clone(), disk_settings).unwrap();
+    let mut fixture = DiskFixture::new();
+    let disk_settings = test_disk_settings(SEGMENT_BYTES, 4);
+    let disk_store = create_disk_store(fixture.disk.clone(), disk_settings).unwrap();
     assert_eq!(store(&disk_store, 1, SMALL_BYTES), Ok(()));
     assert_eq!(
         delete(
@@ -49,7 +52,7 @@ fn shard_deleted_and_stored_again_survives_rebuild() {
     drop(disk_store);
     fixture.cut_power(0, None);
     let disk_store = open(fixture.disk.clone(), disk_settings).unwrap();
-    assert_eq!(fetch(&disk_store, 1, SMALL_BYTES), Ok(()));
+    assert_eq!(fetch_and_check(&disk_store, 1, SMALL_BYTES), Ok(()));
     assert_eq!(disk_store.status().shards, 1);
 }
 
@@ -57,8 +60,8 @@ fn shard_deleted_and_stored_again_survives_rebuild() {
 fn index_directory_can_be_deleted_safely() {
     let dir = tempfile::tempdir().unwrap();
     let open_disk = || RealDisk::open(dir.path()).unwrap();
-    let disk_settings = settings(8 << 20, 8);
-    let disk_store = create(open_disk(), disk_settings).unwrap();
+    let disk_settings = test_disk_settings(8 << 20, 8);
+    let disk_store = create_disk_store(open_disk(), disk_settings).unwrap();
     let result_receivers: Vec<_> = (0..3000)
         .map(|number| start_shard_write(&disk_store, number, SMALL_BYTES))
         .collect();
@@ -67,7 +70,7 @@ fn index_directory_can_be_deleted_safely() {
             .iter()
             .all(|receiver| wait(receiver) == Ok(()))
     );
-    let status = disk_store.status();
+    let initial_status = disk_store.status();
     drop(disk_store);
     for case in ["deleted", "garbled", "kept"] {
         let index_dir = open_disk().index_dir();
@@ -86,13 +89,13 @@ fn index_directory_can_be_deleted_safely() {
         let disk_store = open(open_disk(), disk_settings).unwrap();
         assert_eq!(
             (disk_store.status().shards, disk_store.status().used_bytes),
-            (status.shards, status.used_bytes),
+            (initial_status.shards, initial_status.used_bytes),
             "{case}"
         );
         assert!(
             (0..3000)
                 .step_by(97)
-                .all(|number| fetch(&disk_store, number, SMALL_BYTES) == Ok(())),
+                .all(|number| fetch_and_check(&disk_store, number, SMALL_BYTES) == Ok(())),
             "{case}"
         );
     }
@@ -100,11 +103,11 @@ fn index_directory_can_be_deleted_safely() {
 
 #[test]
 fn listing_merges_new_and_checkpointed_rows_and_omits_deleted_copies() {
-    let fixture = Fixture::new();
-    let disk_settings = settings(4 << 20, 8);
-    let disk_store = create(fixture.disk.clone(), disk_settings).unwrap();
-    let store_shards = |disk_store: &TestStore, numbers: &[u64]| {
-        let result_receivers: Vec<_> = numbers
+    let fixture = DiskFixture::new();
+    let disk_settings = test_disk_settings(4 << 20, 8);
+    let disk_store = create_disk_store(fixture.disk.clone(), disk_settings).unwrap();
+    let store_shards = |disk_store: &TestStore, shard_numbers: &[u64]| {
+        let result_receivers: Vec<_> = shard_numbers
             .iter()
             .map(|number| start_shard_write(disk_store, *number, SMALL_BYTES))
             .collect();
@@ -142,16 +145,16 @@ fn listing_merges_new_and_checkpointed_rows_and_omits_deleted_copies() {
         .iter()
         .map(|number| key(*number, SMALL_BYTES))
         .collect();
-    for limit in [1, 7, 64, 1000] {
+    for page_size in [1, 7, 64, 1000] {
         assert_eq!(
-            list_all_copies(&disk_store, limit),
+            list_all_shard_keys(&disk_store, page_size),
             expected_keys,
-            "page size {limit}"
+            "page size {page_size}"
         );
     }
     assert!(
         disk_store
-            .copies(None, 9)
+            .list_copies(None, 9)
             .unwrap()
             .copies
             .iter()
@@ -161,13 +164,13 @@ fn listing_merges_new_and_checkpointed_rows_and_omits_deleted_copies() {
 
 #[test]
 fn stale_index_does_not_corrupt_live_counts_of_recycled_segment() {
-    let mut fixture = Fixture::new();
-    let disk_settings = settings(SEGMENT_BYTES, 4);
-    let disk_store = create(fixture.disk.clone(), disk_settings).unwrap();
+    let mut fixture = DiskFixture::new();
+    let disk_settings = test_disk_settings(SEGMENT_BYTES, 4);
+    let disk_store = create_disk_store(fixture.disk.clone(), disk_settings).unwrap();
     (0..40).for_each(|number| assert_eq!(store(&disk_store, number, SMALL_BYTES), Ok(())));
     drop(disk_store);
-    let old_index_dir = fixture.dir.path().join("old");
-    copy_dir(&fixture.index_dir(), &old_index_dir);
+    let stale_index_dir = fixture.dir.path().join("old");
+    copy_dir(&fixture.index_dir(), &stale_index_dir);
     let disk_store = open(fixture.disk.clone(), disk_settings).unwrap();
     assert_eq!(
         delete(
@@ -179,14 +182,16 @@ fn stale_index_does_not_corrupt_live_counts_of_recycled_segment() {
     // Keep writing and deleting until the segments that held the first 40 shards and their
     // tombstones have been recycled.
     for round in 1..8 {
-        let numbers = round * 100..round * 100 + 40;
-        numbers
+        let shard_numbers = round * 100..round * 100 + 40;
+        shard_numbers
             .clone()
             .for_each(|number| assert_eq!(store_when_space_is_free(&disk_store, number), Ok(())));
         assert_eq!(
             delete(
                 &disk_store,
-                numbers.map(|number| key(number, SMALL_BYTES)).collect()
+                shard_numbers
+                    .map(|number| key(number, SMALL_BYTES))
+                    .collect()
             ),
             Ok(())
         );
@@ -195,12 +200,12 @@ fn stale_index_does_not_corrupt_live_counts_of_recycled_segment() {
     present_shards
         .clone()
         .for_each(|number| assert_eq!(store_when_space_is_free(&disk_store, number), Ok(())));
-    fixture.cut_power(0, Some(&old_index_dir));
+    fixture.cut_power(0, Some(&stale_index_dir));
     let disk_store = open(fixture.disk.clone(), disk_settings).unwrap();
     assert!(
         present_shards
             .clone()
-            .all(|number| fetch(&disk_store, number, SMALL_BYTES) == Ok(()))
+            .all(|number| fetch_and_check(&disk_store, number, SMALL_BYTES) == Ok(()))
     );
     assert_eq!(disk_store.status().shards, present_shards.count() as u64);
 }
@@ -209,8 +214,9 @@ fn stale_index_does_not_corrupt_live_counts_of_recycled_segment() {
 #[test]
 #[ignore = "run as a subprocess by index_out_of_space_does_not_poison_disk"]
 fn index_out_of_space_subprocess() {
-    let fixture = Fixture::new();
-    let disk_store = create(fixture.disk.clone(), settings(SEGMENT_BYTES, 4)).unwrap();
+    let fixture = DiskFixture::new();
+    let disk_store =
+        create_disk_store(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 4)).unwrap();
     assert_eq!(store(&disk_store, 1, SMALL_BYTES), Ok(()));
     fixture.wait_until_idle();
     fixture.disk.set_faults(Faults {
@@ -240,11 +246,11 @@ fn index_out_of_space_subprocess() {
     .unwrap();
     fixture.disk.set_faults(Faults::default());
     drop(disk_store);
-    let disk_store = open(fixture.disk.clone(), settings(SEGMENT_BYTES, 4)).unwrap();
+    let disk_store = open(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 4)).unwrap();
     assert_eq!(
         (
-            fetch(&disk_store, 1, SMALL_BYTES),
-            fetch(&disk_store, 2, SMALL_BYTES)
+            fetch_and_check(&disk_store, 1, SMALL_BYTES),
+            fetch_and_check(&disk_store, 2, SMALL_BYTES)
         ),
         (Err(ShardError::NotFound), Ok(()))
     );
@@ -265,8 +271,8 @@ fn index_out_of_space_does_not_poison_disk() {
 fn descriptor_exhaustion_subprocess() {
     let dir = tempfile::tempdir().unwrap();
     let open_disk = || RealDisk::open(dir.path()).unwrap();
-    let disk_settings = settings(SEGMENT_BYTES, 64);
-    let disk_store = create(open_disk(), disk_settings).unwrap();
+    let disk_settings = test_disk_settings(SEGMENT_BYTES, 64);
+    let disk_store = create_disk_store(open_disk(), disk_settings).unwrap();
     (0..100).for_each(|number| assert_eq!(store(&disk_store, number, SMALL_BYTES), Ok(())));
     drop(disk_store);
     let disk_store = open(open_disk(), disk_settings).unwrap();
@@ -281,11 +287,11 @@ fn descriptor_exhaustion_subprocess() {
     .unwrap();
     for _ in 0..20 {
         assert_eq!(
-            verify(&disk_store, 0, SMALL_BYTES),
+            verify_on_disk(&disk_store, 0, SMALL_BYTES),
             Err(ShardError::Overloaded)
         );
         assert_eq!(
-            fetch(&disk_store, 1, SMALL_BYTES),
+            fetch_and_check(&disk_store, 1, SMALL_BYTES),
             Err(ShardError::Overloaded)
         );
     }
@@ -308,7 +314,7 @@ fn descriptor_exhaustion_subprocess() {
             .iter()
             .all(|receiver| wait(receiver) == Ok(()))
     );
-    assert!((0..300).all(|number| fetch(&disk_store, number, SMALL_BYTES) == Ok(())));
+    assert!((0..300).all(|number| fetch_and_check(&disk_store, number, SMALL_BYTES) == Ok(())));
     println!("\npoisoned: {:?}", disk_store.poison_reason());
 }
 
@@ -325,8 +331,9 @@ fn descriptor_exhaustion_does_not_poison_disk() {
 #[test]
 #[ignore = "run as a subprocess by closed_index_returns_retryable_error"]
 fn closed_index_subprocess() {
-    let fixture = Fixture::new();
-    let disk_store = create(fixture.disk.clone(), settings(SEGMENT_BYTES, 64)).unwrap();
+    let fixture = DiskFixture::new();
+    let disk_store =
+        create_disk_store(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 64)).unwrap();
     let (nofile_limit, fsize_limit) = (getrlimit(Resource::Nofile), getrlimit(Resource::Fsize));
     setrlimit(
         Resource::Nofile,
@@ -356,21 +363,23 @@ fn closed_index_subprocess() {
     };
     let stored_count = (0..1200).take_while(try_store).count() as u64;
     let wait_until_absent_shard_fails_with = |expected_error| {
-        while fetch(&disk_store, 9999, SMALL_BYTES) != Err(expected_error) {
+        while fetch_and_check(&disk_store, 9999, SMALL_BYTES) != Err(expected_error) {
             assert!(!disk_store.is_poisoned());
             std::thread::sleep(Duration::from_millis(20));
         }
     };
     wait_until_absent_shard_fails_with(ShardError::Overloaded);
     assert_eq!(
-        fetch(&disk_store, 1, SMALL_BYTES),
+        fetch_and_check(&disk_store, 1, SMALL_BYTES),
         Ok(()),
         "shards whose index rows are in memory must still be served"
     );
     setrlimit(Resource::Fsize, fsize_limit).unwrap();
     setrlimit(Resource::Nofile, nofile_limit).unwrap();
     wait_until_absent_shard_fails_with(ShardError::NotFound);
-    assert!((0..stored_count).all(|number| fetch(&disk_store, number, SMALL_BYTES) == Ok(())));
+    assert!(
+        (0..stored_count).all(|number| fetch_and_check(&disk_store, number, SMALL_BYTES) == Ok(()))
+    );
     println!("\npoisoned: {:?}", disk_store.poison_reason());
 }
 

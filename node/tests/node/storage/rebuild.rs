@@ -3,29 +3,30 @@
 
 use super::{SEGMENT_BYTES, SMALL_BYTES, store_when_space_is_free};
 use crate::damaged::{
-    flip_bytes, flush_memtables, list_files, retry_until_rebuilt, retry_while_busy,
+    flip_bytes, flush_memtables, list_files, retry_until_rebuilt, retry_while_overloaded,
 };
 use crate::support::{
-    Fixture, TestStore, create, delete, fetch, key, open, settings, start_shard_write, store, wait,
+    DiskFixture, TestStore, create_disk_store, delete, fetch_and_check, key, open,
+    start_shard_write, store, test_disk_settings, wait,
 };
 use tenfour_node::store::DiskSettings;
 use tenfour_types::shard_service::ShardError;
 
-const DISK_SETTINGS: fn() -> DiskSettings = || settings(SEGMENT_BYTES, 40);
+const DISK_SETTINGS: fn() -> DiskSettings = || test_disk_settings(SEGMENT_BYTES, 40);
 /// Stores shards and deletes some, across several checkpoints. Returns the numbers of the remaining
 /// shards and of the deleted shards.
-fn populate_disk(fixture: &mut Fixture) -> (Vec<u64>, Vec<u64>) {
-    let disk_store = create(fixture.disk.clone(), DISK_SETTINGS()).unwrap();
+fn populate_disk(fixture: &mut DiskFixture) -> (Vec<u64>, Vec<u64>) {
+    let disk_store = create_disk_store(fixture.disk.clone(), DISK_SETTINGS()).unwrap();
     let (mut present_shards, mut deleted_shards) = (Vec::new(), Vec::new());
     let mut disk_store = Some(disk_store);
     for batch_index in 0..3 {
-        let open_store = disk_store
+        let batch_store = disk_store
             .take()
             .unwrap_or_else(|| open(fixture.disk.clone(), DISK_SETTINGS()).unwrap());
-        let numbers = batch_index * 100..(batch_index + 1) * 100;
-        let result_receivers: Vec<_> = numbers
+        let shard_numbers = batch_index * 100..(batch_index + 1) * 100;
+        let result_receivers: Vec<_> = shard_numbers
             .clone()
-            .map(|number| start_shard_write(&open_store, number, SMALL_BYTES))
+            .map(|number| start_shard_write(&batch_store, number, SMALL_BYTES))
             .collect();
         assert!(
             result_receivers
@@ -33,10 +34,10 @@ fn populate_disk(fixture: &mut Fixture) -> (Vec<u64>, Vec<u64>) {
                 .all(|receiver| wait(receiver) == Ok(()))
         );
         let (shards_to_keep, shards_to_delete): (Vec<u64>, Vec<u64>) =
-            numbers.partition(|number| number % 3 != 0);
+            shard_numbers.partition(|number| number % 3 != 0);
         assert_eq!(
             delete(
-                &open_store,
+                &batch_store,
                 shards_to_delete
                     .iter()
                     .map(|number| key(*number, SMALL_BYTES))
@@ -46,13 +47,13 @@ fn populate_disk(fixture: &mut Fixture) -> (Vec<u64>, Vec<u64>) {
         );
         present_shards.extend(shards_to_keep);
         deleted_shards.extend(shards_to_delete);
-        drop(open_store);
+        drop(batch_store);
         flush_memtables(&fixture.index_dir(), &["rows", "meta"]).unwrap();
     }
     (present_shards, deleted_shards)
 }
 
-fn assert_contents(
+fn assert_shards_after_rebuild(
     disk_store: &TestStore,
     present_shards: &[u64],
     deleted_shards: &[u64],
@@ -60,19 +61,27 @@ fn assert_contents(
 ) {
     for number in present_shards {
         assert_eq!(
-            retry_until_rebuilt(disk_store, || fetch(disk_store, *number, SMALL_BYTES)),
+            retry_until_rebuilt(disk_store, || fetch_and_check(
+                disk_store,
+                *number,
+                SMALL_BYTES
+            )),
             Ok(()),
             "{label}: {number}"
         );
     }
     for number in deleted_shards {
         assert_eq!(
-            retry_until_rebuilt(disk_store, || fetch(disk_store, *number, SMALL_BYTES)),
+            retry_until_rebuilt(disk_store, || fetch_and_check(
+                disk_store,
+                *number,
+                SMALL_BYTES
+            )),
             Err(ShardError::NotFound),
             "{label}: {number}"
         );
     }
-    let listed_count = retry_until_rebuilt(disk_store, || disk_store.copies(None, 1000))
+    let listed_count = retry_until_rebuilt(disk_store, || disk_store.list_copies(None, 1000))
         .unwrap()
         .copies
         .len();
@@ -89,7 +98,7 @@ fn assert_contents(
 
 #[test]
 fn index_damaged_anywhere_is_rebuilt() {
-    let mut fixture = Fixture::new();
+    let mut fixture = DiskFixture::new();
     let (present_shards, deleted_shards) = populate_disk(&mut fixture);
     let intact_index_dir = fixture.index_dir();
     for path in list_files(&intact_index_dir) {
@@ -97,14 +106,14 @@ fn index_damaged_anywhere_is_rebuilt() {
         let file_bytes = path.metadata().unwrap().len();
         // Also corrupt the section count that follows the `TOC!` marker in each table file of fjall
         // (the index's LSM store). fjall allocates memory based on that count.
-        let section_count_offset = std::fs::read(&path)
+        let toc_marker_offset = std::fs::read(&path)
             .unwrap()
             .windows(4)
             .rposition(|window| window == b"TOC!");
-        let section_count_offset = section_count_offset.map(|offset| offset as u64 + 4);
+        let toc_marker_offset = toc_marker_offset.map(|offset| offset as u64 + 4);
         let offsets = [0, file_bytes / 2, file_bytes.saturating_sub(16)]
             .into_iter()
-            .chain(section_count_offset);
+            .chain(toc_marker_offset);
         for offset in offsets.filter(|offset| *offset < file_bytes) {
             let label = format!("{} at {offset} of {file_bytes}", relative_path.display());
             println!("{label}");
@@ -112,7 +121,7 @@ fn index_damaged_anywhere_is_rebuilt() {
             flip_bytes(&fixture.index_dir().join(&relative_path), offset);
             let disk_store = open(fixture.disk.clone(), DISK_SETTINGS())
                 .unwrap_or_else(|error| panic!("{label}: {error}"));
-            assert_contents(&disk_store, &present_shards, &deleted_shards, &label);
+            assert_shards_after_rebuild(&disk_store, &present_shards, &deleted_shards, &label);
             assert_eq!(store(&disk_store, 1000, SMALL_BYTES), Ok(()), "{label}");
             assert_eq!(
                 delete(&disk_store, vec![key(1000, SMALL_BYTES)]),
@@ -125,7 +134,7 @@ fn index_damaged_anywhere_is_rebuilt() {
 
 #[test]
 fn index_damaged_at_runtime_recovers_automatically() {
-    let mut fixture = Fixture::new();
+    let mut fixture = DiskFixture::new();
     let (mut present_shards, deleted_shards) = populate_disk(&mut fixture);
     let disk_store = open(fixture.disk.clone(), DISK_SETTINGS()).unwrap();
     // Create state that exists only in memory: a shard marked as missing, and a row that is not
@@ -139,26 +148,26 @@ fn index_damaged_at_runtime_recovers_automatically() {
             .step_by(64)
             .for_each(|offset| flip_bytes(&path, offset));
     }
-    let results = (0..300).map(|number| fetch(&disk_store, number, SMALL_BYTES));
+    let fetch_results = (0..300).map(|number| fetch_and_check(&disk_store, number, SMALL_BYTES));
     assert!(
-        results
+        fetch_results
             .into_iter()
             .any(|result| result == Err(ShardError::Overloaded)),
         "the index damage was not detected"
     );
-    assert_contents(&disk_store, &present_shards, &deleted_shards, "rebuilt");
+    assert_shards_after_rebuild(&disk_store, &present_shards, &deleted_shards, "rebuilt");
     assert_eq!(disk_store.damaged_keys(), [key(5000, SMALL_BYTES)]);
     assert_eq!(
-        retry_while_busy(|| store(&disk_store, 2001, SMALL_BYTES)),
+        retry_while_overloaded(|| store(&disk_store, 2001, SMALL_BYTES)),
         Ok(())
     );
     assert_eq!(
-        retry_while_busy(|| delete(&disk_store, vec![key(2001, SMALL_BYTES)])),
+        retry_while_overloaded(|| delete(&disk_store, vec![key(2001, SMALL_BYTES)])),
         Ok(())
     );
     drop(disk_store);
     let disk_store = open(fixture.disk.clone(), DISK_SETTINGS()).unwrap();
-    assert_contents(
+    assert_shards_after_rebuild(
         &disk_store,
         &present_shards,
         &deleted_shards,
@@ -168,8 +177,8 @@ fn index_damaged_at_runtime_recovers_automatically() {
 
 #[test]
 fn losing_segment_summaries_in_fjall_journal_loses_no_shard() {
-    let (mut fixture, disk_settings) = (Fixture::new(), settings(SEGMENT_BYTES, 8));
-    let disk_store = create(fixture.disk.clone(), disk_settings).unwrap();
+    let (mut fixture, disk_settings) = (DiskFixture::new(), test_disk_settings(SEGMENT_BYTES, 8));
+    let disk_store = create_disk_store(fixture.disk.clone(), disk_settings).unwrap();
     (0..20).for_each(|number| assert_eq!(store(&disk_store, number, SMALL_BYTES), Ok(())));
     drop(disk_store);
     flush_memtables(&fixture.index_dir(), &["rows", "meta"]).unwrap();
@@ -196,5 +205,5 @@ fn losing_segment_summaries_in_fjall_journal_loses_no_shard() {
         .take_while(|number| store_when_space_is_free(&disk_store, *number) == Ok(()))
         .count();
     assert!(stored_count > 50);
-    assert!((0..60).all(|number| fetch(&disk_store, number, SMALL_BYTES) == Ok(())));
+    assert!((0..60).all(|number| fetch_and_check(&disk_store, number, SMALL_BYTES) == Ok(())));
 }

@@ -2,8 +2,8 @@
 
 use super::{SEGMENT_BYTES, SMALL_BYTES};
 use crate::support::{
-    Fixture, create, fetch, fetch_range, key, open, payload, record, settings, start_shard_write,
-    store, verify, wait,
+    DiskFixture, build_verified_record, create_disk_store, fetch_and_check, fetch_range, key, open,
+    start_shard_write, store, test_disk_settings, test_payload, verify_on_disk, wait,
 };
 use tenfour_node::disk::RealDisk;
 use tenfour_node::store::{DiskSettings, DiskStore};
@@ -26,7 +26,7 @@ fn shards_read_back_whole_and_in_ranges_with_direct_and_buffered_io() {
             }
             .unwrap()
         };
-        let settings = settings(8 << 20, 4);
+        let settings = test_disk_settings(8 << 20, 4);
         let shard_sizes = [
             SMALL_BYTES,
             64,
@@ -35,13 +35,13 @@ fn shards_read_back_whole_and_in_ranges_with_direct_and_buffered_io() {
             100_032,
             SHARD_BYTES_MAX,
         ];
-        let disk_store = create(open_disk(), settings).unwrap();
+        let disk_store = create_disk_store(open_disk(), settings).unwrap();
         let check_all_shards = |disk_store: &_| {
             for (number, shard_bytes) in shard_sizes.into_iter().enumerate() {
                 let number = number as u64;
-                assert_eq!(fetch(disk_store, number, shard_bytes), Ok(()));
-                assert_eq!(verify(disk_store, number, shard_bytes), Ok(()));
-                let full_payload = payload(number, shard_bytes);
+                assert_eq!(fetch_and_check(disk_store, number, shard_bytes), Ok(()));
+                assert_eq!(verify_on_disk(disk_store, number, shard_bytes), Ok(()));
+                let full_payload = test_payload(number, shard_bytes);
                 for start in (0..shard_bytes).step_by(CRC_BLOCK_BYTES) {
                     let end = (start + 2 * CRC_BLOCK_BYTES).min(shard_bytes);
                     let range_data = fetch_range(
@@ -61,7 +61,9 @@ fn shards_read_back_whole_and_in_ranges_with_direct_and_buffered_io() {
         let result_receivers: Vec<_> = shard_sizes
             .iter()
             .enumerate()
-            .map(|(number, bytes)| start_shard_write(&disk_store, number as u64, *bytes))
+            .map(|(number, shard_bytes)| {
+                start_shard_write(&disk_store, number as u64, *shard_bytes)
+            })
             .collect();
         assert!(
             result_receivers
@@ -70,7 +72,10 @@ fn shards_read_back_whole_and_in_ranges_with_direct_and_buffered_io() {
         );
         check_all_shards(&disk_store);
         assert_eq!(disk_store.status().shards, shard_sizes.len() as u64);
-        let used_bytes: usize = shard_sizes.iter().map(|bytes| record_bytes(*bytes)).sum();
+        let used_bytes: usize = shard_sizes
+            .iter()
+            .map(|shard_bytes| record_bytes(*shard_bytes))
+            .sum();
         assert_eq!(disk_store.status().used_bytes, used_bytes as u64);
         drop(disk_store);
         let disk_store = open(open_disk(), settings).unwrap();
@@ -84,8 +89,9 @@ fn shards_read_back_whole_and_in_ranges_with_direct_and_buffered_io() {
 
 #[test]
 fn empty_unaligned_or_out_of_bounds_range_is_rejected() {
-    let fixture = Fixture::new();
-    let disk_store = create(fixture.disk.clone(), settings(SEGMENT_BYTES, 4)).unwrap();
+    let fixture = DiskFixture::new();
+    let disk_store =
+        create_disk_store(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 4)).unwrap();
     assert_eq!(store(&disk_store, 1, 40_000 / 64 * 64), Ok(()));
     let shard_bytes = 40_000 / 64 * 64;
     let key = key(1, shard_bytes);
@@ -106,15 +112,16 @@ fn empty_unaligned_or_out_of_bounds_range_is_rejected() {
     }
     assert!(fetch_range(&disk_store, key, 32 << 10, shard_bytes as u32 - (32 << 10)).is_ok());
     assert_eq!(
-        fetch(&disk_store, 2, SMALL_BYTES),
+        fetch_and_check(&disk_store, 2, SMALL_BYTES),
         Err(ShardError::NotFound)
     );
 }
 
 #[test]
 fn storing_same_shard_again_writes_no_second_copy() {
-    let fixture = Fixture::new();
-    let disk_store = create(fixture.disk.clone(), settings(SEGMENT_BYTES, 4)).unwrap();
+    let fixture = DiskFixture::new();
+    let disk_store =
+        create_disk_store(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 4)).unwrap();
     assert_eq!(store(&disk_store, 1, SMALL_BYTES), Ok(()));
     let result_receivers: Vec<_> = (0..10)
         .map(|_| start_shard_write(&disk_store, 1, SMALL_BYTES))
@@ -134,12 +141,12 @@ fn storing_same_shard_again_writes_no_second_copy() {
 
 #[test]
 fn record_for_another_disk_is_rejected() {
-    let fixture = Fixture::new();
-    let disk_store: DiskStore<_> = create(
+    let fixture = DiskFixture::new();
+    let disk_store: DiskStore<_> = create_disk_store(
         fixture.disk.clone(),
         DiskSettings {
             disk_id: DiskId(8),
-            ..settings(SEGMENT_BYTES, 4)
+            ..test_disk_settings(SEGMENT_BYTES, 4)
         },
     )
     .unwrap();
@@ -151,13 +158,13 @@ fn record_for_another_disk_is_rejected() {
 
 #[test]
 fn rejected_records_return_specific_errors() {
-    let (valid_record, _) = record(1, SMALL_BYTES);
+    let (valid_record, _) = build_verified_record(1, SMALL_BYTES);
     let record_buffer = valid_record.into_memory();
-    let verify_modified_record = |modify: &dyn Fn(&mut [u8]), received_bytes: usize| {
-        let mut copy = tenfour_node::disk::AlignedBuffer::zeroed(record_buffer.len());
-        copy.copy_from_slice(&record_buffer);
-        modify(&mut copy);
-        tenfour_node::store::VerifiedRecord::verify(copy, received_bytes)
+    let verify_modified_record = |modify_record: &dyn Fn(&mut [u8]), received_bytes: usize| {
+        let mut modified_record = tenfour_node::disk::AlignedBuffer::zeroed(record_buffer.len());
+        modified_record.copy_from_slice(&record_buffer);
+        modify_record(&mut modified_record);
+        tenfour_node::store::VerifiedRecord::verify(modified_record, received_bytes)
             .map(drop)
             .map_err(|(_, error)| error)
     };

@@ -2,8 +2,8 @@
 
 use super::{SEGMENT_BYTES, SMALL_BYTES, store_when_space_is_free};
 use crate::support::{
-    Fixture, TestStore, copy_dir, create, delete, fetch, key, open, settings, start_shard_write,
-    store, verify, wait,
+    DiskFixture, TestStore, copy_dir, create_disk_store, delete, fetch_and_check, key, open,
+    start_shard_write, store, test_disk_settings, verify_on_disk, wait,
 };
 use std::time::Duration;
 use tenfour_node::disk::{Disk, Faults, FaultyDisk, RealDisk};
@@ -13,8 +13,12 @@ use tenfour_types::record::record_bytes;
 use tenfour_types::shard_service::ShardError;
 
 /// Stores the shards concurrently.
-fn store_shards(disk_store: &TestStore, numbers: impl Iterator<Item = u64>, shard_bytes: usize) {
-    let result_receivers: Vec<_> = numbers
+fn store_shards(
+    disk_store: &TestStore,
+    shard_numbers: impl Iterator<Item = u64>,
+    shard_bytes: usize,
+) {
+    let result_receivers: Vec<_> = shard_numbers
         .map(|number| start_shard_write(disk_store, number, shard_bytes))
         .collect();
     assert!(
@@ -26,16 +30,16 @@ fn store_shards(disk_store: &TestStore, numbers: impl Iterator<Item = u64>, shar
 
 /// Deletes one shard in a separate request, so that it gets its own tombstone record. Retries until
 /// there is space for the tombstone, which takes seconds, or up to a minute on a busy machine.
-fn delete_one(disk_store: &TestStore, number: u64) {
+fn delete_one_with_retries(disk_store: &TestStore, shard_number: u64) {
     let mut result = Err(ShardError::DiskFull);
     for _ in 0..600 {
-        result = delete(disk_store, vec![key(number, SMALL_BYTES)]);
+        result = delete(disk_store, vec![key(shard_number, SMALL_BYTES)]);
         if result != Err(ShardError::DiskFull) {
             break;
         }
         std::thread::sleep(Duration::from_millis(100));
     }
-    assert_eq!(result, Ok(()), "{number}");
+    assert_eq!(result, Ok(()), "{shard_number}");
 }
 
 /// Stores shards until the disk is full, and returns how many were stored.
@@ -50,11 +54,17 @@ fn fill_disk(disk_store: &TestStore) -> u64 {
     stored_count
 }
 
-fn delete_all(disk_store: &TestStore, numbers: impl Iterator<Item = u64>, shard_bytes: usize) {
+fn delete_in_one_request(
+    disk_store: &TestStore,
+    shard_numbers: impl Iterator<Item = u64>,
+    shard_bytes: usize,
+) {
     assert_eq!(
         delete(
             disk_store,
-            numbers.map(|number| key(number, shard_bytes)).collect()
+            shard_numbers
+                .map(|number| key(number, shard_bytes))
+                .collect()
         ),
         Ok(())
     );
@@ -62,11 +72,12 @@ fn delete_all(disk_store: &TestStore, numbers: impl Iterator<Item = u64>, shard_
 
 /// Waits until compaction is idle, and returns the bytes moved.
 fn wait_for_compaction(disk_store: &TestStore) -> u64 {
-    let mut moved_bytes = disk_store.moved_bytes();
+    let mut moved_bytes = disk_store.compaction_moved_bytes();
     for _ in 0..30 {
         // Sleep for twice the compactor's poll interval.
         std::thread::sleep(Duration::from_millis(1000));
-        if std::mem::replace(&mut moved_bytes, disk_store.moved_bytes()) == disk_store.moved_bytes()
+        if std::mem::replace(&mut moved_bytes, disk_store.compaction_moved_bytes())
+            == disk_store.compaction_moved_bytes()
         {
             return moved_bytes;
         }
@@ -76,8 +87,9 @@ fn wait_for_compaction(disk_store: &TestStore) -> u64 {
 
 #[test]
 fn full_disk_rejects_writes_before_enospc_and_serves_reads() {
-    let fixture = Fixture::new();
-    let disk_store = create(fixture.disk.clone(), settings(SEGMENT_BYTES, 3)).unwrap();
+    let fixture = DiskFixture::new();
+    let disk_store =
+        create_disk_store(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 3)).unwrap();
     let mut stored_count = 0;
     while store(&disk_store, stored_count, SMALL_BYTES) == Ok(()) {
         stored_count += 1;
@@ -100,7 +112,9 @@ fn full_disk_rejects_writes_before_enospc_and_serves_reads() {
         expected_used_bytes_range.contains(&status.used_bytes),
         "the status must show the disk as full: {status:?}"
     );
-    assert!((0..stored_count).all(|number| fetch(&disk_store, number, SMALL_BYTES) == Ok(())));
+    assert!(
+        (0..stored_count).all(|number| fetch_and_check(&disk_store, number, SMALL_BYTES) == Ok(()))
+    );
     // Deleting still works on a full disk.
     assert_eq!(
         delete(
@@ -116,24 +130,25 @@ fn full_disk_rejects_writes_before_enospc_and_serves_reads() {
 
 #[test]
 fn scattered_deletions_free_a_full_disk() {
-    let fixture = Fixture::new();
-    let disk_store = create(fixture.disk.clone(), settings(SEGMENT_BYTES, 64)).unwrap();
+    let fixture = DiskFixture::new();
+    let disk_store =
+        create_disk_store(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 64)).unwrap();
     let stored_count = fill_disk(&disk_store);
     // Delete a small fraction of each segment.
     let is_deleted = |number: u64| number % 7 == 3;
     (0..stored_count)
         .filter(|number| is_deleted(*number))
-        .for_each(|number| delete_one(&disk_store, number));
+        .for_each(|number| delete_one_with_retries(&disk_store, number));
     assert_eq!(store_when_space_is_free(&disk_store, 5000), Ok(()));
     for number in 0..stored_count {
-        let expected = if is_deleted(number) {
+        let expected_result = if is_deleted(number) {
             Err(ShardError::NotFound)
         } else {
             Ok(())
         };
         assert_eq!(
-            fetch(&disk_store, number, SMALL_BYTES),
-            expected,
+            fetch_and_check(&disk_store, number, SMALL_BYTES),
+            expected_result,
             "{number}"
         );
     }
@@ -142,19 +157,25 @@ fn scattered_deletions_free_a_full_disk() {
 #[test]
 fn spare_segments_stay_reserved_after_restart() {
     for segment_count in [8, 16] {
-        let fixture = Fixture::new();
-        let disk_store =
-            create(fixture.disk.clone(), settings(SEGMENT_BYTES, segment_count)).unwrap();
+        let fixture = DiskFixture::new();
+        let disk_store = create_disk_store(
+            fixture.disk.clone(),
+            test_disk_settings(SEGMENT_BYTES, segment_count),
+        )
+        .unwrap();
         let stored_count = fill_disk(&disk_store);
         // Write more tombstones than fit into the rest of the last segment.
-        (0..8).for_each(|number| delete_one(&disk_store, number));
+        (0..8).for_each(|number| delete_one_with_retries(&disk_store, number));
         assert_eq!(
             store(&disk_store, stored_count, SMALL_BYTES),
             Err(ShardError::DiskFull)
         );
         drop(disk_store);
-        let disk_store =
-            open(fixture.disk.clone(), settings(SEGMENT_BYTES, segment_count)).unwrap();
+        let disk_store = open(
+            fixture.disk.clone(),
+            test_disk_settings(SEGMENT_BYTES, segment_count),
+        )
+        .unwrap();
         assert_eq!(
             store(&disk_store, stored_count, SMALL_BYTES),
             Err(ShardError::DiskFull),
@@ -166,13 +187,17 @@ fn spare_segments_stay_reserved_after_restart() {
 #[test]
 fn new_disk_prezeroes_only_a_few_mib() {
     let dir = tempfile::tempdir().unwrap();
-    let disk_store = create(RealDisk::open(dir.path()).unwrap(), settings(32 << 20, 4)).unwrap();
+    let disk_store = create_disk_store(
+        RealDisk::open(dir.path()).unwrap(),
+        test_disk_settings(32 << 20, 4),
+    )
+    .unwrap();
     assert_eq!(store(&disk_store, 1, SMALL_BYTES), Ok(()));
     std::thread::sleep(Duration::from_millis(300));
-    let files = std::fs::read_dir(dir.path())
+    let entry_metadata = std::fs::read_dir(dir.path())
         .unwrap()
         .map(|file| file.unwrap().metadata().unwrap());
-    let total_file_bytes: u64 = files
+    let total_file_bytes: u64 = entry_metadata
         .filter(std::fs::Metadata::is_file)
         .map(|file| file.len())
         .sum();
@@ -181,65 +206,68 @@ fn new_disk_prezeroes_only_a_few_mib() {
         "a new disk zeroed too much space ahead: {total_file_bytes} bytes"
     );
     store_shards(&disk_store, 2..40, SHARD_BYTES_MAX);
-    assert_eq!(fetch(&disk_store, 39, SHARD_BYTES_MAX), Ok(()));
+    assert_eq!(fetch_and_check(&disk_store, 39, SHARD_BYTES_MAX), Ok(()));
 }
 
 #[test]
 fn disk_on_full_file_system_is_reported_full_and_stays_healthy() {
-    let fixture = Fixture::new();
+    let fixture = DiskFixture::new();
     let capacity_bytes = Some(u64::from(SEGMENT_BYTES) * 6 + 10_000);
     fixture.disk.set_faults(Faults {
         capacity_bytes,
         ..Faults::default()
     });
-    let disk_store = create(fixture.disk.clone(), settings(SEGMENT_BYTES, 100)).unwrap();
+    let disk_store =
+        create_disk_store(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 100)).unwrap();
     let stored_count = fill_disk(&disk_store);
     assert!(
         (60..200).contains(&stored_count),
         "{stored_count} shards were stored"
     );
     assert!(disk_store.status().healthy);
-    assert!((0..stored_count).all(|number| fetch(&disk_store, number, SMALL_BYTES) == Ok(())));
+    assert!(
+        (0..stored_count).all(|number| fetch_and_check(&disk_store, number, SMALL_BYTES) == Ok(()))
+    );
     // Deleting still works, one shard at a time.
-    (0..stored_count).for_each(|number| delete_one(&disk_store, number));
+    (0..stored_count).for_each(|number| delete_one_with_retries(&disk_store, number));
     assert_eq!(store_when_space_is_free(&disk_store, 5000), Ok(()));
 }
 
 #[test]
 fn deleted_shards_stay_deleted_and_segments_are_reused() {
-    let mut fixture = Fixture::new();
-    let disk_settings = settings(SEGMENT_BYTES, 3);
-    let mut disk_store = create(fixture.disk.clone(), disk_settings).unwrap();
+    let mut fixture = DiskFixture::new();
+    let disk_settings = test_disk_settings(SEGMENT_BYTES, 3);
+    let mut disk_store = create_disk_store(fixture.disk.clone(), disk_settings).unwrap();
     // Write about eight times the disk's capacity, so that segments must be reused.
     for round in 0..30_u64 {
-        let numbers = round * 50..(round + 1) * 50;
-        for number in numbers.clone() {
+        let shard_numbers = round * 50..(round + 1) * 50;
+        for number in shard_numbers.clone() {
             assert_eq!(
                 store_when_space_is_free(&disk_store, number),
                 Ok(()),
                 "round {round}"
             );
         }
-        assert!(
-            numbers
-                .clone()
-                .all(|number| fetch(&disk_store, number, SMALL_BYTES) == Ok(()))
-        );
+        assert!(shard_numbers.clone().all(|number| fetch_and_check(
+            &disk_store,
+            number,
+            SMALL_BYTES
+        ) == Ok(())));
         assert_eq!(
             delete(
                 &disk_store,
-                numbers
+                shard_numbers
                     .clone()
                     .map(|number| key(number, SMALL_BYTES))
                     .collect()
             ),
             Ok(())
         );
-        assert!(
-            numbers
-                .clone()
-                .all(|number| fetch(&disk_store, number, SMALL_BYTES) == Err(ShardError::NotFound))
-        );
+        assert!(shard_numbers.clone().all(|number| fetch_and_check(
+            &disk_store,
+            number,
+            SMALL_BYTES
+        ) == Err(ShardError::NotFound)));
         if round % 5 == 4 {
             drop(disk_store);
             // Discard the index at every second restart.
@@ -247,23 +275,23 @@ fn deleted_shards_stay_deleted_and_segments_are_reused() {
             fixture.cut_power(round, (round % 2 == 0).then_some(index_dir.as_path()));
             disk_store = open(fixture.disk.clone(), disk_settings).unwrap();
             assert_eq!(disk_store.status().shards, 0);
-            assert!(
-                (0..(round + 1) * 50)
-                    .all(|number| fetch(&disk_store, number, SMALL_BYTES)
-                        == Err(ShardError::NotFound))
-            );
+            assert!((0..(round + 1) * 50).all(|number| fetch_and_check(
+                &disk_store,
+                number,
+                SMALL_BYTES
+            ) == Err(ShardError::NotFound)));
         }
     }
 }
 
 #[test]
 fn mostly_dead_segments_are_compacted_without_loss() {
-    let mut fixture = Fixture::new();
-    let disk_settings = settings(SEGMENT_BYTES, 16);
-    let disk_store = create(fixture.disk.clone(), disk_settings).unwrap();
+    let mut fixture = DiskFixture::new();
+    let disk_settings = test_disk_settings(SEGMENT_BYTES, 16);
+    let disk_store = create_disk_store(fixture.disk.clone(), disk_settings).unwrap();
     let is_live = |number: &u64| number % 4 == 1;
     store_shards(&disk_store, 0..800, SMALL_BYTES);
-    delete_all(
+    delete_in_one_request(
         &disk_store,
         (0..800).filter(|number| !is_live(number)),
         SMALL_BYTES,
@@ -279,15 +307,19 @@ fn mostly_dead_segments_are_compacted_without_loss() {
     }
     let check_all_shards = |disk_store: &TestStore| {
         for number in (0..800).chain(1000..1600) {
-            let expected = if number >= 1000 || is_live(&number) {
+            let expected_result = if number >= 1000 || is_live(&number) {
                 Ok(())
             } else {
                 Err(ShardError::NotFound)
             };
-            assert_eq!(fetch(disk_store, number, SMALL_BYTES), expected, "{number}");
             assert_eq!(
-                verify(disk_store, number, SMALL_BYTES),
-                expected,
+                fetch_and_check(disk_store, number, SMALL_BYTES),
+                expected_result,
+                "{number}"
+            );
+            assert_eq!(
+                verify_on_disk(disk_store, number, SMALL_BYTES),
+                expected_result,
                 "{number}"
             );
         }
@@ -307,12 +339,13 @@ fn mostly_dead_segments_are_compacted_without_loss() {
 
 #[test]
 fn compaction_of_large_records_terminates_and_frees_full_disk() {
-    let fixture = Fixture::new();
-    let (large_bytes, small_bytes) = (120_000 / 64 * 64, 80_000 / 64 * 64);
-    let disk_store = create(fixture.disk.clone(), settings(SEGMENT_BYTES, 12)).unwrap();
+    let fixture = DiskFixture::new();
+    let (large_shard_bytes, medium_shard_bytes) = (120_000 / 64 * 64, 80_000 / 64 * 64);
+    let disk_store =
+        create_disk_store(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 12)).unwrap();
     let mut pair_count = 0;
-    while store(&disk_store, pair_count, large_bytes) == Ok(())
-        && store(&disk_store, 1000 + pair_count, small_bytes) == Ok(())
+    while store(&disk_store, pair_count, large_shard_bytes) == Ok(())
+        && store(&disk_store, 1000 + pair_count, medium_shard_bytes) == Ok(())
     {
         pair_count += 1;
         assert!(pair_count < 20);
@@ -321,7 +354,7 @@ fn compaction_of_large_records_terminates_and_frees_full_disk() {
         pair_count >= 9,
         "expected one pair of shards in each segment that is not reserved, but stored {pair_count} pairs"
     );
-    delete_all(&disk_store, 1000..1000 + pair_count, small_bytes);
+    delete_in_one_request(&disk_store, 1000..1000 + pair_count, medium_shard_bytes);
     // A segment has space for only about two large records, so compaction cannot reclaim all the
     // space of the deleted shards. Compaction must stop nevertheless.
     wait_for_compaction(&disk_store);
@@ -329,8 +362,11 @@ fn compaction_of_large_records_terminates_and_frees_full_disk() {
         std::thread::sleep(Duration::from_millis(100));
         disk_store.dead_bytes() > 0
     }));
-    assert!((0..pair_count).all(|number| fetch(&disk_store, number, large_bytes) == Ok(())));
-    delete_all(&disk_store, 0..pair_count, large_bytes);
+    assert!(
+        (0..pair_count)
+            .all(|number| fetch_and_check(&disk_store, number, large_shard_bytes) == Ok(()))
+    );
+    delete_in_one_request(&disk_store, 0..pair_count, large_shard_bytes);
     for number in 2000..2400 {
         assert_eq!(
             store_when_space_is_free(&disk_store, number),
@@ -343,15 +379,15 @@ fn compaction_of_large_records_terminates_and_frees_full_disk() {
 #[test]
 fn compaction_survives_power_cut() {
     for seed in 1..=10 {
-        let mut fixture = Fixture::new();
-        let disk_settings = settings(SEGMENT_BYTES, 12);
-        let disk_store = create(fixture.disk.clone(), disk_settings).unwrap();
+        let mut fixture = DiskFixture::new();
+        let disk_settings = test_disk_settings(SEGMENT_BYTES, 12);
+        let disk_store = create_disk_store(fixture.disk.clone(), disk_settings).unwrap();
         store_shards(&disk_store, 0..500, SMALL_BYTES);
         drop(disk_store);
-        let old_index_dir = fixture.dir.path().join("old-index");
-        copy_dir(&fixture.index_dir(), &old_index_dir);
+        let stale_index_dir = fixture.dir.path().join("old-index");
+        copy_dir(&fixture.index_dir(), &stale_index_dir);
         let disk_store = open(fixture.disk.clone(), disk_settings).unwrap();
-        delete_all(
+        delete_in_one_request(
             &disk_store,
             (0..500).filter(|number| number % 5 != 0),
             SMALL_BYTES,
@@ -362,25 +398,28 @@ fn compaction_survives_power_cut() {
         });
         let moved_bytes_threshold = seed * 8 * record_bytes(SMALL_BYTES) as u64;
         for _ in 0..1000 {
-            if disk_store.moved_bytes() >= moved_bytes_threshold {
+            if disk_store.compaction_moved_bytes() >= moved_bytes_threshold {
                 break;
             }
             std::thread::sleep(Duration::from_millis(2));
         }
-        assert!(disk_store.moved_bytes() > 0, "compaction moved nothing");
+        assert!(
+            disk_store.compaction_moved_bytes() > 0,
+            "compaction moved nothing"
+        );
         // Restart with no index (odd seeds), or with one from before the deletions (even seeds).
-        fixture.cut_power(seed, (seed % 2 == 0).then_some(old_index_dir.as_path()));
+        fixture.cut_power(seed, (seed % 2 == 0).then_some(stale_index_dir.as_path()));
         drop(disk_store);
         let disk_store = open(fixture.disk.clone(), disk_settings).unwrap();
         for number in 0..500 {
-            let expected = if number % 5 == 0 {
+            let expected_result = if number % 5 == 0 {
                 Ok(())
             } else {
                 Err(ShardError::NotFound)
             };
             assert_eq!(
-                fetch(&disk_store, number, SMALL_BYTES),
-                expected,
+                fetch_and_check(&disk_store, number, SMALL_BYTES),
+                expected_result,
                 "{number}, seed {seed}"
             );
         }
@@ -388,7 +427,7 @@ fn compaction_survives_power_cut() {
     }
 }
 
-fn segment_file_bytes(disk: &FaultyDisk) -> u64 {
+fn total_segment_file_bytes(disk: &FaultyDisk) -> u64 {
     let names = disk.file_names().into_iter();
     names
         .filter(|name| name.starts_with("segment-"))
@@ -398,25 +437,25 @@ fn segment_file_bytes(disk: &FaultyDisk) -> u64 {
 
 #[test]
 fn free_segments_are_returned_to_the_file_system_and_reused() {
-    let mut fixture = Fixture::new();
-    let disk_settings = settings(SEGMENT_BYTES, 24);
-    let disk_store = create(fixture.disk.clone(), disk_settings).unwrap();
+    let mut fixture = DiskFixture::new();
+    let disk_settings = test_disk_settings(SEGMENT_BYTES, 24);
+    let disk_store = create_disk_store(fixture.disk.clone(), disk_settings).unwrap();
     let stored_count = fill_disk(&disk_store);
     let is_kept = |number: &u64| number.is_multiple_of(100);
     let (file_bytes_when_full, capacity_bytes) = (
-        segment_file_bytes(&fixture.disk),
+        total_segment_file_bytes(&fixture.disk),
         disk_store.status().capacity_bytes,
     );
     let deleted_numbers = (0..stored_count).filter(|number| !is_kept(number));
-    delete_all(&disk_store, deleted_numbers, SMALL_BYTES);
+    delete_in_one_request(&disk_store, deleted_numbers, SMALL_BYTES);
     let was_space_released = (0..900).any(|_| {
         std::thread::sleep(Duration::from_millis(100));
-        segment_file_bytes(&fixture.disk) < file_bytes_when_full / 4
+        total_segment_file_bytes(&fixture.disk) < file_bytes_when_full / 4
     });
     assert!(
         was_space_released,
         "the segment files still use {} of {file_bytes_when_full} bytes",
-        segment_file_bytes(&fixture.disk)
+        total_segment_file_bytes(&fixture.disk)
     );
     assert_eq!(disk_store.status().capacity_bytes, capacity_bytes);
     // Discard the index, so that startup also scans the segment files that were truncated to
@@ -425,10 +464,10 @@ fn free_segments_are_returned_to_the_file_system_and_reused() {
     drop(disk_store);
     let disk_store = open(fixture.disk.clone(), disk_settings).unwrap();
     for number in 0..stored_count {
-        let expected = is_kept(&number).then_some(()).ok_or(ShardError::NotFound);
+        let expected_result = is_kept(&number).then_some(()).ok_or(ShardError::NotFound);
         assert_eq!(
-            fetch(&disk_store, number, SMALL_BYTES),
-            expected,
+            fetch_and_check(&disk_store, number, SMALL_BYTES),
+            expected_result,
             "{number}"
         );
     }
@@ -439,9 +478,9 @@ fn free_segments_are_returned_to_the_file_system_and_reused() {
     fixture.cut_power(2, None);
     drop(disk_store);
     let disk_store = open(fixture.disk.clone(), disk_settings).unwrap();
-    assert!(
-        new_numbers
-            .into_iter()
-            .all(|number| fetch(&disk_store, number, SMALL_BYTES) == Ok(()))
-    );
+    assert!(new_numbers.into_iter().all(|number| fetch_and_check(
+        &disk_store,
+        number,
+        SMALL_BYTES
+    ) == Ok(())));
 }

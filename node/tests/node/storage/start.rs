@@ -4,8 +4,9 @@
 use super::SMALL_BYTES;
 use crate::damaged::list_files;
 use crate::support::{
-    DISK_ID, Fixture, TestStore, copy_dir, create, delete, encode_record, fetch, key, open,
-    open_with_backfill, settings, start_shard_write, store, wait,
+    DISK_ID, DiskFixture, TestStore, copy_dir, create_disk_store, delete, encode_record,
+    fetch_and_check, key, open, open_with_backfill, start_shard_write, store, test_disk_settings,
+    wait,
 };
 use fjall::{Database, KeyspaceCreateOptions, PersistMode};
 use std::fs::File;
@@ -14,10 +15,10 @@ use std::time::{Duration, Instant};
 use tenfour_erasure::crc64;
 use tenfour_node::disk::{Disk, Faults, RealDisk};
 use tenfour_node::store::{
-    DiskSettings, FIRST_RECORD_OFFSET, SegmentHeader, file_name, read_superblock_in,
+    DiskSettings, FIRST_RECORD_OFFSET, SegmentHeader, read_superblock_from_dir, segment_file_name,
 };
 use tenfour_types::Level;
-use tenfour_types::record::{Stamp, record_bytes};
+use tenfour_types::record::{RecordStamp, record_bytes};
 use tenfour_types::shard_service::ShardError;
 
 /// The cluster feature level of the older release (commit d270f17). That release reads all segment
@@ -32,18 +33,18 @@ const FOREGROUND_SEGMENTS_MAX: usize = 64;
 /// records each new generation, so that startup knows which headers are newer than the checkpoint.
 const GENERATION_JOURNAL_FILE: &str = "lives";
 
-const DISK_SETTINGS: fn() -> DiskSettings = || settings(SEGMENT_BYTES, 1000);
+const DISK_SETTINGS: fn() -> DiskSettings = || test_disk_settings(SEGMENT_BYTES, 1000);
 
 /// Creates a disk and reopens it at `feature_level`. fjall, which stores the index, trims its
 /// preallocated journal file on reopening. Tests can then use the file's length to measure what was
 /// written.
-fn create_at_level(fixture: &Fixture, feature_level: Level) -> TestStore {
-    drop(create(fixture.disk.clone(), DISK_SETTINGS()).unwrap());
+fn create_at_level(fixture: &DiskFixture, feature_level: Level) -> TestStore {
+    drop(create_disk_store(fixture.disk.clone(), DISK_SETTINGS()).unwrap());
     open_at_level(fixture, feature_level).0
 }
 
 /// Opens the disk and sets its feature level. Also returns the number of reads that opening took.
-fn open_at_level(fixture: &Fixture, feature_level: Level) -> (TestStore, u64) {
+fn open_at_level(fixture: &DiskFixture, feature_level: Level) -> (TestStore, u64) {
     let reads_before = fixture.disk.read_count();
     let disk_store = open(fixture.disk.clone(), DISK_SETTINGS()).unwrap();
     let read_count = fixture.disk.read_count() - reads_before;
@@ -52,11 +53,11 @@ fn open_at_level(fixture: &Fixture, feature_level: Level) -> (TestStore, u64) {
 }
 
 fn store_shards(disk_store: &TestStore, shard_numbers: impl Iterator<Item = u64>) {
-    let response_receivers: Vec<_> = shard_numbers
+    let result_receivers: Vec<_> = shard_numbers
         .map(|number| start_shard_write(disk_store, number, SHARD_BYTES))
         .collect();
     assert!(
-        response_receivers
+        result_receivers
             .iter()
             .all(|receiver| wait(receiver) == Ok(()))
     );
@@ -76,22 +77,24 @@ fn delete_shards(disk_store: &TestStore, shard_numbers: impl Iterator<Item = u64
 
 /// Damages the header of the first segment, which holds shards 0 and 1. If startup reads this
 /// header instead of taking it from the checkpoint, both shards are lost.
-fn damage_first_header(fixture: &Fixture) {
+fn damage_first_header(fixture: &DiskFixture) {
     fixture
         .disk
-        .corrupt(&file_name(0), |contents| contents[..8192].fill(0xff));
+        .corrupt_file(&segment_file_name(0), |contents| {
+            contents[..8192].fill(0xff);
+        });
 }
 
 fn has_shards(disk_store: &TestStore, shard_numbers: impl IntoIterator<Item = u64>) -> bool {
     shard_numbers
         .into_iter()
-        .all(|number| fetch(disk_store, number, SHARD_BYTES) == Ok(()))
+        .all(|number| fetch_and_check(disk_store, number, SHARD_BYTES) == Ok(()))
 }
 
 #[test]
 fn startup_read_count_is_independent_of_segment_count_at_newest_level() {
     let count_startup_reads = |level, shard_count: u64| {
-        let fixture = Fixture::new();
+        let fixture = DiskFixture::new();
         let disk_store = create_at_level(&fixture, level);
         store_shards(&disk_store, 0..shard_count);
         drop(disk_store);
@@ -103,13 +106,13 @@ fn startup_read_count_is_independent_of_segment_count_at_newest_level() {
         startup_read_count
     };
     let [reads_with_few_segments, reads_with_many_segments] =
-        [40, 600].map(|shards| count_startup_reads(Level::NEWEST, shards));
+        [40, 600].map(|shard_count| count_startup_reads(Level::NEWEST, shard_count));
     assert!(
         reads_with_many_segments < 30 && reads_with_many_segments <= reads_with_few_segments + 10,
         "{reads_with_few_segments} reads for 20 segments, {reads_with_many_segments} for 300"
     );
     let [reads_with_few_segments, reads_with_many_segments] =
-        [40, 600].map(|shards| count_startup_reads(OLD_RELEASE_LEVEL, shards));
+        [40, 600].map(|shard_count| count_startup_reads(OLD_RELEASE_LEVEL, shard_count));
     assert!(
         reads_with_many_segments >= reads_with_few_segments + 2 * 250,
         "{reads_with_few_segments} reads for 20 segments, {reads_with_many_segments} for 300"
@@ -119,7 +122,7 @@ fn startup_read_count_is_independent_of_segment_count_at_newest_level() {
 #[test]
 fn no_segment_generation_is_missed_at_any_crash_point() {
     for writes_before_failure in 0..32 {
-        let fixture = Fixture::new();
+        let fixture = DiskFixture::new();
         let disk_store = create_at_level(&fixture, Level::NEWEST);
         store_shards(&disk_store, 0..22);
         delete_shards(&disk_store, 2..22);
@@ -143,9 +146,9 @@ fn no_segment_generation_is_missed_at_any_crash_point() {
             let label = format!(
                 "failure after {writes_before_failure} writes, {stored_count} shards, seed {seed}"
             );
-            let mut restarted_fixture = Fixture {
+            let mut restarted_fixture = DiskFixture {
                 disk: fixture.disk.clone(),
-                ..Fixture::new()
+                ..DiskFixture::new()
             };
             restarted_fixture.cut_power(seed, Some(&checkpointed_index_dir));
             let (disk_store, _) = open_at_level(&restarted_fixture, Level::NEWEST);
@@ -154,9 +157,8 @@ fn no_segment_generation_is_missed_at_any_crash_point() {
                 "{label}"
             );
             assert!(
-                (2..22)
-                    .all(|number| fetch(&disk_store, number, SHARD_BYTES)
-                        == Err(ShardError::NotFound)),
+                (2..22).all(|number| fetch_and_check(&disk_store, number, SHARD_BYTES)
+                    == Err(ShardError::NotFound)),
                 "{label}"
             );
             store_shards(&disk_store, 200..210);
@@ -186,7 +188,7 @@ fn open_index_journal(index_dir: &Path) -> File {
 
 #[test]
 fn partial_checkpoint_is_ignored() {
-    let fixture = Fixture::new();
+    let fixture = DiskFixture::new();
     let disk_store = create_at_level(&fixture, Level::NEWEST);
     store_shards(&disk_store, 0..40);
     delete_shards(&disk_store, 10..20);
@@ -204,26 +206,27 @@ fn partial_checkpoint_is_ignored() {
     );
     damage_first_header(&fixture);
     for kept_twelfths in 0..=12 {
-        let truncated_bytes = journal_bytes_before
+        let kept_journal_bytes = journal_bytes_before
             + (journal_bytes_after - journal_bytes_before) * kept_twelfths / 12;
-        let mut restarted_fixture = Fixture {
+        let mut restarted_fixture = DiskFixture {
             disk: fixture.disk.clone(),
-            ..Fixture::new()
+            ..DiskFixture::new()
         };
         restarted_fixture.cut_power(0, Some(&index_dir));
         open_index_journal(&restarted_fixture.index_dir())
-            .set_len(truncated_bytes)
+            .set_len(kept_journal_bytes)
             .unwrap();
         let (disk_store, _) = open_at_level(&restarted_fixture, Level::NEWEST);
         assert!(
             has_shards(&disk_store, (0..10).chain(30..60)),
-            "{truncated_bytes} of {journal_bytes_before} to {journal_bytes_after}"
+            "{kept_journal_bytes} of {journal_bytes_before} to {journal_bytes_after}"
         );
-        let are_deleted = (10..30)
-            .all(|number| fetch(&disk_store, number, SHARD_BYTES) == Err(ShardError::NotFound));
+        let are_deleted = (10..30).all(|number| {
+            fetch_and_check(&disk_store, number, SHARD_BYTES) == Err(ShardError::NotFound)
+        });
         assert!(
             are_deleted && disk_store.status().shards == 40,
-            "{truncated_bytes} of {journal_bytes_before} to {journal_bytes_after}"
+            "{kept_journal_bytes} of {journal_bytes_before} to {journal_bytes_after}"
         );
     }
 }
@@ -242,7 +245,7 @@ fn read_checkpoint(index_dir: &Path, segment_count: u32) -> (Vec<u8>, Vec<Option
 
 #[test]
 fn index_stays_compatible_with_old_release_until_feature_level_is_raised() {
-    let fixture = Fixture::new();
+    let fixture = DiskFixture::new();
     let disk_store = create_at_level(&fixture, OLD_RELEASE_LEVEL);
     store_shards(&disk_store, 0..60);
     drop(disk_store);
@@ -256,18 +259,20 @@ fn index_stays_compatible_with_old_release_until_feature_level_is_raised() {
     // by the `order` field of the segment's header.
     let (checkpoint, summaries) = read_checkpoint(&fixture.index_dir(), 30);
     assert_eq!(checkpoint[0], 1);
-    for (number, summary) in (0..).zip(summaries) {
+    for (segment_number, summary) in (0..).zip(summaries) {
         let (summary, mut order) = (
-            summary.unwrap_or_else(|| panic!("no summary of segment {number}")),
+            summary.unwrap_or_else(|| panic!("no summary of segment {segment_number}")),
             0,
         );
-        fixture.disk.corrupt(&file_name(number), |contents| {
-            order = SegmentHeader::from_bytes(contents).unwrap().order;
-        });
+        fixture
+            .disk
+            .corrupt_file(&segment_file_name(segment_number), |contents| {
+                order = SegmentHeader::from_bytes(contents).unwrap().order;
+            });
         assert_eq!(
             (summary[0], &summary[1..9]),
             (1, &order.to_le_bytes()[..]),
-            "{number}"
+            "{segment_number}"
         );
     }
     assert!(
@@ -321,23 +326,25 @@ fn all_headers_are_read_without_intact_generation_journal() {
         "older than the checkpoint",
         "wrapped around",
     ] {
-        let fixture = Fixture::new();
+        let fixture = DiskFixture::new();
         let disk_store = create_at_level(&fixture, Level::NEWEST);
         store_shards(&disk_store, 0..40);
         drop(disk_store);
         let mut old_journal = Vec::new();
-        fixture.disk.corrupt(GENERATION_JOURNAL_FILE, |contents| {
-            old_journal.clone_from(contents);
-        });
+        fixture
+            .disk
+            .corrupt_file(GENERATION_JOURNAL_FILE, |contents| {
+                old_journal.clone_from(contents);
+            });
         let checkpointed_index_dir = fixture.dir.path().join("checkpoint");
         copy_dir(&fixture.index_dir(), &checkpointed_index_dir);
         let (disk_store, startup_read_count) = open_at_level(&fixture, Level::NEWEST);
         assert!(startup_read_count < 30, "{startup_read_count} reads");
         store_shards(&disk_store, 40..80);
         drop(disk_store);
-        let mut restarted_fixture = Fixture {
+        let mut restarted_fixture = DiskFixture {
             disk: fixture.disk.clone(),
-            ..Fixture::new()
+            ..DiskFixture::new()
         };
         let index_dir = if case == "wrapped around" {
             checkpointed_index_dir
@@ -347,7 +354,7 @@ fn all_headers_are_read_without_intact_generation_journal() {
         restarted_fixture.cut_power(0, Some(&index_dir));
         restarted_fixture
             .disk
-            .corrupt(GENERATION_JOURNAL_FILE, |contents| match case {
+            .corrupt_file(GENERATION_JOURNAL_FILE, |contents| match case {
                 "missing" => contents.clear(),
                 "damaged" => contents.iter_mut().for_each(|byte| *byte ^= 0xff),
                 "older than the checkpoint" => *contents = old_journal,
@@ -355,7 +362,7 @@ fn all_headers_are_read_without_intact_generation_journal() {
                 // checkpoint.
                 _ => contents
                     .chunks_mut(64 << 10)
-                    .for_each(|copy| copy[..30 * 64].fill(0)),
+                    .for_each(|ring_copy| ring_copy[..30 * 64].fill(0)),
             });
         let (disk_store, startup_read_count) = open_at_level(&restarted_fixture, Level::NEWEST);
         assert!(
@@ -373,15 +380,17 @@ fn all_headers_are_read_without_intact_generation_journal() {
 
 #[test]
 fn damaged_checkpointed_header_is_rewritten() {
-    let mut fixture = Fixture::new();
+    let mut fixture = DiskFixture::new();
     let disk_store = create_at_level(&fixture, Level::NEWEST);
     store_shards(&disk_store, 0..4);
     damage_first_header(&fixture);
     let is_header_valid = || {
         let mut header = None;
-        fixture.disk.corrupt(&file_name(0), |contents| {
-            header = SegmentHeader::from_bytes(contents);
-        });
+        fixture
+            .disk
+            .corrupt_file(&segment_file_name(0), |contents| {
+                header = SegmentHeader::from_bytes(contents);
+            });
         header.is_some()
     };
     for _ in 0..600 {
@@ -400,7 +409,7 @@ fn damaged_checkpointed_header_is_rewritten() {
 
 #[test]
 fn disk_too_full_for_generation_journal_is_still_served() {
-    let fixture = Fixture::new();
+    let fixture = DiskFixture::new();
     let disk_store = create_at_level(&fixture, OLD_RELEASE_LEVEL);
     store_shards(&disk_store, 0..20);
     fixture.wait_until_idle();
@@ -410,7 +419,7 @@ fn disk_too_full_for_generation_journal_is_still_served() {
         for name in fixture.disk.file_names() {
             fixture
                 .disk
-                .corrupt(&name, |contents| used_bytes += contents.len() as u64);
+                .corrupt_file(&name, |contents| used_bytes += contents.len() as u64);
         }
         used_bytes
     };
@@ -443,34 +452,34 @@ fn disk_too_full_for_generation_journal_is_still_served() {
     );
 }
 
-/// Writes `count` segment files with one shard each, as if the store had filled them in sequence.
-fn write_segment_files(dir: &Path, count: u32) {
-    let superblock = read_superblock_in(dir).unwrap().unwrap();
-    for number in 0..count {
-        let order = u64::from(number) + 1;
+/// Writes `segment_count` segment files with one shard each, as if the store had filled them in sequence.
+fn write_segment_files(dir: &Path, segment_count: u32) {
+    let superblock = read_superblock_from_dir(dir).unwrap().unwrap();
+    for segment_number in 0..segment_count {
+        let log_order = u64::from(segment_number) + 1;
         let header = SegmentHeader {
-            generation_id: order << 20,
-            order,
-            min_sequence: order,
+            generation_id: log_order << 20,
+            order: log_order,
+            min_sequence: log_order,
             disk_generation: superblock.generation,
             segment_bytes: superblock.segment_bytes,
-            number,
+            number: segment_number,
         };
         let mut contents = vec![0; FIRST_RECORD_OFFSET as usize + record_bytes(SMALL_BYTES)];
         let (headers, record) = contents.split_at_mut(FIRST_RECORD_OFFSET as usize);
         headers
             .chunks_mut(4096)
-            .for_each(|copy| copy[..64].copy_from_slice(&header.to_bytes()));
-        encode_record(record, u64::from(number), SMALL_BYTES, DISK_ID);
+            .for_each(|header_block| header_block[..64].copy_from_slice(&header.to_bytes()));
+        encode_record(record, u64::from(segment_number), SMALL_BYTES, DISK_ID);
         let record_bytes = record.len() as u32;
-        let stamp = Stamp {
-            segment: header.generation_id,
-            sequence: order,
+        let stamp = RecordStamp {
+            segment_generation: header.generation_id,
+            sequence_number: log_order,
             record_bytes,
             offset: FIRST_RECORD_OFFSET,
         };
         assert!(stamp.write(crc64, record));
-        std::fs::write(dir.join(file_name(number)), contents).unwrap();
+        std::fs::write(dir.join(segment_file_name(segment_number)), contents).unwrap();
     }
 }
 
@@ -478,34 +487,38 @@ fn write_segment_files(dir: &Path, count: u32) {
 #[ignore = "benchmark: startup time with 20,000 segments, with and without an index"]
 fn measure_start_time() {
     let dir = tempfile::tempdir().unwrap();
-    let (open_disk, count) = (|| RealDisk::open(dir.path()).unwrap(), 20_000);
-    let disk_settings = settings(64 << 20, 2 * u64::from(count));
-    drop(create(open_disk(), disk_settings).unwrap());
+    let (open_disk, segment_count) = (|| RealDisk::open(dir.path()).unwrap(), 20_000);
+    let disk_settings = test_disk_settings(64 << 20, 2 * u64::from(segment_count));
+    drop(create_disk_store(open_disk(), disk_settings).unwrap());
     let delete_index = || std::fs::remove_dir_all(open_disk().index_dir()).unwrap();
     delete_index();
-    write_segment_files(dir.path(), count);
+    write_segment_files(dir.path(), segment_count);
     println!(
-        "| start with {count} segments | served after | index complete after | closed in \
+        "| start with {segment_count} segments | served after | index complete after | closed in \
          |\n|---|---:|---:|---:|"
     );
-    let measure_startup = |label: &str, level: Level, foreground_segments: usize| {
-        let started = Instant::now();
+    let measure_startup = |label: &str, level: Level, foreground_segments_max: usize| {
+        let open_started_at = Instant::now();
         let disk_store =
-            open_with_backfill(open_disk(), disk_settings, foreground_segments).unwrap();
-        let time_to_serve = started.elapsed();
+            open_with_backfill(open_disk(), disk_settings, foreground_segments_max).unwrap();
+        let time_to_serve = open_started_at.elapsed();
         while disk_store.rebuild_progress().is_some() {
             std::thread::sleep(Duration::from_millis(1));
         }
-        let time_to_full_index = started.elapsed();
+        let time_to_full_index = open_started_at.elapsed();
         disk_store.set_feature_level(level);
-        assert_eq!(disk_store.status().shards, u64::from(count), "{label}");
+        assert_eq!(
+            disk_store.status().shards,
+            u64::from(segment_count),
+            "{label}"
+        );
         // Wait until the store has finished pre-zeroing segments.
         std::thread::sleep(Duration::from_millis(500));
-        let started = Instant::now();
+        let open_started_at = Instant::now();
         drop(disk_store);
         println!(
             "| {label} | {time_to_serve:.1?} | {time_to_full_index:.1?} | {:.1?} |",
-            started.elapsed()
+            open_started_at.elapsed()
         );
     };
     measure_startup(

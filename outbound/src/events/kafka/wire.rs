@@ -23,13 +23,13 @@ const METADATA_VERSIONS: RangeInclusive<i16> = 1..=4;
 /// The request versions to use with a broker.
 #[derive(Clone, Copy)]
 pub(super) struct ApiVersions {
-    pub(super) produce: i16,
-    pub(super) metadata: i16,
+    pub(super) produce_version: i16,
+    pub(super) metadata_version: i16,
 }
 
 pub(super) struct TopicMetadata {
     /// `HOST:PORT` by broker id.
-    pub(super) brokers: BTreeMap<i32, String>,
+    pub(super) broker_addresses: BTreeMap<i32, String>,
     /// The broker id of each partition's leader, or -1 if the partition has no leader.
     pub(super) leaders_by_partition: BTreeMap<i32, i32>,
 }
@@ -44,13 +44,13 @@ pub(super) struct ProduceResponse {
 /// Builds a request frame by prepending the length and the request header to `body`.
 pub(super) fn encode_request_frame(
     api_key: i16,
-    version: i16,
+    api_version: i16,
     correlation_id: i32,
     body: &[u8],
 ) -> Vec<u8> {
     let mut request = Vec::new();
     request.put_i16(api_key);
-    request.put_i16(version);
+    request.put_i16(api_version);
     request.put_i32(correlation_id);
     put_string(&mut request, "tenfour");
     request.put_slice(body);
@@ -79,39 +79,39 @@ pub(super) fn decode_api_versions_response(mut body: Bytes) -> io::Result<ApiVer
         })
     };
     Ok(ApiVersions {
-        produce: newest_common_version(PRODUCE_API_KEY, PRODUCE_VERSIONS)?,
-        metadata: newest_common_version(METADATA_API_KEY, METADATA_VERSIONS)?,
+        produce_version: newest_common_version(PRODUCE_API_KEY, PRODUCE_VERSIONS)?,
+        metadata_version: newest_common_version(METADATA_API_KEY, METADATA_VERSIONS)?,
     })
 }
 
-pub(super) fn encode_metadata_request(version: i16, topic: &str) -> Vec<u8> {
+pub(super) fn encode_metadata_request(api_version: i16, topic: &str) -> Vec<u8> {
     let mut body = Vec::new();
     body.put_i32(1); // topic count
     put_string(&mut body, topic);
-    if version >= 4 {
+    if api_version >= 4 {
         body.put_u8(0); // allow_auto_topic_creation
     }
     body
 }
 
 pub(super) fn decode_metadata_response(
-    version: i16,
+    api_version: i16,
     topic: &str,
     mut body: Bytes,
 ) -> io::Result<TopicMetadata> {
-    if version >= 3 {
+    if api_version >= 3 {
         body.try_get_i32()?; // throttle_time_ms
     }
-    let mut brokers = BTreeMap::new();
+    let mut broker_addresses = BTreeMap::new();
     for _ in 0..body.try_get_i32()? {
-        let (id, host, port) = (
+        let (broker_id, host, port) = (
             body.try_get_i32()?,
             read_string(&mut body)?,
             body.try_get_i32()?,
         );
         read_string(&mut body)?; // rack
-        brokers.insert(
-            id,
+        broker_addresses.insert(
+            broker_id,
             if host.contains(':') {
                 format!("[{host}]:{port}")
             } else {
@@ -119,19 +119,19 @@ pub(super) fn decode_metadata_response(
             },
         );
     }
-    if version >= 2 {
+    if api_version >= 2 {
         read_string(&mut body)?; // cluster_id
     }
     body.try_get_i32()?; // controller_id
     for _ in 0..body.try_get_i32()? {
         let (error_code, topic_name) = (body.try_get_i16()?, read_string(&mut body)?);
         body.try_get_u8()?; // is_internal
-        let mut leaders = BTreeMap::new();
+        let mut leaders_by_partition = BTreeMap::new();
         for _ in 0..body.try_get_i32()? {
             // Ignore the partition's error code. If the error prevents writes, the partition also
             // has no leader.
             body.try_get_i16()?;
-            leaders.insert(body.try_get_i32()?, body.try_get_i32()?);
+            leaders_by_partition.insert(body.try_get_i32()?, body.try_get_i32()?);
             for _list in ["replica_nodes", "isr_nodes"] {
                 for _ in 0..body.try_get_i32()? {
                     body.try_get_i32()?;
@@ -145,8 +145,8 @@ pub(super) fn decode_metadata_response(
                 ))
             })?;
             return Ok(TopicMetadata {
-                brokers,
-                leaders_by_partition: leaders,
+                broker_addresses,
+                leaders_by_partition,
             });
         }
     }
@@ -159,8 +159,8 @@ pub(super) fn decode_metadata_response(
 /// within `timeout`.
 pub(super) fn encode_produce_request(
     topic: &str,
-    partition: i32,
-    batch: &[u8],
+    partition_id: i32,
+    record_batch: &[u8],
     timeout: Duration,
 ) -> Vec<u8> {
     let mut body = Vec::new();
@@ -170,14 +170,14 @@ pub(super) fn encode_produce_request(
     body.put_i32(1); // topic count
     put_string(&mut body, topic);
     body.put_i32(1); // partition count
-    body.put_i32(partition);
-    body.put_i32(batch.len() as i32);
-    body.put_slice(batch);
+    body.put_i32(partition_id);
+    body.put_i32(record_batch.len() as i32);
+    body.put_slice(record_batch);
     body
 }
 
 pub(super) fn decode_produce_response(
-    version: i16,
+    api_version: i16,
     mut body: Bytes,
 ) -> io::Result<ProduceResponse> {
     let (topic_count, _name, partition_count) = (
@@ -192,7 +192,7 @@ pub(super) fn decode_produce_response(
     }
     let (_partition, error_code) = (body.try_get_i32()?, body.try_get_i16()?);
     let (_base_offset, _log_append_time) = (body.try_get_i64()?, body.try_get_i64()?);
-    if version >= 5 {
+    if api_version >= 5 {
         body.try_get_i64()?; // log_start_offset
     }
     let throttle_time = Duration::from_millis(u64::try_from(body.try_get_i32()?).unwrap_or(0));

@@ -25,7 +25,7 @@ pub struct Open;
 pub struct Grant<S = Open> {
     handle: GrantHandle,
     range: Range<usize>,
-    state: PhantomData<S>,
+    typestate: PhantomData<S>,
 }
 
 impl Grant<Open> {
@@ -217,7 +217,7 @@ pub(crate) fn grant_write(
         Ok(handle) => Ok(Grant {
             handle,
             range,
-            state: PhantomData,
+            typestate: PhantomData,
         }),
         Err((error, GrantedMemory::Writable(buffer))) => Err(WriteGrantError { error, buffer }),
         Err(_) => unreachable!("a failed insert returns its memory"),

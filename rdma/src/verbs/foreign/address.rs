@@ -19,7 +19,7 @@ const HOP_LIMIT: u8 = 64;
 const SUBNET_PREFIX_BYTES: usize = 8;
 
 /// A DC target and its address handle.
-pub(super) struct Destination {
+pub(super) struct DcDestination {
     pub(super) address: AddressHandle,
     pub(super) dc_target: DynamicTarget,
 }
@@ -87,11 +87,11 @@ pub(super) fn address_attributes(
     if !port.is_ethernet {
         attributes.dlid = target.lid;
     }
-    let is_same_subnet = |other_gid: &[u8; 16]| {
+    let is_in_local_subnet = |other_gid: &[u8; 16]| {
         !port.is_ethernet
             && other_gid[..SUBNET_PREFIX_BYTES] == local_gid.bytes[..SUBNET_PREFIX_BYTES]
     };
-    if let Some(target_gid) = target_gid.filter(|target_gid| !is_same_subnet(target_gid)) {
+    if let Some(target_gid) = target_gid.filter(|target_gid| !is_in_local_subnet(target_gid)) {
         attributes.is_global = 1;
         attributes.grh.dgid = ibv_gid { raw: target_gid };
         attributes.grh.sgid_index = local_gid.index;

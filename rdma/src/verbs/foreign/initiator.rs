@@ -10,10 +10,10 @@
 use super::super::cm::{RNR_RETRIES, TRANSPORT_RETRIES, ack_timeout_exponent};
 use super::super::context::Context;
 use super::super::ffi::{CompletionQueue, ProtectionDomain};
-use super::super::queue_pair::{WorkKind, WorkRequest, enter_error_state};
+use super::super::queue_pair::{WorkRequest, WorkRequestKind, enter_error_state};
 use super::super::return_code::check_return_code;
-use super::address::Destination;
-use super::mlx5::{Mlx5, Mlx5QueuePairEx, RawQueuePair};
+use super::address::DcDestination;
+use super::mlx5::{Mlx5Library, Mlx5QueuePairEx, QueuePairHandles};
 use super::port::Port;
 use crate::foreign::ForeignError;
 use parking_lot::RwLock;
@@ -28,17 +28,17 @@ use std::mem::zeroed;
 /// Upper limit on outstanding READs. The device's own limit applies if it is lower.
 const OUTSTANDING_READS_MAX: i32 = 16;
 
-struct QueuePairState {
-    raw: RawQueuePair,
+struct InitiatorState {
+    handles: QueuePairHandles,
     phase: Phase,
     /// Set if the device failed to destroy the queue pair.
     is_leaked: bool,
 }
 
 // SAFETY: libibverbs is thread-safe.
-unsafe impl Send for QueuePairState {}
+unsafe impl Send for InitiatorState {}
 // SAFETY: as above. The library locks the queue pair from `ibv_wr_start` to `ibv_wr_complete`.
-unsafe impl Sync for QueuePairState {}
+unsafe impl Sync for InitiatorState {}
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Phase {
@@ -52,8 +52,8 @@ enum Phase {
 }
 
 pub(super) struct InitiatorQueuePair {
-    qp_state: RwLock<QueuePairState>,
-    number: u32,
+    initiator_state: RwLock<InitiatorState>,
+    qp_number: u32,
     max_outstanding_reads: u8,
 }
 
@@ -65,13 +65,13 @@ impl InitiatorQueuePair {
         completion_queue: &CompletionQueue,
         max_requests: u32,
     ) -> Result<Self, ForeignError> {
-        let mlx5 = Mlx5::for_device(context)
+        let mlx5 = Mlx5Library::for_device(context)
             .map_err(|error| ForeignError::NotSupported(error.to_string()))?;
         let device_max_reads = context
             .attributes()
             .map_err(ForeignError::Device)?
             .max_qp_init_rd_atom;
-        let raw = mlx5
+        let handles = mlx5
             .create_dc_initiator(context, domain, completion_queue, max_requests)
             .map_err(|error| match error.kind() {
                 // Devices and kernels without DC support return these errors.
@@ -84,42 +84,42 @@ impl InitiatorQueuePair {
                 _ => ForeignError::Device(error),
             })?;
         // SAFETY: a live queue pair, whose number never changes.
-        let qp_number = unsafe { (*raw.pair.as_ptr()).qp_num };
-        let qp_state = RwLock::new(QueuePairState {
-            raw,
+        let qp_number = unsafe { (*handles.pair.as_ptr()).qp_num };
+        let initiator_state = RwLock::new(InitiatorState {
+            handles,
             phase: Phase::Reset,
             is_leaked: false,
         });
         Ok(Self {
-            qp_state,
-            number: qp_number,
+            initiator_state,
+            qp_number,
             max_outstanding_reads: device_max_reads.clamp(1, OUTSTANDING_READS_MAX) as u8,
         })
     }
 
     pub(super) fn number(&self) -> u32 {
-        self.number
+        self.qp_number
     }
 
     /// Marks the queue pair as leased to a transfer. If it is new or was reset, first moves it to
     /// the ready-to-send (RTS) state.
     pub(super) fn activate(&self, port: &Port) -> io::Result<()> {
-        let mut qp_state = self.qp_state.write();
-        match qp_state.phase {
-            Phase::Reset => self.transition_to_rts(&qp_state, port)?,
+        let mut initiator_state = self.initiator_state.write();
+        match initiator_state.phase {
+            Phase::Reset => self.transition_to_rts(&initiator_state, port)?,
             Phase::Idle => {}
             Phase::InUse | Phase::Destroyed => return Err(io::ErrorKind::NotConnected.into()),
         }
-        qp_state.phase = Phase::InUse;
+        initiator_state.phase = Phase::InUse;
         Ok(())
     }
 
-    fn transition_to_rts(&self, qp_state: &QueuePairState, port: &Port) -> io::Result<()> {
+    fn transition_to_rts(&self, initiator_state: &InitiatorState, port: &Port) -> io::Result<()> {
         let modify = |attributes: &mut ibv_qp_attr, attribute_mask: mask| {
             // SAFETY: a live queue pair and a structure of the right type.
             check_return_code(unsafe {
                 ibv_modify_qp(
-                    qp_state.raw.pair.as_ptr(),
+                    initiator_state.handles.pair.as_ptr(),
                     attributes,
                     attribute_mask.0 as i32,
                 )
@@ -157,26 +157,30 @@ impl InitiatorQueuePair {
     }
 
     /// Posts one READ or WRITE. The caller must keep the request's memory alive until it completes.
-    pub(super) fn post(&self, request: &WorkRequest, destination: &Destination) -> io::Result<()> {
-        let qp_state = self.qp_state.read();
-        if qp_state.phase != Phase::InUse {
+    pub(super) fn post(
+        &self,
+        request: &WorkRequest,
+        destination: &DcDestination,
+    ) -> io::Result<()> {
+        let initiator_state = self.initiator_state.read();
+        if initiator_state.phase != Phase::InUse {
             return Err(io::ErrorKind::NotConnected.into());
         }
-        let (local, address, key, is_read) = match request.kind {
-            WorkKind::Write {
+        let (local_buffer, remote_address, remote_key, is_read) = match request.kind {
+            WorkRequestKind::Write {
                 local,
                 address,
                 key,
                 immediate: None,
             } => (local, address, key, false),
-            WorkKind::Read {
+            WorkRequestKind::Read {
                 local,
                 address,
                 key,
             } => (local, address, key, true),
             _ => return Err(io::ErrorKind::Unsupported.into()),
         };
-        let qp_ex = qp_state.raw.qp_ex.as_ptr();
+        let qp_ex = initiator_state.handles.qp_ex.as_ptr();
         // SAFETY: the queue pair is live and ready to send. The pending operation owns the memory
         // until it completes or the queue pair is reset. The transfer owns the address handle.
         check_return_code(unsafe {
@@ -184,13 +188,18 @@ impl InitiatorQueuePair {
             (*qp_ex).wr_id = request.id;
             (*qp_ex).wr_flags = ibv_send_flags::IBV_SEND_SIGNALED.0;
             if is_read {
-                ibv_wr_rdma_read(qp_ex, key, address);
+                ibv_wr_rdma_read(qp_ex, remote_key, remote_address);
             } else {
-                ibv_wr_rdma_write(qp_ex, key, address);
+                ibv_wr_rdma_write(qp_ex, remote_key, remote_address);
             }
-            ibv_wr_set_sge(qp_ex, local.key, local.address, local.bytes);
+            ibv_wr_set_sge(
+                qp_ex,
+                local_buffer.key,
+                local_buffer.address,
+                local_buffer.bytes,
+            );
             Mlx5QueuePairEx::set_dc_address(
-                qp_state.raw.mlx5_qp_ex,
+                initiator_state.handles.mlx5_qp_ex,
                 destination.address.as_ptr(),
                 destination.dc_target.number,
                 destination.dc_target.key,
@@ -202,9 +211,9 @@ impl InitiatorQueuePair {
     /// Ends a transfer that has no outstanding requests. The queue pair stays ready to send, so the
     /// next transfer needs no state transition.
     pub(super) fn set_idle(&self) {
-        let mut qp_state = self.qp_state.write();
-        if qp_state.phase == Phase::InUse {
-            qp_state.phase = Phase::Idle;
+        let mut initiator_state = self.initiator_state.write();
+        if initiator_state.phase == Phase::InUse {
+            initiator_state.phase = Phase::Idle;
         }
     }
 
@@ -212,18 +221,18 @@ impl InitiatorQueuePair {
     /// reset fails. Returns true if the device is guaranteed to move no more data for the transfer.
     pub(super) fn reset(&self) -> bool {
         {
-            let qp_state = self.qp_state.read();
-            if qp_state.phase == Phase::InUse {
+            let initiator_state = self.initiator_state.read();
+            if initiator_state.phase == Phase::InUse {
                 // Enter the error state first, so that a concurrent `post` finishes sooner.
                 // SAFETY: a live queue pair.
-                unsafe { enter_error_state(qp_state.raw.pair) };
+                unsafe { enter_error_state(initiator_state.handles.pair) };
             }
         }
         // Hold the write lock throughout, so that a concurrent call to `reset` cannot return before
         // the queue pair is reset.
-        let mut qp_state = self.qp_state.write();
-        if qp_state.phase != Phase::InUse {
-            return !qp_state.is_leaked;
+        let mut initiator_state = self.initiator_state.write();
+        if initiator_state.phase != Phase::InUse {
+            return !initiator_state.is_leaked;
         }
         // SAFETY: a plain structure of numbers; zero is a valid value of each.
         let mut attributes = unsafe { zeroed::<ibv_qp_attr>() };
@@ -232,29 +241,30 @@ impl InitiatorQueuePair {
         // SAFETY: a live queue pair and a structure of the right type.
         let result = check_return_code(unsafe {
             ibv_modify_qp(
-                qp_state.raw.pair.as_ptr(),
+                initiator_state.handles.pair.as_ptr(),
                 &raw mut attributes,
                 attribute_mask,
             )
         });
         if result.is_ok() {
-            qp_state.phase = Phase::Reset;
+            initiator_state.phase = Phase::Reset;
             return true;
         }
-        destroy_queue_pair(&mut qp_state)
+        destroy_queue_pair(&mut initiator_state)
     }
 
     /// Returns whether the queue pair can be leased again.
     pub(super) fn is_usable(&self) -> bool {
-        self.qp_state.read().phase != Phase::Destroyed
+        self.initiator_state.read().phase != Phase::Destroyed
     }
 }
 
-fn destroy_queue_pair(qp_state: &mut QueuePairState) -> bool {
+fn destroy_queue_pair(initiator_state: &mut InitiatorState) -> bool {
     // SAFETY: a live queue pair; the phase ensures that it is destroyed only once.
-    let result = check_return_code(unsafe { ibv_destroy_qp(qp_state.raw.pair.as_ptr()) });
-    qp_state.phase = Phase::Destroyed;
-    qp_state.is_leaked = result.is_err();
+    let result =
+        check_return_code(unsafe { ibv_destroy_qp(initiator_state.handles.pair.as_ptr()) });
+    initiator_state.phase = Phase::Destroyed;
+    initiator_state.is_leaked = result.is_err();
     result
         .inspect_err(
             |error| tracing::error!(%error, "failed to destroy an RDMA DC initiator queue pair"),
@@ -264,9 +274,9 @@ fn destroy_queue_pair(qp_state: &mut QueuePairState) -> bool {
 
 impl Drop for InitiatorQueuePair {
     fn drop(&mut self) {
-        let qp_state = self.qp_state.get_mut();
-        if qp_state.phase != Phase::Destroyed {
-            destroy_queue_pair(qp_state);
+        let initiator_state = self.initiator_state.get_mut();
+        if initiator_state.phase != Phase::Destroyed {
+            destroy_queue_pair(initiator_state);
         }
     }
 }

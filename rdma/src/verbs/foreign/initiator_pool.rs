@@ -11,7 +11,7 @@
 
 use super::super::ffi::{CompletionQueue, ProtectionDomain};
 use super::super::queue_pair::WorkRequest;
-use super::address::Destination;
+use super::address::DcDestination;
 use super::initiator::InitiatorQueuePair;
 use super::port::Port;
 use crate::foreign::ForeignError;
@@ -30,14 +30,14 @@ const POLL_BATCH_SIZE: usize = 8;
 
 pub(super) struct InitiatorPool {
     free_initiators: Mutex<Vec<Arc<Initiator>>>,
-    pub(super) permits: Arc<Semaphore>,
+    pub(super) transfer_permits: Arc<Semaphore>,
 }
 
 /// A DC queue pair with its own completion queue. Field order matters: the queue pair must be
 /// dropped before its completion queue, and both before their protection domain.
 pub(super) struct Initiator {
     pub(super) queue_pair: InitiatorQueuePair,
-    pub(super) queue: CompletionQueue,
+    pub(super) completion_queue: CompletionQueue,
     pub(super) _domain: Arc<ProtectionDomain>,
     /// Identifies this initiator's completion queue in the events of the completion channel. The
     /// `Link` of each transfer that leases this initiator uses it as its id.
@@ -47,7 +47,7 @@ pub(super) struct Initiator {
 /// An initiator leased to one transfer.
 pub(super) struct InitiatorLease {
     pub(super) initiator: Arc<Initiator>,
-    destination: Destination,
+    destination: DcDestination,
     pool: Arc<InitiatorPool>,
     _permit: OwnedSemaphorePermit,
 }
@@ -56,7 +56,7 @@ impl Default for InitiatorPool {
     fn default() -> Self {
         Self {
             free_initiators: Mutex::default(),
-            permits: Arc::new(Semaphore::new(TRANSFERS_MAX)),
+            transfer_permits: Arc::new(Semaphore::new(TRANSFERS_MAX)),
         }
     }
 }
@@ -67,7 +67,7 @@ impl InitiatorPool {
         self: &Arc<Self>,
         create_initiator: impl FnOnce() -> Result<Initiator, ForeignError>,
         port: &Port,
-        destination: Destination,
+        destination: DcDestination,
         permit: OwnedSemaphorePermit,
     ) -> Result<InitiatorLease, ForeignError> {
         let free_initiator = self.free_initiators.lock().pop();
@@ -89,11 +89,11 @@ impl Initiator {
     fn activate(&self, port: &Port) -> io::Result<()> {
         // SAFETY: plain structures of numbers, for the library to fill in.
         let mut stale_completions: [ibv_wc; POLL_BATCH_SIZE] = unsafe { zeroed() };
-        while self.queue.poll(&mut stale_completions) > 0 {}
+        while self.completion_queue.poll(&mut stale_completions) > 0 {}
         // Arm the queue only after draining it. Arming requests a single event. Otherwise a
         // completion of the previous transfer could raise that event before the new transfer
         // listens for it.
-        self.queue.arm()?;
+        self.completion_queue.arm()?;
         self.queue_pair.activate(port)
     }
 }

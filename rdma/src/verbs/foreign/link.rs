@@ -8,8 +8,8 @@
 //! Invariant: an operation's memory is released only when the operation completes, or after the
 //! queue pair has been destroyed or reset.
 
-use super::super::ffi::{Access, ProtectionDomain, Region};
-use super::super::queue_pair::{LocalBuffer, WorkKind, WorkRequest};
+use super::super::ffi::{Access, MemoryRegion, ProtectionDomain};
+use super::super::queue_pair::{LocalBuffer, WorkRequest, WorkRequestKind};
 use super::ForeignDomainState;
 use super::port::Gid;
 use super::queue_pair::{RECEIVES_MAX, SENDS_MAX};
@@ -49,7 +49,7 @@ pub(super) enum ResultSender {
 }
 
 impl ResultSender {
-    fn fail(self, error: OperationError) {
+    fn send_error(self, error: OperationError) {
         match self {
             Self::Buffer(sender) => drop(sender.send(Err(error))),
             Self::Unit(sender) => drop(sender.send(Err(error))),
@@ -57,13 +57,13 @@ impl ResultSender {
     }
 }
 
-struct State {
+struct LinkState {
     /// Outstanding operations by work request id.
-    pending: HashMap<u64, (OperationMemory, ResultSender)>,
-    next_id: u64,
+    pending_operations: HashMap<u64, (OperationMemory, ResultSender)>,
+    next_request_id: u64,
     /// Number of posted receives. This number plus the length of `received_immediates` is at most
     /// `RECEIVES_MAX`.
-    posted_receives: u32,
+    posted_receive_count: u32,
     received_immediates: VecDeque<ReceivedImmediate>,
     is_connected: bool,
     error: Option<OperationError>,
@@ -71,49 +71,49 @@ struct State {
 
 pub(super) struct Link {
     number: usize,
-    state: Mutex<State>,
+    state: Mutex<LinkState>,
     send_queue_permits: Semaphore,
     immediate_notify: Notify,
-    gid: Gid,
+    local_gid: Gid,
     psn: u32,
     /// Must be dropped before `domain`.
     transport: Transport,
-    domain: Arc<ProtectionDomain>,
+    protection_domain: Arc<ProtectionDomain>,
     domain_state: Arc<ForeignDomainState>,
 }
 
 impl Link {
     pub(super) fn new(
-        link_number: usize,
-        shared: Arc<ForeignDomainState>,
+        link_id: usize,
+        domain_state: Arc<ForeignDomainState>,
         transport: Transport,
-        domain: Arc<ProtectionDomain>,
-        gid: Gid,
+        protection_domain: Arc<ProtectionDomain>,
+        local_gid: Gid,
     ) -> Self {
-        let state = State {
-            pending: HashMap::new(),
-            next_id: 0,
-            posted_receives: 0,
+        let state = LinkState {
+            pending_operations: HashMap::new(),
+            next_request_id: 0,
+            posted_receive_count: 0,
             received_immediates: VecDeque::new(),
             is_connected: transport.is_connected(),
             error: None,
         };
         Self {
-            number: link_number,
+            number: link_id,
             state: Mutex::new(state),
             send_queue_permits: Semaphore::new(SENDS_MAX as usize),
             immediate_notify: Notify::new(),
-            gid,
+            local_gid,
             psn: rand::random_range(1..1 << 24),
             transport,
-            domain,
-            domain_state: shared,
+            protection_domain,
+            domain_state,
         }
     }
 
     pub(super) fn local_address(&self) -> QueuePairAddress {
         let port = &self.domain_state.port;
-        let (qp_number, gid, psn) = (self.transport.number(), self.gid.bytes, self.psn);
+        let (qp_number, gid, psn) = (self.transport.number(), self.local_gid.bytes, self.psn);
         QueuePairAddress {
             number: qp_number,
             gid,
@@ -143,9 +143,9 @@ impl Link {
             }
         }
         self.transport
-            .connect(&self.domain_state.port, self.gid, self.psn, peer)
+            .connect(&self.domain_state.port, self.local_gid, self.psn, peer)
             .map_err(|error| {
-                self.fail(None, OperationError::Flushed);
+                self.close_with_error(None, OperationError::Flushed);
                 ForeignError::Peer(error)
             })
     }
@@ -157,19 +157,19 @@ impl Link {
         offset: usize,
         bytes: usize,
         access: Access,
-    ) -> io::Result<Region> {
+    ) -> io::Result<MemoryRegion> {
         let memory = self
             .domain_state
             .pool
             .mapping()
-            .base()
+            .base_address()
             .as_ptr()
             .wrapping_add(offset);
         // SAFETY: the range belongs to a buffer, so it is inside the pool's mapping. The caller
         // keeps this link alive for as long as the region, and the link keeps the pool alive.
         unsafe {
-            Region::register(
-                &self.domain,
+            MemoryRegion::register(
+                &self.protection_domain,
                 memory,
                 bytes,
                 ADDRESS_BASE + offset as u64,
@@ -184,13 +184,15 @@ impl Link {
         memory: OperationMemory,
         result_sender: ResultSender,
         bytes: usize,
-        remote: RemoteAddress,
+        remote_address: RemoteAddress,
         immediate: Option<u32>,
     ) -> Result<(), OperationError> {
         let (offset, is_valid_pool_range) = match &memory {
             OperationMemory::Buffer(buffer) => (
                 buffer.pool_offset(),
-                self.domain_state.pool.owns(buffer) && !buffer.is_host() && bytes <= buffer.len(),
+                self.domain_state.pool.owns_buffer(buffer)
+                    && !buffer.is_host()
+                    && bytes <= buffer.len(),
             ),
             OperationMemory::Frozen(frozen) => (
                 frozen.pool_offset(),
@@ -201,25 +203,28 @@ impl Link {
         };
         // The memory pool is registered only in the shared protection domain. A queue pair with its
         // own protection domain (`PeerAccess::WriteOnly`) therefore cannot post READs or WRITEs.
-        let is_shared_domain = Arc::ptr_eq(&self.domain, &self.domain_state.domain);
+        let is_shared_domain = Arc::ptr_eq(
+            &self.protection_domain,
+            &self.domain_state.protection_domain,
+        );
         let length = u32::try_from(bytes)
             .ok()
             .filter(|_| is_valid_pool_range && is_shared_domain);
         let length = length.ok_or(OperationError::LocalProtection)?;
-        let local = LocalBuffer {
+        let local_buffer = LocalBuffer {
             address: ADDRESS_BASE + offset as u64,
             bytes: length,
             key: self.domain_state.pool_region.local_key(),
         };
-        let (address, key) = (remote.address, remote.key);
+        let (address, key) = (remote_address.address, remote_address.key);
         let work_kind = match &memory {
-            OperationMemory::Buffer(_) => WorkKind::Read {
-                local,
+            OperationMemory::Buffer(_) => WorkRequestKind::Read {
+                local: local_buffer,
                 address,
                 key,
             },
-            OperationMemory::Frozen(_) => WorkKind::Write {
-                local,
+            OperationMemory::Frozen(_) => WorkRequestKind::Write {
+                local: local_buffer,
                 address,
                 key,
                 immediate,
@@ -237,14 +242,15 @@ impl Link {
             kind: work_kind,
         };
         if self.domain_state.is_software && request.bytes() > BLOCKING_POST_THRESHOLD_BYTES {
-            let is_write = matches!(request.kind, WorkKind::Write { .. });
+            let is_write = matches!(request.kind, WorkRequestKind::Write { .. });
             let mut close_on_cancel = CloseOnCancelGuard(is_write.then_some(&**self));
             let link = self.clone();
-            let post_result = tokio::task::spawn_blocking(move || link.post_now(request)).await;
+            let post_result =
+                tokio::task::spawn_blocking(move || link.post_to_device(request)).await;
             close_on_cancel.0 = None;
             return post_result.unwrap_or(Err(OperationError::Flushed));
         }
-        self.post_now(request)
+        self.post_to_device(request)
     }
 
     fn add_pending(
@@ -256,17 +262,17 @@ impl Link {
         if state.error.is_some() || !state.is_connected {
             return Err(OperationError::Flushed);
         }
-        let id = state.next_id;
-        state.next_id = (id + 1) & !RECEIVE_ID_FLAG;
-        state.pending.insert(id, (memory, result_sender));
+        let id = state.next_request_id;
+        state.next_request_id = (id + 1) & !RECEIVE_ID_FLAG;
+        state.pending_operations.insert(id, (memory, result_sender));
         Ok(id)
     }
 
-    fn post_now(&self, request: WorkRequest) -> Result<(), OperationError> {
+    fn post_to_device(&self, request: WorkRequest) -> Result<(), OperationError> {
         let id = request.id;
         self.transport.post(request).map_err(|error| {
             tracing::debug!(%error, "failed to post an RDMA READ or WRITE");
-            self.fail(Some(id), OperationError::RetryExceeded);
+            self.close_with_error(Some(id), OperationError::RetryExceeded);
             OperationError::RetryExceeded
         })
     }
@@ -276,13 +282,13 @@ impl Link {
         if state.error.is_some() {
             return Err(OperationError::Flushed);
         }
-        if state.posted_receives + state.received_immediates.len() as u32 >= RECEIVES_MAX {
+        if state.posted_receive_count + state.received_immediates.len() as u32 >= RECEIVES_MAX {
             return Err(OperationError::ReceiverNotReady);
         }
         self.transport
             .post_receive(RECEIVE_ID_FLAG)
             .map_err(|_| OperationError::LocalProtection)?;
-        state.posted_receives += 1;
+        state.posted_receive_count += 1;
         Ok(())
     }
 
@@ -307,14 +313,14 @@ impl Link {
     /// Handles an event from the completion queue: rearms the queue, then processes all queued
     /// completions.
     pub(super) fn on_completion_event(&self) {
-        if let Err(error) = self.transport.queue().arm() {
+        if let Err(error) = self.transport.completion_queue().arm() {
             tracing::error!(%error, "failed to arm an RDMA completion queue");
         }
         // Drain the queue after arming it, because completions that arrived earlier raise no event.
         loop {
             // SAFETY: plain structures of numbers, for the library to fill in.
             let mut completions: [ibv_wc; POLL_BATCH_SIZE] = unsafe { zeroed() };
-            let count = self.transport.queue().poll(&mut completions);
+            let count = self.transport.completion_queue().poll(&mut completions);
             completions
                 .iter()
                 .take(count)
@@ -328,7 +334,7 @@ impl Link {
     fn handle_completion(&self, completion: &ibv_wc) {
         let is_receive = completion.wr_id & RECEIVE_ID_FLAG != 0;
         if completion.status != status::IBV_WC_SUCCESS {
-            return self.fail(
+            return self.close_with_error(
                 (!is_receive).then_some(completion.wr_id),
                 error_for_status(completion.status),
             );
@@ -336,7 +342,11 @@ impl Link {
         if is_receive {
             return self.on_receive(completion);
         }
-        let entry = self.state.lock().pending.remove(&completion.wr_id);
+        let entry = self
+            .state
+            .lock()
+            .pending_operations
+            .remove(&completion.wr_id);
         let Some((memory, result_sender)) = entry else {
             return;
         };
@@ -355,13 +365,13 @@ impl Link {
 
     fn on_receive(&self, completion: &ibv_wc) {
         if completion.opcode != opcode::IBV_WC_RECV_RDMA_WITH_IMM {
-            return self.fail(None, OperationError::RemoteOperation);
+            return self.close_with_error(None, OperationError::RemoteOperation);
         }
         // SAFETY: `imm_data` is the active union member for `IBV_WC_RECV_RDMA_WITH_IMM`.
         let value = u32::from_be(unsafe { completion.imm_data_invalidated_rkey_union.imm_data });
         {
             let mut state = self.state.lock();
-            state.posted_receives = state.posted_receives.saturating_sub(1);
+            state.posted_receive_count = state.posted_receive_count.saturating_sub(1);
             state.received_immediates.push_back(ReceivedImmediate {
                 value,
                 bytes: completion.byte_len,
@@ -375,12 +385,12 @@ impl Link {
     /// The operation with the id `failed_id` fails with `error`, and the others fail with
     /// `Flushed`. If `failed_id` is `None`, all fail with `error`. The device transfers no data for
     /// this queue pair after this returns.
-    pub(super) fn fail(&self, failed_id: Option<u64>, error: OperationError) {
+    pub(super) fn close_with_error(&self, failed_id: Option<u64>, error: OperationError) {
         let (pending_operations, is_idle) = {
             let mut state = self.state.lock();
-            let is_idle = state.error.is_none() && state.pending.is_empty();
+            let is_idle = state.error.is_none() && state.pending_operations.is_empty();
             state.error.get_or_insert(error);
-            (std::mem::take(&mut state.pending), is_idle)
+            (std::mem::take(&mut state.pending_operations), is_idle)
         };
         self.send_queue_permits.close();
         self.immediate_notify.notify_waiters();
@@ -390,7 +400,7 @@ impl Link {
                 std::mem::forget(memory);
             }
             let is_failed_operation = failed_id.is_none_or(|failed_id| failed_id == id);
-            result_sender.fail(if is_failed_operation {
+            result_sender.send_error(if is_failed_operation {
                 error
             } else {
                 OperationError::Flushed
@@ -406,14 +416,14 @@ struct CloseOnCancelGuard<'a>(Option<&'a Link>);
 impl Drop for CloseOnCancelGuard<'_> {
     fn drop(&mut self) {
         if let Some(link) = self.0 {
-            link.fail(None, OperationError::Flushed);
+            link.close_with_error(None, OperationError::Flushed);
         }
     }
 }
 
 impl Drop for Link {
     fn drop(&mut self) {
-        self.fail(None, OperationError::Flushed);
+        self.close_with_error(None, OperationError::Flushed);
         self.domain_state.remove_link(self.number);
     }
 }

@@ -41,17 +41,17 @@ struct Mlx5InitAttributes {
 /// `mlx5dv_dc_init_attr`.
 #[repr(C)]
 struct DcInitAttributes {
-    kind: c_uint,
+    dc_type: c_uint,
     access_key: u64,
 }
 
-type SetAddressFn = unsafe extern "C" fn(*mut Mlx5QueuePairEx, *mut ibv_ah, u32, u64);
+type SetDcAddressFn = unsafe extern "C" fn(*mut Mlx5QueuePairEx, *mut ibv_ah, u32, u64);
 
 /// The leading fields of `mlx5dv_qp_ex`, up to the last one that this module uses.
 #[repr(C)]
 pub(super) struct Mlx5QueuePairEx {
     comp_mask: u64,
-    set_address: Option<SetAddressFn>,
+    set_address: Option<SetDcAddressFn>,
 }
 
 impl Mlx5QueuePairEx {
@@ -64,13 +64,13 @@ impl Mlx5QueuePairEx {
         this: NonNull<Self>,
         address_handle: *mut ibv_ah,
         target_number: u32,
-        key: u64,
+        access_key: u64,
     ) {
-        // SAFETY: guaranteed by the caller. `raw_handles` has checked that `set_address` is not
+        // SAFETY: guaranteed by the caller. `query_handles` has checked that `set_address` is not
         // null.
         unsafe {
             if let Some(set_address) = (*this.as_ptr()).set_address {
-                set_address(this.as_ptr(), address_handle, target_number, key);
+                set_address(this.as_ptr(), address_handle, target_number, access_key);
             }
         }
     }
@@ -85,7 +85,7 @@ type CreateQueuePairFn = unsafe extern "C" fn(
 type ToMlx5QueuePairExFn = unsafe extern "C" fn(*mut ibv_qp_ex) -> *mut Mlx5QueuePairEx;
 
 /// The resolved libmlx5 functions.
-pub(super) struct Mlx5 {
+pub(super) struct Mlx5Library {
     is_supported: IsSupportedFn,
     create_queue_pair: CreateQueuePairFn,
     to_mlx5_qp_ex: ToMlx5QueuePairExFn,
@@ -93,7 +93,7 @@ pub(super) struct Mlx5 {
 
 /// The basic, extended and mlx5-specific handles of one queue pair. The owner of this struct must
 /// destroy the queue pair.
-pub(super) struct RawQueuePair {
+pub(super) struct QueuePairHandles {
     pub(super) pair: NonNull<ibv_qp>,
     pub(super) qp_ex: NonNull<ibv_qp_ex>,
     pub(super) mlx5_qp_ex: NonNull<Mlx5QueuePairEx>,
@@ -110,11 +110,11 @@ pub(super) enum Mlx5Error {
     NotMlx5Device(String),
 }
 
-impl Mlx5 {
+impl Mlx5Library {
     /// Returns the loaded library, or an error if it cannot be loaded or does not support the
     /// device.
     pub(super) fn for_device(context: Context) -> Result<&'static Self, Mlx5Error> {
-        static LOADED: OnceLock<Result<Mlx5, Mlx5Error>> = OnceLock::new();
+        static LOADED: OnceLock<Result<Mlx5Library, Mlx5Error>> = OnceLock::new();
         let library = LOADED
             .get_or_init(Self::load)
             .as_ref()
@@ -130,11 +130,12 @@ impl Mlx5 {
 
     fn load() -> Result<Self, Mlx5Error> {
         // SAFETY: the name is NUL-terminated. The library is never unloaded.
-        let library = unsafe { libc::dlopen(LIBRARY_NAME.as_ptr(), libc::RTLD_NOW) };
-        let library = NonNull::new(library).ok_or(Mlx5Error::NoLibrary)?;
+        let library_handle = unsafe { libc::dlopen(LIBRARY_NAME.as_ptr(), libc::RTLD_NOW) };
+        let library_handle = NonNull::new(library_handle).ok_or(Mlx5Error::NoLibrary)?;
         let resolve_symbol = |name: &CStr| {
             // SAFETY: the library is loaded, and the name is NUL-terminated.
-            let symbol = NonNull::new(unsafe { libc::dlsym(library.as_ptr(), name.as_ptr()) });
+            let symbol =
+                NonNull::new(unsafe { libc::dlsym(library_handle.as_ptr(), name.as_ptr()) });
             symbol.ok_or_else(|| Mlx5Error::MissingSymbol(name.to_string_lossy().into_owned()))
         };
         let is_supported = resolve_symbol(c"mlx5dv_is_supported")?;
@@ -158,7 +159,7 @@ impl Mlx5 {
         domain: &ProtectionDomain,
         completion_queue: &CompletionQueue,
         max_requests: u32,
-    ) -> io::Result<RawQueuePair> {
+    ) -> io::Result<QueuePairHandles> {
         // SAFETY: a plain structure of numbers and pointers; zero is a valid value of each.
         let mut attributes = unsafe { zeroed::<ibv_qp_init_attr_ex>() };
         attributes.send_cq = completion_queue.as_ptr();
@@ -176,7 +177,7 @@ impl Mlx5 {
             comp_mask: COMP_MASK_CREATE_FLAGS | COMP_MASK_DC,
             create_flags: DISABLE_SCATTER_TO_CQE,
             dc_attributes: DcInitAttributes {
-                kind: DC_TYPE_INITIATOR,
+                dc_type: DC_TYPE_INITIATOR,
                 access_key: 0,
             },
             send_ops_flags: 0,
@@ -193,7 +194,7 @@ impl Mlx5 {
         let qp = NonNull::new(qp).ok_or_else(io::Error::last_os_error)?;
         // SAFETY: the queue pair was just created, and has no other owner.
         unsafe {
-            self.raw_handles(qp).ok_or_else(|| {
+            self.query_handles(qp).ok_or_else(|| {
                 ibv_destroy_qp(qp.as_ptr());
                 io::ErrorKind::Unsupported.into()
             })
@@ -202,16 +203,18 @@ impl Mlx5 {
 
     /// # Safety
     /// `qp` must be a live queue pair created by this library.
-    unsafe fn raw_handles(&self, qp: NonNull<ibv_qp>) -> Option<RawQueuePair> {
+    unsafe fn query_handles(&self, qp: NonNull<ibv_qp>) -> Option<QueuePairHandles> {
         // SAFETY: guaranteed by the caller; both structures live as long as the queue pair.
         unsafe {
             let qp_ex = NonNull::new(ibv_qp_to_qp_ex(qp.as_ptr()))?;
             let mlx5_qp_ex = NonNull::new((self.to_mlx5_qp_ex)(qp_ex.as_ptr()))?;
-            (*mlx5_qp_ex.as_ptr()).set_address.map(|_| RawQueuePair {
-                pair: qp,
-                qp_ex,
-                mlx5_qp_ex,
-            })
+            (*mlx5_qp_ex.as_ptr())
+                .set_address
+                .map(|_| QueuePairHandles {
+                    pair: qp,
+                    qp_ex,
+                    mlx5_qp_ex,
+                })
         }
     }
 }

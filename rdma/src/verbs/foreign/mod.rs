@@ -28,8 +28,8 @@ mod transport;
 use super::cm::device_port_for;
 use super::completion::ReadableChannel;
 use super::context::OpenDevice;
-use super::device::{SYSFS_DEVICES_DIR, available, numa_node};
-use super::ffi::{Access, CompletionChannel, CompletionQueue, ProtectionDomain, Region};
+use super::device::{SYSFS_DEVICES_DIR, available, device_numa_node};
+use super::ffi::{Access, CompletionChannel, CompletionQueue, MemoryRegion, ProtectionDomain};
 use crate::engine::grants::ADDRESS_BASE;
 use crate::foreign::{
     DynamicTarget, ForeignConfig, ForeignError, PeerAccess, QueuePairAddress, ReceivedImmediate,
@@ -37,7 +37,7 @@ use crate::foreign::{
 };
 use crate::memory::Pool;
 use crate::{Buffer, Frozen, OpenError, OperationError};
-use address::{AddressHandle, Destination, address_attributes};
+use address::{AddressHandle, DcDestination, address_attributes};
 use initiator::InitiatorQueuePair;
 use initiator_pool::{Initiator, InitiatorPool};
 use link::{Link, OperationMemory, ResultSender};
@@ -64,15 +64,15 @@ pub struct ForeignDomain(Arc<ForeignDomainState>);
 /// The state behind a `ForeignDomain`, shared with its queue pairs. Fields are in drop order: each
 /// resource is declared before the resources that it depends on.
 pub(super) struct ForeignDomainState {
-    initiators: Arc<InitiatorPool>,
-    context: OpenDevice,
+    initiator_pool: Arc<InitiatorPool>,
+    device: OpenDevice,
     port: Port,
-    pool_region: Region,
-    domain: Arc<ProtectionDomain>,
+    pool_region: MemoryRegion,
+    protection_domain: Arc<ProtectionDomain>,
     links: RwLock<HashMap<usize, Weak<Link>>>,
-    next_link_number: AtomicUsize,
+    next_link_id: AtomicUsize,
     completion_task: Mutex<Option<JoinHandle<()>>>,
-    channel: Arc<CompletionChannel>,
+    completion_channel: Arc<CompletionChannel>,
     /// Whether this is a software device, which executes sends on the posting thread.
     is_software: bool,
     operation_timeout: Duration,
@@ -85,46 +85,48 @@ impl ForeignDomain {
         available()?;
         let bytes = config.pool_bytes;
         let device_error = |source| OpenError::Device { bytes, source };
-        let (context, port) = find_device(&config).map_err(device_error)?;
+        let (device, port) = find_device(&config).map_err(device_error)?;
         let pool = Pool::create_for_devices(
             &format!("tenfour-{}", config.name),
             bytes,
-            numa_node(&context.name()),
+            device_numa_node(&device.name()),
         )
         .map_err(|source| OpenError::Memory { bytes, source })?;
-        let domain = Arc::new(ProtectionDomain::allocate(&context).map_err(device_error)?);
-        let memory = pool.mapping().base().as_ptr();
+        let protection_domain =
+            Arc::new(ProtectionDomain::allocate(&device).map_err(device_error)?);
+        let pool_base = pool.mapping().base_address().as_ptr();
         // SAFETY: the field order ensures that the pool's mapping outlives the region.
-        let region = unsafe {
-            Region::register_with_relaxed_ordering(
-                &domain,
-                memory,
+        let pool_region = unsafe {
+            MemoryRegion::register_with_relaxed_ordering(
+                &protection_domain,
+                pool_base,
                 pool.capacity_bytes(),
                 ADDRESS_BASE,
                 Access::Local,
             )
         };
-        let channel = Arc::new(CompletionChannel::create(&context).map_err(device_error)?);
+        let completion_channel =
+            Arc::new(CompletionChannel::create(&device).map_err(device_error)?);
         let is_software = !Path::new(SYSFS_DEVICES_DIR)
-            .join(context.name())
+            .join(device.name())
             .join("device")
             .exists();
         tracing::info!(
-            device = context.name(),
+            device = device.name(),
             ?port,
             is_software,
             "using RDMA device for transfers to third-party clients (cuObject, hipObject)"
         );
         Ok(Self(Arc::new(ForeignDomainState {
-            initiators: Arc::default(),
-            context,
+            initiator_pool: Arc::default(),
+            device,
             port,
-            pool_region: region.map_err(device_error)?,
-            domain,
+            pool_region: pool_region.map_err(device_error)?,
+            protection_domain,
             links: RwLock::default(),
-            next_link_number: AtomicUsize::new(1),
+            next_link_id: AtomicUsize::new(1),
             completion_task: Mutex::default(),
-            channel,
+            completion_channel,
             is_software,
             operation_timeout: config.tunables.operation_timeout.scaled(),
             pool,
@@ -138,7 +140,7 @@ impl ForeignDomain {
     /// Returns whether the device has been removed. If so, this domain is unusable, but a new one
     /// may work.
     pub fn is_device_removed(&self) -> bool {
-        self.0.context.attributes().is_err()
+        self.0.device.attributes().is_err()
     }
 
     /// Creates an unconnected queue pair. If `peer_gid` is given, the source GID is chosen from the
@@ -148,34 +150,40 @@ impl ForeignDomain {
         access: PeerAccess,
         peer_gid: Option<&[u8; 16]>,
     ) -> Result<ForeignPair, ForeignError> {
-        let shared = &self.0;
-        shared
+        let domain_state = &self.0;
+        domain_state
             .ensure_completion_task()
             .map_err(ForeignError::Device)?;
-        let link_number = shared.next_link_number.fetch_add(1, Ordering::Relaxed);
+        let link_id = domain_state.next_link_id.fetch_add(1, Ordering::Relaxed);
         let create_link = || {
-            let gid = shared
+            let gid = domain_state
                 .port
-                .gid_for(peer_gid)
+                .select_source_gid(peer_gid)
                 .ok_or(io::ErrorKind::AddrNotAvailable)?;
-            let domain = match access {
-                PeerAccess::WriteOnly => Arc::new(ProtectionDomain::allocate(&shared.context)?),
-                PeerAccess::None | PeerAccess::ReadWrite => shared.domain.clone(),
+            let protection_domain = match access {
+                PeerAccess::WriteOnly => {
+                    Arc::new(ProtectionDomain::allocate(&domain_state.device)?)
+                }
+                PeerAccess::None | PeerAccess::ReadWrite => domain_state.protection_domain.clone(),
             };
             let completion_queue = CompletionQueue::create(
-                *shared.context,
+                *domain_state.device,
                 SENDS_MAX + RECEIVES_MAX,
-                &shared.channel,
-                link_number,
+                &domain_state.completion_channel,
+                link_id,
                 0,
             )?;
             completion_queue.arm()?;
-            let queue_pair =
-                ManualQueuePair::create(&domain, &completion_queue, &shared.port, access)?;
-            io::Result::Ok(shared.add_link(
-                link_number,
+            let queue_pair = ManualQueuePair::create(
+                &protection_domain,
+                &completion_queue,
+                &domain_state.port,
+                access,
+            )?;
+            io::Result::Ok(domain_state.add_link(
+                link_id,
                 Transport::Rc(queue_pair, completion_queue),
-                domain,
+                protection_domain,
                 gid,
             ))
         };
@@ -189,43 +197,47 @@ impl ForeignDomain {
         &self,
         target: &DynamicTarget,
     ) -> Result<ForeignPair, ForeignError> {
-        let (shared, target) = (self.0.clone(), *target);
-        shared
+        let (domain_state, target) = (self.0.clone(), *target);
+        domain_state
             .ensure_completion_task()
             .map_err(ForeignError::Device)?;
         let permit = timeout(
-            shared.operation_timeout,
-            shared.initiators.permits.clone().acquire_owned(),
+            domain_state.operation_timeout,
+            domain_state
+                .initiator_pool
+                .transfer_permits
+                .clone()
+                .acquire_owned(),
         )
         .await;
         let permit = permit.ok().and_then(Result::ok);
         let permit = permit.ok_or_else(|| ForeignError::Device(io::ErrorKind::TimedOut.into()))?;
         // May block while the kernel resolves the target's address.
         let task = tokio::task::spawn_blocking(move || {
-            let gid = shared
+            let gid = domain_state
                 .port
-                .gid_for(target.gid.as_ref())
+                .select_source_gid(target.gid.as_ref())
                 .ok_or(ForeignError::State)?;
-            let attributes = address_attributes(&target, &shared.port, gid);
+            let attributes = address_attributes(&target, &domain_state.port, gid);
             let attributes =
                 attributes.map_err(|reason| ForeignError::NotSupported(reason.to_owned()))?;
-            let address_handle =
-                AddressHandle::create(&shared.domain, attributes).map_err(ForeignError::Peer)?;
-            let destination = Destination {
+            let address_handle = AddressHandle::create(&domain_state.protection_domain, attributes)
+                .map_err(ForeignError::Peer)?;
+            let destination = DcDestination {
                 address: address_handle,
                 dc_target: target,
             };
-            let lease = shared.initiators.lease(
-                || shared.create_initiator(),
-                &shared.port,
+            let lease = domain_state.initiator_pool.lease(
+                || domain_state.create_initiator(),
+                &domain_state.port,
                 destination,
                 permit,
             )?;
-            let link_number = lease.initiator.number;
-            Ok(shared.add_link(
-                link_number,
+            let link_id = lease.initiator.number;
+            Ok(domain_state.add_link(
+                link_id,
                 Transport::Dc(lease),
-                shared.domain.clone(),
+                domain_state.protection_domain.clone(),
                 gid,
             ))
         });
@@ -238,7 +250,7 @@ impl fmt::Debug for ForeignDomain {
         write!(
             out,
             "ForeignDomain({}, {:?})",
-            self.0.context.name(),
+            self.0.device.name(),
             self.0.pool
         )
     }
@@ -252,9 +264,9 @@ fn find_device(config: &ForeignConfig) -> io::Result<(OpenDevice, Port)> {
     // valid.
     let devices = OpenDevice::open_all()?;
     let Some(address) = config.address else {
-        for context in devices {
-            if let Some(port) = Port::first_active(*context, qos)? {
-                return Ok((context, port));
+        for device in devices {
+            if let Some(port) = Port::first_active(*device, qos)? {
+                return Ok((device, port));
             }
         }
         let message = "no RDMA device on this machine has an active port with an address";
@@ -267,13 +279,13 @@ fn find_device(config: &ForeignConfig) -> io::Result<(OpenDevice, Port)> {
     };
     let (context, port_number) =
         device_port_for(address).map_err(|error| not_found_error(&format!(" ({error})")))?;
-    let context = devices
+    let device = devices
         .into_iter()
         .find(|candidate| **candidate == context)
         .ok_or_else(|| not_found_error(""))?;
-    let port = Port::query_if_active(*context, port_number, Some(address), qos)?;
+    let port = Port::query_if_active(*device, port_number, Some(address), qos)?;
     Ok((
-        context,
+        device,
         port.ok_or_else(|| not_found_error(": its port is down"))?,
     ))
 }
@@ -285,7 +297,8 @@ impl ForeignDomainState {
         if task.as_ref().is_none_or(JoinHandle::is_finished) {
             // SAFETY: the descriptor stays open as long as the channel lives, and the `AsyncFd`
             // holds a reference to the channel.
-            let channel = unsafe { AsyncFd::register(ReadableChannel(self.channel.clone()))? };
+            let channel =
+                unsafe { AsyncFd::register(ReadableChannel(self.completion_channel.clone()))? };
             *task = Some(tokio::spawn(dispatch_completion_events(
                 Arc::downgrade(self),
                 channel,
@@ -295,38 +308,51 @@ impl ForeignDomainState {
     }
 
     /// Creates and registers the `Link` for a queue pair. The completion task then passes it every
-    /// event that is tagged with `link_number`.
+    /// event that is tagged with `link_id`.
     fn add_link(
         self: &Arc<Self>,
-        link_number: usize,
+        link_id: usize,
         transport: Transport,
-        domain: Arc<ProtectionDomain>,
+        protection_domain: Arc<ProtectionDomain>,
         gid: Gid,
     ) -> ForeignPair {
-        let link = Arc::new(Link::new(link_number, self.clone(), transport, domain, gid));
-        self.links
-            .write()
-            .insert(link_number, Arc::downgrade(&link));
+        let link = Arc::new(Link::new(
+            link_id,
+            self.clone(),
+            transport,
+            protection_domain,
+            gid,
+        ));
+        self.links.write().insert(link_id, Arc::downgrade(&link));
         ForeignPair(Arc::new(LinkOwner(link)))
     }
 
     fn create_initiator(&self) -> Result<Initiator, ForeignError> {
-        let link_number = self.next_link_number.fetch_add(1, Ordering::Relaxed);
-        let queue =
-            CompletionQueue::create(*self.context, SENDS_MAX, &self.channel, link_number, 0);
-        let queue = queue.map_err(ForeignError::Device)?;
-        let queue_pair =
-            InitiatorQueuePair::create(*self.context, &self.domain, &queue, SENDS_MAX)?;
+        let link_id = self.next_link_id.fetch_add(1, Ordering::Relaxed);
+        let completion_queue = CompletionQueue::create(
+            *self.device,
+            SENDS_MAX,
+            &self.completion_channel,
+            link_id,
+            0,
+        );
+        let completion_queue = completion_queue.map_err(ForeignError::Device)?;
+        let queue_pair = InitiatorQueuePair::create(
+            *self.device,
+            &self.protection_domain,
+            &completion_queue,
+            SENDS_MAX,
+        )?;
         Ok(Initiator {
             queue_pair,
-            queue,
-            _domain: self.domain.clone(),
-            number: link_number,
+            completion_queue,
+            _domain: self.protection_domain.clone(),
+            number: link_id,
         })
     }
 
-    fn remove_link(&self, link_number: usize) {
-        self.links.write().remove(&link_number);
+    fn remove_link(&self, link_id: usize) {
+        self.links.write().remove(&link_id);
     }
 }
 
@@ -339,24 +365,24 @@ impl Drop for ForeignDomainState {
 }
 
 async fn dispatch_completion_events(
-    shared: Weak<ForeignDomainState>,
+    domain_state: Weak<ForeignDomainState>,
     channel: AsyncFd<ReadableChannel>,
 ) {
     loop {
         let Ok(mut ready) = channel.readable().await else {
             return;
         };
-        let Some(link_number) = channel.get_ref().0.take_event() else {
+        let Some(link_id) = channel.get_ref().0.take_event() else {
             ready.clear_ready();
             continue;
         };
-        let Some(shared) = shared.upgrade() else {
+        let Some(domain_state) = domain_state.upgrade() else {
             return;
         };
-        let link = shared
+        let link = domain_state
             .links
             .read()
-            .get(&link_number)
+            .get(&link_id)
             .and_then(Weak::upgrade);
         if let Some(link) = link {
             link.on_completion_event();
@@ -371,7 +397,7 @@ struct LinkOwner(Arc<Link>);
 
 impl Drop for LinkOwner {
     fn drop(&mut self) {
-        self.0.fail(None, OperationError::Flushed);
+        self.0.close_with_error(None, OperationError::Flushed);
     }
 }
 
@@ -460,7 +486,7 @@ impl ForeignPair {
     /// The queue pair must allow remote writes.
     pub fn expose_for_write(&self, memory: Buffer) -> Result<ExposedMemory<Buffer>, ForeignError> {
         let (offset, bytes) = (memory.pool_offset(), memory.len());
-        if memory.is_host() || !self.link().pool().owns(&memory) {
+        if memory.is_host() || !self.link().pool().owns_buffer(&memory) {
             return Err(ForeignError::OtherDomain);
         }
         self.expose(memory, offset, bytes, Access::RemoteWrite)
@@ -507,7 +533,7 @@ impl ForeignPair {
     /// Closes the queue pair and flushes outstanding operations. No data is transferred after this
     /// returns.
     pub fn close(&self) {
-        self.link().fail(None, OperationError::Flushed);
+        self.link().close_with_error(None, OperationError::Flushed);
     }
 }
 
@@ -520,7 +546,7 @@ impl fmt::Debug for ForeignPair {
 /// Memory that one peer may access for the lifetime of this value.
 pub struct ExposedMemory<M> {
     /// Must be deregistered before the memory is dropped.
-    region: Option<Region>,
+    region: Option<MemoryRegion>,
     memory: Option<M>,
     remote_address: RemoteAddress,
     pair: ForeignPair,
@@ -536,14 +562,14 @@ impl<M> ExposedMemory<M> {
     /// memory, closes the queue pair and retries once. If that also fails, leaks the memory and
     /// returns `None`.
     pub fn revoke(mut self) -> Option<M> {
-        if self.deregister() {
+        if self.deregister_or_leak() {
             self.memory.take()
         } else {
             None
         }
     }
 
-    fn deregister(&mut self) -> bool {
+    fn deregister_or_leak(&mut self) -> bool {
         let Some(region) = self.region.take() else {
             return true;
         };
@@ -565,7 +591,7 @@ impl<M> ExposedMemory<M> {
 
 impl<M> Drop for ExposedMemory<M> {
     fn drop(&mut self) {
-        self.deregister();
+        self.deregister_or_leak();
     }
 }
 
@@ -594,7 +620,7 @@ impl<T> ForeignCompletion<T> {
         match timeout(operation_timeout, &mut self.result_rx).await {
             Ok(outcome) => outcome.unwrap_or(Err(OperationError::Flushed)),
             Err(_) => {
-                link.fail(None, OperationError::RetryExceeded);
+                link.close_with_error(None, OperationError::RetryExceeded);
                 Err(OperationError::RetryExceeded)
             }
         }

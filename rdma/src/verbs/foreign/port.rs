@@ -64,7 +64,7 @@ impl Port {
         qos: (u8, u8),
     ) -> io::Result<Option<Self>> {
         let attributes = query_port(context, port_number)?;
-        let gids = gid_table(context, port_number, attributes.gid_tbl_len);
+        let gids = read_gid_table(context, port_number, attributes.gid_tbl_len);
         let is_active = attributes.state == ibv_port_state::IBV_PORT_ACTIVE && !gids.is_empty();
         let (lid, mtu) = (
             attributes.lid,
@@ -100,7 +100,7 @@ impl Port {
     }
 
     /// Selects the source GID for `peer_gid`, which is `None` if the peer is not known yet.
-    pub(super) fn gid_for(&self, peer_gid: Option<&[u8; 16]>) -> Option<Gid> {
+    pub(super) fn select_source_gid(&self, peer_gid: Option<&[u8; 16]>) -> Option<Gid> {
         choose_gid(
             &self.gids,
             self.preferred_gid.as_ref(),
@@ -116,15 +116,18 @@ fn choose_gid(
 ) -> Option<Gid> {
     let find_first =
         |predicate: &dyn Fn(&Gid) -> bool| gids.iter().find(|gid| predicate(gid)).copied();
-    let find_in_same_family = |gid: &[u8; 16]| {
+    let find_in_same_family = |reference_gid: &[u8; 16]| {
         let (family, prefer_roce_v2) = (
-            AddressFamily::from_gid(gid),
-            AddressFamily::from_gid(gid) != AddressFamily::LinkLocal,
+            AddressFamily::from_gid(reference_gid),
+            AddressFamily::from_gid(reference_gid) != AddressFamily::LinkLocal,
         );
-        let exact_match = find_first(&|gid| {
-            AddressFamily::from_gid(&gid.bytes) == family && gid.is_roce_v2 == prefer_roce_v2
+        let exact_match = find_first(&|reference_gid| {
+            AddressFamily::from_gid(&reference_gid.bytes) == family
+                && reference_gid.is_roce_v2 == prefer_roce_v2
         });
-        exact_match.or_else(|| find_first(&|gid| AddressFamily::from_gid(&gid.bytes) == family))
+        exact_match.or_else(|| {
+            find_first(&|reference_gid| AddressFamily::from_gid(&reference_gid.bytes) == family)
+        })
     };
     let default_gid = || {
         let preferred_gid = preferred_gid.and_then(|preferred_gid| {
@@ -185,7 +188,7 @@ fn query_port(context: Context, port_number: u8) -> io::Result<ibv_port_attr> {
     Ok(attributes)
 }
 
-fn gid_table(context: Context, port_number: u8, entry_count: i32) -> Vec<Gid> {
+fn read_gid_table(context: Context, port_number: u8, entry_count: i32) -> Vec<Gid> {
     let gid_types_dir = Path::new(SYSFS_DEVICES_DIR)
         .join(context.name())
         .join(format!("ports/{port_number}/gid_attrs/types"));
@@ -223,7 +226,7 @@ fn gid_table(context: Context, port_number: u8, entry_count: i32) -> Vec<Gid> {
 mod tests {
     use super::*;
 
-    fn gid(index: u8, address: &str, is_roce_v2: bool) -> Gid {
+    fn gid_entry(index: u8, address: &str, is_roce_v2: bool) -> Gid {
         Gid {
             index,
             bytes: address_to_gid(address.parse().unwrap()),
@@ -234,12 +237,12 @@ mod tests {
     #[test]
     fn gid_matches_peer_family_and_roce_version() {
         let gids = [
-            gid(0, "fe80::1", false),
-            gid(1, "fe80::1", true),
-            gid(2, "10.0.0.1", false),
-            gid(3, "10.0.0.1", true),
-            gid(4, "10.0.0.2", true),
-            gid(5, "2001:db8::1", true),
+            gid_entry(0, "fe80::1", false),
+            gid_entry(1, "fe80::1", true),
+            gid_entry(2, "10.0.0.1", false),
+            gid_entry(3, "10.0.0.1", true),
+            gid_entry(4, "10.0.0.2", true),
+            gid_entry(5, "2001:db8::1", true),
         ];
         let chosen_index = |preferred_gid: Option<&str>, peer_address: Option<&str>| {
             let parse_gid = |text: &str| address_to_gid(text.parse().unwrap());

@@ -12,7 +12,7 @@
 
 use super::super::cm::{RNR_RETRIES, TRANSPORT_RETRIES, ack_timeout_exponent};
 use super::super::ffi::{CompletionQueue, ProtectionDomain};
-use super::super::queue_pair::{WorkRequest, enter_error_state, post};
+use super::super::queue_pair::{WorkRequest, enter_error_state, post_work_requests};
 use super::super::return_code::check_return_code;
 use super::port::{Gid, Port};
 use crate::foreign::{PeerAccess, QueuePairAddress};
@@ -32,7 +32,7 @@ pub(super) const SENDS_MAX: u32 = 16;
 /// Maximum number of outstanding receives.
 pub(super) const RECEIVES_MAX: u32 = 4;
 /// The `min_rnr_timer` code for 0.64 ms: how long the peer waits after a receiver-not-ready NAK.
-const RNR_TIMER: u8 = 12;
+const RNR_TIMER_CODE: u8 = 12;
 const HOP_LIMIT: u8 = 64;
 
 struct QueuePairPointer(NonNull<ibv_qp>);
@@ -47,7 +47,7 @@ pub(super) struct ManualQueuePair {
     /// Set if the device failed to destroy the queue pair. Accessed under the write lock of
     /// `handle`.
     is_leaked: AtomicBool,
-    number: u32,
+    qp_number: u32,
 }
 
 impl ManualQueuePair {
@@ -75,7 +75,7 @@ impl ManualQueuePair {
         let queue_pair = Self {
             handle: RwLock::new(Some(QueuePairPointer(qp))),
             is_leaked: AtomicBool::new(false),
-            number: qp_number,
+            qp_number,
         };
         // SAFETY: a plain struct of integers, for which all zeros is valid.
         let mut attributes = unsafe { zeroed::<ibv_qp_attr>() };
@@ -97,7 +97,7 @@ impl ManualQueuePair {
     }
 
     pub(super) fn number(&self) -> u32 {
-        self.number
+        self.qp_number
     }
 
     /// Connects to `peer` by moving to RTR and then RTS. May block on address resolution.
@@ -115,7 +115,7 @@ impl ManualQueuePair {
         attributes.dest_qp_num = peer.number;
         attributes.rq_psn = peer.psn;
         attributes.max_dest_rd_atomic = 1;
-        attributes.min_rnr_timer = RNR_TIMER;
+        attributes.min_rnr_timer = RNR_TIMER_CODE;
         attributes.ah_attr.is_global = 1;
         attributes.ah_attr.port_num = port.number;
         attributes.ah_attr.dlid = peer.lid;
@@ -170,7 +170,7 @@ impl ManualQueuePair {
         let handle = handle.as_ref().ok_or(io::ErrorKind::NotConnected)?;
         // SAFETY: a live queue pair; the memory is owned by the pending operation until its
         // completion, or until the queue pair is destroyed.
-        let result = unsafe { post(handle.0, &[request]) };
+        let result = unsafe { post_work_requests(handle.0, &[request]) };
         result.map_err(|_| io::ErrorKind::ConnectionReset.into())
     }
 

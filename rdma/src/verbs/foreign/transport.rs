@@ -25,10 +25,10 @@ impl Transport {
         }
     }
 
-    pub(super) fn queue(&self) -> &CompletionQueue {
+    pub(super) fn completion_queue(&self) -> &CompletionQueue {
         match self {
-            Self::Rc(_, queue) => queue,
-            Self::Dc(lease) => &lease.initiator.queue,
+            Self::Rc(_, completion_queue) => completion_queue,
+            Self::Dc(lease) => &lease.initiator.completion_queue,
         }
     }
 

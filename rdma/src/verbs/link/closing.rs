@@ -5,10 +5,10 @@
 //! invalidated or deallocated. No thread waits for the callback while holding a lock.
 
 use super::VerbsLink;
-use crate::engine::guard::{Permission, RevocationCallback};
+use crate::engine::guard::{DevicePermission, RevocationCallback};
 use crate::memory::AdoptedMemory;
 use crate::verbs::binding::WindowBinding;
-use crate::verbs::ffi::Region;
+use crate::verbs::ffi::MemoryRegion;
 use crate::verbs::host::AdoptedMemoryRegistration;
 use crate::{ConnectionError, OperationError};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -22,22 +22,22 @@ const BIND_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The device resources that give a peer access to one granted range. Dropping this value revokes
 /// the access synchronously.
-pub(super) struct WindowGrant {
+pub(super) struct GrantResources {
     pub(super) link: Weak<VerbsLink>,
     pub(super) binding: Option<Arc<WindowBinding>>,
     /// A registration for this grant alone, if the device needs one. It is deregistered after the
     /// memory window is released.
-    pub(super) region: Option<Region>,
+    pub(super) region: Option<MemoryRegion>,
     /// If the range is in externally owned memory (`adopted_memory`): the registration that the
     /// window is bound to. The registration is dropped after the window and before the memory.
-    pub(super) host_registration: Option<Arc<AdoptedMemoryRegistration>>,
+    pub(super) adopted_memory_registration: Option<Arc<AdoptedMemoryRegistration>>,
     pub(super) adopted_memory: Option<Arc<AdoptedMemory>>,
 }
 
 /// A memory window whose key is being invalidated. Dropping this value deallocates the window and
 /// then runs the revocation callback. To reuse the window instead, call `finish`.
 pub(super) struct ClosingWindow {
-    grant: Option<WindowGrant>,
+    grant: Option<GrantResources>,
     on_revoked: Option<RevocationCallback>,
     /// The key to invalidate.
     pub(super) key: u32,
@@ -67,7 +67,7 @@ impl Drop for ClosingWindow {
     }
 }
 
-impl Permission for WindowGrant {
+impl DevicePermission for GrantResources {
     fn revoke(self: Box<Self>, on_revoked: RevocationCallback) {
         let (link, key) = (
             self.link.upgrade(),
@@ -101,7 +101,7 @@ impl Permission for WindowGrant {
     }
 }
 
-impl Drop for WindowGrant {
+impl Drop for GrantResources {
     fn drop(&mut self) {
         let Some(binding) = self.binding.take() else {
             return;
@@ -115,7 +115,7 @@ impl Drop for WindowGrant {
                 // Move the queue pair to the error state. The device then flushes the bind request
                 // instead of executing it, so the window can be freed.
                 link.fail(ConnectionError::PeerGone, OperationError::RetryExceeded);
-                link.device_qp.fail();
+                link.device_qp.move_to_error_state();
                 link.spin_until(|| binding.is_completed(), BIND_TIMEOUT.scaled());
             }
             if !binding.is_completed() {
@@ -124,7 +124,7 @@ impl Drop for WindowGrant {
                 std::mem::forget((
                     binding,
                     self.region.take(),
-                    self.host_registration.take(),
+                    self.adopted_memory_registration.take(),
                     self.adopted_memory.take(),
                 ));
                 return;

@@ -23,15 +23,16 @@ use std::io;
 
 /// Number of posted receives that the peer may use for message fragments and immediate data. This
 /// is also the peer's initial number of credits.
-pub(in crate::verbs) const DATA_RECEIVES: u32 = 64;
+pub(in crate::verbs) const DATA_RECEIVE_COUNT: u32 = 64;
 /// Credits are returned to the peer once this many receives have been consumed.
 ///
 /// Two kinds of message need no credit: credit returns and the connection's final message (`Bye`).
-/// Up to `DATA_RECEIVES / CREDIT_RETURN_THRESHOLD` credit returns can be in flight. Spare receives
-/// beyond `DATA_RECEIVES` are posted for these messages.
+/// Up to `DATA_RECEIVE_COUNT / CREDIT_RETURN_THRESHOLD` credit returns can be in flight. Spare receives
+/// beyond `DATA_RECEIVE_COUNT` are posted for these messages.
 const CREDIT_RETURN_THRESHOLD: u32 = 16;
-const _: () =
-    assert!(DATA_RECEIVES / CREDIT_RETURN_THRESHOLD + 1 < RECEIVE_SLOTS as u32 - DATA_RECEIVES);
+const _: () = assert!(
+    DATA_RECEIVE_COUNT / CREDIT_RETURN_THRESHOLD + 1 < RECEIVE_SLOTS as u32 - DATA_RECEIVE_COUNT
+);
 
 enum ParsedReceive {
     /// A message fragment other than the last.
@@ -46,23 +47,23 @@ enum ParsedReceive {
 /// buffers for a peer.
 fn charge_peer_credit(state: &mut State) -> Option<()> {
     state.owed_credits += 1;
-    (state.owed_credits <= DATA_RECEIVES).then_some(())
+    (state.owed_credits <= DATA_RECEIVE_COUNT).then_some(())
 }
 
 impl VerbsLink {
     /// Posts all receives. Called before the connection is established.
     pub(in crate::verbs) fn post_receives(&self) -> io::Result<()> {
         let mut state = self.state.lock();
-        for slot in 0..RECEIVE_SLOTS {
-            self.post_receive(&mut state, slot)?;
+        for slot_index in 0..RECEIVE_SLOTS {
+            self.post_receive(&mut state, slot_index)?;
         }
         Ok(())
     }
 
-    fn post_receive(&self, state: &mut State, slot: usize) -> io::Result<()> {
-        let request_id = u64::from(self.number) << 32 | u64::from(RECEIVE_FLAG | slot as u32);
+    fn post_receive(&self, state: &mut State, slot_index: usize) -> io::Result<()> {
+        let request_id = u64::from(self.number) << 32 | u64::from(RECEIVE_FLAG | slot_index as u32);
         let local_buffer = LocalBuffer {
-            address: self.message_slots.address(slot),
+            address: self.message_slots.address(slot_index),
             bytes: SLOT_BYTES as u32,
             key: self.message_slots.local_key(),
         };
@@ -71,17 +72,17 @@ impl VerbsLink {
         Ok(())
     }
 
-    pub(super) fn on_receive_completion(&self, slot: usize, completion: &ibv_wc) {
+    pub(super) fn on_receive_completion(&self, slot_index: usize, completion: &ibv_wc) {
         if completion.status != status::IBV_WC_SUCCESS {
             self.state.lock().posted_receive_count -= 1;
             return self.on_receive_failed(completion.status);
         }
-        let (parsed_receive, credits) = {
+        let (parsed_receive, received_credits) = {
             let mut state = self.state.lock();
             state.posted_receive_count -= 1;
-            let parse_result = self.parse_receive(&mut state, slot, completion);
+            let parse_result = self.parse_receive(&mut state, slot_index, completion);
             if state.phase != Phase::Closed
-                && let Err(error) = self.post_receive(&mut state, slot)
+                && let Err(error) = self.post_receive(&mut state, slot_index)
             {
                 tracing::warn!(%error, "failed to post a receive to the RDMA device");
             }
@@ -102,9 +103,9 @@ impl VerbsLink {
             ParsedReceive::Complete(_) | ParsedReceive::Fragment | ParsedReceive::CreditsOnly => {}
         }
         if may_owe_credits {
-            self.return_credits();
+            self.return_credits_if_due();
         }
-        if credits > 0 {
+        if received_credits > 0 {
             self.post_queued();
         }
     }
@@ -114,7 +115,7 @@ impl VerbsLink {
     fn parse_receive(
         &self,
         state: &mut State,
-        slot: usize,
+        slot_index: usize,
         completion: &ibv_wc,
     ) -> Option<(ParsedReceive, u32)> {
         if completion.opcode == opcode::IBV_WC_RECV_RDMA_WITH_IMM {
@@ -131,18 +132,18 @@ impl VerbsLink {
         // SAFETY: the receive has completed, and is reposted only after this function returns.
         let bytes = unsafe {
             self.message_slots
-                .received_data(slot, completion.byte_len as usize)
+                .received_data(slot_index, completion.byte_len as usize)
         };
         let (header, payload) = Header::decode(bytes)?;
-        let credits = u32::from(header.credits);
-        state.credits += credits;
-        if state.credits > u32::from(u16::MAX) {
+        let received_credits = u32::from(header.credits);
+        state.send_credits += received_credits;
+        if state.send_credits > u32::from(u16::MAX) {
             return None;
         }
         let parsed_receive = match header.kind {
             Kind::Credits => ParsedReceive::CreditsOnly,
             Kind::Bye(bye) => ParsedReceive::Bye(bye),
-            Kind::Fragment { last } => {
+            Kind::Fragment { is_last: last } => {
                 charge_peer_credit(state)?;
                 if state.partial_message.len() + payload.len() > self.pair.message_bytes_max() {
                     return None;
@@ -160,12 +161,12 @@ impl VerbsLink {
                 }
             }
         };
-        Some((parsed_receive, credits))
+        Some((parsed_receive, received_credits))
     }
 
     /// Returns credits to the peer if at least `CREDIT_RETURN_THRESHOLD` are owed and the receive
     /// queue has space.
-    pub(super) fn return_credits(&self) {
+    pub(super) fn return_credits_if_due(&self) {
         if self.state.lock().owed_credits < CREDIT_RETURN_THRESHOLD {
             return;
         }

@@ -16,8 +16,8 @@
 //! Invariant: the memory of operations is released only after the queue pair is destroyed.
 
 use super::VerbsLink;
-use super::state::{ByeState, Phase, PostedKind};
-use crate::verbs::cm::Event;
+use super::state::{ByeState, Phase, PostedRequestKind};
+use crate::verbs::cm::CmEvent;
 use crate::verbs::message::Bye;
 use crate::{ConnectionError, OperationError};
 use std::sync::Arc;
@@ -69,7 +69,7 @@ impl VerbsLink {
     pub(crate) fn schedule_grant_expiry(&self, expires_in: Duration) {
         let expires_before_wakeup = Instant::now()
             .checked_add(expires_in)
-            .is_some_and(|expiry| expiry < *self.next_wakeup.lock());
+            .is_some_and(|expiry| expiry < *self.next_wakeup_at.lock());
         if expires_before_wakeup {
             self.task_notify.notify_one();
         }
@@ -100,7 +100,7 @@ impl VerbsLink {
         self.state
             .lock()
             .credit_wait_started_at
-            .map(|blocked_since| blocked_since + timeout)
+            .map(|wait_started_at| wait_started_at + timeout)
     }
 
     /// Fails the connection if the wait for a credit has timed out. If an earlier operation is
@@ -124,10 +124,10 @@ impl VerbsLink {
 
     /// Releases all device resources.
     fn destroy(&self) {
-        self.device_qp.fail();
+        self.device_qp.move_to_error_state();
         self.pair.grants.revoke_all_on_device();
-        let unclosed_windows = self.state.lock().take_windows_to_deallocate();
-        drop(unclosed_windows);
+        let windows_to_deallocate = self.state.lock().take_windows_to_deallocate();
+        drop(windows_to_deallocate);
         self.device_qp.destroy();
         self.device.completion_handlers.remove(self.number);
         // The queue pair is destroyed, so even work requests that were not flushed can no longer
@@ -140,7 +140,7 @@ impl VerbsLink {
             )
         };
         for posted_request in &posted_requests {
-            if let PostedKind::Bind(binding) = &posted_request.kind {
+            if let PostedRequestKind::Bind(binding) = &posted_request.kind {
                 binding.mark_completed();
             }
         }
@@ -161,7 +161,7 @@ async fn run_connection_task(link: Arc<VerbsLink>) {
         // Publish a provisional wakeup time before scanning the grants. If a grant is created
         // during the scan and expires before the provisional time, `schedule_grant_expiry` wakes
         // this task again.
-        *link.next_wakeup.lock() = next_probe_at;
+        *link.next_wakeup_at.lock() = next_probe_at;
         let next_grant_expiry = link.pair.grants.revoke_expired_on_device();
         link.check_credit_timeout();
         if link.owes_credits() && link.pair.receive_queue.has_space() {
@@ -171,11 +171,11 @@ async fn run_connection_task(link: Arc<VerbsLink>) {
             .into_iter()
             .flatten()
             .fold(next_probe_at, Instant::min);
-        *link.next_wakeup.lock() = wakeup_at;
+        *link.next_wakeup_at.lock() = wakeup_at;
         tokio::select! {
-            event = link.cm.next_event() => match event {
-                Ok(Event::Disconnected) => link.on_disconnected(),
-                Ok(Event::DeviceRemoved) | Err(_) => {
+            event = link.cm_endpoint.next_event() => match event {
+                Ok(CmEvent::Disconnected) => link.on_disconnected(),
+                Ok(CmEvent::DeviceRemoved) | Err(_) => {
                     link.fail(ConnectionError::PeerGone, OperationError::RetryExceeded);
                 }
                 Ok(_) => {}
@@ -202,8 +202,8 @@ async fn tear_down(link: &Arc<VerbsLink>) {
         poll_until(link, || !link.state.lock().is_posting),
     )
     .await;
-    link.cm.disconnect();
-    link.device_qp.fail();
+    link.cm_endpoint.disconnect();
+    link.device_qp.move_to_error_state();
     if timeout(
         DRAIN_TIMEOUT.scaled(),
         poll_until(link, || link.state.lock().is_drained()),

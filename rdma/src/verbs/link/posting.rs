@@ -8,13 +8,13 @@
 //! Invariant: a work request is added to `posted_requests` before it is passed to the device.
 
 use super::state::{
-    ControlRequest, DataRequest, Phase, PostedKind, PostedRequest, QueuedRequest, State,
+    ControlRequest, DataRequest, Phase, PostedRequest, PostedRequestKind, QueuedRequest, State,
 };
 use super::{RECEIVE_FLAG, VerbsLink};
 use crate::verbs::message::{HEADER_BYTES, Header, Kind};
 use crate::verbs::queue_pair::{
-    CONTROL_REQUESTS_MAX, DATA_REQUESTS_MAX, INLINE_SEND_BYTES_MAX, LocalBuffer, WorkKind,
-    WorkRequest,
+    CONTROL_REQUESTS_MAX, DATA_REQUESTS_MAX, INLINE_SEND_BYTES_MAX, LocalBuffer, WorkRequest,
+    WorkRequestKind,
 };
 use crate::{ConnectionError, OperationError};
 use std::time::Instant;
@@ -46,9 +46,9 @@ impl VerbsLink {
                     return;
                 }
             }
-            let copied_bytes: usize = chain.iter().map(WorkRequest::bytes).sum();
+            let chain_bytes: usize = chain.iter().map(WorkRequest::bytes).sum();
             if self.device.is_software
-                && copied_bytes > BLOCKING_POST_THRESHOLD_BYTES
+                && chain_bytes > BLOCKING_POST_THRESHOLD_BYTES
                 && let (Ok(runtime), Some(link)) = (
                     tokio::runtime::Handle::try_current(),
                     self.downgrade().upgrade(),
@@ -92,13 +92,14 @@ impl VerbsLink {
             && state.posted_requests.len() - state.posted_data_request_count < CONTROL_REQUESTS_MAX
             && let Some(control_request) = state.control_queue.pop_front()
         {
-            let (kind, work_kind) = match control_request {
-                ControlRequest::Bind(binding) => {
-                    (PostedKind::Bind(binding.clone()), WorkKind::Bind(binding))
-                }
+            let (posted_kind, work_kind) = match control_request {
+                ControlRequest::Bind(binding) => (
+                    PostedRequestKind::Bind(binding.clone()),
+                    WorkRequestKind::Bind(binding),
+                ),
                 ControlRequest::Unbind(window) => {
-                    let work_kind = WorkKind::Invalidate { key: window.key };
-                    (PostedKind::Unbind(window), work_kind)
+                    let work_kind = WorkRequestKind::Invalidate { key: window.key };
+                    (PostedRequestKind::Unbind(window), work_kind)
                 }
                 ControlRequest::ReturnCredits => {
                     state.is_credit_return_queued = false;
@@ -111,7 +112,7 @@ impl VerbsLink {
                             continue;
                         }
                         credits => (
-                            PostedKind::ReturnCredits,
+                            PostedRequestKind::ReturnCredits,
                             prepare_inline_send(
                                 Header {
                                     kind: Kind::Credits,
@@ -123,15 +124,15 @@ impl VerbsLink {
                     }
                 }
                 ControlRequest::Probe => {
-                    let local = LocalBuffer {
+                    let empty_buffer = LocalBuffer {
                         address: 0,
                         bytes: 0,
                         key: 0,
                     };
                     (
-                        PostedKind::Probe,
-                        WorkKind::Write {
-                            local,
+                        PostedRequestKind::Probe,
+                        WorkRequestKind::Write {
+                            local: empty_buffer,
                             address: 0,
                             key: 0,
                             immediate: None,
@@ -139,7 +140,7 @@ impl VerbsLink {
                     )
                 }
                 ControlRequest::Bye(bye) => (
-                    PostedKind::Bye,
+                    PostedRequestKind::Bye,
                     prepare_inline_send(
                         Header {
                             kind: Kind::Bye(bye),
@@ -154,11 +155,13 @@ impl VerbsLink {
                 operation_sequence: 0,
                 send_slot: None,
                 signalled: true,
-                kind,
+                kind: posted_kind,
             };
             self.push_request(state, chain, posted_request, work_kind);
         }
-        state.credit_wait_started_at = state.credit_wait_started_at.filter(|_| state.credits == 0);
+        state.credit_wait_started_at = state
+            .credit_wait_started_at
+            .filter(|_| state.send_credits == 0);
         // Control requests go first, so that a memory window is bound before the peer receives a
         // message that refers to it.
         while chain.len() < CHAIN_LENGTH_MAX
@@ -185,21 +188,21 @@ impl VerbsLink {
             DataRequest::Read { .. } => false,
             DataRequest::Fragment { .. } => true,
         };
-        if needs_credit && state.credits == 0 {
+        if needs_credit && state.send_credits == 0 {
             if state.credit_wait_started_at.is_none() {
                 state.credit_wait_started_at = Some(Instant::now());
                 self.task_notify.notify_one();
             }
             return Err(queued_request);
         }
-        let (slot, work_kind) = match &queued_request.data {
+        let (send_slot, work_kind) = match &queued_request.data {
             DataRequest::Write {
                 local,
                 remote,
                 immediate,
             } => (
                 None,
-                WorkKind::Write {
+                WorkRequestKind::Write {
                     local: *local,
                     address: remote.address,
                     key: remote.key as u32,
@@ -208,7 +211,7 @@ impl VerbsLink {
             ),
             DataRequest::Read { local, remote } => (
                 None,
-                WorkKind::Read {
+                WorkRequestKind::Read {
                     local: *local,
                     address: remote.address,
                     key: remote.key as u32,
@@ -225,7 +228,7 @@ impl VerbsLink {
                     return Err(queued_request);
                 }
                 let header = Header {
-                    kind: Kind::Fragment { last: *is_last },
+                    kind: Kind::Fragment { is_last: *is_last },
                     credits: self.take_owed_credits(state),
                 };
                 (
@@ -237,19 +240,23 @@ impl VerbsLink {
                 )
             }
         };
-        state.credits -= u32::from(needs_credit);
-        let sequence = queued_request.sequence;
+        state.send_credits -= u32::from(needs_credit);
+        let operation_sequence = queued_request.operation_sequence;
         let is_last = match &queued_request.data {
             DataRequest::Fragment { is_last, .. } => *is_last,
             DataRequest::Write { .. } | DataRequest::Read { .. } => true,
         };
-        let last_completed_sequence = if is_last { sequence } else { sequence - 1 };
+        let completes_through_sequence = if is_last {
+            operation_sequence
+        } else {
+            operation_sequence - 1
+        };
         let posted_request = PostedRequest {
-            completes_through_sequence: last_completed_sequence,
-            operation_sequence: sequence,
-            send_slot: slot,
+            completes_through_sequence,
+            operation_sequence,
+            send_slot,
             signalled: queued_request.signalled,
-            kind: PostedKind::Data,
+            kind: PostedRequestKind::Data,
         };
         self.push_request(state, chain, posted_request, work_kind);
         Ok(())
@@ -260,12 +267,12 @@ impl VerbsLink {
         state: &mut State,
         chain: &mut Vec<WorkRequest>,
         posted_request: PostedRequest,
-        work_kind: WorkKind,
+        work_kind: WorkRequestKind,
     ) {
         let request_number =
             state.oldest_posted_request_number + state.posted_requests.len() as u64;
         state.posted_data_request_count +=
-            usize::from(matches!(posted_request.kind, PostedKind::Data));
+            usize::from(matches!(posted_request.kind, PostedRequestKind::Data));
         let signalled = posted_request.signalled;
         state.posted_requests.push_back(posted_request);
         let id = u64::from(self.number) << 32 | u64::from(request_number as u32 & !RECEIVE_FLAG);
@@ -285,25 +292,35 @@ impl VerbsLink {
         std::mem::take(&mut state.owed_credits) as u16
     }
 
-    fn prepare_send_from_slot(&self, slot: usize, header: Header, payload: &[u8]) -> WorkKind {
+    fn prepare_send_from_slot(
+        &self,
+        send_slot: usize,
+        header: Header,
+        payload: &[u8],
+    ) -> WorkRequestKind {
         // SAFETY: this send slot (a registered message buffer) was free, and the request owns it
         // until completion.
-        let written_bytes = unsafe { self.message_slots.fill(slot, [&header.encode(), payload]) };
-        let local = LocalBuffer {
-            address: self.message_slots.address(slot),
+        let written_bytes = unsafe {
+            self.message_slots
+                .fill(send_slot, [&header.encode(), payload])
+        };
+        let local_buffer = LocalBuffer {
+            address: self.message_slots.address(send_slot),
             bytes: written_bytes as u32,
             key: self.message_slots.local_key(),
         };
-        WorkKind::Send { local }
+        WorkRequestKind::Send {
+            local: local_buffer,
+        }
     }
 }
 
-fn prepare_inline_send(header: Header, payload: &[u8]) -> WorkKind {
+fn prepare_inline_send(header: Header, payload: &[u8]) -> WorkRequestKind {
     let mut bytes = [0; INLINE_SEND_BYTES_MAX];
     let length = HEADER_BYTES + payload.len();
     bytes[..HEADER_BYTES].copy_from_slice(&header.encode());
     if let Some(payload_buffer) = bytes.get_mut(HEADER_BYTES..length) {
         payload_buffer.copy_from_slice(payload);
     }
-    WorkKind::SendInline { bytes, length }
+    WorkRequestKind::SendInline { bytes, length }
 }

@@ -36,7 +36,7 @@ pub(super) struct State {
     pub(super) is_posting: bool,
     pub(super) free_send_slots: Vec<usize>,
     /// Flow-control credits: how many more of the peer's posted receives this end may consume.
-    pub(super) credits: u32,
+    pub(super) send_credits: u32,
     /// Number of consumed local receives whose credits have not been returned to the peer.
     pub(super) owed_credits: u32,
     pub(super) is_credit_return_queued: bool,
@@ -64,7 +64,7 @@ pub(super) enum ByeState {
 
 /// A work request that has not been posted to the device yet.
 pub(super) struct QueuedRequest {
-    pub(super) sequence: u64,
+    pub(super) operation_sequence: u64,
     /// Whether the device must report this request's completion. Of the requests that the
     /// application submits together, only the last is signalled.
     pub(super) signalled: bool,
@@ -104,10 +104,10 @@ pub(super) struct PostedRequest {
     /// Whether the device reports this request's completion. That completion implies that all
     /// earlier requests have completed too.
     pub(super) signalled: bool,
-    pub(super) kind: PostedKind,
+    pub(super) kind: PostedRequestKind,
 }
 
-pub(super) enum PostedKind {
+pub(super) enum PostedRequestKind {
     Data,
     Bind(Arc<WindowBinding>),
     Unbind(ClosingWindow),
@@ -117,7 +117,7 @@ pub(super) enum PostedKind {
 }
 
 impl State {
-    pub(super) fn new(credits: u32) -> Self {
+    pub(super) fn new(initial_credits: u32) -> Self {
         Self {
             phase: Phase::Open,
             data_queue: VecDeque::new(),
@@ -127,7 +127,7 @@ impl State {
             posted_data_request_count: 0,
             is_posting: false,
             free_send_slots: (RECEIVE_SLOTS..RECEIVE_SLOTS + SEND_SLOTS).collect(),
-            credits,
+            send_credits: initial_credits,
             owed_credits: 0,
             is_credit_return_queued: false,
             credit_wait_started_at: None,
@@ -154,7 +154,7 @@ impl State {
             .rev()
             .skip_while(|posted_request| !posted_request.signalled);
         requests_up_to_last_signalled
-            .any(|posted_request| matches!(posted_request.kind, PostedKind::Data))
+            .any(|posted_request| matches!(posted_request.kind, PostedRequestKind::Data))
     }
 }
 
@@ -169,12 +169,12 @@ impl State {
     ) -> Option<ClosingWindow> {
         self.free_send_slots.extend(posted_request.send_slot);
         match posted_request.kind {
-            PostedKind::Data => self.posted_data_request_count -= 1,
-            PostedKind::Bind(binding) => binding.mark_completed(),
-            PostedKind::Unbind(window) if was_executed => return Some(window),
-            PostedKind::Unbind(window) => self.windows_to_deallocate.push(window),
-            PostedKind::ReturnCredits | PostedKind::Probe => {}
-            PostedKind::Bye => self.bye_state = ByeState::Sent,
+            PostedRequestKind::Data => self.posted_data_request_count -= 1,
+            PostedRequestKind::Bind(binding) => binding.mark_completed(),
+            PostedRequestKind::Unbind(window) if was_executed => return Some(window),
+            PostedRequestKind::Unbind(window) => self.windows_to_deallocate.push(window),
+            PostedRequestKind::ReturnCredits | PostedRequestKind::Probe => {}
+            PostedRequestKind::Bye => self.bye_state = ByeState::Sent,
         }
         None
     }

@@ -22,7 +22,7 @@
 //! flushed or cancelled.
 
 use super::VerbsLink;
-use super::closing::{ClosingWindow, WindowGrant};
+use super::closing::{ClosingWindow, GrantResources};
 use super::state::{ControlRequest, Phase};
 use crate::GrantError;
 use crate::engine::grants::{ADDRESS_BASE, AccessRight, GrantKey};
@@ -30,7 +30,7 @@ use crate::memory::AdoptedMemory;
 use crate::verbs::binding::WindowBinding;
 use crate::verbs::device::GrantMethod;
 use crate::verbs::dma_buf;
-use crate::verbs::ffi::{Access, MemoryWindow, Region};
+use crate::verbs::ffi::{Access, MemoryRegion, MemoryWindow};
 use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -44,15 +44,15 @@ const WINDOW_SPIN_TIMEOUT_SOFTWARE: Duration = Duration::from_millis(5);
 /// connection.
 const WINDOW_BYTES_MAX: u32 = 1 << 31;
 /// Number of windows preallocated per connection. More are allocated on demand and kept for reuse.
-const INITIAL_WINDOWS: usize = 16;
+const INITIAL_WINDOW_COUNT: usize = 16;
 
 impl VerbsLink {
     /// Preallocates windows before the connection is established. Failures are ignored, since
     /// allocation may succeed later.
     pub(in crate::verbs) fn preallocate_windows(&self) {
         if self.device.grant_method != GrantMethod::Region {
-            let new_windows = (0..INITIAL_WINDOWS)
-                .map_while(|_| MemoryWindow::allocate(&self.device.domain).ok());
+            let new_windows = (0..INITIAL_WINDOW_COUNT)
+                .map_while(|_| MemoryWindow::allocate(&self.device.protection_domain).ok());
             self.free_windows.lock().extend(new_windows);
         }
     }
@@ -61,17 +61,20 @@ impl VerbsLink {
     /// possible. Allocates a window if none is free.
     fn take_free_window(&self) -> io::Result<MemoryWindow> {
         let free_window = self.free_windows.lock().pop_front();
-        free_window.map_or_else(|| MemoryWindow::allocate(&self.device.domain), Ok)
+        free_window.map_or_else(
+            || MemoryWindow::allocate(&self.device.protection_domain),
+            Ok,
+        )
     }
 
     /// Grants the peer read or write access to exactly `bytes` bytes at `address`. The range lies
-    /// in the buffer pool, or in `caller_memory` (externally owned memory) if that is given.
+    /// in the buffer pool, or in `adopted_memory` (externally owned memory) if that is given.
     pub(crate) fn open_window(
         &self,
         address: u64,
         bytes: u32,
         right: AccessRight,
-        caller_memory: Option<Arc<AdoptedMemory>>,
+        adopted_memory: Option<Arc<AdoptedMemory>>,
     ) -> Result<GrantKey, GrantError> {
         if self.pair.error().is_some() {
             return Err(GrantError::Disconnected);
@@ -83,7 +86,7 @@ impl VerbsLink {
         if bytes > WINDOW_BYTES_MAX {
             return Err(GrantError::NoResources);
         }
-        self.try_open_window(address, bytes, right, caller_memory)
+        self.try_open_window(address, bytes, right, adopted_memory)
             .map_err(|error| {
                 tracing::warn!(%error, "failed to grant a peer access to memory on the RDMA device");
                 GrantError::NoResources
@@ -95,15 +98,15 @@ impl VerbsLink {
         address: u64,
         bytes: u32,
         right: AccessRight,
-        caller_memory: Option<Arc<AdoptedMemory>>,
+        adopted_memory: Option<Arc<AdoptedMemory>>,
     ) -> io::Result<GrantKey> {
         let device = &self.device;
-        let mut grant = WindowGrant {
+        let mut grant = GrantResources {
             link: self.downgrade(),
             binding: None,
             region: None,
-            host_registration: None,
-            adopted_memory: caller_memory,
+            adopted_memory_registration: None,
+            adopted_memory,
         };
         let is_writable = grant
             .adopted_memory
@@ -116,15 +119,16 @@ impl VerbsLink {
         // Windows cannot be bound to a DMA-BUF, because the kernel rejects the window-binding
         // access flag when it registers a DMA-BUF (`UVERBS_METHOD_REG_DMABUF_MR` in
         // uverbs_std_types_mr.c).
-        let method = if is_dma_buf {
+        let grant_method = if is_dma_buf {
             GrantMethod::Region
         } else {
             device.grant_method
         };
-        match (method, &grant.adopted_memory) {
+        match (grant_method, &grant.adopted_memory) {
             (GrantMethod::Window, None) => {}
             (GrantMethod::Window, Some(memory)) => {
-                grant.host_registration = Some(device.get_or_register_adopted_memory(memory)?);
+                grant.adopted_memory_registration =
+                    Some(device.get_or_register_adopted_memory(memory)?);
             }
             (GrantMethod::WindowOnRegion, _) => {
                 let access = if is_writable {
@@ -141,37 +145,37 @@ impl VerbsLink {
                     AccessRight::Write => Access::RemoteWrite,
                 };
                 let region = self.register_range(&grant, address, bytes, access)?;
-                let key = u64::from(region.remote_key());
+                let remote_key = u64::from(region.remote_key());
                 grant.region = Some(region);
-                return Ok(GrantKey::Device(key, Box::new(grant)));
+                return Ok(GrantKey::Device(remote_key, Box::new(grant)));
             }
         }
         let free_window = self.take_free_window()?;
         let shared_region = grant
-            .host_registration
+            .adopted_memory_registration
             .as_ref()
             .map_or(&device.region, |registration| registration.region());
         let backing_region = grant.region.as_ref().unwrap_or(shared_region);
         let binding = WindowBinding::new(free_window, backing_region, (address, bytes), right);
-        let key = u64::from(binding.key);
+        let remote_key = u64::from(binding.key);
         grant.binding = Some(binding.clone());
         self.post_window_bind(binding.clone());
         self.spin_until(|| binding.is_completed(), self.window_spin_timeout());
-        Ok(GrantKey::Device(key, Box::new(grant)))
+        Ok(GrantKey::Device(remote_key, Box::new(grant)))
     }
 
     /// Registers exactly this range with the device. The caller must store the returned region in
     /// `grant`, so that the region is dropped before the memory that `grant` keeps alive.
     fn register_range(
         &self,
-        grant: &WindowGrant,
+        grant: &GrantResources,
         address: u64,
         bytes: u32,
         access: Access,
-    ) -> io::Result<Region> {
+    ) -> io::Result<MemoryRegion> {
         let device = &self.device;
         let (base, base_offset) = match &grant.adopted_memory {
-            None => (device.pool.mapping().base(), 0),
+            None => (device.pool.mapping().base_address(), 0),
             Some(memory) => (memory.start(), memory.offset()),
         };
         let offset = (address - ADDRESS_BASE) as usize - base_offset;
@@ -181,7 +185,7 @@ impl VerbsLink {
             .and_then(|memory| memory.dma_buf())
         {
             return dma_buf::register(
-                &device.domain,
+                &device.protection_domain,
                 dma_buf,
                 offset,
                 bytes as usize,
@@ -193,7 +197,15 @@ impl VerbsLink {
         // SAFETY: the range lies in the pool's mapping, which `self.device` keeps alive, or in
         // externally owned memory, which `grant` keeps alive. The region and its window are dropped
         // before that memory.
-        unsafe { Region::register(&device.domain, range_start, bytes as usize, address, access) }
+        unsafe {
+            MemoryRegion::register(
+                &device.protection_domain,
+                range_start,
+                bytes as usize,
+                address,
+                access,
+            )
+        }
     }
 
     pub(super) fn window_spin_timeout(&self) -> Duration {

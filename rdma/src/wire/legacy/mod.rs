@@ -54,7 +54,7 @@ impl EphemeralKeyPair {
 
     /// Derives the shared secret. Fails if the peer's public key is a low-order point, which would
     /// make the secret independent of our key.
-    pub(crate) fn agree(
+    pub(crate) fn derive_shared_secret(
         self,
         peer_public_key: &[u8; PUBLIC_KEY_BYTES],
         session_key: &[u8; 32],
@@ -63,9 +63,9 @@ impl EphemeralKeyPair {
             &self.private_key,
             UnparsedPublicKey::new(&X25519, peer_public_key),
             Unspecified,
-            |shared_secret| {
+            |x25519_secret| {
                 Ok(SharedSecret(
-                    Salt::new(HKDF_SHA256, session_key).extract(shared_secret),
+                    Salt::new(HKDF_SHA256, session_key).extract(x25519_secret),
                 ))
             },
         )
@@ -92,16 +92,16 @@ mod tests {
     use super::*;
     use crate::document::{assert_documented, documented_vector_hex};
 
-    fn documented_bytes(name: &str) -> [u8; 32] {
-        let digits = documented_vector_hex(name);
-        std::array::from_fn(|i| u8::from_str_radix(&digits[2 * i..2 * i + 2], 16).unwrap())
+    fn documented_vector_bytes(name: &str) -> [u8; 32] {
+        let hex_digits = documented_vector_hex(name);
+        std::array::from_fn(|i| u8::from_str_radix(&hex_digits[2 * i..2 * i + 2], 16).unwrap())
     }
 
     #[test]
     fn keys_and_records_match_documented_vectors() {
-        let x25519_secret = documented_bytes("X25519");
+        let x25519_secret = documented_vector_bytes("X25519");
         let secret = SharedSecret(
-            Salt::new(HKDF_SHA256, &documented_bytes("session")).extract(&x25519_secret),
+            Salt::new(HKDF_SHA256, &documented_vector_bytes("session")).extract(&x25519_secret),
         );
         let mut sealer = record_ciphers(&secret, true).unwrap().0;
         let (mut first_record, mut second_record) = (Vec::new(), Vec::new());
@@ -127,28 +127,28 @@ mod tests {
         let [left, right, outsider] =
             std::array::from_fn(|_| EphemeralKeyPair::generate().unwrap());
         let (left_public_key, right_public_key) = (left.public_key, right.public_key);
-        let left_binding = left
-            .agree(&right_public_key, &[1; 32])
+        let left_channel_binding = left
+            .derive_shared_secret(&right_public_key, &[1; 32])
             .unwrap()
             .derive_bytes("binding")
             .unwrap();
-        let right_binding = right
-            .agree(&left_public_key, &[1; 32])
+        let right_channel_binding = right
+            .derive_shared_secret(&left_public_key, &[1; 32])
             .unwrap()
             .derive_bytes("binding")
             .unwrap();
-        assert_eq!(left_binding, right_binding);
+        assert_eq!(left_channel_binding, right_channel_binding);
         assert_ne!(
             outsider
-                .agree(&left_public_key, &[1; 32])
+                .derive_shared_secret(&left_public_key, &[1; 32])
                 .unwrap()
                 .derive_bytes("binding")
                 .unwrap(),
-            left_binding
+            left_channel_binding
         );
         let low_order_result = EphemeralKeyPair::generate()
             .unwrap()
-            .agree(&[0; 32], &[1; 32]);
+            .derive_shared_secret(&[0; 32], &[1; 32]);
         assert!(
             low_order_result.is_err(),
             "a low-order public key should be rejected"

@@ -74,12 +74,12 @@ impl Sealer {
     /// Finishes the record at `out[start..]`: fills in its header, encrypts it in place and appends
     /// the tag.
     #[allow(clippy::expect_used)] // AES-GCM's length limit is far above the size of a record.
-    fn finish_record(&mut self, out: &mut Vec<u8>, start: usize, plaintext_len: usize) {
+    fn finish_record(&mut self, out: &mut Vec<u8>, record_start: usize, plaintext_len: usize) {
         let (header, (key, nonce)) = (
             (plaintext_len as u32).to_le_bytes(),
             self.0.next_key_and_nonce(),
         );
-        let (header_bytes, plaintext) = out[start..].split_at_mut(HEADER_BYTES);
+        let (header_bytes, plaintext) = out[record_start..].split_at_mut(HEADER_BYTES);
         header_bytes.copy_from_slice(&header);
         let tag = key
             .seal_in_place_separate_tag(nonce, Aad::from(header), plaintext)
@@ -152,8 +152,8 @@ impl Opener {
         let (key, nonce) = self.keys.next_key_and_nonce();
         key.open_in_place(nonce, Aad::from(*header), record)
             .map_err(|_| authentication_error())?;
-        let start = self.ciphertext_range.start + HEADER_BYTES;
-        self.plaintext_range = start..start + plaintext_len;
+        let plaintext_start = self.ciphertext_range.start + HEADER_BYTES;
+        self.plaintext_range = plaintext_start..plaintext_start + plaintext_len;
         self.ciphertext_range.start += plaintext_len + OVERHEAD_BYTES;
         Ok(true)
     }
@@ -237,15 +237,15 @@ mod tests {
     #[test]
     fn dropped_repeated_or_swapped_record_fails() {
         let mut sealer = cipher_pair().0;
-        let records: [Vec<u8>; 3] = std::array::from_fn(|number| {
+        let records: [Vec<u8>; 3] = std::array::from_fn(|record_number| {
             let mut record = Vec::new();
-            sealer.seal([&[number as u8; 100][..]], usize::MAX, &mut record);
+            sealer.seal([&[record_number as u8; 100][..]], usize::MAX, &mut record);
             record
         });
         let decrypt_in_order = |order: &[usize]| {
             let stream: Vec<u8> = order
                 .iter()
-                .flat_map(|number| records[*number].clone())
+                .flat_map(|record_number| records[*record_number].clone())
                 .collect();
             decrypt_stream(&mut cipher_pair().1, &stream, usize::MAX)
                 .map(|plaintext| plaintext.len())

@@ -129,7 +129,7 @@ impl OAuthClient {
         let endpoint = endpoint.ok_or_else(|| {
             SignInError::rejected("the provider's discovery document has no authorization endpoint")
         })?;
-        let challenge = URL_SAFE_NO_PAD.encode(digest(
+        let code_challenge = URL_SAFE_NO_PAD.encode(digest(
             &SHA256,
             attempt.hash_secret_for("verifier").as_bytes(),
         ));
@@ -140,7 +140,7 @@ impl OAuthClient {
             ("redirect_uri", redirect_uri),
             ("state", attempt.hash_secret_for("state").as_str()),
             ("nonce", attempt.hash_secret_for("nonce").as_str()),
-            ("code_challenge", challenge.as_str()),
+            ("code_challenge", code_challenge.as_str()),
             ("code_challenge_method", "S256"),
         ]);
         Ok(format!(
@@ -165,12 +165,12 @@ impl OAuthClient {
         let endpoint = discovery_document.token_endpoint.ok_or_else(|| {
             SignInError::rejected("the provider's discovery document has no token endpoint")
         })?;
-        let verifier = attempt.hash_secret_for("verifier");
-        let mut fields = vec![
+        let code_verifier = attempt.hash_secret_for("verifier");
+        let mut form_fields = vec![
             ("grant_type", "authorization_code"),
             ("code", code),
             ("redirect_uri", redirect_uri),
-            ("code_verifier", verifier.as_str()),
+            ("code_verifier", code_verifier.as_str()),
         ];
         let supports_auth_method = |method: &str| {
             discovery_document
@@ -178,34 +178,35 @@ impl OAuthClient {
                 .iter()
                 .any(|supported_method| supported_method == method)
         };
-        let mut authorization = None;
+        let mut authorization_header = None;
         if let Some(Token(secret)) = &self.secret {
             if supports_auth_method("client_secret_post")
                 && !supports_auth_method("client_secret_basic")
             {
-                fields.push(("client_secret", secret.as_str()));
+                form_fields.push(("client_secret", secret.as_str()));
             } else {
                 let credentials = format!(
                     "{}:{}",
                     encode_form_value(&self.id),
                     encode_form_value(secret)
                 );
-                authorization = Some(format!("Basic {}", STANDARD.encode(credentials)));
+                authorization_header = Some(format!("Basic {}", STANDARD.encode(credentials)));
             }
         }
         // Omit the `client_id` form field when using Basic authentication. Some providers treat the
         // field as a second authentication method, and RFC 6749 allows only one.
-        if authorization.is_none() {
-            fields.push(("client_id", self.id.as_str()));
+        if authorization_header.is_none() {
+            form_fields.push(("client_id", self.id.as_str()));
         }
         let form_post = FormPost {
-            form: encode_form(&fields),
-            authorization,
+            encoded_body: encode_form(&form_fields),
+            authorization_header,
         };
-        let response = fetch::request(&endpoint, issuer, ProviderResource::Form(&form_post))
-            .await
-            .map_err(ProviderError::from)?;
-        let response: TokenResponse = serde_json::from_slice(&response).map_err(|_| {
+        let response_body =
+            fetch::fetch_resource(&endpoint, issuer, ProviderResource::Form(&form_post))
+                .await
+                .map_err(ProviderError::from)?;
+        let response_body: TokenResponse = serde_json::from_slice(&response_body).map_err(|_| {
             SignInError::rejected(
                 "the provider's response has no ID token; check that the provider supports the `openid` scope",
             )
@@ -213,14 +214,14 @@ impl OAuthClient {
         // Check only the nonce here. STS verifies the rest of the token when the console page
         // exchanges it for credentials. STS cannot check the nonce, because it does not know about
         // the sign-in attempt.
-        let token = UnverifiedToken::parse(&response.id_token)
+        let token = UnverifiedToken::parse(&response_body.id_token)
             .ok_or_else(|| SignInError::rejected("the provider's ID token cannot be parsed"))?;
         if token.claim("nonce") != Some(attempt.hash_secret_for("nonce").as_str()) {
             return Err(SignInError::rejected(
                 "the provider's ID token belongs to a different sign-in attempt",
             ));
         }
-        Ok(response.id_token)
+        Ok(response_body.id_token)
     }
 }
 

@@ -21,7 +21,7 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 use tenfour_outbound::http_client::{
-    HttpClient, RequestError, host, is_host_relative, is_proxied, port,
+    HttpClient, RequestError, is_host_relative, is_proxied, port, unbracketed_host,
 };
 use tenfour_types::Scaled as _;
 use thiserror::Error;
@@ -61,8 +61,8 @@ pub enum FetchError {
 
 /// A form to POST to a provider.
 pub struct FormPost {
-    pub form: String,
-    pub authorization: Option<String>,
+    pub encoded_body: String,
+    pub authorization_header: Option<String>,
 }
 
 /// The resource requested from a provider.
@@ -77,7 +77,7 @@ pub enum ProviderResource<'a> {
 }
 
 /// Fetches one of the issuer's resources from `url`.
-pub async fn request(
+pub async fn fetch_resource(
     url: &str,
     issuer: Issuer<'_>,
     resource: ProviderResource<'_>,
@@ -85,16 +85,16 @@ pub async fn request(
     let uri: Uri = url
         .parse()
         .map_err(|_| FetchError::UrlNotAllowed(url.to_owned()))?;
-    let host_and_port = (host(&uri).to_owned(), port(&uri));
-    let lookup = async { Ok(lookup_host(host_and_port).await?.collect()) };
-    fetch_with_lookup(url, issuer, lookup, resource).await
+    let host_and_port = (unbracketed_host(&uri).to_owned(), port(&uri));
+    let dns_lookup = async { Ok(lookup_host(host_and_port).await?.collect()) };
+    fetch_with_lookup(url, issuer, dns_lookup, resource).await
 }
 
-/// Like `request`, but `lookup` supplies the host's addresses.
+/// Like `fetch_resource`, but `dns_lookup` supplies the host's addresses.
 async fn fetch_with_lookup(
     url: &str,
     issuer: Issuer<'_>,
-    lookup: impl Future<Output = io::Result<Vec<SocketAddr>>>,
+    dns_lookup: impl Future<Output = io::Result<Vec<SocketAddr>>>,
     resource: ProviderResource<'_>,
 ) -> Result<Bytes, FetchError> {
     let uri: Uri = url
@@ -115,7 +115,7 @@ async fn fetch_with_lookup(
             // If the name resolves to a local address, restrict the client to the resolved
             // addresses. The client then bypasses the proxy. Otherwise, pass no addresses, and let
             // the proxy resolve the name.
-            let resolved_addresses = timeout(PROXIED_LOOKUP_TIMEOUT.scaled(), lookup)
+            let resolved_addresses = timeout(PROXIED_LOOKUP_TIMEOUT.scaled(), dns_lookup)
                 .await
                 .ok()
                 .and_then(Result::ok);
@@ -125,7 +125,7 @@ async fn fetch_with_lookup(
                     .any(|address| is_host_relative(address.ip()))
             })
         } else {
-            let resolved_addresses = lookup.await.map_err(|error| fetch_error(&error))?;
+            let resolved_addresses = dns_lookup.await.map_err(|error| fetch_error(&error))?;
             let is_permitted =
                 |address: &SocketAddr| !forbids_local_addresses || !is_host_relative(address.ip());
             let permitted_addresses: Vec<_> = resolved_addresses
@@ -185,7 +185,7 @@ async fn send_request(
         ProviderResource::Form(post) => {
             let request = Request::post(uri)
                 .header(header::CONTENT_TYPE, "application/x-www-form-urlencoded");
-            (request, Bytes::from(post.form.clone()))
+            (request, Bytes::from(post.encoded_body.clone()))
         }
         ProviderResource::Discovery | ProviderResource::SigningKeys => {
             (Request::get(uri), Bytes::new())
@@ -195,13 +195,13 @@ async fn send_request(
         .header(header::HOST, authority)
         .header(header::ACCEPT, accept_header);
     if let ProviderResource::Form(FormPost {
-        authorization: Some(authorization),
+        authorization_header: Some(authorization),
         ..
     }) = resource
     {
         request = request.header(header::AUTHORIZATION, authorization);
     } else if !matches!(resource, ProviderResource::Form(_))
-        && let Some(token) = issuer.bearer_token(uri).await?
+        && let Some(token) = issuer.bearer_header_for(uri).await?
     {
         request = request.header(header::AUTHORIZATION, token);
     }
@@ -218,7 +218,7 @@ async fn send_request(
 
 /// Whether a URL may be requested. Only a provider that is itself on localhost may use localhost
 /// URLs. Plain HTTP is allowed only to localhost.
-fn is_destination_allowed(uri: &Uri, is_provider_local: bool) -> bool {
+fn is_destination_allowed(uri: &Uri, is_provider_on_localhost: bool) -> bool {
     if uri
         .authority()
         .is_none_or(|authority| authority.as_str().contains('@'))
@@ -226,8 +226,8 @@ fn is_destination_allowed(uri: &Uri, is_provider_local: bool) -> bool {
         return false;
     }
     match uri.scheme_str() {
-        Some("https") => is_provider_local || !is_localhost(uri),
-        Some("http") => is_provider_local && is_localhost(uri),
+        Some("https") => is_provider_on_localhost || !is_localhost(uri),
+        Some("http") => is_provider_on_localhost && is_localhost(uri),
         _ => false,
     }
 }
@@ -257,9 +257,9 @@ mod tests {
 
     #[test]
     fn https_is_required_except_for_local_providers() {
-        let is_url_allowed = |url: &str, is_provider_local| {
+        let is_url_allowed = |url: &str, is_provider_on_localhost| {
             url.parse()
-                .is_ok_and(|uri| is_destination_allowed(&uri, is_provider_local))
+                .is_ok_and(|uri| is_destination_allowed(&uri, is_provider_on_localhost))
         };
         assert!(
             is_url_allowed("https://id.example/realms/a", false)
@@ -322,14 +322,14 @@ mod tests {
 
     #[tokio::test]
     async fn resolved_address_is_checked_not_hostname() {
-        let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = server.local_addr().unwrap();
-        let lookup = || std::future::ready(io::Result::Ok(vec![address]));
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let dns_lookup = || std::future::ready(io::Result::Ok(vec![address]));
         let url = "https://id.example/keys";
         let error = fetch_with_lookup(
             url,
             issuer("https://id.example", false),
-            lookup(),
+            dns_lookup(),
             ProviderResource::SigningKeys,
         )
         .await
@@ -346,15 +346,15 @@ mod tests {
         // must start with a TLS handshake. This shows that the rejected fetch above never
         // connected.
         let read_first_byte = async {
-            let (mut client, _) = server.accept().await.unwrap();
-            client.read_u8().await.unwrap()
+            let (mut stream, _) = listener.accept().await.unwrap();
+            stream.read_u8().await.unwrap()
         };
         let (first_byte, result) = tokio::join!(
             read_first_byte,
             fetch_with_lookup(
                 url,
                 issuer("https://id.example", true),
-                lookup(),
+                dns_lookup(),
                 ProviderResource::SigningKeys
             )
         );
@@ -364,23 +364,23 @@ mod tests {
 
     #[tokio::test]
     async fn fetches_documents_without_following_redirects() {
-        let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = server.local_addr().unwrap();
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
         let server_task = async {
             for response in [
                 "200 OK\r\ncontent-length: 2\r\n\r\n{}",
                 "302 Found\r\nlocation: /b\r\ncontent-length: 0\r\n\r\n",
             ] {
-                let (mut client, _) = server.accept().await.unwrap();
+                let (mut stream, _) = listener.accept().await.unwrap();
                 let mut buffer = [0; 1024];
-                let len = client.read(&mut buffer).await.unwrap();
+                let len = stream.read(&mut buffer).await.unwrap();
                 let request_text = String::from_utf8_lossy(&buffer[..len]).to_lowercase();
                 assert!(
                     request_text.starts_with("get /a?b http/1.1\r\n")
                         && request_text.contains(&format!("host: {address}\r\n")),
                     "{request_text}"
                 );
-                client
+                stream
                     .write_all(format!("HTTP/1.1 {response}").as_bytes())
                     .await
                     .unwrap();
@@ -390,7 +390,7 @@ mod tests {
         let client_task = async {
             let provider_url = format!("http://{address}");
             let fetch = || {
-                request(
+                fetch_resource(
                     &url,
                     issuer(&provider_url, false),
                     ProviderResource::Discovery,

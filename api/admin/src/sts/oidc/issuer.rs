@@ -74,7 +74,7 @@ impl IdentityProviderConfig {
         }
         self.token_file
             .as_deref()
-            .map(read_token)
+            .map(read_bearer_header)
             .transpose()
             .map(drop)
     }
@@ -125,7 +125,7 @@ impl Issuer<'_> {
     pub(super) async fn build_client(
         self,
         uri: &Uri,
-        addresses: Option<Vec<SocketAddr>>,
+        pinned_addresses: Option<Vec<SocketAddr>>,
         connect_timeout: Duration,
     ) -> Result<HttpClient, IssuerError> {
         let config = self.config.filter(|_| uri.scheme_str() == Some("https"));
@@ -134,7 +134,7 @@ impl Issuer<'_> {
         let build_task = spawn_blocking(move || {
             HttpClient::new(HttpClientOptions {
                 ca_file: ca_file.as_deref(),
-                addresses,
+                pinned_addresses,
                 connect_timeout,
             })
         });
@@ -150,7 +150,10 @@ impl Issuer<'_> {
     ///
     /// Kubernetes needs the second case, because the `jwks_uri` in its discovery document contains
     /// the API server's IP address.
-    pub(super) async fn bearer_token(self, uri: &Uri) -> Result<Option<HeaderValue>, IssuerError> {
+    pub(super) async fn bearer_header_for(
+        self,
+        uri: &Uri,
+    ) -> Result<Option<HeaderValue>, IssuerError> {
         let Some(IdentityProviderConfig {
             token_file: Some(file),
             ca_file,
@@ -168,7 +171,9 @@ impl Issuer<'_> {
             return Ok(None);
         }
         let file = file.clone();
-        spawn_blocking(move || read_token(&file)).await?.map(Some)
+        spawn_blocking(move || read_bearer_header(&file))
+            .await?
+            .map(Some)
     }
 }
 
@@ -176,7 +181,7 @@ fn origin(uri: &Uri) -> (Option<&str>, Option<&str>, u16) {
     (uri.scheme_str(), uri.host(), port(uri))
 }
 
-fn read_token(file: &Path) -> Result<HeaderValue, IssuerError> {
+fn read_bearer_header(file: &Path) -> Result<HeaderValue, IssuerError> {
     let text = std::fs::read_to_string(file)
         .map_err(|error| IssuerError::ReadTokenFile(file.to_owned(), error))?;
     let token = text.trim();
@@ -210,7 +215,7 @@ mod tests {
             let issuers = Issuers::new(false, std::slice::from_ref(config));
             issuers
                 .get(url)
-                .bearer_token(&destination.parse().unwrap())
+                .bearer_header_for(&destination.parse().unwrap())
                 .await
                 .unwrap()
         };

@@ -43,14 +43,15 @@ impl<'a> UnverifiedToken<'a> {
         let (signing_input, signature) = token
             .rsplit_once('.')
             .filter(|_| token.len() <= TOKEN_BYTES_MAX)?;
-        let (header, _) = signing_input.split_once('.')?;
-        let header: Header = serde_json::from_slice(&URL_SAFE_NO_PAD.decode(header).ok()?).ok()?;
+        let (header_base64, _) = signing_input.split_once('.')?;
+        let header_base64: Header =
+            serde_json::from_slice(&URL_SAFE_NO_PAD.decode(header_base64).ok()?).ok()?;
         let claims = insecure_decode_claims(token).ok()?;
-        let is_valid = header.crit.is_none() && URL_SAFE_NO_PAD.decode(signature).is_ok();
+        let is_valid = header_base64.crit.is_none() && URL_SAFE_NO_PAD.decode(signature).is_ok();
         is_valid.then_some(Self {
             signing_input,
             signature,
-            header,
+            header: header_base64,
             claims,
         })
     }
@@ -82,7 +83,7 @@ impl<'a> UnverifiedToken<'a> {
         let mut candidate_keys = keys
             .iter()
             .filter(matches_key_id)
-            .filter(|key| key.supports(algorithm_name, algorithm))
+            .filter(|key| key.supports_algorithm(algorithm_name, algorithm))
             .peekable();
         candidate_keys.peek()?;
         let is_valid = candidate_keys.any(|key| {
@@ -187,7 +188,7 @@ impl VerificationKey {
         })
     }
 
-    fn supports(&self, algorithm_name: &str, algorithm: Algorithm) -> bool {
+    fn supports_algorithm(&self, algorithm_name: &str, algorithm: Algorithm) -> bool {
         self.supported_algorithms.contains(&algorithm)
             && self
                 .required_algorithm
@@ -196,8 +197,8 @@ impl VerificationKey {
     }
 }
 
-fn strip_leading_zeros(number: &[u8]) -> Vec<u8> {
-    number
+fn strip_leading_zeros(big_endian_number: &[u8]) -> Vec<u8> {
+    big_endian_number
         .iter()
         .copied()
         .skip_while(|byte| *byte == 0)
@@ -234,7 +235,7 @@ mod tests {
     }
 
     /// Returns whether the signature is valid, or `None` if no key matches.
-    fn signature_validity(token: &str, keys: &[VerificationKey]) -> Option<bool> {
+    fn verify_signature(token: &str, keys: &[VerificationKey]) -> Option<bool> {
         UnverifiedToken::parse(token)
             .expect("a well-formed token")
             .verify(keys)
@@ -244,7 +245,7 @@ mod tests {
     #[test]
     fn rfc_example_verifies_and_altered_tokens_fail() {
         let keys = keys_from_jwk(json!({ "kty": "RSA", "n": RSA_MODULUS, "e": "AQAB" }));
-        assert_eq!(signature_validity(RS256_TOKEN, &keys), Some(true));
+        assert_eq!(verify_signature(RS256_TOKEN, &keys), Some(true));
         assert_eq!(
             UnverifiedToken::parse(RS256_TOKEN).unwrap().issuer(),
             Some("joe")
@@ -256,13 +257,13 @@ mod tests {
             signing_input.replace("4MTkzODAs", "4MTkzODEs")
         );
         assert_ne!(tampered_token, RS256_TOKEN);
-        assert_eq!(signature_validity(&tampered_token, &keys), Some(false));
+        assert_eq!(verify_signature(&tampered_token, &keys), Some(false));
         assert_eq!(
-            signature_validity(&format!("{signing_input}."), &keys),
+            verify_signature(&format!("{signing_input}."), &keys),
             Some(false)
         );
         assert_eq!(
-            signature_validity(
+            verify_signature(
                 RS256_TOKEN,
                 &keys_from_jwk(
                     json!({ "kty": "RSA", "n": RSA_MODULUS, "e": "AQAB", "alg": "PS256" })
@@ -271,7 +272,7 @@ mod tests {
             None
         );
         assert_eq!(
-            signature_validity(
+            verify_signature(
                 RS256_TOKEN,
                 &keys_from_jwk(
                     json!({ "kty": "RSA", "n": RSA_MODULUS, "e": "AQAB", "use": "enc" })
@@ -279,7 +280,7 @@ mod tests {
             ),
             None
         );
-        assert_eq!(signature_validity(RS256_TOKEN, &[]), None);
+        assert_eq!(verify_signature(RS256_TOKEN, &[]), None);
     }
 
     #[test]
@@ -294,14 +295,14 @@ mod tests {
             keys_from_jwk(json!({ "kty": "EC", "crv": "P-256", "kid": "1", "x": x, "y": y }));
         let sign = |message: &[u8]| key_pair.sign(&rng, message).unwrap().as_ref().to_vec();
         assert_eq!(
-            signature_validity(
+            verify_signature(
                 &build_token(&json!({ "alg": "ES256", "kid": "1" }), sign),
                 &ec_keys
             ),
             Some(true)
         );
         assert_eq!(
-            signature_validity(
+            verify_signature(
                 &build_token(&json!({ "alg": "ES256", "kid": "1" }), |_| vec![0; 64]),
                 &ec_keys
             ),
@@ -313,7 +314,7 @@ mod tests {
             json!({ "alg": "HS256" }),
         ] {
             assert_eq!(
-                signature_validity(&build_token(&header, sign), &ec_keys),
+                verify_signature(&build_token(&header, sign), &ec_keys),
                 None,
                 "{header}"
             );
@@ -330,12 +331,12 @@ mod tests {
         let signed_token = build_token(&json!({ "alg": "EdDSA" }), |text| {
             key_pair.sign(text).as_ref().to_vec()
         });
-        assert_eq!(signature_validity(&signed_token, &ed25519_keys), Some(true));
-        assert_eq!(signature_validity(&signed_token, &ec_keys), None);
+        assert_eq!(verify_signature(&signed_token, &ed25519_keys), Some(true));
+        assert_eq!(verify_signature(&signed_token, &ec_keys), None);
         let signed_token = build_token(&json!({ "alg": "Ed25519" }), |text| {
             key_pair.sign(text).as_ref().to_vec()
         });
-        assert_eq!(signature_validity(&signed_token, &ed25519_keys), Some(true));
+        assert_eq!(verify_signature(&signed_token, &ed25519_keys), Some(true));
     }
 
     #[test]

@@ -105,7 +105,7 @@ pub async fn verify_token(
         ));
     }
     let (cache, issuer) = (
-        KeyCache::for_provider(&provider.url),
+        SigningKeyCache::for_provider(&provider.url),
         issuers.get(&provider.url),
     );
     let mut keys = cache.get_or_fetch(false, issuer).await?;
@@ -182,7 +182,7 @@ fn check_validity_period(claims: &Claims, now_s: u64) -> Result<(), TokenError> 
 }
 
 /// The cached keys of one provider.
-struct KeyCache {
+struct SigningKeyCache {
     provider_url: String,
     state: Mutex<KeyCacheState>,
 }
@@ -209,10 +209,10 @@ impl KeyCacheState {
     }
 }
 
-impl KeyCache {
+impl SigningKeyCache {
     /// Returns the process-wide cache for a provider.
     fn for_provider(url: &str) -> Arc<Self> {
-        static CACHES: LazyLock<SyncMutex<HashMap<String, Arc<KeyCache>>>> =
+        static CACHES: LazyLock<SyncMutex<HashMap<String, Arc<SigningKeyCache>>>> =
             LazyLock::new(SyncMutex::default);
         let mut caches = CACHES.lock();
         if let Some(cache) = caches.get(url) {
@@ -282,11 +282,19 @@ async fn fetch_keys(issuer: Issuer<'_>) -> Result<Vec<VerificationKey>, Provider
     let jwks = match issuer.config.and_then(|config| config.jwks_url.as_deref()) {
         // The operator configured `jwks_url`, so it is trusted like the issuer's own URL. It may
         // therefore be on localhost, and may receive the bearer token.
-        Some(url) => {
-            fetch::request(url, Issuer { url, ..issuer }, ProviderResource::SigningKeys).await?
+        Some(jwks_url) => {
+            fetch::fetch_resource(
+                jwks_url,
+                Issuer {
+                    url: jwks_url,
+                    ..issuer
+                },
+                ProviderResource::SigningKeys,
+            )
+            .await?
         }
         None => {
-            fetch::request(
+            fetch::fetch_resource(
                 &fetch_discovery_document(issuer).await?.jwks_uri,
                 issuer,
                 ProviderResource::SigningKeys,
@@ -300,18 +308,18 @@ async fn fetch_keys(issuer: Issuer<'_>) -> Result<Vec<VerificationKey>, Provider
 }
 
 async fn fetch_discovery_document(issuer: Issuer<'_>) -> Result<DiscoveryDocument, ProviderError> {
-    let url = issuer.url;
+    let issuer_url = issuer.url;
     let discovery_url = format!(
         "{}/.well-known/openid-configuration",
-        url.trim_end_matches('/')
+        issuer_url.trim_end_matches('/')
     );
     let document_bytes =
-        fetch::request(&discovery_url, issuer, ProviderResource::Discovery).await?;
+        fetch::fetch_resource(&discovery_url, issuer, ProviderResource::Discovery).await?;
     let discovery_document: DiscoveryDocument =
         serde_json::from_slice(&document_bytes).map_err(|_| {
             ProviderError::Malformed("The identity provider's discovery document is malformed")
         })?;
-    if discovery_document.issuer != url {
+    if discovery_document.issuer != issuer_url {
         return Err(ProviderError::Malformed(
             "The issuer in the provider's discovery document does not match the provider's URL",
         ));

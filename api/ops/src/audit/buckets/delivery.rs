@@ -12,7 +12,7 @@ use crate::transfer::{
 };
 use crate::{Backend, OpError, now_ms};
 use std::time::Duration;
-use tenfour_access::ACCOUNT;
+use tenfour_access::ACCOUNT_ID;
 use tenfour_metadata_client::api::{Bucket, Config, Precondition};
 use tenfour_types::{BucketName, Headers, ObjectKey};
 use time::format_description::BorrowedFormatItem;
@@ -31,18 +31,18 @@ const TIME_FORMAT: &[BorrowedFormatItem<'_>] =
 /// and once more at shutdown.
 pub async fn run_delivery_loop(
     backend: &dyn Backend,
-    logs: &AccessLogBuffer,
+    log_buffer: &AccessLogBuffer,
     region: &str,
     interval: Duration,
-    shutdown: &Notify,
+    shutdown_signal: &Notify,
 ) {
     loop {
         let is_shutting_down = tokio::select! {
             () = sleep(interval) => false,
-            () = logs.0.flush_needed.notified() => false,
-            () = shutdown.notified() => true,
+            () = log_buffer.0.flush_needed.notified() => false,
+            () = shutdown_signal.notified() => true,
         };
-        logs.flush(backend, region).await;
+        log_buffer.flush(backend, region).await;
         if is_shutting_down {
             return;
         }
@@ -54,7 +54,7 @@ impl AccessLogBuffer {
     /// the write is denied, drops the lines. After any other error, keeps them for the next flush.
     pub async fn flush(&self, backend: &dyn Backend, region: &str) {
         let PendingLines {
-            streams,
+            lines_by_stream: streams,
             dropped_since_flush: dropped_line_count,
             ..
         } = std::mem::take(&mut *self.0.pending.lock());
@@ -65,11 +65,11 @@ impl AccessLogBuffer {
             );
         }
         for (stream, lines) in streams {
-            let Some(key) = stream.generate_key(region, now_ms()) else {
+            let Some(key) = stream.generate_object_key(region, now_ms()) else {
                 self.record_dropped_lines(&lines);
                 continue;
             };
-            match stream.store(backend, key, &lines).await {
+            match stream.put_log_object(backend, key, &lines).await {
                 Ok(()) => {}
                 Err(WriteError::Access(error)) => {
                     self.record_dropped_lines(&lines);
@@ -98,25 +98,26 @@ impl AccessLogBuffer {
 impl LogTarget {
     /// Generates the key for a new object that holds access logs of `source_bucket`. Returns `None`
     /// if the configured prefix makes the key too long.
-    pub fn generate_key(
+    pub fn generate_object_key(
         &self,
         source_bucket: &BucketName,
         region: &str,
         time_ms: u64,
     ) -> Option<ObjectKey> {
         let datetime = datetime_from_ms(time_ms);
-        let (timestamp, suffix) = (datetime.format(TIME_FORMAT).ok()?, rand::random::<u64>());
+        let (timestamp, random_suffix) =
+            (datetime.format(TIME_FORMAT).ok()?, rand::random::<u64>());
         let partition_prefix = match self.keys {
             LogKeyFormat::Unspecified | LogKeyFormat::Simple => String::new(),
             LogKeyFormat::ByEventTime | LogKeyFormat::ByDeliveryTime => {
                 format!(
-                    "{ACCOUNT}/{region}/{source_bucket}/{}/",
+                    "{ACCOUNT_ID}/{region}/{source_bucket}/{}/",
                     datetime.format(DATE_PATH_FORMAT).ok()?
                 )
             }
         };
         ObjectKey::new(&format!(
-            "{}{partition_prefix}{timestamp}-{suffix:016X}",
+            "{}{partition_prefix}{timestamp}-{random_suffix:016X}",
             self.prefix
         ))
         .ok()
@@ -124,16 +125,16 @@ impl LogTarget {
 }
 
 impl LogStream {
-    fn generate_key(&self, region: &str, now_ms: u64) -> Option<ObjectKey> {
+    fn generate_object_key(&self, region: &str, now_ms: u64) -> Option<ObjectKey> {
         const DAY_MS: u64 = 86_400_000;
-        self.target.generate_key(
+        self.target.generate_object_key(
             &self.source_bucket,
             region,
             self.event_day.map_or(now_ms, |day| day * DAY_MS),
         )
     }
 
-    async fn store(
+    async fn put_log_object(
         &self,
         backend: &dyn Backend,
         key: ObjectKey,
@@ -159,12 +160,12 @@ impl LogStream {
             headers,
             precondition: Precondition::None,
         };
-        let mut source = TextSource {
-            remaining: lines.as_bytes(),
-            size: lines.len() as u64,
+        let mut body_source = LogBodySource {
+            unread_bytes: lines.as_bytes(),
+            total_size: lines.len() as u64,
         };
         encryption
-            .store(backend, &authorizer, destination, &mut source)
+            .store(backend, &authorizer, destination, &mut body_source)
             .await
             .map(drop)
     }
@@ -200,23 +201,23 @@ impl Authorize for LogDeliveryAuthorizer<'_> {
     }
 }
 
-struct TextSource<'a> {
-    remaining: &'a [u8],
-    size: u64,
+struct LogBodySource<'a> {
+    unread_bytes: &'a [u8],
+    total_size: u64,
 }
 
 #[async_trait::async_trait]
-impl Source for TextSource<'_> {
+impl Source for LogBodySource<'_> {
     fn size(&self) -> u64 {
-        self.size
+        self.total_size
     }
 
     async fn read(&mut self, buffer: &mut [u8]) -> Result<usize, SourceError> {
         let (chunk, rest) = self
-            .remaining
-            .split_at(self.remaining.len().min(buffer.len()));
+            .unread_bytes
+            .split_at(self.unread_bytes.len().min(buffer.len()));
         buffer[..chunk.len()].copy_from_slice(chunk);
-        self.remaining = rest;
+        self.unread_bytes = rest;
         Ok(chunk.len())
     }
 
@@ -234,7 +235,7 @@ mod tests {
 
     #[test]
     fn keys_match_aws_log_format() {
-        let key_without_suffix = |key_format, day| {
+        let key_without_suffix = |key_format, event_day| {
             let target = LogTarget {
                 bucket: "logs".into(),
                 prefix: "p/".into(),
@@ -244,9 +245,11 @@ mod tests {
                 source_bucket: BucketName::new("photos").unwrap(),
                 source_owner: "a".into(),
                 target,
-                event_day: day,
+                event_day,
             };
-            let key = stream.generate_key("us-east-1", 784_111_777_000).unwrap();
+            let key = stream
+                .generate_object_key("us-east-1", 784_111_777_000)
+                .unwrap();
             let (prefix, suffix) = key.as_str().rsplit_once('-').unwrap();
             assert!(
                 suffix.len() == 16 && suffix.chars().all(|ch| ch.is_ascii_hexdigit()),

@@ -14,7 +14,7 @@ const TIME_FORMAT: &[BorrowedFormatItem<'_>] =
 
 /// Maps each query parameter that selects a subresource to that subresource's name in the log's
 /// operation field.
-const SUBRESOURCES: [(&str, &str); 31] = [
+const SUBRESOURCE_LOG_NAMES: [(&str, &str); 31] = [
     ("uploads", "UPLOADS"),
     ("delete", "MULTI_OBJECT_DELETE"),
     ("versions", "BUCKETVERSIONS"),
@@ -55,7 +55,7 @@ pub struct AccessLogEntry<'a> {
     /// Arrival time, in milliseconds since the Unix epoch.
     pub time_ms: u64,
     pub client_ip: Option<IpAddr>,
-    pub requester: Option<&'a str>,
+    pub requester_id: Option<&'a str>,
     pub request_id: &'a str,
     /// The operation name, as returned by [`operation_name`].
     pub operation: &'a str,
@@ -81,7 +81,7 @@ pub struct AccessLogEntry<'a> {
     /// `SigV4` or `SigV2`.
     pub signature_version: Option<&'a str>,
     /// The OpenSSL name of the TLS cipher suite.
-    pub cipher: Option<&'a str>,
+    pub cipher_suite: Option<&'a str>,
     /// `AuthHeader` or `QueryString`.
     pub authentication_type: Option<&'a str>,
     /// The request's `Host` header.
@@ -91,7 +91,7 @@ pub struct AccessLogEntry<'a> {
 }
 
 impl AccessLogEntry<'_> {
-    pub(super) fn format_line(&self, bucket_owner: &str, bucket: &str) -> String {
+    pub(super) fn format_line(&self, bucket_owner: &str, bucket_name: &str) -> String {
         let formatted_time = datetime_from_ms(self.time_ms)
             .format(TIME_FORMAT)
             .unwrap_or_default();
@@ -114,9 +114,9 @@ impl AccessLogEntry<'_> {
             "{} {} [{formatted_time}] {} {} {} {} {} \"{}\" {} {} {} {} {} {} \"{}\" \"{}\" {} - {} {} {} \
              {} {} - -",
             escape_unquoted(Some(bucket_owner)),
-            escape_unquoted(Some(bucket)),
+            escape_unquoted(Some(bucket_name)),
             escape_unquoted(client_ip.as_deref()),
-            escape_unquoted(self.requester),
+            escape_unquoted(self.requester_id),
             escape_unquoted(Some(self.request_id)),
             escape_unquoted(Some(self.operation)),
             escape_unquoted(
@@ -136,7 +136,7 @@ impl AccessLogEntry<'_> {
             escape_quoted(truncate_header(self.user_agent).as_deref()),
             escape_unquoted(self.version_id),
             escape_unquoted(self.signature_version),
-            escape_unquoted(self.cipher),
+            escape_unquoted(self.cipher_suite),
             escape_unquoted(self.authentication_type),
             escape_unquoted(truncate_header(self.host).as_deref()),
             escape_unquoted(self.tls_version),
@@ -193,19 +193,19 @@ pub fn operation_name(method: &str, has_key: bool, query: Option<&str>, is_copy:
             .map(|pair| pair.split('=').next().unwrap_or_default())
     };
     let has_parameter = |name: &str| parameter_names().any(|parameter| parameter == name);
-    let resource = if has_parameter("uploadId") {
+    let resource_type = if has_parameter("uploadId") {
         if method == "PUT" { "PART" } else { "UPLOAD" }
     } else if has_parameter("tagging") {
         if has_key { "OBJECT_TAGGING" } else { "TAGGING" }
     } else {
-        let subresource = SUBRESOURCES
+        let subresource = SUBRESOURCE_LOG_NAMES
             .iter()
             .find(|(name, _)| has_parameter(name))
             .map(|(_, resource)| *resource);
         subresource.unwrap_or(if has_key { "OBJECT" } else { "BUCKET" })
     };
     format!(
-        "REST.{}.{resource}",
+        "REST.{}.{resource_type}",
         if is_copy {
             "COPY".into()
         } else {

@@ -21,7 +21,7 @@ use tenfour_types::BucketName;
 use tokio::sync::Notify;
 
 /// Key under which the logging configuration is stored in a bucket's settings.
-pub const LOGGING_DOCUMENT: &str = "logging";
+pub const LOGGING_DOCUMENT_NAME: &str = "logging";
 /// Maximum total size of the buffered lines.
 const BUFFER_BYTES_MAX: usize = 16 << 20;
 /// Maximum size of the buffered lines of one `LogStream`, so that a busy bucket leaves space for
@@ -61,10 +61,10 @@ impl LogTarget {
     /// Returns the log target in a bucket's settings. The outer `Option` is `None` if logging is
     /// not configured. The inner `Option` is `None` if the configuration cannot be parsed.
     pub fn from_settings(settings: &BucketSettings) -> Option<Arc<Option<Self>>> {
-        let text = settings.documents.get(LOGGING_DOCUMENT)?;
+        let text = settings.documents.get(LOGGING_DOCUMENT_NAME)?;
         Some(
             settings
-                .memo
+                .parsed_cache
                 .get_or_init(|| serde_json::from_str(text).ok()),
         )
     }
@@ -95,8 +95,8 @@ struct SharedBuffer {
 
 #[derive(Default)]
 struct PendingLines {
-    streams: BTreeMap<LogStream, String>,
-    bytes: usize,
+    lines_by_stream: BTreeMap<LogStream, String>,
+    total_bytes: usize,
     /// Lines dropped since the last flush because the buffer was full.
     dropped_since_flush: u64,
 }
@@ -105,58 +105,62 @@ struct PendingLines {
 pub struct BucketLogWriter {
     buffer: AccessLogBuffer,
     source_bucket: BucketName,
-    owner: String,
+    source_owner: String,
     target: LogTarget,
 }
 
 impl AccessLogBuffer {
-    /// Creates an empty buffer that counts dropped lines in `dropped_lines`.
-    pub fn new(dropped_lines: Arc<AtomicU64>) -> Self {
+    /// Creates an empty buffer that counts dropped lines in `dropped_line_counter`.
+    pub fn new(dropped_line_counter: Arc<AtomicU64>) -> Self {
         Self(Arc::new(SharedBuffer {
-            total_dropped_lines: dropped_lines,
+            total_dropped_lines: dropped_line_counter,
             ..SharedBuffer::default()
         }))
     }
 
     /// Returns a writer for the bucket's access log, if logging is enabled for the bucket.
-    pub fn for_bucket(&self, bucket_name: &BucketName, config: &Config) -> Option<BucketLogWriter> {
+    pub fn writer_for_bucket(
+        &self,
+        bucket_name: &BucketName,
+        config: &Config,
+    ) -> Option<BucketLogWriter> {
         let bucket_entry = config.buckets.get(bucket_name)?;
         let target =
             (*LogTarget::from_settings(config.settings.get(&bucket_entry.id)?)?).clone()?;
         Some(BucketLogWriter {
             buffer: self.clone(),
             source_bucket: bucket_name.clone(),
-            owner: bucket_entry.owner.clone(),
+            source_owner: bucket_entry.owner.clone(),
             target,
         })
     }
 
     /// Whether no lines are buffered.
     pub fn is_empty(&self) -> bool {
-        self.0.pending.lock().streams.is_empty()
+        self.0.pending.lock().lines_by_stream.is_empty()
     }
 
     fn record_dropped_lines(&self, lines: &str) -> u64 {
-        let count = lines.matches('\n').count() as u64;
+        let line_count = lines.matches('\n').count() as u64;
         self.0
             .total_dropped_lines
-            .fetch_add(count, Ordering::Relaxed);
-        count
+            .fetch_add(line_count, Ordering::Relaxed);
+        line_count
     }
 
     /// Buffers lines, or drops them if the buffer is full. Returns `true` if this call made the
     /// stream reach `FLUSH_THRESHOLD_BYTES`.
     fn append(&self, stream: LogStream, lines: &str) -> bool {
         let mut pending = self.0.pending.lock();
-        let stream_bytes = pending.streams.get(&stream).map_or(0, String::len);
-        if pending.bytes + lines.len() > BUFFER_BYTES_MAX
+        let stream_bytes = pending.lines_by_stream.get(&stream).map_or(0, String::len);
+        if pending.total_bytes + lines.len() > BUFFER_BYTES_MAX
             || stream_bytes + lines.len() > STREAM_BYTES_MAX
         {
             pending.dropped_since_flush += self.record_dropped_lines(lines);
             return false;
         }
-        pending.bytes += lines.len();
-        let stream_lines = pending.streams.entry(stream).or_default();
+        pending.total_bytes += lines.len();
+        let stream_lines = pending.lines_by_stream.entry(stream).or_default();
         let was_over_threshold = stream_lines.len() >= FLUSH_THRESHOLD_BYTES;
         stream_lines.push_str(lines);
         !was_over_threshold && stream_lines.len() >= FLUSH_THRESHOLD_BYTES
@@ -167,10 +171,11 @@ impl BucketLogWriter {
     /// Logs a request.
     pub fn write(&self, entry: &AccessLogEntry<'_>) {
         const DAY_MS: u64 = 86_400_000;
-        let day = (self.target.keys == LogKeyFormat::ByEventTime).then_some(entry.time_ms / DAY_MS);
+        let event_day =
+            (self.target.keys == LogKeyFormat::ByEventTime).then_some(entry.time_ms / DAY_MS);
         let Self {
             source_bucket: source_bucket_name,
-            owner,
+            source_owner: owner,
             target,
             ..
         } = self;
@@ -178,7 +183,7 @@ impl BucketLogWriter {
             source_bucket: source_bucket_name.clone(),
             source_owner: owner.clone(),
             target: target.clone(),
-            event_day: day,
+            event_day,
         };
         if self.buffer.append(
             stream,
@@ -195,12 +200,12 @@ mod tests {
 
     #[test]
     fn busy_bucket_does_not_starve_others() {
-        let dropped_lines = Arc::<AtomicU64>::default();
-        let logs = AccessLogBuffer::new(dropped_lines.clone());
-        let log_for_bucket = |name: &str| BucketLogWriter {
-            buffer: logs.clone(),
+        let dropped_line_counter = Arc::<AtomicU64>::default();
+        let log_buffer = AccessLogBuffer::new(dropped_line_counter.clone());
+        let writer_for_bucket = |name: &str| BucketLogWriter {
+            buffer: log_buffer.clone(),
             source_bucket: BucketName::new(name).unwrap(),
-            owner: "a".into(),
+            source_owner: "a".into(),
             target: LogTarget {
                 bucket: "logs".into(),
                 prefix: String::new(),
@@ -217,29 +222,32 @@ mod tests {
             host: Some(&long_field),
             ..AccessLogEntry::default()
         };
-        let (busy_log, quiet_log) = (log_for_bucket("busy"), log_for_bucket("quiet"));
+        let (busy_writer, quiet_writer) = (writer_for_bucket("busy"), writer_for_bucket("quiet"));
         for _ in 0..500 {
-            busy_log.write(&entry);
+            busy_writer.write(&entry);
         }
         assert_eq!(
-            dropped_lines.load(Ordering::Relaxed),
+            dropped_line_counter.load(Ordering::Relaxed),
             0,
             "500 lines must fit, however long the client's fields are"
         );
         for _ in 0..5000 {
-            busy_log.write(&entry);
+            busy_writer.write(&entry);
         }
-        let dropped_from_busy_bucket = dropped_lines.load(Ordering::Relaxed);
+        let dropped_from_busy_bucket = dropped_line_counter.load(Ordering::Relaxed);
         assert!(dropped_from_busy_bucket > 0);
-        quiet_log.write(&entry);
+        quiet_writer.write(&entry);
         assert_eq!(
-            dropped_lines.load(Ordering::Relaxed),
+            dropped_line_counter.load(Ordering::Relaxed),
             dropped_from_busy_bucket
         );
-        let pending = logs.0.pending.lock();
+        let pending = log_buffer.0.pending.lock();
         assert!(
-            pending.streams.len() == 2
-                && pending.streams.values().all(|text| text.ends_with("- -\n"))
+            pending.lines_by_stream.len() == 2
+                && pending
+                    .lines_by_stream
+                    .values()
+                    .all(|text| text.ends_with("- -\n"))
         );
     }
 }

@@ -1,7 +1,7 @@
 //! Derives policy condition keys from an HTTP request.
 
 use crate::query::Query;
-use crate::request::headers::joined_values;
+use crate::request::headers::joined_header_values;
 use crate::request::hoisted::merge_amz_parameters;
 use crate::request::normalize::dates;
 use crate::request::signature::SignatureKind;
@@ -33,8 +33,8 @@ pub struct HttpConditionSource {
     headers: HeaderMap,
     uri: Uri,
     is_tls: bool,
-    is_rdma_control: bool,
-    signature: SignatureType,
+    is_rdma_control_request: bool,
+    signature_type: SignatureType,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -49,7 +49,7 @@ enum SignatureType {
 }
 
 impl HttpConditionSource {
-    /// Copies the parts of a request that condition keys are derived from. `is_rdma_control` marks
+    /// Copies the parts of a request that condition keys are derived from. `is_rdma_control_request` marks
     /// an S3-over-RDMA control request, whose headers do not describe the transferred object.
     pub fn new(
         parts: &Parts,
@@ -57,7 +57,7 @@ impl HttpConditionSource {
         is_tls: bool,
         is_rdma_control: bool,
     ) -> Self {
-        let signature = match signature {
+        let signature_type = match signature {
             SignatureKind::HeaderV4(_) => SignatureType::HeaderV4,
             SignatureKind::HeaderV2 => SignatureType::HeaderV2,
             SignatureKind::PresignedV4 => SignatureType::PresignedV4,
@@ -69,14 +69,14 @@ impl HttpConditionSource {
             headers: parts.headers.clone(),
             uri: parts.uri.clone(),
             is_tls,
-            is_rdma_control,
-            signature,
+            is_rdma_control_request: is_rdma_control,
+            signature_type,
         }
     }
 
     /// Returns the signing time as the client sent it.
     fn signed_at<'a>(&'a self, query: &'a Query) -> Option<&'a str> {
-        Some(match self.signature {
+        Some(match self.signature_type {
             SignatureType::PresignedV4 => query.get("X-Amz-Date")?,
             SignatureType::HeaderV4 | SignatureType::HeaderV2 => self
                 .headers
@@ -97,7 +97,9 @@ impl HttpConditionSource {
         match name {
             "user-agent" | "referer" => true,
             // A form uses fields instead of headers.
-            _ if self.is_rdma_control || self.signature == SignatureType::Form => false,
+            _ if self.is_rdma_control_request || self.signature_type == SignatureType::Form => {
+                false
+            }
             _ => !(is_attribute_header(name) && query.has_any(&BODY_ATTRIBUTE_SUBRESOURCES)),
         }
     }
@@ -113,23 +115,27 @@ fn signature_age_condition(signed_at: &str) -> Option<ConditionKeyValue> {
     ))
 }
 
-/// Returns the condition keys that describe a form upload's signature. `date` is the `x-amz-date`
+/// Returns the condition keys that describe a form upload's signature. `amz_date` is the `x-amz-date`
 /// field; it is ignored for SigV2, which does not sign it.
-pub fn form_signature_conditions(is_v2: bool, date: Option<&str>) -> Vec<ConditionKeyValue> {
+pub fn form_signature_conditions(is_sigv2: bool, amz_date: Option<&str>) -> Vec<ConditionKeyValue> {
     let version_condition = (
         "s3:signatureversion".to_owned(),
-        if is_v2 { "AWS" } else { "AWS4-HMAC-SHA256" }.to_owned(),
+        if is_sigv2 { "AWS" } else { "AWS4-HMAC-SHA256" }.to_owned(),
     );
     [version_condition]
         .into_iter()
-        .chain(date.filter(|_| !is_v2).and_then(signature_age_condition))
+        .chain(
+            amz_date
+                .filter(|_| !is_sigv2)
+                .and_then(signature_age_condition),
+        )
         .collect()
 }
 
 impl ConditionSource for HttpConditionSource {
     fn add_to_context(&self, context: &mut Context) {
         context.add("aws:SecureTransport", self.is_tls.to_string());
-        let (auth_type, signature_version) = match self.signature {
+        let (auth_type, signature_version) = match self.signature_type {
             SignatureType::HeaderV4 => (Some("REST-HEADER"), Some("AWS4-HMAC-SHA256")),
             SignatureType::HeaderV2 => (Some("REST-HEADER"), Some("AWS")),
             SignatureType::PresignedV4 => (Some("REST-QUERY-STRING"), Some("AWS4-HMAC-SHA256")),
@@ -149,18 +155,18 @@ impl ConditionSource for HttpConditionSource {
         if let Some((key, age)) = self.signed_at(&query).and_then(signature_age_condition) {
             context.add(&key, age);
         }
-        for (name, key) in QUERY_CONDITION_KEYS
+        for (parameter_name, condition_key) in QUERY_CONDITION_KEYS
             .into_iter()
-            .filter(|_| !self.is_rdma_control)
+            .filter(|_| !self.is_rdma_control_request)
         {
             query
-                .get(name)
+                .get(parameter_name)
                 .into_iter()
-                .for_each(|value| context.add(key, value));
+                .for_each(|value| context.add(condition_key, value));
         }
         let mut headers = self.headers.clone();
         let mut query_sha256 = None;
-        if self.signature == SignatureType::PresignedV4 {
+        if self.signature_type == SignatureType::PresignedV4 {
             // Ignore errors: a request whose parameters cannot be merged is rejected elsewhere.
             let _ = merge_amz_parameters(&mut headers, &query);
             query_sha256 = query.get("X-Amz-Content-Sha256").map(str::to_owned);
@@ -171,12 +177,12 @@ impl ConditionSource for HttpConditionSource {
                     .clone()
                     .filter(|_| name == "x-amz-content-sha256")
             };
-            joined_values(&headers, name)
+            joined_header_values(&headers, name)
                 .or_else(sha256_from_query)
                 .filter(|_| self.is_condition_header(name, &query))
         };
-        for (name, value) in from_headers(get_header) {
-            context.add(&name, value);
+        for (condition_key, value) in from_headers(get_header) {
+            context.add(&condition_key, value);
         }
     }
 }
@@ -237,26 +243,31 @@ mod tests {
                 .get("s3:RequestObjectTag/a")
                 .map(|values| values.join(","))
         };
-        let (v2, v4) = (&SignatureKind::HeaderV2, &SignatureKind::PresignedV4);
+        let (header_v2, presigned_v4) = (&SignatureKind::HeaderV2, &SignatureKind::PresignedV4);
         assert_eq!(
-            tag_value("/b/k", &[("x-amz-tagging", "a=ä")], v2).as_deref(),
+            tag_value("/b/k", &[("x-amz-tagging", "a=ä")], header_v2).as_deref(),
             Some("ä")
         );
         assert_eq!(
             tag_value(
                 "/b/k",
                 &[("x-amz-tagging", ""), ("x-amz-tagging", "a=1")],
-                v2
+                header_v2
             )
             .as_deref(),
             Some("1")
         );
         assert_eq!(
-            tag_value("/b/k?X-Amz-Tagging=a%3D1", &[("x-amz-tagging", "")], v4).as_deref(),
+            tag_value(
+                "/b/k?X-Amz-Tagging=a%3D1",
+                &[("x-amz-tagging", "")],
+                presigned_v4
+            )
+            .as_deref(),
             Some("1")
         );
         assert_eq!(
-            tag_value("/b/k?tagging", &[("x-amz-tagging", "a=1")], v2),
+            tag_value("/b/k?tagging", &[("x-amz-tagging", "a=1")], header_v2),
             None
         );
         assert_eq!(

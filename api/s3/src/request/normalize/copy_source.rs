@@ -15,10 +15,10 @@ pub fn rewrite_header(headers: &HeaderMap) -> Option<(HeaderName, Option<HeaderV
         byte if byte.is_ascii() => char::from(*byte).to_string(),
         byte => format!("%{byte:02X}"),
     };
-    let source: String = original_value.as_bytes().iter().map(escape_byte).collect();
-    let rewritten_value = HeaderValue::from_str(&source)
+    let encoded_source: String = original_value.as_bytes().iter().map(escape_byte).collect();
+    let rewritten_value = HeaderValue::from_str(&encoded_source)
         .ok()
-        .filter(|source| source != original_value)?;
+        .filter(|encoded_source| encoded_source != original_value)?;
     Some((COPY_SOURCE_HEADER, Some(rewritten_value)))
 }
 

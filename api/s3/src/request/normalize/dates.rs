@@ -37,8 +37,9 @@ pub fn rewrite_headers(headers: &HeaderMap) -> Vec<(HeaderName, Option<HeaderVal
         if value.is_empty() || Timestamp::parse(TimestampFormat::HttpDate, text).is_ok() {
             return None;
         }
-        let date = to_http_date(text).and_then(|date| HeaderValue::from_str(&date).ok());
-        (date.is_some() || ignore_if_invalid).then(|| (HeaderName::from_static(name), date))
+        let http_date_value = to_http_date(text).and_then(|date| HeaderValue::from_str(&date).ok());
+        (http_date_value.is_some() || ignore_if_invalid)
+            .then(|| (HeaderName::from_static(name), http_date_value))
     };
     DATE_HEADERS
         .into_iter()
@@ -102,8 +103,8 @@ pub fn parse_iso(text: &str) -> Option<OffsetDateTime> {
 
 /// Converts a date in an obsolete HTTP format (RFC 850 or asctime) to the field order of RFC 2822.
 fn reorder_obsolete_format(text: &str) -> Option<String> {
-    let words: Vec<&str> = text.split_ascii_whitespace().collect();
-    match *words {
+    let date_fields: Vec<&str> = text.split_ascii_whitespace().collect();
+    match *date_fields {
         // Tuesday, 09-Aug-22 01:01:01 GMT
         [weekday, date, time, "GMT"] => Some(format!(
             "{}, {} {time} GMT",

@@ -49,8 +49,9 @@ pub struct BlockedEncryptionTypes(pub String);
 /// parts, or a configuration. Call this only for requests that do not carry object data.
 pub fn has_xml_body(parts: &Parts) -> bool {
     let query = parts.uri.query();
-    let has_any_parameter =
-        |names: &[&str]| Query::parse(query).is_some_and(|query| query.has_any(names));
+    let has_any_parameter = |parameter_names: &[&str]| {
+        Query::parse(query).is_some_and(|query| query.has_any(parameter_names))
+    };
     match parts.method {
         Method::POST => has_any_parameter(&["delete", "uploadId"]),
         Method::PUT => {
@@ -70,7 +71,7 @@ pub async fn read(request: &mut S3Request<Body>) -> S3Result<Body> {
     // s3s hides the cause of a read failure, so assume a signature mismatch. If the body failed for
     // another reason, the HTTP handler replaces this error with the one recorded in `BodyState`.
     let read_result = request.input.store_all_limited(max_bytes).await;
-    let xml = read_result.map_err(|_| to_s3_error(SourceError::SignatureMismatch))?;
+    let original_xml = read_result.map_err(|_| to_s3_error(SourceError::SignatureMismatch))?;
     if is_aws_chunked(&request.headers) {
         let expected_digests =
             ExpectedDigests::from_document_headers(&request.headers, request.uri.query())
@@ -80,29 +81,30 @@ pub async fn read(request: &mut S3Request<Body>) -> S3Result<Body> {
             .as_ref()
             .and_then(s3s::TrailingHeaders::take);
         verify_digests(
-            &xml,
+            &original_xml,
             &expected_digests,
             &header_pairs(&trailers.unwrap_or_default()),
         )
         .map_err(to_s3_error)?;
     }
-    if xml.is_empty() {
+    if original_xml.is_empty() {
         return Ok(Body::empty());
     }
-    let document = normalize(&xml).map_err(to_s3_error)?;
-    if let Some(tags) = extract_bucket_tags(&document) {
+    let normalized_xml = normalize(&original_xml).map_err(to_s3_error)?;
+    if let Some(tags) = extract_bucket_tags(&normalized_xml) {
         request.extensions.insert(tags);
     }
-    if let Some((remaining_document, blocked_types)) = split_blocked_types(&document) {
+    if let Some((remaining_xml, blocked_types)) = extract_blocked_encryption_types(&normalized_xml)
+    {
         request.extensions.insert(blocked_types);
-        return Ok(remaining_document.into());
+        return Ok(remaining_xml.into());
     }
-    Ok(document.into())
+    Ok(normalized_xml.into())
 }
 
 /// Removes the `BlockedEncryptionTypes` element from an encryption configuration. Returns the
 /// remaining document and the element's content.
-fn split_blocked_types(document: &[u8]) -> Option<(String, BlockedEncryptionTypes)> {
+fn extract_blocked_encryption_types(document: &[u8]) -> Option<(String, BlockedEncryptionTypes)> {
     let text = std::str::from_utf8(document)
         .ok()
         .filter(|text| text.starts_with("<ServerSideEncryptionConfiguration>"))?;

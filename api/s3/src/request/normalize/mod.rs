@@ -34,7 +34,7 @@ use tenfour_ops::attributes::RETAIN_UNTIL_HEADER;
 use tenfour_ops::headers::{USER_METADATA_PREFIX, is_stored};
 use tenfour_ops::requester::Requester;
 
-/// This header is stored with objects, but `unparsable_headers` never hides it from s3s. [`dates`]
+/// This header is stored with objects, but `unparsable_header_names` never hides it from s3s. [`dates`]
 /// normalises it instead.
 const EXPIRES_HEADER: &str = "expires";
 
@@ -100,13 +100,13 @@ pub fn canonicalize_headers(headers: &HeaderMap) -> Option<HeaderMap> {
     headers
         .iter()
         .find_map(|(name, value)| rewrite_header(name, value))?;
-    let canonicalize = |(name, value): (&HeaderName, &HeaderValue)| {
+    let canonicalize_header = |(name, value): (&HeaderName, &HeaderValue)| {
         Some((
             name.clone(),
             rewrite_header(name, value).unwrap_or_else(|| Some(value.clone()))?,
         ))
     };
-    Some(headers.iter().filter_map(canonicalize).collect())
+    Some(headers.iter().filter_map(canonicalize_header).collect())
 }
 
 /// Request extension that marks a request for normalisation, and lists the changes to make once its
@@ -127,7 +127,7 @@ struct CanonicalHeaders(HeaderMap);
 pub fn mark_for_normalization(parts: &mut request::Parts, has_xml_body: bool) {
     let mut header_rewrites = dates::rewrite_headers(&parts.headers);
     header_rewrites.extend(copy_source::rewrite_header(&parts.headers));
-    header_rewrites.extend(unparsable_headers(&parts.headers).map(|name| (name, None)));
+    header_rewrites.extend(unparsable_header_names(&parts.headers).map(|name| (name, None)));
     let is_read = matches!(parts.method, Method::GET | Method::HEAD);
     if is_read && has_invalid_range(&parts.headers) {
         header_rewrites.push((RANGE, None));
@@ -152,7 +152,7 @@ pub fn mark_for_normalization(parts: &mut request::Parts, has_xml_body: bool) {
 
 /// Returns the names of the headers that are stored with an object, but that s3s would reject.
 /// Hiding them from s3s is safe, because the stored values come from `CanonicalHeaders`.
-fn unparsable_headers(headers: &HeaderMap) -> impl Iterator<Item = HeaderName> {
+fn unparsable_header_names(headers: &HeaderMap) -> impl Iterator<Item = HeaderName> {
     let is_unparsable = |name: &&HeaderName| {
         let mut values = headers.get_all(*name).iter();
         // s3s decodes RFC 2047 encoded words (`=?...?=`) in metadata, and rejects text that only
@@ -313,9 +313,9 @@ pub fn normalize_uri(uri: &Uri) -> Option<Uri> {
 mod tests {
     use super::*;
 
-    fn is_marked_for_normalization(method: Method, ranges: &[&str]) -> bool {
+    fn is_marked_for_normalization(method: Method, range_headers: &[&str]) -> bool {
         let mut request = Request::builder().method(method);
-        for range in ranges {
+        for range in range_headers {
             request = request.header(RANGE, *range);
         }
         let mut parts = request.body(()).unwrap().into_parts().0;

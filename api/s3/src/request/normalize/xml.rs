@@ -16,7 +16,7 @@ use quick_xml::{Reader, Writer};
 use s3s::S3ErrorCode;
 use std::borrow::Cow;
 use std::fmt::Display;
-use tenfour_ops::transient::TransientKind;
+use tenfour_ops::transient::TransientChecksumKind;
 
 /// Maximum size of the rewritten document. Rewriting can enlarge a document: each `&` in CDATA
 /// becomes `&amp;`.
@@ -46,8 +46,10 @@ pub fn normalize(xml: &[u8]) -> Result<Bytes, Rejection> {
     let mut writer = DocumentWriter::default();
     loop {
         let event = reader.read_event();
-        let offset = reader.error_position();
-        match event.map_err(|error| malformed_xml_error(format!("{error}, at byte {offset}")))? {
+        let error_offset = reader.error_position();
+        match event
+            .map_err(|error| malformed_xml_error(format!("{error}, at byte {error_offset}")))?
+        {
             Event::Start(tag) => writer.start_element(&tag)?,
             Event::End(tag) => writer.end_element(tag.local_name().as_ref())?,
             Event::Empty(tag) => {
@@ -80,8 +82,8 @@ fn malformed_xml_error(reason: impl Display) -> Rejection {
 
 /// Decodes UTF-8, or UTF-16 with a byte order mark.
 fn decode_text(xml: &[u8]) -> Result<Cow<'_, str>, Rejection> {
-    let decode_utf16 = |rest: &[u8], to_code_unit: fn([u8; 2]) -> u16| {
-        let (byte_pairs, remainder) = rest.as_chunks::<2>();
+    let decode_utf16 = |bytes_after_bom: &[u8], to_code_unit: fn([u8; 2]) -> u16| {
+        let (byte_pairs, remainder) = bytes_after_bom.as_chunks::<2>();
         let code_units: Vec<u16> = byte_pairs.iter().map(|pair| to_code_unit(*pair)).collect();
         String::from_utf16(&code_units)
             .ok()
@@ -258,13 +260,15 @@ fn normalize_value(element_name: &str, text: String) -> Result<String, Rejection
             Ok(trimmed_text.to_owned())
         }
         _ => match element_name.strip_prefix("Checksum") {
-            Some(kind) if TransientKind::parse(kind).is_some() => Err(errors::rejection(
-                S3ErrorCode::InvalidRequest,
-                format!(
-                    "<{element_name}> cannot be verified: the checksum stored with a part can \
+            Some(algorithm_name) if TransientChecksumKind::parse(algorithm_name).is_some() => {
+                Err(errors::rejection(
+                    S3ErrorCode::InvalidRequest,
+                    format!(
+                        "<{element_name}> cannot be verified: the checksum stored with a part can \
                      only be CRC32, CRC32C, CRC64NVME, SHA1 or SHA256. Omit it from the part list."
-                ),
-            )),
+                    ),
+                ))
+            }
             Some(_) => Ok(trimmed_text.to_owned()),
             None => Ok(text),
         },
@@ -284,7 +288,7 @@ mod tests {
 
     #[test]
     fn entities_cdata_and_line_endings_are_decoded() {
-        for (input, key) in [
+        for (input, expected_key) in [
             ("a&amp;b", "a&amp;b"),
             ("a&#38;b", "a&amp;b"),
             ("a<![CDATA[&]]>b", "a&amp;b"),
@@ -299,7 +303,7 @@ mod tests {
         ] {
             assert_eq!(
                 normalize_to_string(format!("<a><Key>{input}</Key></a>")),
-                Ok(format!("<a><Key>{key}</Key></a>"))
+                Ok(format!("<a><Key>{expected_key}</Key></a>"))
             );
         }
     }

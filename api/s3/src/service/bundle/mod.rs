@@ -16,11 +16,11 @@ use super::Operations;
 use crate::body::memory::MemoryBudget;
 use crate::errors::{self, Rejection, to_s3_error};
 use crate::query::Query;
-use crate::request::headers::joined_values;
+use crate::request::headers::joined_header_values;
 use crate::request::host;
 use crate::request::normalize::document::XML_BYTES_MAX;
 use crate::request::signature::RequestRules;
-use crate::response::xml::if_valid_in_xml;
+use crate::response::xml::echo_if_valid_xml;
 use hyper::header::{CONTENT_TYPE, HeaderValue};
 use hyper::http::Extensions;
 use hyper::http::request::Parts;
@@ -60,14 +60,14 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_mins(15);
 const MEMORY_BUDGET_BYTES: u64 = 1 << 30;
 /// The share of `MEMORY_BUDGET_BYTES` that one account may hold, so that its stalled bundles do not
 /// block other accounts.
-const USER_BUDGET_BYTES: u64 = MEMORY_BUDGET_BYTES / 2;
+const ACCOUNT_BUDGET_BYTES: u64 = MEMORY_BUDGET_BYTES / 2;
 /// Memory charged per bundle for its output buffers and open objects. Each key costs an additional
-/// `KEY_OVERHEAD_BYTES + KEY_COPIES * key.len()` bytes.
+/// `KEY_OVERHEAD_BYTES + COPIES_PER_KEY * key.len()` bytes.
 const BUNDLE_OVERHEAD_BYTES: usize = 2 << 20;
 const KEY_OVERHEAD_BYTES: usize = 1 << 10;
 /// Number of copies of each key that a bundle keeps in memory, in its access requests and audit
 /// entries.
-const KEY_COPIES: usize = 5;
+const COPIES_PER_KEY: usize = 5;
 
 pub fn is_bundle_request(parts: &Parts, rules: &RequestRules) -> bool {
     parts.method == Method::POST
@@ -79,11 +79,11 @@ pub fn is_bundle_request(parts: &Parts, rules: &RequestRules) -> bool {
 /// request's signature.
 pub struct BundleRoute {
     operations: Operations,
-    key_usage: KeyUsageRecorder,
+    access_key_usage: KeyUsageRecorder,
     request_counters: Arc<RequestCounters>,
-    memory_budget: MemoryBudget,
+    gateway_budget: MemoryBudget,
     /// The memory budget of each account that has a bundle in progress.
-    user_budgets: Mutex<HashMap<String, Weak<MemoryBudget>>>,
+    account_budgets: Mutex<HashMap<String, Weak<MemoryBudget>>>,
 }
 
 #[async_trait::async_trait]
@@ -103,32 +103,33 @@ impl S3Route for BundleRoute {
 impl BundleRoute {
     pub fn new(
         operations: Operations,
-        key_usage: KeyUsageRecorder,
+        access_key_usage: KeyUsageRecorder,
         request_counters: Arc<RequestCounters>,
     ) -> Self {
         Self {
             operations,
-            key_usage,
+            access_key_usage,
             request_counters,
-            memory_budget: MemoryBudget::new(MEMORY_BUDGET_BYTES),
-            user_budgets: Mutex::default(),
+            gateway_budget: MemoryBudget::new(MEMORY_BUDGET_BYTES),
+            account_budgets: Mutex::default(),
         }
     }
 
     /// Reserves `bytes` from both the account's and the gateway's budget, until the returned guard
     /// is dropped. Returns `None` on timeout.
     async fn reserve_memory(&self, account: &str, bytes: u64) -> Option<impl Send + use<>> {
-        let user_budget = {
-            let mut budgets = self.user_budgets.lock();
+        let account_budget = {
+            let mut budgets = self.account_budgets.lock();
             budgets.retain(|_, budget| budget.strong_count() > 0);
             let budget = budgets.get(account).and_then(Weak::upgrade);
-            let budget = budget.unwrap_or_else(|| Arc::new(MemoryBudget::new(USER_BUDGET_BYTES)));
+            let budget =
+                budget.unwrap_or_else(|| Arc::new(MemoryBudget::new(ACCOUNT_BUDGET_BYTES)));
             budgets.insert(account.to_owned(), Arc::downgrade(&budget));
             budget
         };
-        let user_permit = user_budget.acquire(bytes).await?;
-        let permit = self.memory_budget.acquire(bytes).await?;
-        Some((permit, user_permit, user_budget))
+        let account_permit = account_budget.acquire(bytes).await?;
+        let gateway_permit = self.gateway_budget.acquire(bytes).await?;
+        Some((gateway_permit, account_permit, account_budget))
     }
 
     async fn respond(
@@ -145,10 +146,10 @@ impl BundleRoute {
         let requester = Requester::new(&credentials.access_key, credentials.secret_key.expose())
             .with_request_context(request.extensions.get())
             .with_session(request.extensions.get());
-        self.key_usage.record(&requester, "s3");
+        self.access_key_usage.record_use(&requester, "s3");
         request::check_query(request.uri.query())?;
         let options = BundleOptions::from_headers(&request.headers)?;
-        let domain = self.operations.domain.as_deref();
+        let domain = self.operations.virtual_host_domain.as_deref();
         let (bucket, _) = host::bucket_and_path(&request.headers, &request.uri, domain)
             .ok_or_else(|| {
                 errors::rejection(
@@ -156,7 +157,7 @@ impl BundleRoute {
                     "A bundle request must name a valid bucket.",
                 )
             })?;
-        let expected_owner = joined_values(&request.headers, "x-amz-expected-bucket-owner");
+        let expected_owner = joined_header_values(&request.headers, "x-amz-expected-bucket-owner");
         let access = requester.access_request(bucket.clone(), expected_owner.as_deref());
         LookupAuthorizer(&access).resolve_bucket(&*backend).await?;
 
@@ -169,10 +170,10 @@ impl BundleRoute {
         let keys = parse_keys(&body.map_err(|_| SourceError::SignatureMismatch)?)?;
         let memory_per_key = keys
             .iter()
-            .map(|key| KEY_OVERHEAD_BYTES + KEY_COPIES * key.len());
+            .map(|key| KEY_OVERHEAD_BYTES + COPIES_PER_KEY * key.len());
         let memory_bytes = BUNDLE_OVERHEAD_BYTES + memory_per_key.sum::<usize>();
         let memory_permit = self
-            .reserve_memory(access.account(), memory_bytes as u64)
+            .reserve_memory(access.fair_queue_name(), memory_bytes as u64)
             .await;
         let memory_permit = memory_permit.ok_or_else(slow_down)?;
         let batch_read_for_key = |key: &String| {
@@ -200,24 +201,24 @@ impl BundleRoute {
             request_counters: self.request_counters.clone(),
             backend,
             customer_key,
-            on_error: options.on_error,
+            key_error_mode: options.key_error_mode,
         };
-        let first_objects = bundle.open_batch(0).await;
-        if options.on_error == KeyErrorMode::Fail {
-            let first_errors: Vec<_> = first_objects
+        let first_batch = bundle.open_batch(0).await;
+        if options.key_error_mode == KeyErrorMode::Fail {
+            let first_batch_errors: Vec<_> = first_batch
                 .iter()
                 .map(|object| object.as_ref().err().cloned())
                 .collect();
-            if let Some(response) = bundle.check_all_keys(first_errors).await? {
+            if let Some(response) = bundle.check_all_keys(first_batch_errors).await? {
                 return Ok(response);
             }
         }
-        let (output, response) = BundleWriter::new(options.compression);
+        let (writer, response) = BundleWriter::new(options.compression);
         tokio::spawn(async move {
             let _memory_permit = memory_permit;
             match timeout(
                 RESPONSE_TIMEOUT.scaled(),
-                bundle.write(first_objects, output),
+                bundle.write_archive(first_batch, writer),
             )
             .await
             {
@@ -226,7 +227,7 @@ impl BundleRoute {
                     tracing::debug!(%bucket, %error, "aborted a multi-object (bundle) response before the archive was complete");
                 }
                 Err(_) => {
-                    tracing::info!(%bucket, "aborted a multi-object download (POST ?bundle) because the response timed out")
+                    tracing::info!(%bucket, "aborted a multi-object download (POST ?bundle) because the response timed out");
                 }
             }
         });
@@ -240,38 +241,39 @@ struct Bundle {
     /// For each of `keys`, its read request, or the error if the key is invalid.
     reads: Vec<Result<BatchRead, Rejection>>,
     customer_key: Option<CustomerKey>,
-    on_error: KeyErrorMode,
+    key_error_mode: KeyErrorMode,
     request_counters: Arc<RequestCounters>,
     bucket_counters: Option<Arc<BucketCounters>>,
 }
 
 impl Bundle {
-    /// Opens up to `KEYS_PER_LOOKUP` objects, starting with the key at `position`.
-    async fn open_batch(&self, position: usize) -> Vec<OpenResult> {
-        let reads = &self.reads[position..self.reads.len().min(position + KEYS_PER_LOOKUP)];
+    /// Opens up to `KEYS_PER_LOOKUP` objects, starting with the key at `first_key_index`.
+    async fn open_batch(&self, first_key_index: usize) -> Vec<OpenResult> {
+        let reads =
+            &self.reads[first_key_index..self.reads.len().min(first_key_index + KEYS_PER_LOOKUP)];
         batch::open_many(&*self.backend, reads, self.customer_key.as_ref()).await
     }
 
-    /// Checks that every object can be opened. `errors` has one entry for each key that was already
+    /// Checks that every object can be opened. `open_errors` has one entry for each key that was already
     /// looked up. The remaining objects are opened and immediately closed.
     ///
     /// Returns `None` if all objects exist, and otherwise a 404 response that lists the missing
     /// keys. Any other error takes precedence and is returned as `Err`.
     async fn check_all_keys(
         &self,
-        mut errors: Vec<Option<Rejection>>,
+        mut open_errors: Vec<Option<Rejection>>,
     ) -> Result<Option<S3Response<Body>>, Rejection> {
         let started_at = Instant::now();
-        while errors.len() < self.keys.len() {
-            let objects = self.open_batch(errors.len()).await;
-            errors.extend(objects.into_iter().map(Result::err));
+        while open_errors.len() < self.keys.len() {
+            let objects = self.open_batch(open_errors.len()).await;
+            open_errors.extend(objects.into_iter().map(Result::err));
         }
         let (mut missing_keys, mut other_error) = (Vec::new(), None);
-        for (position, error) in errors.into_iter().enumerate() {
+        for (key_index, error) in open_errors.into_iter().enumerate() {
             let Some(error) = error else { continue };
-            self.record(position, Some(&error), started_at.elapsed());
+            self.record_key_outcome(key_index, Some(&error), started_at.elapsed());
             if error.code() == "NoSuchKey" {
-                missing_keys.push(self.keys[position].as_str());
+                missing_keys.push(self.keys[key_index].as_str());
             } else {
                 other_error.get_or_insert(error);
             }
@@ -282,57 +284,57 @@ impl Bundle {
         }
     }
 
-    async fn write(
+    async fn write_archive(
         &self,
-        first_objects: Vec<OpenResult>,
-        mut output: BundleWriter,
+        first_batch: Vec<OpenResult>,
+        mut writer: BundleWriter,
     ) -> io::Result<()> {
-        let (mut objects, mut position) = (first_objects.into_iter(), 0);
+        let (mut objects, mut key_index) = (first_batch.into_iter(), 0);
         let (mut totals, mut skipped_keys) = (BundleTotals::default(), Vec::new());
         let member_names = tar::MemberNames::new(&self.keys);
-        while position < self.keys.len() {
+        while key_index < self.keys.len() {
             let started_at = Instant::now();
             if objects.len() == 0 {
-                objects = self.open_batch(position).await.into_iter();
+                objects = self.open_batch(key_index).await.into_iter();
             }
-            let next_objects = batch::next_window(&*self.backend, &mut objects).await;
-            let duration = started_at.elapsed();
+            let next_objects = batch::prefetch_next_window(&*self.backend, &mut objects).await;
+            let fetch_duration = started_at.elapsed();
             for object in next_objects {
-                let key = &self.keys[position];
-                let object = object.and_then(|object| self.authorize_again(position, object));
-                self.record(position, object.as_ref().err(), duration);
+                let key = &self.keys[key_index];
+                let object = object.and_then(|object| self.authorize_again(key_index, object));
+                self.record_key_outcome(key_index, object.as_ref().err(), fetch_duration);
                 match object {
                     Ok(object) => {
                         totals.object_count += 1;
                         totals.object_bytes += object.manifest.size;
-                        write_object(&mut output, &member_names.for_key(key), object).await?;
+                        write_object(&mut writer, &member_names.for_key(key), object).await?;
                     }
-                    Err(error) if self.on_error == KeyErrorMode::Skip => {
+                    Err(error) if self.key_error_mode == KeyErrorMode::Skip => {
                         skipped_keys.push(json!({ "key": key, "reason": error.code() }));
                     }
                     Err(error) => return Err(io::Error::other(error.message().to_owned())),
                 }
-                position += 1;
+                key_index += 1;
             }
         }
         totals.skipped_count = skipped_keys.len();
         if !skipped_keys.is_empty() {
-            let document = json!({ "skipped": skipped_keys }).to_string();
-            let size = document.len() as u64;
-            output
-                .write(&tar::header(tar::ERRORS_MEMBER, size, now_ms()))
+            let skipped_keys_json = json!({ "skipped": skipped_keys }).to_string();
+            let size = skipped_keys_json.len() as u64;
+            writer
+                .write(&tar::header(tar::ERRORS_MEMBER_NAME, size, now_ms()))
                 .await?;
-            output.write(document.as_bytes()).await?;
-            output.write(tar::padding(size)).await?;
+            writer.write(skipped_keys_json.as_bytes()).await?;
+            writer.write(tar::padding(size)).await?;
         }
-        output.write(&tar::END_OF_ARCHIVE).await?;
-        output.finish(&totals).await
+        writer.write(&tar::END_OF_ARCHIVE).await?;
+        writer.finish(&totals).await
     }
 
     /// Repeats the access check just before the object is sent. A slow client may get to an object
     /// minutes after it was opened, and its permission may have been revoked since.
-    fn authorize_again(&self, position: usize, object: OpenObject) -> OpenResult {
-        if let Ok(read) = &self.reads[position] {
+    fn authorize_again(&self, key_index: usize, object: OpenObject) -> OpenResult {
+        if let Ok(read) = &self.reads[key_index] {
             read.authorize(&self.backend.config(), Some(&object.attributes))?;
         }
         Ok(object)
@@ -340,8 +342,8 @@ impl Bundle {
 
     /// Counts the read of one key as a GET in the metrics, and adds any error to the key's audit
     /// entry. The bytes sent are counted under the bundle request, not under this GET.
-    fn record(&self, position: usize, error: Option<&Rejection>, duration: Duration) {
-        let read = self.reads[position].as_ref().ok();
+    fn record_key_outcome(&self, key_index: usize, error: Option<&Rejection>, duration: Duration) {
+        let read = self.reads[key_index].as_ref().ok();
         let context = read.and_then(|read| read.access_request.requester().request_context());
         if let Some((read, error)) = read.zip(error) {
             read.access_request.record_failure(error.code());
@@ -363,7 +365,7 @@ impl Bundle {
         };
         self.request_counters.record(&request, || SlowRequest {
             time_ms: now_ms(),
-            id: context.map_or_else(String::new, |context| context.id.to_string()),
+            id: context.map_or_else(String::new, |context| context.request_id.to_string()),
             path: read.map_or_else(String::new, |read| {
                 percent_encode(&format!("/{}/{}", read.access_request.bucket(), read.key))
             }),
@@ -373,13 +375,13 @@ impl Bundle {
 }
 
 async fn write_object(
-    output: &mut BundleWriter,
-    name: &str,
+    writer: &mut BundleWriter,
+    member_name: &str,
     mut object: OpenObject,
 ) -> io::Result<()> {
     let (size, mut written_bytes) = (object.manifest.size, 0);
-    let header = tar::header(name, size, object.manifest.modified_ms);
-    output.write(&header).await?;
+    let header = tar::header(member_name, size, object.manifest.modified_ms);
+    writer.write(&header).await?;
     while written_bytes < size {
         let data = object
             .body
@@ -388,9 +390,9 @@ async fn write_object(
             .ok_or(io::ErrorKind::UnexpectedEof)?;
         let data = data.map_err(io::Error::other)?;
         written_bytes += data.len() as u64;
-        output.write(&data).await?;
+        writer.write(&data).await?;
     }
-    output.write(tar::padding(size)).await
+    writer.write(tar::padding(size)).await
 }
 
 fn missing_keys_response(keys: &[&str]) -> S3Response<Body> {
@@ -399,7 +401,7 @@ fn missing_keys_response(keys: &[&str]) -> S3Response<Body> {
          <Message>One or more keys of the bundle do not exist.</Message><MissingKeys>",
     );
     for key in keys {
-        let key = if_valid_in_xml(key).unwrap_or_else(|| percent_encode(key));
+        let key = echo_if_valid_xml(key).unwrap_or_else(|| percent_encode(key));
         xml.extend(["<Key>", &minimal_escape(key), "</Key>"]);
     }
     let headers =

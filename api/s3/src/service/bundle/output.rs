@@ -66,11 +66,11 @@ impl BundleWriter {
             }
             Compression::Zstd => ("application/zstd", Some(Compressor::Zstd)),
         };
-        let (frame_sender, receiver) = mpsc::channel::<Frame<Bytes>>(1);
-        let stream = futures::stream::unfold(Some(receiver), |receiver| async move {
-            let mut receiver = receiver?;
-            Some(match receiver.recv().await {
-                Some(frame) if frame.is_data() => (Ok(frame), Some(receiver)),
+        let (frame_sender, frame_receiver) = mpsc::channel::<Frame<Bytes>>(1);
+        let stream = futures::stream::unfold(Some(frame_receiver), |frame_receiver| async move {
+            let mut frame_receiver = frame_receiver?;
+            Some(match frame_receiver.recv().await {
+                Some(frame) if frame.is_data() => (Ok(frame), Some(frame_receiver)),
                 Some(trailers) => (Ok(trailers), None),
                 None => (
                     Err(io::Error::other(
@@ -85,12 +85,12 @@ impl BundleWriter {
             (TRAILER, HeaderValue::from_static(TRAILER_NAMES)),
         ]);
         let body = Body::http_body_unsync(StreamBody::new(futures::StreamExt::fuse(stream)));
-        let output = Self {
+        let writer = Self {
             pending_chunk: Vec::with_capacity(CHUNK_BYTES),
             compressor,
             frame_sender,
         };
-        (output, S3Response::with_headers(body, headers))
+        (writer, S3Response::with_headers(body, headers))
     }
 
     /// Appends `data` to the archive. Fails if the client has disconnected.
@@ -117,7 +117,7 @@ impl BundleWriter {
             totals.skipped_count.into(),
         ];
         let trailers = trailer_names.zip(trailer_values).collect();
-        self.send(Frame::trailers(trailers)).await
+        self.send_frame(Frame::trailers(trailers)).await
     }
 
     async fn send_chunk(&mut self, is_last: bool) -> io::Result<()> {
@@ -129,10 +129,10 @@ impl BundleWriter {
             let (result, compressor) = tokio::task::spawn_blocking(compress).await?;
             (chunk, self.compressor) = (result?, Some(compressor));
         }
-        self.send(Frame::data(chunk.into())).await
+        self.send_frame(Frame::data(chunk.into())).await
     }
 
-    async fn send(&mut self, frame: Frame<Bytes>) -> io::Result<()> {
+    async fn send_frame(&mut self, frame: Frame<Bytes>) -> io::Result<()> {
         let result = self.frame_sender.send(frame).await;
         result.map_err(|_| io::ErrorKind::BrokenPipe.into())
     }

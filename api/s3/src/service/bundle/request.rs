@@ -3,7 +3,7 @@
 
 use crate::errors::{Rejection, not_implemented};
 use crate::query::Query;
-use crate::request::headers::{joined_values, reject_unsupported};
+use crate::request::headers::{joined_header_values, reject_unsupported};
 use hyper::HeaderMap;
 use quick_xml::Reader;
 use quick_xml::escape::unescape;
@@ -32,7 +32,7 @@ pub(super) enum Compression {
 }
 
 pub(super) struct BundleOptions {
-    pub(super) on_error: KeyErrorMode,
+    pub(super) key_error_mode: KeyErrorMode,
     pub(super) compression: Compression,
 }
 
@@ -61,15 +61,15 @@ impl BundleOptions {
                 format!("The header {name} must be {allowed_values}."),
             )
         };
-        if joined_values(headers, FORMAT_HEADER).as_deref() != Some("tar") {
+        if joined_header_values(headers, FORMAT_HEADER).as_deref() != Some("tar") {
             return Err(invalid_header_error(FORMAT_HEADER, "tar"));
         }
-        let on_error = match joined_values(headers, ON_ERROR_HEADER).as_deref() {
+        let key_error_mode = match joined_header_values(headers, ON_ERROR_HEADER).as_deref() {
             None | Some("skip") => KeyErrorMode::Skip,
             Some("fail") => KeyErrorMode::Fail,
             Some(_) => return Err(invalid_header_error(ON_ERROR_HEADER, "skip or fail")),
         };
-        let compression = match joined_values(headers, COMPRESSION_HEADER).as_deref() {
+        let compression = match joined_header_values(headers, COMPRESSION_HEADER).as_deref() {
             None | Some("none") => Compression::None,
             Some("gzip") => Compression::Gzip,
             Some("zstd") => Compression::Zstd,
@@ -81,7 +81,7 @@ impl BundleOptions {
             }
         };
         Ok(Self {
-            on_error,
+            key_error_mode,
             compression,
         })
     }
@@ -110,12 +110,12 @@ pub(super) fn check_query(query: Option<&str>) -> Result<(), Rejection> {
 pub fn parse_keys(body: &[u8]) -> Result<Vec<String>, Rejection> {
     let body = body.strip_prefix(BYTE_ORDER_MARK).unwrap_or(body);
     let keys = if body.trim_ascii_start().starts_with(b"<") {
-        parse_xml(body).ok_or_else(|| {
+        parse_xml_keys(body).ok_or_else(|| {
             "the XML does not have the form <Bundle><Object><Key>...</Key></Object></Bundle>"
                 .to_owned()
         })
     } else {
-        let document = serde_json::from_slice::<JsonDocument>(body);
+        let document = serde_json::from_slice::<JsonKeyList>(body);
         document.map(|document| document.keys).map_err(|error| {
             format!(
                 "the JSON is not an object with only a 'keys' array of strings (line {}, column {})",
@@ -140,7 +140,7 @@ pub fn parse_keys(body: &[u8]) -> Result<Vec<String>, Rejection> {
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct JsonDocument {
+struct JsonKeyList {
     #[serde(deserialize_with = "deserialize_bounded_keys")]
     keys: Vec<String>,
 }
@@ -171,7 +171,7 @@ fn deserialize_bounded_keys<'de, D: Deserializer<'de>>(
     deserializer.deserialize_seq(KeysVisitor)
 }
 
-fn parse_xml(body: &[u8]) -> Option<Vec<String>> {
+fn parse_xml_keys(body: &[u8]) -> Option<Vec<String>> {
     let text = std::str::from_utf8(body).ok()?;
     let (mut reader, mut keys, mut depth) = (Reader::from_str(text), Vec::new(), 0_usize);
     loop {
@@ -180,11 +180,11 @@ fn parse_xml(body: &[u8]) -> Option<Vec<String>> {
                 (0, b"Bundle") | (1, b"Object") => depth += 1,
                 (2, b"Key") => {
                     let span = reader.read_to_end(element.name()).ok()?;
-                    let key = text.get(span.start as usize..span.end as usize)?;
+                    let escaped_key = text.get(span.start as usize..span.end as usize)?;
                     keys.push(
-                        unescape(key)
+                        unescape(escaped_key)
                             .ok()
-                            .filter(|_| !key.contains('<'))?
+                            .filter(|_| !escaped_key.contains('<'))?
                             .into_owned(),
                     );
                 }

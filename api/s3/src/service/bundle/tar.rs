@@ -8,7 +8,7 @@ use std::fmt::Write as _;
 const BLOCK_BYTES: usize = 512;
 pub(super) const END_OF_ARCHIVE: [u8; 2 * BLOCK_BYTES] = [0; _];
 /// Name of the last member, which lists the keys that were skipped.
-pub(super) const ERRORS_MEMBER: &str = "__bundle_errors.json";
+pub(super) const ERRORS_MEMBER_NAME: &str = "__bundle_errors.json";
 const RESERVED_PREFIX: &str = "__bundle_";
 /// The archive directory for objects whose keys are not safe as paths.
 const ESCAPED_DIRECTORY: &str = "__bundle_escaped/";
@@ -46,18 +46,19 @@ impl<'a> MemberNames<'a> {
 
     fn is_parent_of_another_key(&self, key: &str) -> bool {
         let prefix = format!("{key}/");
-        let position = self
+        let first_child_index = self
             .safe_keys
             .partition_point(|other_key| *other_key < prefix.as_str());
         self.safe_keys
-            .get(position)
+            .get(first_child_index)
             .is_some_and(|other_key| other_key.starts_with(&prefix))
     }
 }
 
 fn is_safe_path(key: &str) -> bool {
-    let is_file_name =
-        |segment: &str| !matches!(segment, "" | "." | "..") && segment.len() <= FILE_NAME_BYTES_MAX;
+    let is_file_name = |component: &str| {
+        !matches!(component, "" | "." | "..") && component.len() <= FILE_NAME_BYTES_MAX
+    };
     key.split('/').all(is_file_name)
         && !key.starts_with(RESERVED_PREFIX)
         && !key.contains(|character: char| character == '\\' || character.is_control())
@@ -68,11 +69,11 @@ fn is_safe_path(key: &str) -> bool {
 /// so the two cannot collide.
 fn escape_key(key: &str) -> String {
     let mut name = ESCAPED_DIRECTORY.to_owned();
-    let mut segment_start = name.len();
+    let mut component_start = name.len();
     for byte in key.bytes() {
-        if name.len() - segment_start + "%XX+".len() > FILE_NAME_BYTES_MAX {
+        if name.len() - component_start + "%XX+".len() > FILE_NAME_BYTES_MAX {
             name.push_str("+/");
-            segment_start = name.len();
+            component_start = name.len();
         }
         if byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_') {
             name.push(byte.into());
@@ -199,7 +200,7 @@ mod tests {
             ("a/", "a%2F"),
             ("a//b", "a%2F%2Fb"),
             ("a\\b\n", "a%5Cb%0A"),
-            (ERRORS_MEMBER, "__bundle_errors%2Ejson"),
+            (ERRORS_MEMBER_NAME, "__bundle_errors%2Ejson"),
             ("__bundle_escaped/%2Fa", "__bundle_escaped%2F%252Fa"),
         ] {
             assert_eq!(member_name(key), format!("{ESCAPED_DIRECTORY}{name}"));

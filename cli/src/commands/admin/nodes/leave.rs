@@ -1,50 +1,50 @@
 //! Removes a drained node from the cluster. If `tenfour up` manages the cluster, also stops the
 //! node's process.
 
-use super::{POLL_INTERVAL, wait_until_empty};
+use super::{POLL_INTERVAL, wait_until_node_empty};
 use crate::commands::session::{Session, noteln, outln};
 use anyhow::Result;
 use tenfour_daemon::local::layout::{node_dir, remove_node};
 use tenfour_metadata_client::Metadata;
-use tenfour_report::node_actions::{self, NodeActionError, is_leaving, node_disks};
+use tenfour_report::node_actions::{self, NodeActionError, is_leaving, node_disk_ids};
 use tenfour_types::{DiskId, NodeId};
 use tokio::time::sleep;
 
 /// Removes a node that no longer holds any shard that the cluster needs. If `should_wait` is set
 /// and the node is being drained, first waits for the drain to finish.
-pub(super) async fn remove(
+pub(super) async fn remove_drained_node(
     metadata: &Metadata,
     session: &Session,
     node: NodeId,
     should_wait: bool,
 ) -> Result<()> {
-    let node_id = node.0;
+    let node_number = node.0;
     let map = metadata.refresh_map().await?;
     if !map.nodes.contains_key(&node)
         && let Some(dir) = session.local_cluster_dir()
-        && remove_node(dir, node_id)?
+        && remove_node(dir, node_number)?
     {
         outln!(
             session,
-            "node {node_id} had already left the cluster; its process has been stopped"
+            "node {node_number} had already left the cluster; its process has been stopped"
         );
         return Ok(());
     }
     if should_wait
         && is_leaving(&map, node)
-        && map.count_slots_referencing(&node_disks(&map, node)) > 0
+        && map.count_slots_referencing(&node_disk_ids(&map, node)) > 0
     {
-        wait_until_empty(session, metadata, node).await?;
+        wait_until_node_empty(session, metadata, node).await?;
     }
-    let disk_ids = node_actions::close(metadata, node).await?;
+    let disk_ids = node_actions::close_to_writes(metadata, node).await?;
     wait_for_no_misplaced_shards(session, metadata, node, &disk_ids, should_wait).await?;
     session.print(node_actions::remove_closed(metadata, node).await?);
     if let Some(dir) = session.local_cluster_dir() {
-        remove_node(dir, node_id)?;
+        remove_node(dir, node_number)?;
         outln!(
             session,
             "the node's process has been stopped; its directory {} can be deleted",
-            node_dir(dir, node_id).display()
+            node_dir(dir, node_number).display()
         );
     }
     Ok(())

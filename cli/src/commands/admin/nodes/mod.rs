@@ -17,7 +17,7 @@ use tenfour_daemon::local::layout::add_nodes;
 use tenfour_metadata_client::Metadata;
 use tenfour_placement::ClusterMap;
 use tenfour_report::node_actions::{
-    self, describe_nodes, is_leaving, node_disks, node_state, pending_slot_move_count,
+    self, describe_nodes, is_leaving, node_disk_ids, node_state, pending_slot_move_count,
 };
 use tenfour_report::rebalancing::{self, nodes_awaiting_admission};
 use tenfour_types::{NodeId, Scaled};
@@ -41,7 +41,7 @@ pub enum NodeCommand {
         /// Number of node processes to start in a cluster run by `tenfour up` [default: 1].
         #[arg(long, value_name = "N", conflicts_with = "nodes")]
         count: Option<u32>,
-        /// Start the nodes without admitting them; they wait for a later `add` or `replace`.
+        /// Start the nodes without admitting them; they wait for a later `start_and_admit_nodes` or `replace`.
         #[arg(long)]
         hold: bool,
         /// Wait until rebalancing has finished.
@@ -63,7 +63,7 @@ pub enum NodeCommand {
         wait: bool,
     },
     /// Replace a node with a new one. Shards move directly to the new node, so each is copied only
-    /// once. A `drain` followed by an `add` copies more.
+    /// once. A `drain` followed by an `start_and_admit_nodes` copies more.
     Replace {
         /// Id of the node to replace.
         #[arg(value_parser = parse_node_id)]
@@ -119,7 +119,7 @@ pub(super) async fn run(session: &Session, command: NodeCommand) -> Result<()> {
             wait,
         } => {
             let metadata = session.metadata().await?;
-            add(&metadata, session, nodes, count, hold).await?;
+            start_and_admit_nodes(&metadata, session, nodes, count, hold).await?;
             if wait && !hold {
                 wait_until_balanced(session, &metadata).await
             } else {
@@ -130,7 +130,7 @@ pub(super) async fn run(session: &Session, command: NodeCommand) -> Result<()> {
             let metadata = session.metadata().await?;
             session.print(node_actions::drain(&metadata, NodeId(node), force).await?);
             if wait {
-                wait_until_empty(session, &metadata, NodeId(node)).await
+                wait_until_node_empty(session, &metadata, NodeId(node)).await
             } else {
                 Ok(())
             }
@@ -139,7 +139,7 @@ pub(super) async fn run(session: &Session, command: NodeCommand) -> Result<()> {
             let metadata = session.metadata().await?;
             replace(&metadata, session, NodeId(old), new).await?;
             if wait {
-                wait_until_empty(session, &metadata, NodeId(old)).await
+                wait_until_node_empty(session, &metadata, NodeId(old)).await
             } else {
                 Ok(())
             }
@@ -163,7 +163,7 @@ pub(super) async fn run(session: &Session, command: NodeCommand) -> Result<()> {
                 );
                 return Ok(());
             }
-            leave::remove(&metadata, session, NodeId(node), wait).await
+            leave::remove_drained_node(&metadata, session, NodeId(node), wait).await
         }
         NodeCommand::Return { node } => {
             let metadata = session.metadata().await?;
@@ -173,34 +173,34 @@ pub(super) async fn run(session: &Session, command: NodeCommand) -> Result<()> {
     }
 }
 
-async fn add(
+async fn start_and_admit_nodes(
     metadata: &Metadata,
     session: &Session,
-    nodes: Vec<u32>,
-    count: Option<u32>,
+    requested_node_ids: Vec<u32>,
+    start_count: Option<u32>,
     skip_admission: bool,
 ) -> Result<()> {
     let is_managed_by_up = session.local_cluster_dir().is_some();
-    if !is_managed_by_up && (count.is_some() || skip_admission) {
+    if !is_managed_by_up && (start_count.is_some() || skip_admission) {
         bail!(
             "--count and --hold apply only to a cluster run by `tenfour up`. In other clusters, \
              start `tenfour node` on each new machine, then run this command without these \
              options to admit the nodes"
         );
     }
-    let nodes: Vec<NodeId> = match (nodes.is_empty(), is_managed_by_up) {
-        (false, _) => nodes.into_iter().map(NodeId).collect(),
+    let requested_node_ids: Vec<NodeId> = match (requested_node_ids.is_empty(), is_managed_by_up) {
+        (false, _) => requested_node_ids.into_iter().map(NodeId).collect(),
         (true, _) => match nodes_awaiting_admission(&*metadata.refresh_map().await?) {
             waiting_nodes
                 if !is_managed_by_up
-                    || (!waiting_nodes.is_empty() && count.is_none() && !skip_admission) =>
+                    || (!waiting_nodes.is_empty() && start_count.is_none() && !skip_admission) =>
             {
                 waiting_nodes
             }
-            _ => start_nodes(metadata, session, count.unwrap_or(1)).await?,
+            _ => start_nodes(metadata, session, start_count.unwrap_or(1)).await?,
         },
     };
-    if nodes.is_empty() {
+    if requested_node_ids.is_empty() {
         bail!(
             "no node is waiting to be admitted; start `tenfour node --config FILE` on the new \
              machine, then run this command again"
@@ -211,11 +211,11 @@ async fn add(
             session,
             "{} started and waiting: admit them with `tenfour admin node add`, or use one with \
              `tenfour admin node replace`",
-            describe_nodes(&nodes)
+            describe_nodes(&requested_node_ids)
         );
         return Ok(());
     }
-    session.print(node_actions::add(metadata, nodes).await?);
+    session.print(node_actions::admit_nodes(metadata, requested_node_ids).await?);
     Ok(())
 }
 
@@ -277,9 +277,9 @@ async fn replace(
 
 /// Waits until no placement group slot references a disk of the node. Fails if the node is not
 /// draining, or if its drain is cancelled during the wait.
-async fn wait_until_empty(session: &Session, metadata: &Metadata, node: NodeId) -> Result<()> {
+async fn wait_until_node_empty(session: &Session, metadata: &Metadata, node: NodeId) -> Result<()> {
     wait_for_slot_moves(session, metadata, |map| {
-        let slot_count = map.count_slots_referencing(&node_disks(map, node));
+        let slot_count = map.count_slots_referencing(&node_disk_ids(map, node));
         if slot_count > 0 && !is_leaving(map, node) {
             bail!(
                 "node {0} holds {slot_count} placement group slots and is not draining; drain it with `tenfour admin \
@@ -307,13 +307,13 @@ async fn wait_until_balanced(session: &Session, metadata: &Metadata) -> Result<(
 async fn wait_for_slot_moves(
     session: &Session,
     metadata: &Metadata,
-    count_remaining: impl Fn(&ClusterMap) -> Result<usize>,
+    count_remaining_slots: impl Fn(&ClusterMap) -> Result<usize>,
 ) -> Result<()> {
-    let (mut last_reported_count, mut last_epoch) = (usize::MAX, None);
+    let (mut last_reported_count, mut last_map_epoch) = (usize::MAX, None);
     loop {
         let map = metadata.refresh_map().await?;
-        if last_epoch.replace(map.epoch) != Some(map.epoch) {
-            let remaining_slot_count = count_remaining(&map)?;
+        if last_map_epoch.replace(map.epoch) != Some(map.epoch) {
+            let remaining_slot_count = count_remaining_slots(&map)?;
             if remaining_slot_count == 0 {
                 return Ok(());
             }
@@ -325,7 +325,11 @@ async fn wait_for_slot_moves(
                 last_reported_count = remaining_slot_count;
             }
             if map.moving_slot_count() == 0
-                && rebalancing::fetch_rates(metadata).await?.limits.slots == Some(0)
+                && rebalancing::fetch_rates(metadata)
+                    .await?
+                    .limits
+                    .max_moving_slots
+                    == Some(0)
             {
                 bail!(
                     "{remaining_slot_count} placement group slots are left to move, but rebalancing is paused; resume it with `tenfour \

@@ -6,7 +6,7 @@ use crate::commands::session::Session;
 use anyhow::{Result, anyhow, bail};
 use serde_json::json;
 use std::time::SystemTime;
-use tenfour_metadata_client::backup::{Backup, Chain, SmallestChains};
+use tenfour_metadata_client::backup::{Backup, BackupChain, SmallestChains};
 use tenfour_node::offline_recovery::FoundBackup;
 use tenfour_ops::dates::{iso_date, parse_iso_date};
 use tenfour_report::units::{ByteSize, Period, format_age_since};
@@ -53,7 +53,7 @@ pub(super) fn print_backups(session: &Session, backups: &[FoundBackup]) {
             if backup.is_full() {
                 "full backup".to_owned()
             } else {
-                format!("changes since backup {}", backup.parent)
+                format!("changes since backup {}", backup.parent_number)
             },
             match chains.chain_to(entry.number) {
                 Ok(_) => "whole".to_owned(),
@@ -84,21 +84,21 @@ pub(super) fn print_backups(session: &Session, backups: &[FoundBackup]) {
     };
     session.set_result(backups.iter().map(backup_json).collect());
     let rows: Vec<Vec<String>> = backups.iter().map(format_row).collect();
-    session.table(&["backup", "taken", "", "size", "contents", "state"], &rows);
+    session.print_table(&["backup", "taken", "", "size", "contents", "state"], &rows);
 }
 
 /// Selects the newest restorable backup that matches the filter, and returns its chain: the backup
-/// and those that it depends on. Calls `notify` with the reason for each newer backup that cannot
+/// and those that it depends on. Calls `report_unusable_backup` with the reason for each newer backup that cannot
 /// be used.
 ///
-/// If a cluster is bootstrapped again on disks that hold old backups, its backup numbers restart at
-/// 1. Numbers and timestamps may then disagree on which backup is the newest. In that case this
+/// If a cluster is bootstrapped again on disks that hold old backups, its backup numbers restart
+/// at 1. Numbers and timestamps may then disagree on which backup is the newest. In that case this
 /// function fails, and the operator must choose.
 pub(super) fn choose_backup(
     backups: &[FoundBackup],
     filter: BackupFilter,
-    notify: impl Fn(String),
-) -> Result<Chain> {
+    report_unusable_backup: impl Fn(String),
+) -> Result<BackupChain> {
     let matches_filter = |backup: &Backup| {
         filter
             .number
@@ -124,12 +124,13 @@ pub(super) fn choose_backup(
             .catalogue
             .snapshots
             .iter()
-            .map(|snapshot| u128::from(snapshot.applied));
+            .map(|snapshot| u128::from(snapshot.applied_index));
         (applied_indexes.sum::<u128>(), backup.catalogue.number)
     };
-    let is_same_series =
-        |backup: &Backup, other: &Backup| backup.series == other.series && backup.series != 0;
-    let newest = highest_numbered_backup.and_then(|highest_numbered_backup| {
+    let is_same_series = |backup: &Backup, other: &Backup| {
+        backup.series_id == other.series_id && backup.series_id != 0
+    };
+    let newest_backup = highest_numbered_backup.and_then(|highest_numbered_backup| {
         let same_series_backups = restorable_backups
             .iter()
             .filter(|backup| is_same_series(highest_numbered_backup, backup));
@@ -138,7 +139,7 @@ pub(super) fn choose_backup(
             .or(Some(highest_numbered_backup))
     });
     for FoundBackup { number, backup } in backups {
-        if newest.is_some_and(|newest| *number <= newest.catalogue.number) {
+        if newest_backup.is_some_and(|newest_backup| *number <= newest_backup.catalogue.number) {
             continue;
         }
         match backup {
@@ -147,11 +148,11 @@ pub(super) fn choose_backup(
                     .number
                     .is_none_or(|requested_number| requested_number == *number) =>
             {
-                notify(format!("  backup {number} cannot be used: {reason}"));
+                report_unusable_backup(format!("  backup {number} cannot be used: {reason}"));
             }
             Ok(backup) if matches_filter(backup) => {
                 if let Err(missing_number) = chains.chain_to(*number) {
-                    notify(format!(
+                    report_unusable_backup(format!(
                         "  backup {number} cannot be used without backup {missing_number}, which is \
                          missing or damaged"
                     ));
@@ -160,7 +161,7 @@ pub(super) fn choose_backup(
             _ => {}
         }
     }
-    let Some(newest) = newest else {
+    let Some(newest_backup) = newest_backup else {
         match (filter, backups.len()) {
             (
                 BackupFilter {
@@ -196,10 +197,13 @@ pub(super) fn choose_backup(
             }
         }
     };
-    let (number, taken_ms) = (newest.catalogue.number, newest.catalogue.created_ms);
+    let (number, taken_ms) = (
+        newest_backup.catalogue.number,
+        newest_backup.catalogue.created_ms,
+    );
     let other_series_backups = restorable_backups
         .iter()
-        .filter(|other| !is_same_series(newest, other));
+        .filter(|other| !is_same_series(newest_backup, other));
     let newest_catalogue_of_other_series = other_series_backups
         .max_by_key(|other| other.catalogue.created_ms)
         .map(|other| &other.catalogue);
@@ -280,11 +284,15 @@ mod tests {
 
     /// Builds a backup of one metadata group at `applied_index`. The backup is incremental if its
     /// parent's number and applied index are given.
-    fn found_backup(number: u64, applied_index: u64, parent: Option<(u64, u64)>) -> FoundBackup {
+    fn found_backup(
+        number: u64,
+        applied_index: u64,
+        parent_number_and_index: Option<(u64, u64)>,
+    ) -> FoundBackup {
         let snapshot = GroupSnapshot {
             group: MetaGroupId(1),
-            applied: applied_index,
-            first_chunk: 1,
+            applied_index,
+            first_chunk_number: 1,
             chunk_count: 1,
             bytes: 1,
         };
@@ -294,17 +302,18 @@ mod tests {
             created_ms: applied_index,
             snapshots: vec![snapshot],
         };
-        let base_indexes = parent
+        let base_indexes = parent_number_and_index
             .map(|(_, base_index)| (MetaGroupId(1), base_index))
             .into_iter()
             .collect();
-        let parent_number = parent.map_or(0, |(parent, _)| parent);
+        let parent_number = parent_number_and_index
+            .map_or(0, |(parent_number_and_index, _)| parent_number_and_index);
         FoundBackup {
             number,
             backup: Ok(Backup {
                 catalogue,
-                series: 7,
-                parent: parent_number,
+                series_id: 7,
+                parent_number,
                 base_log_indexes: base_indexes,
             }),
         }

@@ -4,7 +4,7 @@
 use anyhow::{Result, bail};
 use std::collections::{BTreeMap, BTreeSet};
 use tenfour_daemon::config::ClusterSection;
-use tenfour_metadata::restore::{Survivor, query_running_replicas};
+use tenfour_metadata::restore::{SurvivingReplica, query_running_replicas};
 use tenfour_metadata_client::{GroupStatus, MetadataConfig, MetadataStatus, ReplicaStatus};
 use tenfour_types::HostPort;
 
@@ -21,21 +21,21 @@ pub(super) enum RestoreSourceKind {
 ///
 /// Probes both `peers` and the last known addresses in `cluster_config`, because replicas may have
 /// moved since the configuration file was written.
-pub(super) async fn responding_replicas(
+pub(super) async fn probe_replicas(
     cluster_config: &ClusterSection,
     peers: &BTreeMap<u64, HostPort>,
     own_address: Option<&HostPort>,
-    source: RestoreSourceKind,
+    source_kind: RestoreSourceKind,
 ) -> Result<Vec<ReplicaStatus>> {
     let addresses: BTreeSet<&HostPort> = peers.values().chain(&cluster_config.metadata).collect();
     let addresses: Vec<HostPort> = addresses.into_iter().cloned().collect();
-    let config = MetadataConfig::new(
+    let metadata_config = MetadataConfig::new(
         cluster_config.cluster_id()?,
         cluster_config.cluster_key()?,
         addresses,
     );
-    match query_running_replicas(&config).await {
-        Some(status) => check_restore_is_needed(status, own_address, source),
+    match query_running_replicas(&metadata_config).await {
+        Some(status) => check_restore_is_needed(status, own_address, source_kind),
         None => Ok(Vec::new()),
     }
 }
@@ -43,7 +43,7 @@ pub(super) async fn responding_replicas(
 fn check_restore_is_needed(
     status: MetadataStatus,
     own_address: Option<&HostPort>,
-    source: RestoreSourceKind,
+    source_kind: RestoreSourceKind,
 ) -> Result<Vec<ReplicaStatus>> {
     if status
         .replicas
@@ -68,47 +68,50 @@ fn check_restore_is_needed(
         .map(|(_, replica)| replica)
         .filter(is_member);
     // Deduplicate: a replica with several addresses responds once per address.
-    let members: BTreeMap<u64, ReplicaStatus> =
-        replicas.map(|replica| (replica.replica, replica)).collect();
+    let responding_members: BTreeMap<u64, ReplicaStatus> = replicas
+        .map(|replica| (replica.replica_id, replica))
+        .collect();
     // Count per group, since not every responding replica is a voter in every group.
     let has_majority_with_extra_voters = |extra_voter_count: usize| {
-        let mut groups = members.values().flat_map(|replica| &replica.groups);
+        let mut groups = responding_members
+            .values()
+            .flat_map(|replica| &replica.groups);
         groups.all(|group| {
             let responding_voter_count = group
                 .voters
                 .iter()
-                .filter(|voter| members.contains_key(voter))
+                .filter(|voter| responding_members.contains_key(voter))
                 .count();
             group.voters.is_empty()
                 || responding_voter_count + extra_voter_count > group.voters.len() / 2
         })
     };
-    let replica_ids: Vec<String> = members.keys().map(u64::to_string).collect();
-    let replica_ids = replica_ids.join(" and ");
-    match source {
-        _ if members.is_empty() => {}
+    let replica_ids: Vec<String> = responding_members.keys().map(u64::to_string).collect();
+    let replica_ids_text = replica_ids.join(" and ");
+    match source_kind {
+        _ if responding_members.is_empty() => {}
         RestoreSourceKind::Backup if has_majority_with_extra_voters(0) => bail!(
-            "replicas {replica_ids} are responding and form a majority, so nothing is lost. Start \
+            "replicas {replica_ids_text} are responding and form a majority, so nothing is lost. Start \
              this replica with an empty directory and `replace_lost = true` to rejoin them"
         ),
         RestoreSourceKind::Replica if has_majority_with_extra_voters(1) => bail!(
-            "replica {replica_ids} is responding and forms a majority with this one, so nothing is \
+            "replica {replica_ids_text} is responding and forms a majority with this one, so nothing is \
              lost. Start this replica unchanged, without restoring"
         ),
         RestoreSourceKind::Backup => bail!(
-            "replica {replica_ids} is responding, and its metadata is newer than any backup. To \
+            "replica {replica_ids_text} is responding, and its metadata is newer than any backup. To \
              restore from that replica, run `tenfour admin restore-metadata --from-replica DIR` \
              on its host. To restore a backup anyway, stop it first"
         ),
         RestoreSourceKind::Replica => {}
     }
-    Ok(members.into_values().collect())
+    Ok(responding_members.into_values().collect())
 }
 
 /// Fails if, in any group, a responding replica has a longer Raft log than `survivor`, the replica
 /// that is being restored from.
-pub(super) fn reject_if_behind(
-    survivor: &Survivor,
+pub(super) fn ensure_survivor_not_behind(
+    survivor: &SurvivingReplica,
     responding_replicas: &[ReplicaStatus],
 ) -> Result<()> {
     for (group, last_index) in survivor.last_log_indexes() {
@@ -121,7 +124,7 @@ pub(super) fn reject_if_behind(
             bail!(
                 "replica {} is responding, and is ahead of this one in metadata group {group}. \
                  Run the restore on that replica's host instead, or stop that replica first",
-                newer_replica.replica
+                newer_replica.replica_id
             );
         }
     }
@@ -138,13 +141,13 @@ mod tests {
     fn check_with_responding(
         responding_ids: &[u64],
         voter_count: u64,
-        own_replica: u64,
-        source: RestoreSourceKind,
+        own_replica_id: u64,
+        source_kind: RestoreSourceKind,
     ) -> Result<usize, String> {
         let address_of = |replica: u64| HostPort::from(([127, 0, 0, 1], replica as u16));
         let group_status = |voter_count: u64| GroupStatus {
             group: MetaGroupId(0),
-            leader: None,
+            leader_id: None,
             term: 1,
             voters: (1..=voter_count).collect(),
             learners: Vec::new(),
@@ -156,7 +159,7 @@ mod tests {
             (
                 address_of(replica),
                 ReplicaStatus {
-                    replica,
+                    replica_id: replica,
                     groups: vec![group_status(voter_count)],
                 },
             )
@@ -168,9 +171,9 @@ mod tests {
             .chain([replica_status(77, 0)]);
         let status = MetadataStatus {
             replicas: replicas.collect(),
-            unreachable: Vec::new(),
+            unreachable_addresses: Vec::new(),
         };
-        check_restore_is_needed(status, Some(&address_of(own_replica)), source)
+        check_restore_is_needed(status, Some(&address_of(own_replica_id)), source_kind)
             .map(|responding_replicas| responding_replicas.len())
             .map_err(|error| error.to_string())
     }

@@ -25,7 +25,7 @@ use tenfour_daemon::local::stopped::StoppedCluster;
 use tenfour_kms::master::MasterKeys;
 use tenfour_metadata::restore::{
     ComparisonTotals, ReplicaLocation, RestoreError, RestoreInput, RestoreSource, StagedRestore,
-    Survivor, find_interrupted, is_uninitialised, is_vacant, stage_restore,
+    SurvivingReplica, find_interrupted_restore, is_uninitialised, is_vacant, stage_restore,
 };
 use tenfour_metadata_client::backup::{GroupSnapshot, StoredShard};
 use tenfour_node::offline_recovery::{NodeAddress, RecoveryDisks};
@@ -111,7 +111,7 @@ enum DiskSource {
 struct RestoreJob {
     session: Session,
     cluster_config: ClusterSection,
-    replicas: BTreeMap<u64, ReplicaLocation>,
+    replicas_to_build: BTreeMap<u64, ReplicaLocation>,
     /// Replicas that this command does not build. They start empty and join the restored Raft
     /// groups later.
     joining_replicas: BTreeMap<u64, HostPort>,
@@ -137,19 +137,20 @@ pub async fn run(session: &Session, arguments: RestoreArguments) -> Result<()> {
             plan::for_multi_host_cluster(session, &arguments, &path).await?
         }
     };
-    tokio::task::spawn_blocking(move || job.run(&arguments)).await?
+    tokio::task::spawn_blocking(move || job.run_blocking(&arguments)).await?
 }
 
 impl RestoreJob {
     /// Performs the restore. Must not be called from an async task.
-    fn run(&self, arguments: &RestoreArguments) -> Result<()> {
+    fn run_blocking(&self, arguments: &RestoreArguments) -> Result<()> {
         // With `--from-replica`, resume an interrupted restore only if that restore also started
         // from a replica. One that started from a backup would hold older state.
         let may_resume = |interrupted_restore: &StagedRestore| {
             arguments.from_replica.is_none() || interrupted_restore.is_from_replica()
         };
         if !arguments.list
-            && let Some(staged_restore) = find_interrupted(&self.replicas)?.filter(may_resume)
+            && let Some(staged_restore) =
+                find_interrupted_restore(&self.replicas_to_build)?.filter(may_resume)
             && !self.has_newer_backup(&staged_restore)?
         {
             outln!(
@@ -165,7 +166,7 @@ impl RestoreJob {
             return Ok(());
         }
         if let Some(dir) = &arguments.from_replica {
-            return self.run_from_replica(dir, arguments.yes);
+            return self.restore_from_replica(dir, arguments.yes);
         }
         let disks = self.open_disks()?.context(
             "cannot restore a metadata backup without access to the storage disks that hold it",
@@ -175,7 +176,7 @@ impl RestoreJob {
             print_backups(&self.session, &backups);
             return Ok(());
         }
-        let chain = choose_backup(
+        let backup_chain = choose_backup(
             &backups,
             BackupFilter {
                 number: arguments.backup,
@@ -186,16 +187,16 @@ impl RestoreJob {
         if !arguments.replace {
             self.check_destinations_have_no_metadata()?;
         }
-        let catalogue = &chain.newest().catalogue;
+        let catalogue = &backup_chain.newest().catalogue;
         let open_snapshot: &mut dyn FnMut(u64, &GroupSnapshot) -> _ =
             &mut |backup_number, group_snapshot| {
                 Ok(disks.snapshot_reader(backup_number, group_snapshot))
             };
         let restore_source = RestoreSource::Backup {
-            chain: &chain,
+            chain: &backup_chain,
             open_snapshot,
         };
-        let build_result = self
+        let staging_result = self
             .stage_replicas(restore_source, &self.joining_replicas, Some(&disks))
             .map_err(|error| match error.downcast_ref() {
                 Some(RestoreError::Backup { .. }) => error.context(
@@ -204,14 +205,19 @@ impl RestoreJob {
                 ),
                 _ => error,
             });
-        let (staged_restore, comparison, mismatch_log_path) = build_result?;
+        let (staged_restore, comparison, mismatch_log_path) = staging_result?;
         self.install_replicas(staged_restore, arguments.replace)?;
         outln!(
             self.session,
             "restored the metadata from backup {}, taken {} ago ({})",
             catalogue.number,
             format_age_since(catalogue.created_ms),
-            ByteSize(chain.backups().map(|backup| backup.catalogue.bytes()).sum()),
+            ByteSize(
+                backup_chain
+                    .backups()
+                    .map(|backup| backup.catalogue.bytes())
+                    .sum()
+            ),
         );
         print_comparison(&self.session, &comparison, "the backup", &mismatch_log_path);
         print_key_status(&self.session, &comparison, self.master_keys.as_ref());
@@ -235,17 +241,17 @@ impl RestoreJob {
         Ok(complete_backups.any(|backup| backup.catalogue.created_ms > replicas_built_at_ms))
     }
 
-    fn run_from_replica(&self, dir: &Path, is_confirmed: bool) -> Result<()> {
+    fn restore_from_replica(&self, replica_dir: &Path, is_confirmed: bool) -> Result<()> {
         if !is_confirmed {
             bail!(
                 "the state of the replica in {} will become the cluster's metadata. Changes that \
                  it had not received will be permanently lost: the most recent writes, or more if \
                  it was lagging. If another replica or its disk can be recovered, recover it \
                  instead, which loses nothing. To continue, add --yes",
-                dir.display()
+                replica_dir.display()
             );
         }
-        let survivor = Survivor::open(dir, self.cluster_config.cluster_id()?).context(
+        let survivor = SurvivingReplica::open(replica_dir, self.cluster_config.cluster_id()?).context(
             "failed to open the metadata replica's store; the replica must be stopped (`systemctl \
              stop tenfour@meta`)",
         )?;
@@ -260,7 +266,7 @@ impl RestoreJob {
             .filter_map(|entry| Some(&entry.backup.as_ref().ok()?.catalogue));
         if let Some(newer_backup) = catalogues
             .max_by_key(|catalogue| catalogue.number)
-            .filter(|catalogue| catalogue.number > survivor_backup_history.last_started)
+            .filter(|catalogue| catalogue.number > survivor_backup_history.last_started_number)
         {
             bail!(
                 "this replica was lagging: backup {}, taken {} ago, is newer than its state. Omit --from-replica \
@@ -277,7 +283,7 @@ impl RestoreJob {
         outln!(
             self.session,
             "restored the metadata from the replica in {}",
-            dir.display()
+            replica_dir.display()
         );
         if let Some(backup) = survivor_backup_history.newest() {
             outln!(
@@ -298,22 +304,25 @@ impl RestoreJob {
     /// membership stored on the surviving replica, since the configuration file may be out of date.
     /// Fails if the running replicas and the survivor together form a majority, or if a running
     /// replica is ahead of the survivor.
-    fn replicas_to_rejoin(&self, survivor: &Survivor) -> Result<BTreeMap<u64, HostPort>> {
+    fn replicas_to_rejoin(&self, survivor: &SurvivingReplica) -> Result<BTreeMap<u64, HostPort>> {
         if self.local_cluster_lock.is_some() {
             return Ok(BTreeMap::new());
         }
-        let mut other_members = survivor.other_members()?;
-        let probe_future = live_replicas::responding_replicas(
+        let mut other_members = survivor.other_member_addresses()?;
+        let probe_future = live_replicas::probe_replicas(
             &self.cluster_config,
             &other_members,
             None,
             RestoreSourceKind::Replica,
         );
-        live_replicas::reject_if_behind(survivor, &Handle::current().block_on(probe_future)?)?;
+        live_replicas::ensure_survivor_not_behind(
+            survivor,
+            &Handle::current().block_on(probe_future)?,
+        )?;
         let is_being_restored = |id: &u64, address: &HostPort| {
-            self.replicas.contains_key(id)
+            self.replicas_to_build.contains_key(id)
                 || self
-                    .replicas
+                    .replicas_to_build
                     .values()
                     .any(|location| location.address == *address)
         };
@@ -340,21 +349,21 @@ impl RestoreJob {
             shards: shards
                 .as_mut()
                 .map(|shards| shards as &mut dyn Iterator<Item = StoredShard>),
-            on_mismatch: &mut |mismatch| mismatch_log.record(&mismatch),
+            on_mismatch: &mut |mismatch| mismatch_log.append(&mismatch),
         };
-        let (staged_restore, comparison) = stage_restore(&self.replicas, restore_input)?;
+        let (staged_restore, comparison) = stage_restore(&self.replicas_to_build, restore_input)?;
         Ok((staged_restore, comparison, mismatch_log.finish()?))
     }
 
     fn open_disks(&self) -> Result<Option<Arc<RecoveryDisks>>> {
-        let (cluster, cluster_key) = (
+        let (cluster_id, cluster_key) = (
             self.cluster_config.cluster_id()?,
             self.cluster_config.cluster_key()?,
         );
         let (disks, failures) = match &self.disk_source {
             DiskSource::Skipped => return Ok(None),
             DiskSource::Directories(dirs) => {
-                let (disks, failures) = RecoveryDisks::open(cluster, cluster_key, dirs);
+                let (disks, failures) = RecoveryDisks::open(cluster_id, cluster_key, dirs);
                 let describe_failure =
                     |(dir, error): (PathBuf, _)| (dir.display().to_string(), format!("{error}"));
                 (
@@ -366,7 +375,11 @@ impl RestoreJob {
                 )
             }
             DiskSource::Nodes(addresses) => Handle::current()
-                .block_on(RecoveryDisks::from_nodes(cluster, cluster_key, addresses))
+                .block_on(RecoveryDisks::from_nodes(
+                    cluster_id,
+                    cluster_key,
+                    addresses,
+                ))
                 .context("failed to connect to the storage nodes that hold the metadata backups")?,
         };
         for (location, reason) in &failures {
@@ -392,7 +405,7 @@ impl RestoreJob {
     /// Fails if a destination already holds metadata. This is checked before the replicas are
     /// built, which can take hours.
     fn check_destinations_have_no_metadata(&self) -> Result<()> {
-        for ReplicaLocation { dir, .. } in self.replicas.values() {
+        for ReplicaLocation { dir, .. } in self.replicas_to_build.values() {
             if !is_vacant(dir)? {
                 self.check_no_metadata_in(dir)?;
             }
@@ -411,11 +424,15 @@ impl RestoreJob {
     }
 
     /// Moves the staged replicas into their data directories, after moving any existing contents
-    /// aside. No earlier step touches existing data. Unless `replace` is set, fails if a directory
+    /// aside. No earlier step touches existing data. Unless `may_replace_metadata` is set, fails if a directory
     /// holds anything but an uninitialized store.
-    fn install_replicas(&self, staged_restore: StagedRestore, replace: bool) -> Result<()> {
+    fn install_replicas(
+        &self,
+        staged_restore: StagedRestore,
+        may_replace_metadata: bool,
+    ) -> Result<()> {
         for dir in staged_restore.occupied_dirs()? {
-            if !replace {
+            if !may_replace_metadata {
                 self.check_no_metadata_in(dir)?;
             }
             let now_unix_seconds = SystemTime::now()

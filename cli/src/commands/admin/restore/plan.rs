@@ -14,10 +14,10 @@ use tenfour_daemon::connect::read_local_cluster_section;
 use tenfour_daemon::local::keys::read_last_key_settings;
 use tenfour_daemon::local::lost_metadata::ensure_no_intact_majority;
 use tenfour_daemon::local::stopped::StoppedCluster;
-use tenfour_daemon::mounts::{require_declared_mounts_present, require_mounted};
+use tenfour_daemon::mounts::{require_declared_mounts_present, require_disk_mounted};
 use tenfour_metadata::restore::ReplicaLocation;
-use tenfour_node::offline_recovery::{NodeAddress, discover};
-use tenfour_node::store::read_topology_in;
+use tenfour_node::offline_recovery::{NodeAddress, discover_cluster};
+use tenfour_node::store::read_topology_from_dir;
 use tenfour_rdma::{Endpoint, Fabric};
 use tenfour_types::HostPort;
 use tenfour_types::shard_service::Topology;
@@ -50,7 +50,7 @@ pub(super) fn for_local_cluster(
     Ok(RestoreJob {
         session: session.clone(),
         cluster_config,
-        replicas,
+        replicas_to_build: replicas,
         joining_replicas: BTreeMap::new(),
         disk_source: if arguments.skip_disks {
             DiskSource::Skipped
@@ -121,7 +121,7 @@ pub(super) async fn for_multi_host_cluster(
     let mut job = RestoreJob {
         session: session.clone(),
         cluster_config: meta_config.cluster,
-        replicas: BTreeMap::new(),
+        replicas_to_build: BTreeMap::new(),
         joining_replicas: BTreeMap::new(),
         disk_source,
         mismatch_log_path: "restored-metadata.txt".into(),
@@ -146,7 +146,7 @@ pub(super) async fn for_multi_host_cluster(
                 },
             )
         };
-        job.replicas = replica_addresses.into_iter().map(to_location).collect();
+        job.replicas_to_build = replica_addresses.into_iter().map(to_location).collect();
         job.mismatch_log_path = output_dir.join("restored-metadata.txt");
         job.next_steps = format!(
             "copy {}/replica-N to the machine of replica N ({replica_addresses_text}), set \
@@ -163,13 +163,13 @@ pub(super) async fn for_multi_host_cluster(
         );
     }
     check_running_as_owner(&meta_config.dir)?;
-    require_mounted(&meta_config.dir)?;
+    require_disk_mounted(&meta_config.dir)?;
     let source_kind = if arguments.from_replica.is_some() {
         RestoreSourceKind::Replica
     } else {
         RestoreSourceKind::Backup
     };
-    live_replicas::responding_replicas(
+    live_replicas::probe_replicas(
         &job.cluster_config,
         &replica_addresses,
         Some(&own_address),
@@ -188,7 +188,7 @@ pub(super) async fn for_multi_host_cluster(
             format_replicas(&job.joining_replicas)
         );
     }
-    job.replicas = BTreeMap::from([(
+    job.replicas_to_build = BTreeMap::from([(
         meta_config.id,
         ReplicaLocation {
             address: own_address,
@@ -215,8 +215,8 @@ async fn find_disks(
         let stored_topologies = arguments
             .disk_dirs
             .iter()
-            .filter_map(|dir| read_topology_in(dir, cluster_config.cluster_id().ok()?));
-        let topology = stored_topologies.max_by_key(|topology| topology.changed_ms);
+            .filter_map(|dir| read_topology_from_dir(dir, cluster_config.cluster_id().ok()?));
+        let topology = stored_topologies.max_by_key(|topology| topology.first_seen_ms);
         let disk_source = if arguments.skip_disks {
             DiskSource::Skipped
         } else {
@@ -229,7 +229,7 @@ async fn find_disks(
         seeds => seeds?,
     };
     let (cluster_id, cluster_key) = (cluster_config.cluster_id()?, cluster_config.cluster_key()?);
-    let discovery = discover(cluster_id, &cluster_key, seeds)
+    let discovery = discover_cluster(cluster_id, &cluster_key, seeds)
         .await
         .context("failed to connect to the storage nodes that hold the metadata backups")?;
     Ok((
@@ -256,8 +256,8 @@ fn newest_replica_per_address(topology: Topology) -> BTreeMap<u64, HostPort> {
         .collect()
 }
 
-fn format_replicas(replicas: &BTreeMap<u64, HostPort>) -> String {
-    replicas
+fn format_replicas(replica_addresses: &BTreeMap<u64, HostPort>) -> String {
+    replica_addresses
         .iter()
         .map(|(id, address)| format!("{id} at {address}"))
         .collect::<Vec<_>>()
@@ -291,9 +291,9 @@ fn check_running_as_owner(path: &Path) -> Result<()> {
 /// `cluster.toml`.
 fn seed_nodes(arguments: &RestoreArguments, config_path: &Path) -> Result<Vec<NodeAddress>> {
     if !arguments.nodes.is_empty() {
-        let resolve_node = |name: &String| {
-            let endpoints = resolve_endpoints(std::slice::from_ref(name))?;
-            Ok(NodeAddress::new(name.clone(), endpoints))
+        let resolve_node = |address: &String| {
+            let endpoints = resolve_endpoints(std::slice::from_ref(address))?;
+            Ok(NodeAddress::new(address.clone(), endpoints))
         };
         return arguments.nodes.iter().map(resolve_node).collect();
     }

@@ -8,7 +8,7 @@ use std::io::{BufWriter, Write};
 use std::path::{Path, PathBuf};
 use tenfour_daemon::report::keys;
 use tenfour_kms::master::MasterKeys;
-use tenfour_metadata::restore::{ComparisonTotals, Mismatch};
+use tenfour_metadata::restore::{ComparisonTotals, StripeMismatch};
 use tenfour_report::units::ByteSize;
 
 /// The file that lists mismatched stripes.
@@ -41,10 +41,10 @@ impl MismatchLog {
     }
 
     /// Appends a line for `mismatch`. A write error does not stop the restore; `finish` reports it.
-    pub(super) fn record(&mut self, mismatch: &Mismatch) {
+    pub(super) fn append(&mut self, mismatch: &StripeMismatch) {
         let _ = match mismatch {
-            Mismatch::Unreadable(stripe) => writeln!(self.writer, "unreadable {stripe}"),
-            Mismatch::NewerThanBackup(stripe) => writeln!(self.writer, "newer {stripe}"),
+            StripeMismatch::Unreadable(stripe) => writeln!(self.writer, "unreadable {stripe}"),
+            StripeMismatch::NewerThanBackup(stripe) => writeln!(self.writer, "newer {stripe}"),
         };
     }
 
@@ -67,9 +67,9 @@ pub(super) fn print_comparison(
 ) {
     let ComparisonTotals {
         stripe_count,
-        unreadable_stripes: unreadable_count,
-        moved_shards,
-        newer_stripes: newer_count,
+        unreadable_stripe_count: unreadable_count,
+        moved_shard_count: moved_shards,
+        newer_stripe_count: newer_count,
         newer_bytes,
         ..
     } = comparison;
@@ -109,7 +109,7 @@ pub(super) fn print_key_status(
     comparison: &ComparisonTotals,
     master_keys: Option<&MasterKeys>,
 ) {
-    if let Some(key_status) = keys::describe_restored(&comparison.config, master_keys) {
+    if let Some(key_status) = keys::describe_restored_keys(&comparison.config, master_keys) {
         outln!(session, "{key_status}");
     }
 }

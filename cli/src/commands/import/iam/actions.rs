@@ -6,12 +6,12 @@
 
 use std::collections::BTreeSet;
 
-pub(super) const ALL_S3: &str = "s3:*";
+pub(super) const S3_WILDCARD: &str = "s3:*";
 
 /// The actions that replace `s3:*` in an `Allow` statement. In tenfour, `s3:*` would also allow
 /// operations that MinIO does not have, such as setting public ACLs. The list uses wildcards so
 /// that policies with many statements stay within the size limit.
-pub(super) const ALL_S3_REPLACEMENT: [&str; 22] = [
+pub(super) const S3_WILDCARD_REPLACEMENT: [&str; 22] = [
     "s3:AbortMultipartUpload",
     "s3:BypassGovernanceRetention",
     "s3:CreateBucket",
@@ -134,7 +134,7 @@ const ADDITIONAL_DENIED_ACTIONS: &[(&str, &str)] = &[
     ("s3:PutBucketPolicy", "s3:PutObjectVersionAcl"),
 ];
 
-pub(super) type Actions = BTreeSet<&'static str>;
+pub(super) type ActionSet = BTreeSet<&'static str>;
 
 fn all_minio_actions() -> impl Iterator<Item = &'static str> {
     OBJECT_ACTIONS.iter().chain(BUCKET_ACTIONS).copied()
@@ -145,8 +145,8 @@ pub(super) fn is_object_action(action: &str) -> bool {
 }
 
 /// Returns the MinIO actions that any of the patterns covers.
-pub(super) fn actions_matching<'a>(patterns: impl IntoIterator<Item = &'a String>) -> Actions {
-    let mut actions = Actions::new();
+pub(super) fn actions_matching<'a>(patterns: impl IntoIterator<Item = &'a String>) -> ActionSet {
+    let mut actions = ActionSet::new();
     for pattern in patterns {
         actions.extend(all_minio_actions().filter(|action| matches(pattern, action)));
         // In MinIO, `s3:GetObjectVersion` implies `s3:GetObject`, but only if the policy names it
@@ -158,14 +158,14 @@ pub(super) fn actions_matching<'a>(patterns: impl IntoIterator<Item = &'a String
     actions
 }
 
-pub(super) fn minio_actions_except(actions: &Actions) -> Actions {
+pub(super) fn minio_actions_except(actions: &ActionSet) -> ActionSet {
     all_minio_actions()
         .filter(|action| !actions.contains(action))
         .collect()
 }
 
 /// Returns the tenfour actions for an `Allow` of these MinIO actions.
-pub(super) fn translate_allowed(minio_actions: &Actions) -> Actions {
+pub(super) fn translate_allowed(minio_actions: &ActionSet) -> ActionSet {
     let actions = minio_actions.iter().copied();
     actions
         .filter(|action| !INEFFECTIVE_ACTIONS.contains(action))
@@ -174,7 +174,7 @@ pub(super) fn translate_allowed(minio_actions: &Actions) -> Actions {
 }
 
 /// Returns the tenfour actions for a `Deny` of these MinIO actions.
-pub(super) fn translate_denied(minio_actions: &Actions) -> Actions {
+pub(super) fn translate_denied(minio_actions: &ActionSet) -> ActionSet {
     let actions = minio_actions.iter().copied();
     actions
         .chain(implied_by(minio_actions, IMPLIED_ACTIONS))
@@ -183,13 +183,13 @@ pub(super) fn translate_denied(minio_actions: &Actions) -> Actions {
 }
 
 fn implied_by(
-    actions: &Actions,
+    actions: &ActionSet,
     implications: &'static [(&'static str, &'static str)],
 ) -> impl Iterator<Item = &'static str> {
-    let rows = implications
+    let applicable_implications = implications
         .iter()
         .filter(|(action, _)| actions.contains(action));
-    rows.map(|(_, implied_action)| *implied_action)
+    applicable_implications.map(|(_, implied_action)| *implied_action)
 }
 
 /// Matches a pattern with the wildcards `*` and `?` against an ASCII name.
@@ -218,10 +218,10 @@ mod tests {
 
     #[test]
     fn s3_wildcard_replacement_covers_every_minio_action() {
-        let patterns = ALL_S3_REPLACEMENT.map(str::to_owned);
+        let patterns = S3_WILDCARD_REPLACEMENT.map(str::to_owned);
         assert_eq!(
             translate_allowed(&minio_actions_except(&actions_matching(&patterns))),
-            Actions::new()
+            ActionSet::new()
         );
     }
 

@@ -17,11 +17,11 @@ use tenfour_report::units::ByteSize;
 const EXPORT_BYTES_MAX: u64 = 256 << 20;
 const ASSETS_DIR: &str = "iam-assets";
 
-type Files = BTreeMap<String, Vec<u8>>;
+type FileContentsByName = BTreeMap<String, Vec<u8>>;
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-pub(super) struct Export {
+pub(super) struct MinioExport {
     pub policies: BTreeMap<String, Value>,
     /// Users by access key. In MinIO, the access key is also the user's name.
     pub users: BTreeMap<String, User>,
@@ -80,7 +80,7 @@ pub(super) struct PolicyMapping {
 }
 
 impl PolicyMapping {
-    pub fn policies(&self) -> impl Iterator<Item = &str> {
+    pub fn policy_names(&self) -> impl Iterator<Item = &str> {
         let names = self.policy.split(',').map(str::trim);
         names.filter(|name| !name.is_empty())
     }
@@ -120,38 +120,38 @@ impl ServiceAccount {
     }
 }
 
-impl Export {
+impl MinioExport {
     /// Reads the export from `path`: a ZIP archive, a directory that the archive was unpacked into,
     /// or `-` for an archive on standard input.
     pub fn read(path: &Path) -> Result<Self> {
         let mut budget_bytes = EXPORT_BYTES_MAX;
         let files = if path == Path::new("-") {
-            unzip(&read_with_budget(std::io::stdin(), &mut budget_bytes)?)?
+            unzip_export_files(&read_with_budget(std::io::stdin(), &mut budget_bytes)?)?
         } else if path.is_dir() {
-            read_dir(path)?
+            read_export_dir(path)?
         } else {
-            unzip(&read_with_budget(File::open(path)?, &mut budget_bytes)?)?
+            unzip_export_files(&read_with_budget(File::open(path)?, &mut budget_bytes)?)?
         };
         Self::parse(files)
     }
 
     /// Fails if a required file is missing. Any required file may restrict users, so an import
     /// without it could give them more rights.
-    fn parse(mut files: Files) -> Result<Self> {
+    fn parse(mut files: FileContentsByName) -> Result<Self> {
         let mut export = Self {
-            users: take_file(&mut files, "users.json")?,
-            policies: take_file(&mut files, "policies.json")?,
-            groups: take_file(&mut files, "groups.json")?,
-            service_accounts: take_file(&mut files, "svcaccts.json")?,
-            user_mappings: take_file(&mut files, "user_mappings.json")?,
-            group_mappings: take_file(&mut files, "group_mappings.json")?,
+            users: take_and_parse_file(&mut files, "users.json")?,
+            policies: take_and_parse_file(&mut files, "policies.json")?,
+            groups: take_and_parse_file(&mut files, "groups.json")?,
+            service_accounts: take_and_parse_file(&mut files, "svcaccts.json")?,
+            user_mappings: take_and_parse_file(&mut files, "user_mappings.json")?,
+            group_mappings: take_and_parse_file(&mut files, "group_mappings.json")?,
             ..Self::default()
         };
         for name in ["stsuser_mappings.json", "stsgroup_mappings.json"] {
             if files.contains_key(name) {
                 export
                     .external_mappings
-                    .extend(take_file(&mut files, name)?);
+                    .extend(take_and_parse_file(&mut files, name)?);
             }
         }
         export.unknown_files = files.into_keys().collect();
@@ -159,7 +159,10 @@ impl Export {
     }
 }
 
-fn take_file<T: DeserializeOwned>(files: &mut Files, name: &str) -> Result<BTreeMap<String, T>> {
+fn take_and_parse_file<T: DeserializeOwned>(
+    files: &mut FileContentsByName,
+    name: &str,
+) -> Result<BTreeMap<String, T>> {
     let bytes = files.remove(name).with_context(|| {
         format!("the export has no {ASSETS_DIR}/{name}; create it with `mc admin cluster iam export ALIAS`")
     })?;
@@ -173,13 +176,15 @@ fn take_file<T: DeserializeOwned>(files: &mut Files, name: &str) -> Result<BTree
 /// the budget.
 fn read_with_budget(reader: impl Read, budget_bytes: &mut u64) -> Result<Vec<u8>> {
     let mut bytes = Vec::new();
-    let size = reader.take(*budget_bytes + 1).read_to_end(&mut bytes)?;
-    *budget_bytes = budget_bytes.checked_sub(size as u64).with_context(|| {
-        format!(
-            "the MinIO IAM export is larger than {}",
-            ByteSize(EXPORT_BYTES_MAX)
-        )
-    })?;
+    let bytes_read = reader.take(*budget_bytes + 1).read_to_end(&mut bytes)?;
+    *budget_bytes = budget_bytes
+        .checked_sub(bytes_read as u64)
+        .with_context(|| {
+            format!(
+                "the MinIO IAM export is larger than {}",
+                ByteSize(EXPORT_BYTES_MAX)
+            )
+        })?;
     Ok(bytes)
 }
 
@@ -189,10 +194,10 @@ fn is_export_file(file_name: &str) -> bool {
     file_name.ends_with(".json") && !file_name.starts_with('.')
 }
 
-fn unzip(bytes: &[u8]) -> Result<Files> {
+fn unzip_export_files(bytes: &[u8]) -> Result<FileContentsByName> {
     let archive = ZipArchive::from_slice(bytes)
         .context("the MinIO IAM export is not a complete ZIP archive")?;
-    let (mut files, mut budget_bytes) = (Files::new(), EXPORT_BYTES_MAX);
+    let (mut files, mut budget_bytes) = (FileContentsByName::new(), EXPORT_BYTES_MAX);
     let mut headers = archive.entries();
     while let Some(header) = headers.next_entry()? {
         // A repacked archive may use different directories, or backslashes as separators.
@@ -221,9 +226,9 @@ fn unzip(bytes: &[u8]) -> Result<Files> {
     Ok(files)
 }
 
-fn read_dir(dir: &Path) -> Result<Files> {
+fn read_export_dir(dir: &Path) -> Result<FileContentsByName> {
     let assets_dir = dir.join(ASSETS_DIR);
-    let (mut files, mut budget_bytes) = (Files::new(), EXPORT_BYTES_MAX);
+    let (mut files, mut budget_bytes) = (FileContentsByName::new(), EXPORT_BYTES_MAX);
     for entry in std::fs::read_dir(if assets_dir.is_dir() {
         &assets_dir
     } else {
@@ -245,11 +250,11 @@ mod tests {
     use rawzip::ZipArchiveWriter;
     use std::io::Write;
 
-    const USERS: &str = r#"{"alice": {"secretKey": "secret12", "status": "disabled"}}"#;
+    const USERS_JSON: &str = r#"{"alice": {"secretKey": "secret12", "status": "disabled"}}"#;
 
     /// Builds an archive that contains `files`, plus an empty version of each required file except
-    /// `users.json`. The paths of the empty files start with `prefix`.
-    fn build_archive(prefix: &str, files: &[(&str, &str)]) -> Vec<u8> {
+    /// `users.json`. The paths of the empty files start with `path_prefix`.
+    fn build_archive(path_prefix: &str, files: &[(&str, &str)]) -> Vec<u8> {
         let empty_file_paths = [
             "policies",
             "groups",
@@ -257,7 +262,7 @@ mod tests {
             "user_mappings",
             "group_mappings",
         ]
-        .map(|name| format!("{prefix}{name}.json"));
+        .map(|name| format!("{path_prefix}{name}.json"));
         let empty_files = empty_file_paths.iter().map(|path| (path.as_str(), "null"));
         let mut bytes = Vec::new();
         let mut archive = ZipArchiveWriter::new(&mut bytes);
@@ -272,19 +277,19 @@ mod tests {
         bytes
     }
 
-    fn parse(bytes: &[u8]) -> Result<Export> {
-        Export::parse(unzip(bytes)?)
+    fn parse_archive(bytes: &[u8]) -> Result<MinioExport> {
+        MinioExport::parse(unzip_export_files(bytes)?)
     }
 
     #[test]
     fn repacked_archive_is_read() {
-        let users_with_bom = format!("\u{feff}{USERS}\r\n");
+        let users_with_bom = format!("\u{feff}{USERS_JSON}\r\n");
         let files = [
             ("export/iam-assets/users.json", users_with_bom.as_str()),
             ("__MACOSX/export/iam-assets/._users.json", "\0"),
             ("export/iam-assets/roles.json", "{}"),
         ];
-        let export = parse(&build_archive("export/iam-assets/", &files)).unwrap();
+        let export = parse_archive(&build_archive("export/iam-assets/", &files)).unwrap();
         assert_eq!(export.users["alice"].secret_key, "secret12");
         assert!(export.users["alice"].status == Status::Disabled);
         assert_eq!(export.unknown_files, ["roles.json"]);
@@ -292,8 +297,8 @@ mod tests {
 
     #[test]
     fn incomplete_ambiguous_or_damaged_archive_is_rejected() {
-        let intact_archive = build_archive("", &[("users.json", USERS)]);
-        assert!(parse(&intact_archive).is_ok());
+        let intact_archive = build_archive("", &[("users.json", USERS_JSON)]);
+        assert!(parse_archive(&intact_archive).is_ok());
         let mut damaged_archive = intact_archive.clone();
         let secret_offset = intact_archive
             .windows(8)
@@ -303,10 +308,16 @@ mod tests {
             damaged_archive,
             intact_archive[..intact_archive.len() / 2].to_vec(),
             build_archive("", &[]),
-            build_archive("", &[("a/users.json", USERS), ("b/users.json", USERS)]),
-            build_archive("", &[("users.json", &USERS.replace("disabled", "locked"))]),
+            build_archive(
+                "",
+                &[("a/users.json", USERS_JSON), ("b/users.json", USERS_JSON)],
+            ),
+            build_archive(
+                "",
+                &[("users.json", &USERS_JSON.replace("disabled", "locked"))],
+            ),
         ] {
-            assert!(parse(&bytes).is_err());
+            assert!(parse_archive(&bytes).is_err());
         }
     }
 

@@ -10,8 +10,8 @@ mod tests;
 
 use crate::commands::session::{Session, outln};
 use anyhow::{Context, Result, bail, ensure};
-use export::Export;
-use plan::{EntryKind, Item, Outcome, Plan};
+use export::MinioExport;
+use plan::{EntryKind, EntryOutcome, Item, Plan};
 use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -47,7 +47,7 @@ pub struct IamArguments {
 /// Runs the import and prints a report. Fails, after printing it, if any entry of the export was
 /// skipped.
 pub async fn run(session: &Session, arguments: IamArguments) -> Result<()> {
-    let export = Export::read(&arguments.file)
+    let export = MinioExport::read(&arguments.file)
         .with_context(|| format!("failed to read the export {}", arguments.file.display()))?;
     let root_user = arguments.root_user.as_deref();
     if let Some(name) = root_user {
@@ -57,17 +57,19 @@ pub async fn run(session: &Session, arguments: IamArguments) -> Result<()> {
         );
     }
     let metadata = session.metadata().await?;
-    let mut created_in_any_attempt = BTreeSet::new();
+    let mut entries_created_so_far = BTreeSet::new();
     for _ in 0..ATTEMPTS_MAX {
         let config = metadata.refresh_config().await?;
         let Plan { mut items, steps } =
-            plan::plan(&export, root_user, &config, tenfour_kms::now_s());
+            plan::plan_import(&export, root_user, &config, tenfour_kms::now_s());
         for item in &mut items {
-            let id = (item.kind, item.name.clone());
-            if item.outcome == Outcome::Created {
-                created_in_any_attempt.insert(id);
-            } else if item.outcome == Outcome::Unchanged && created_in_any_attempt.contains(&id) {
-                item.outcome = Outcome::Created;
+            let kind_and_name = (item.kind, item.name.clone());
+            if item.outcome == EntryOutcome::Created {
+                entries_created_so_far.insert(kind_and_name);
+            } else if item.outcome == EntryOutcome::Unchanged
+                && entries_created_so_far.contains(&kind_and_name)
+            {
+                item.outcome = EntryOutcome::Created;
             }
         }
         let revision = config.identities.revision;
@@ -75,7 +77,9 @@ pub async fn run(session: &Session, arguments: IamArguments) -> Result<()> {
             return print_report(session, items, arguments.dry_run);
         }
     }
-    bail!("the import is incomplete because of too many concurrent changes to users, groups or policies: run the import again")
+    bail!(
+        "the import is incomplete because of too many concurrent changes to users, groups or policies: run the import again"
+    )
 }
 
 /// Merges consecutive steps of the import plan into batches. If several steps of a batch write the
@@ -109,21 +113,21 @@ fn merge_into_batches(steps: Vec<IdentityChange>) -> Vec<IdentityChange> {
     batches
 }
 
-/// Commits the steps in batches. `revision` is the revision of the cluster's IAM state on which the
+/// Commits the steps in batches. `base_revision` is the revision of the cluster's IAM state on which the
 /// steps were planned. Returns false if a concurrent change interrupts the import; batches that
 /// were already committed remain.
 async fn try_commit_steps(
     session: &Session,
     metadata: &Metadata,
-    revision: u64,
+    base_revision: u64,
     steps: Vec<IdentityChange>,
 ) -> Result<bool> {
     let batches = merge_into_batches(steps);
     let batch_count = batches.len();
-    for (index, batch) in batches.into_iter().enumerate() {
-        session.progress(|| format!("importing: {} %", 100 * index / batch_count));
+    for (batch_index, batch) in batches.into_iter().enumerate() {
+        session.report_progress(|| format!("importing: {} %", 100 * batch_index / batch_count));
         let change = IdentityChange {
-            expected_revision: revision + index as u64,
+            expected_revision: base_revision + batch_index as u64,
             ..batch
         };
         let reply_future = metadata.cluster_command(ClusterCommand::ChangeIdentities { change });
@@ -133,7 +137,7 @@ async fn try_commit_steps(
         {
             Ok(_) => {}
             Err(ClusterRejection::IdentitiesChanged) => return Ok(false),
-            Err(ClusterRejection::TooManyBuckets | ClusterRejection::SettingTooLong) => bail!(
+            Err(ClusterRejection::TooManyBuckets | ClusterRejection::ConfigTooLarge) => bail!(
                 "LimitExceeded: the import is incomplete, because the cluster has reached its \
                  limit on users, access keys and buckets; remove some, and run the import again"
             ),
@@ -145,16 +149,20 @@ async fn try_commit_steps(
 
 fn print_report(session: &Session, mut items: Vec<Item>, is_dry_run: bool) -> Result<()> {
     items.sort_by(|left, right| (left.kind, &left.name).cmp(&(right.kind, &right.name)));
-    let count_items = |kind: Option<EntryKind>, outcome: Outcome| {
+    let count_entries = |kind: Option<EntryKind>, outcome: EntryOutcome| {
         let items_of_kind = items
             .iter()
             .filter(|item| kind.is_none_or(|kind| item.kind == kind));
         items_of_kind.filter(|item| item.outcome == outcome).count()
     };
-    let outcomes = [Outcome::Created, Outcome::Unchanged, Outcome::Skipped];
+    let outcomes = [
+        EntryOutcome::Created,
+        EntryOutcome::Unchanged,
+        EntryOutcome::Skipped,
+    ];
     let kinds: BTreeSet<EntryKind> = items.iter().map(|item| item.kind).collect();
     let format_row = |kind: EntryKind| {
-        let counts = outcomes.map(|outcome| count_items(Some(kind), outcome).to_string());
+        let counts = outcomes.map(|outcome| count_entries(Some(kind), outcome).to_string());
         [kind_label(kind).to_owned()]
             .into_iter()
             .chain(counts)
@@ -162,12 +170,12 @@ fn print_report(session: &Session, mut items: Vec<Item>, is_dry_run: bool) -> Re
     };
     let created_title = if is_dry_run { "to create" } else { "created" };
     let rows: Vec<Vec<String>> = kinds.into_iter().map(format_row).collect();
-    session.table(&["kind", created_title, "unchanged", "skipped"], &rows);
+    session.print_table(&["kind", created_title, "unchanged", "skipped"], &rows);
     for (title, is_skipped) in [("Differences from MinIO:", false), ("Skipped:", true)] {
         let mut items_with_notes = items
             .iter()
             .filter(|item| {
-                (item.outcome == Outcome::Skipped) == is_skipped && !item.notes.is_empty()
+                (item.outcome == EntryOutcome::Skipped) == is_skipped && !item.notes.is_empty()
             })
             .peekable();
         if items_with_notes.peek().is_some() {
@@ -183,11 +191,12 @@ fn print_report(session: &Session, mut items: Vec<Item>, is_dry_run: bool) -> Re
     if is_dry_run {
         session.print("\nDry run: nothing was changed.");
     }
-    let [created, unchanged, skipped] = outcomes.map(|outcome| count_items(None, outcome));
+    let [created_count, unchanged_count, skipped_count] =
+        outcomes.map(|outcome| count_entries(None, outcome));
     session.set_result(json!({
-        "dry_run": is_dry_run, "created": created, "unchanged": unchanged, "skipped": skipped, "items": items,
+        "dry_run": is_dry_run, "created": created_count, "unchanged": unchanged_count, "skipped": skipped_count, "items": items,
     }));
-    if skipped > 0 {
+    if skipped_count > 0 {
         return Err(CheckFailed.into());
     }
     Ok(())

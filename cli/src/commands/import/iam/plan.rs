@@ -10,8 +10,8 @@
 //! using the IAM API, because MinIO users may exceed that API's quotas on keys, groups and
 //! policies.
 
-use super::export::{Export, PolicyMapping, ServiceAccount, Status};
-use super::policy::{self, Translation};
+use super::export::{MinioExport, PolicyMapping, ServiceAccount, Status};
+use super::policy::{self, TranslatedPolicy};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use rand::distr::{Alphanumeric, SampleString};
 use serde::Serialize;
@@ -52,7 +52,7 @@ pub(super) enum EntryKind {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum Outcome {
+pub(super) enum EntryOutcome {
     Created,
     Unchanged,
     Skipped,
@@ -64,7 +64,7 @@ pub(super) struct Item {
     pub kind: EntryKind,
     /// The name in MinIO.
     pub name: String,
-    pub outcome: Outcome,
+    pub outcome: EntryOutcome,
     /// Why the entry is skipped, or how it differs from the original.
     pub notes: Vec<String>,
 }
@@ -81,7 +81,12 @@ pub(super) struct Plan {
 
 /// Plans the import of `export`. `root_user` is the name of MinIO's root user, which an export does
 /// not identify.
-pub(super) fn plan(export: &Export, root_user: Option<&str>, config: &Config, now_s: u64) -> Plan {
+pub(super) fn plan_import(
+    export: &MinioExport,
+    root_user: Option<&str>,
+    config: &Config,
+    now_s: u64,
+) -> Plan {
     let mut planner = Planner {
         export,
         root_user,
@@ -95,12 +100,12 @@ pub(super) fn plan(export: &Export, root_user: Option<&str>, config: &Config, no
         iam_group_names: BTreeMap::new(),
         groups_by_user: BTreeMap::new(),
     };
-    planner.add_all();
+    planner.plan_all_entries();
     planner.plan
 }
 
 struct Planner<'a> {
-    export: &'a Export,
+    export: &'a MinioExport,
     root_user: Option<&'a str>,
     config: &'a Config,
     directory: Arc<Directory>,
@@ -127,7 +132,7 @@ enum UserNameSource {
 }
 
 impl UserNameSource {
-    fn translate(self, policy: &Value) -> Result<Translation> {
+    fn translate(self, policy: &Value) -> Result<TranslatedPolicy> {
         match self {
             Self::IamName => policy::translate(policy, "aws:username"),
             Self::PrincipalTag => {
@@ -138,7 +143,7 @@ impl UserNameSource {
 }
 
 impl<'a> Planner<'a> {
-    fn add_all(&mut self) {
+    fn plan_all_entries(&mut self) {
         let export = self.export;
         for (name, policy) in &export.policies {
             let mut mappings = export
@@ -146,7 +151,11 @@ impl<'a> Planner<'a> {
                 .values()
                 .chain(export.group_mappings.values());
             if !ADMIN_POLICIES.contains(&name.as_str())
-                || mappings.any(|mapping| mapping.policies().any(|mapped_name| mapped_name == name))
+                || mappings.any(|mapping| {
+                    mapping
+                        .policy_names()
+                        .any(|mapped_name| mapped_name == name)
+                })
             {
                 self.plan_entry(EntryKind::Policy, name, |planner, notes| {
                     let translation = UserNameSource::IamName.translate(policy)?;
@@ -213,26 +222,26 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Runs `add` for one entry of the export, and appends the resulting changes and their outcome
-    /// to the plan. If `add` fails, its changes are discarded and the entry is reported as skipped.
+    /// Runs `plan_changes` for one entry of the export, and appends the resulting changes and their outcome
+    /// to the plan. If `plan_changes` fails, its changes are discarded and the entry is reported as skipped.
     fn plan_entry<T>(
         &mut self,
         kind: EntryKind,
         name: &str,
-        add: impl FnOnce(&mut Self, &mut Vec<String>) -> Result<T>,
+        plan_changes: impl FnOnce(&mut Self, &mut Vec<String>) -> Result<T>,
     ) -> Option<T> {
         let mut notes = Vec::new();
-        let result = add(self, &mut notes);
+        let result = plan_changes(self, &mut notes);
         let step = std::mem::take(&mut self.current_step);
         let outcome = match &result {
             Err(error) => {
                 notes = vec![format!("{error:#}")];
-                Outcome::Skipped
+                EntryOutcome::Skipped
             }
-            Ok(_) if step.documents.is_empty() => Outcome::Unchanged,
+            Ok(_) if step.documents.is_empty() => EntryOutcome::Unchanged,
             Ok(_) => {
                 self.plan.steps.push(step);
-                Outcome::Created
+                EntryOutcome::Created
             }
         };
         self.plan.items.push(Item {
@@ -251,7 +260,7 @@ impl<'a> Planner<'a> {
             rights: self.group_rights(name, UserNameSource::IamName, notes)?,
         };
         match self.directory.group(&iam_name) {
-            Ok(existing) if existing.rights == group.rights => {}
+            Ok(existing_group) if existing_group.rights == group.rights => {}
             Ok(_) => return Err(conflict_error("group", &iam_name)),
             Err(_) => self.create_document(&group)?,
         }
@@ -288,7 +297,7 @@ impl<'a> Planner<'a> {
         notes: &mut Vec<String>,
     ) -> Result<PolicySet> {
         let mut rights = PolicySet::default();
-        for name in mapping.into_iter().flat_map(PolicyMapping::policies) {
+        for name in mapping.into_iter().flat_map(PolicyMapping::policy_names) {
             let Some(policy) = self.export.policies.get(name) else {
                 notes.push(format!("its policy {name} does not exist in MinIO"));
                 continue;
@@ -312,7 +321,7 @@ impl<'a> Planner<'a> {
         let minio_user = &self.export.users[name];
         let iam_name = self.reserve_iam_name::<User>(name, notes);
         let user = self.user_with_rights_of(&iam_name, name, &BTreeSet::new(), notes)?;
-        let mut user = self.matching_existing_user_or(user, name)?;
+        let mut user = self.reconcile_with_existing_user(user, name)?;
         let is_enabled = minio_user.status == Status::Enabled;
         self.ensure_access_key(&mut user, name, &minio_user.secret_key, is_enabled)?;
         Ok(user)
@@ -394,7 +403,7 @@ impl<'a> Planner<'a> {
             let policy_name = format!("{iam_name}+boundary");
             user.boundary = Some(self.ensure_policy(&policy_name, translation.text)?);
         }
-        let mut user = self.matching_existing_user_or(user, access_key)?;
+        let mut user = self.reconcile_with_existing_user(user, access_key)?;
         self.ensure_access_key(&mut user, access_key, &account.secret_key, is_enabled)
     }
 
@@ -427,22 +436,22 @@ impl<'a> Planner<'a> {
                 .filter_map(|name| export.group_mappings.get(*name));
             for name in group_mappings
                 .chain(mapping)
-                .flat_map(PolicyMapping::policies)
+                .flat_map(PolicyMapping::policy_names)
             {
                 self.add_principal_tag_policy(name);
             }
         }
         user.rights = self.rights_from_mapping(mapping, name_source, notes)?;
         for name in groups {
-            let group_name = self.iam_group_names.get(name).cloned();
-            let group_name = group_name
+            let iam_group_name = self.iam_group_names.get(name).cloned();
+            let iam_group_name = iam_group_name
                 .with_context(|| format!("depends on group {name}, which could not be imported"))?;
             // Discard the notes: they are already reported for the group itself.
             let group_rights_for_user = self.group_rights(name, name_source, &mut Vec::new())?;
             if group_rights_for_user
                 == self.group_rights(name, UserNameSource::IamName, &mut Vec::new())?
             {
-                user.groups.insert(group_name);
+                user.groups.insert(iam_group_name);
             } else {
                 user.rights.attached.extend(group_rights_for_user.attached);
                 user.rights.inline.extend(group_rights_for_user.inline);
@@ -488,20 +497,23 @@ impl<'a> Planner<'a> {
     /// Returns the existing IAM user of the same name, or `user` if there is none. Fails if the
     /// existing user has different rights or lacks `access_key`. A user that lacks the key is
     /// either unrelated, or had the key revoked after an earlier import.
-    fn matching_existing_user_or(&self, user: User, access_key: &str) -> Result<User> {
-        let Ok(existing) = self.directory.user(user.name()).cloned() else {
-            self.check_absent(&user)?;
+    fn reconcile_with_existing_user(&self, user: User, access_key: &str) -> Result<User> {
+        let Ok(existing_user) = self.directory.user(user.name()).cloned() else {
+            self.check_name_unused(&user)?;
             return Ok(user);
         };
         let name_tag = |user: &User| user.entity.tags.get(USER_NAME_TAG).cloned();
-        let is_same = existing.name() == user.name()
-            && existing.keys.contains_key(access_key)
-            && existing.owner.is_none()
-            && name_tag(&existing) == name_tag(&user)
-            && (&existing.rights, &existing.groups, &existing.boundary)
-                == (&user.rights, &user.groups, &user.boundary);
+        let is_same = existing_user.name() == user.name()
+            && existing_user.keys.contains_key(access_key)
+            && existing_user.owner.is_none()
+            && name_tag(&existing_user) == name_tag(&user)
+            && (
+                &existing_user.rights,
+                &existing_user.groups,
+                &existing_user.boundary,
+            ) == (&user.rights, &user.groups, &user.boundary);
         is_same
-            .then_some(existing)
+            .then_some(existing_user)
             .ok_or_else(|| conflict_error("user", user.name()))
     }
 
@@ -527,14 +539,14 @@ impl<'a> Planner<'a> {
             SECRET_KEY_LEN_RANGE.start(),
             SECRET_KEY_LEN_RANGE.end()
         );
-        if let Some(existing) = self.config.users.get(access_key) {
+        if let Some(existing_key) = self.config.users.get(access_key) {
             ensure!(
                 user.keys.contains_key(access_key),
                 "its access key already belongs to the user {} in this cluster",
-                existing.display_name
+                existing_key.display_name
             );
             ensure!(
-                existing.secret_key == secret_key && existing.enabled == is_enabled,
+                existing_key.secret_key == secret_key && existing_key.enabled == is_enabled,
                 "its access key already exists with a different secret or status, and was not changed"
             );
             return Ok(());
@@ -569,7 +581,7 @@ impl<'a> Planner<'a> {
             is_builtin: false,
         };
         match self.directory.managed_policy(&policy.arn()) {
-            Ok(existing) if existing.text() == policy.text() => {}
+            Ok(existing_policy) if existing_policy.text() == policy.text() => {}
             Ok(_) => return Err(conflict_error("policy", name)),
             Err(_) => self.create_document(&policy)?,
         }
@@ -578,7 +590,7 @@ impl<'a> Planner<'a> {
 
     /// Fails if a document with the same kind and name exists. Unlike a lookup in `self.directory`,
     /// this also finds a document that cannot be parsed, and a policy with a different IAM path.
-    fn check_absent<D: Document>(&self, document: &D) -> Result<()> {
+    fn check_name_unused<D: Document>(&self, document: &D) -> Result<()> {
         let key = document_key::<D>(document.name());
         match self.config.identities.documents.contains_key(&key) {
             true => Err(conflict_error(D::KIND, document.name())),
@@ -587,7 +599,7 @@ impl<'a> Planner<'a> {
     }
 
     fn create_document<D: Document>(&mut self, document: &D) -> Result<()> {
-        self.check_absent(document)?;
+        self.check_name_unused(document)?;
         self.put_document(document)
     }
 
@@ -634,16 +646,16 @@ impl<'a> Planner<'a> {
             return name.to_owned();
         }
         let replace_invalid = |c: char| if c.is_ascii_alphanumeric() { c } else { '-' };
-        let stem: String = name.chars().take(48).map(replace_invalid).collect();
+        let sanitized_prefix: String = name.chars().take(48).map(replace_invalid).collect();
         let mut checksum = flate2::Crc::new();
         checksum.update(name.as_bytes());
-        let mut iam_name = format!("{stem}-{:08x}", checksum.sum());
+        let mut iam_name = format!("{sanitized_prefix}-{:08x}", checksum.sum());
         while !self
             .reserved_document_keys
             .insert(document_key::<D>(&iam_name))
         {
             checksum.update(b"-");
-            iam_name = format!("{stem}-{:08x}", checksum.sum());
+            iam_name = format!("{sanitized_prefix}-{:08x}", checksum.sum());
         }
         notes.push(format!("imported under the name {iam_name}"));
         iam_name

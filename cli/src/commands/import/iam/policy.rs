@@ -3,7 +3,7 @@
 //! Where that is impossible, the result allows less: an `Allow` is narrowed or left out, and a
 //! `Deny` is widened. Each such change is reported in the translation's notes.
 
-use super::actions::{self, ALL_S3, ALL_S3_REPLACEMENT, Actions};
+use super::actions::{self, ActionSet, S3_WILDCARD, S3_WILDCARD_REPLACEMENT};
 use anyhow::{Context, Result, bail, ensure};
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -16,7 +16,7 @@ const S3_ARN_PREFIX: &str = "arn:aws:s3:::";
 /// hold its parent's name.
 const USER_NAME_KEYS: [&str; 2] = ["aws:username", "aws:userid"];
 
-pub(super) struct Translation {
+pub(super) struct TranslatedPolicy {
     pub text: String,
     /// Descriptions of how the translated policy differs from the original.
     pub notes: Vec<String>,
@@ -27,7 +27,7 @@ type Conditions = BTreeMap<String, BTreeMap<String, Value>>;
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase", deny_unknown_fields)]
-struct Statement {
+struct MinioStatement {
     #[serde(default)]
     sid: String,
     effect: Effect,
@@ -91,16 +91,18 @@ impl StatementElement {
         }
     }
 
-    /// Writes the element into `statement` under `name`, or under `Not<name>` if it is negated. An
+    /// Writes the element into `build_statement` under `element_name`, or under `Not<name>` if it is negated. An
     /// empty negated element is written as a wildcard. Returns false, and writes nothing, if the
     /// element matches nothing.
-    fn write_to(&self, statement: &mut Value, name: &str) -> bool {
+    fn write_to(&self, statement: &mut Value, element_name: &str) -> bool {
         match (self.is_negated, self.patterns.is_empty()) {
             (false, true) => return false,
-            (false, false) => statement[name] = json!(self.patterns),
-            (true, false) => statement[format!("Not{name}")] = json!(self.patterns),
-            (true, true) if name == "Action" => statement[name] = json!([ALL_S3]),
-            (true, true) => statement[name] = json!([format!("{S3_ARN_PREFIX}*")]),
+            (false, false) => statement[element_name] = json!(self.patterns),
+            (true, false) => statement[format!("Not{element_name}")] = json!(self.patterns),
+            (true, true) if element_name == "Action" => {
+                statement[element_name] = json!([S3_WILDCARD]);
+            }
+            (true, true) => statement[element_name] = json!([format!("{S3_ARN_PREFIX}*")]),
         }
         true
     }
@@ -108,32 +110,40 @@ impl StatementElement {
 
 /// Translates `policy`. `user_name_key` is the tenfour condition key that holds the MinIO user
 /// name.
-pub(super) fn translate(policy: &Value, user_name_key: &str) -> Result<Translation> {
-    let originals = OneOrMany::<Value>::deserialize(&policy["Statement"])?;
+pub(super) fn translate(policy: &Value, user_name_key: &str) -> Result<TranslatedPolicy> {
+    let minio_statements = OneOrMany::<Value>::deserialize(&policy["Statement"])?;
     let (mut statements, mut notes, mut used_sids) = (Vec::new(), Vec::new(), BTreeSet::new());
-    let originals = originals.as_slice().iter().filter(|json| !json.is_null());
-    for (position, json) in (1..).zip(originals) {
-        let context = || format!("statement {position} is invalid");
-        let original = Statement::deserialize(json).with_context(context)?;
+    let minio_statements = minio_statements
+        .as_slice()
+        .iter()
+        .filter(|json| !json.is_null());
+    for (statement_number, json) in (1..).zip(minio_statements) {
+        let error_context = || format!("statement {statement_number} is invalid");
+        let minio_statement = MinioStatement::deserialize(json).with_context(error_context)?;
         let mut translator = StatementTranslator {
-            effect: original.effect,
+            effect: minio_statement.effect,
             user_name_key,
             notes: Vec::new(),
         };
-        let mut translated = translator
-            .translate_statement(&original)
-            .with_context(context)?;
-        let sid = original
+        let mut translated_statements = translator
+            .translate_statement(&minio_statement)
+            .with_context(error_context)?;
+        let sid = minio_statement
             .sid
             .replace(|c: char| !c.is_ascii_alphanumeric(), "");
-        if let Some(first) = translated.first_mut()
+        if let Some(first_statement) = translated_statements.first_mut()
             && !sid.is_empty()
             && used_sids.insert(sid.clone())
         {
-            first["Sid"] = json!(sid);
+            first_statement["Sid"] = json!(sid);
         }
-        statements.extend(translated);
-        let label_note = |note| format!("statement {position} ({:?}): {note}", original.effect);
+        statements.extend(translated_statements);
+        let label_note = |note| {
+            format!(
+                "statement {statement_number} ({:?}): {note}",
+                minio_statement.effect
+            )
+        };
         notes.extend(translator.notes.into_iter().map(label_note));
     }
     if statements.is_empty() {
@@ -142,7 +152,7 @@ pub(super) fn translate(policy: &Value, user_name_key: &str) -> Result<Translati
     }
     let text = policy_document(&statements);
     Policy::parse_identity(&text)?;
-    Ok(Translation { text, notes })
+    Ok(TranslatedPolicy { text, notes })
 }
 
 pub(super) fn policy_document(statements: &[Value]) -> String {
@@ -163,9 +173,11 @@ struct StatementTranslator<'a> {
 }
 
 impl StatementTranslator<'_> {
-    fn translate_statement(&mut self, original: &Statement) -> Result<Vec<Value>> {
-        let minio_actions =
-            StatementElement::new(original.action.as_ref(), original.not_action.as_ref())?;
+    fn translate_statement(&mut self, minio_statement: &MinioStatement) -> Result<Vec<Value>> {
+        let minio_actions = StatementElement::new(
+            minio_statement.action.as_ref(),
+            minio_statement.not_action.as_ref(),
+        )?;
         ensure!(
             !minio_actions.patterns.is_empty(),
             "the statement has no Action"
@@ -174,25 +186,29 @@ impl StatementTranslator<'_> {
         if actions.patterns.is_empty() && !actions.is_negated {
             return Ok(Vec::new());
         }
-        let resources =
-            StatementElement::new(original.resource.as_ref(), original.not_resource.as_ref())?;
+        let resources = StatementElement::new(
+            minio_statement.resource.as_ref(),
+            minio_statement.not_resource.as_ref(),
+        )?;
         if resources.patterns.is_empty() {
             bail!("the statement has no Resource");
         }
         let (Some(object_resources), Some(conditions)) = (
             self.translate_resources(&resources),
-            self.translate_conditions(original.condition.as_ref()),
+            self.translate_conditions(minio_statement.condition.as_ref()),
         ) else {
             return Ok(Vec::new());
         };
-        let bucket_patterns = object_resources
+        let bucket_arn_patterns = object_resources
             .patterns
             .iter()
             .filter_map(|arn| bucket_pattern(arn));
-        let bucket_patterns =
-            StatementElement::from_patterns(bucket_patterns, object_resources.is_negated);
+        let bucket_arn_patterns =
+            StatementElement::from_patterns(bucket_arn_patterns, object_resources.is_negated);
         let combined_resources = StatementElement::from_patterns(
-            object_resources.patterns.union(&bucket_patterns.patterns),
+            object_resources
+                .patterns
+                .union(&bucket_arn_patterns.patterns),
             object_resources.is_negated,
         );
 
@@ -226,7 +242,7 @@ impl StatementTranslator<'_> {
                 &conditions,
             );
         } else {
-            let (object_actions, bucket_actions): (Actions, Actions) =
+            let (object_actions, bucket_actions): (ActionSet, ActionSet) =
                 actions::translate_allowed(&actions::actions_matching(&actions.patterns))
                     .into_iter()
                     .partition(|action| actions::is_object_action(action));
@@ -237,7 +253,7 @@ impl StatementTranslator<'_> {
             );
             add_statement(
                 &StatementElement::from_patterns(bucket_actions, false),
-                &bucket_patterns,
+                &bucket_arn_patterns,
                 &conditions,
             );
         }
@@ -266,23 +282,23 @@ impl StatementTranslator<'_> {
         Ok(statements)
     }
 
-    fn translate_actions(&mut self, original: &StatementElement) -> StatementElement {
-        let listed_actions = actions::actions_matching(&original.patterns);
-        let covered_actions = if original.is_negated {
+    fn translate_actions(&mut self, minio_actions: &StatementElement) -> StatementElement {
+        let listed_actions = actions::actions_matching(&minio_actions.patterns);
+        let covered_actions = if minio_actions.is_negated {
             actions::minio_actions_except(&listed_actions)
         } else {
             listed_actions.clone()
         };
-        let has_pattern = |pattern: &str| original.patterns.contains(pattern);
+        let has_pattern = |pattern: &str| minio_actions.patterns.contains(pattern);
         if self.effect == Effect::Allow {
-            self.note_dropped_actions(original);
+            self.note_dropped_actions(minio_actions);
         }
-        match (self.effect, original.is_negated) {
-            (Effect::Allow, false) if has_pattern("*") || has_pattern(ALL_S3) => {
-                StatementElement::from_patterns(ALL_S3_REPLACEMENT, false)
+        match (self.effect, minio_actions.is_negated) {
+            (Effect::Allow, false) if has_pattern("*") || has_pattern(S3_WILDCARD) => {
+                StatementElement::from_patterns(S3_WILDCARD_REPLACEMENT, false)
             }
-            (Effect::Deny, false) if has_pattern("*") || has_pattern(ALL_S3) => {
-                StatementElement::from_patterns([ALL_S3], false)
+            (Effect::Deny, false) if has_pattern("*") || has_pattern(S3_WILDCARD) => {
+                StatementElement::from_patterns([S3_WILDCARD], false)
             }
             (Effect::Allow, _) => {
                 StatementElement::from_patterns(actions::translate_allowed(&covered_actions), false)
@@ -295,7 +311,7 @@ impl StatementTranslator<'_> {
                 true,
             ),
             (Effect::Deny, false) => {
-                let patterns = original.patterns.iter().map(String::as_str);
+                let patterns = minio_actions.patterns.iter().map(String::as_str);
                 let s3_patterns: Vec<&str> = patterns
                     .filter(|pattern| pattern.starts_with("s3:"))
                     .collect();
@@ -316,12 +332,12 @@ impl StatementTranslator<'_> {
         }
     }
 
-    fn note_dropped_actions(&mut self, allowed: &StatementElement) {
-        if allowed.is_negated || allowed.patterns.contains("*") {
+    fn note_dropped_actions(&mut self, allowed_actions: &StatementElement) {
+        if allowed_actions.is_negated || allowed_actions.patterns.contains("*") {
             let note = "only its S3 actions are allowed, not MinIO's administrative ones";
             return self.notes.push(note.to_owned());
         }
-        let dropped_actions: Vec<&str> = allowed
+        let dropped_actions: Vec<&str> = allowed_actions
             .patterns
             .iter()
             .filter(|pattern| actions::actions_matching([*pattern]).is_empty())
@@ -335,12 +351,15 @@ impl StatementTranslator<'_> {
     }
 
     /// Translates the resource ARNs. Returns `None` if the whole statement must be left out.
-    fn translate_resources(&mut self, original: &StatementElement) -> Option<StatementElement> {
-        let mut resources = StatementElement::from_patterns([""; 0], original.is_negated);
-        for arn in &original.patterns {
+    fn translate_resources(
+        &mut self,
+        minio_resources: &StatementElement,
+    ) -> Option<StatementElement> {
+        let mut resources = StatementElement::from_patterns([""; 0], minio_resources.is_negated);
+        for arn in &minio_resources.patterns {
             let arn = if arn == "*" { "arn:aws:s3:::*" } else { arn };
             let is_valid = |arn: &String| {
-                arn.starts_with(S3_ARN_PREFIX) && accepts_resource_and_condition(arn, &json!({}))
+                arn.starts_with(S3_ARN_PREFIX) && parses_as_tenfour_policy(arn, &json!({}))
             };
             if let Some(translated) = self.translate_variables(arn).filter(is_valid) {
                 resources.patterns.insert(translated);
@@ -351,7 +370,7 @@ impl StatementTranslator<'_> {
                     "the resource {arn} has no equivalent, so {consequence}"
                 ));
             };
-            match (self.effect, original.is_negated) {
+            match (self.effect, minio_resources.is_negated) {
                 (Effect::Allow, false) | (Effect::Deny, true) => {
                     add_note("that resource is left out");
                 }
@@ -374,9 +393,12 @@ impl StatementTranslator<'_> {
     }
 
     /// Translates the conditions. Returns `None` if the whole statement must be left out.
-    fn translate_conditions(&mut self, original: Option<&Conditions>) -> Option<Conditions> {
+    fn translate_conditions(
+        &mut self,
+        minio_conditions: Option<&Conditions>,
+    ) -> Option<Conditions> {
         let mut conditions = Conditions::new();
-        for (operator, values_by_key) in original.into_iter().flatten() {
+        for (operator, values_by_key) in minio_conditions.into_iter().flatten() {
             for (key, values) in values_by_key {
                 let translated =
                     self.translate_condition(operator, key, values)
@@ -434,7 +456,7 @@ impl StatementTranslator<'_> {
         let values = OneOrMany::<Value>::deserialize(values).ok()?;
         let values = values.as_slice().iter().map(translate_value);
         let values = json!(values.collect::<Option<BTreeSet<String>>>()?);
-        accepts_resource_and_condition("*", &json!({ operator: { key: values } }))
+        parses_as_tenfour_policy("*", &json!({ operator: { key: values } }))
             .then(|| (key.to_owned(), values))
     }
 
@@ -453,7 +475,7 @@ impl StatementTranslator<'_> {
     }
 }
 
-fn accepts_resource_and_condition(resource: &str, condition: &Value) -> bool {
+fn parses_as_tenfour_policy(resource: &str, condition: &Value) -> bool {
     let statement =
         json!({ "Effect": "Deny", "Action": "*", "Resource": resource, "Condition": condition });
     Policy::parse_identity(&policy_document(&[statement])).is_ok()
@@ -461,7 +483,7 @@ fn accepts_resource_and_condition(resource: &str, condition: &Value) -> bool {
 
 /// Splits an ARN at the slash after the bucket name. Slashes inside a `${...}` variable are
 /// skipped.
-fn split_bucket(arn: &str) -> (&str, Option<&str>) {
+fn split_bucket_and_key(arn: &str) -> (&str, Option<&str>) {
     let mut is_in_variable = false;
     for (index, character) in arn.char_indices() {
         match character {
@@ -477,7 +499,7 @@ fn split_bucket(arn: &str) -> (&str, Option<&str>) {
 /// bucket. For a request on a bucket, MinIO matches the pattern against the text `NAME/`. So
 /// `photos/*` matches the bucket `photos`, and `*-logs` matches no bucket.
 fn bucket_pattern(arn: &str) -> Option<&str> {
-    match split_bucket(arn) {
+    match split_bucket_and_key(arn) {
         (bucket, Some(key)) => key.bytes().all(|byte| byte == b'*').then_some(bucket),
         (bucket, None) => (bucket.ends_with('*') || !bucket.contains(['*', '?'])).then_some(bucket),
     }
@@ -486,14 +508,14 @@ fn bucket_pattern(arn: &str) -> Option<&str> {
 /// Whether a statement that lists both `arn` and its [`bucket_pattern`] matches only the buckets
 /// and objects that `arn` matches in MinIO.
 fn combines_exactly_with_bucket_pattern(arn: &str) -> bool {
-    match (split_bucket(arn).1, bucket_pattern(arn)) {
-        (None, buckets) => buckets.is_some(),
+    match (split_bucket_and_key(arn).1, bucket_pattern(arn)) {
+        (None, bucket_arn_pattern) => bucket_arn_pattern.is_some(),
         (Some(_), None) => true,
-        (Some(key), Some(buckets)) => {
+        (Some(key), Some(bucket_arn_pattern)) => {
             let literal_part = if key.is_empty() {
-                buckets
+                bucket_arn_pattern
             } else {
-                buckets.trim_end_matches('*')
+                bucket_arn_pattern.trim_end_matches('*')
             };
             !literal_part.contains(['*', '?'])
         }
@@ -508,7 +530,7 @@ mod tests {
         ApplicablePolicies, Context, NamedPolicy, Principal, PrincipalKind, Request, decide,
     };
 
-    fn statement(effect: &str, action: &str, resource: &str) -> Value {
+    fn build_statement(effect: &str, action: &str, resource: &str) -> Value {
         json!({ "Effect": effect, "Action": [action], "Resource": [format!("{S3_ARN_PREFIX}{resource}")] })
     }
 
@@ -522,18 +544,18 @@ mod tests {
         with_element(statement, &format!("Not{name}"), value)
     }
 
-    fn translate_statements(statements: &[Value]) -> Translation {
+    fn translate_statements(statements: &[Value]) -> TranslatedPolicy {
         translate(&json!({ "Statement": statements }), "aws:username").unwrap()
     }
 
     /// Whether the translated policy allows the user `alice` to perform `action` on `resource`.
-    fn allows(translation: &Translation, action: &str, resource: &str) -> bool {
+    fn allows(translation: &TranslatedPolicy, action: &str, resource: &str) -> bool {
         let policy = NamedPolicy {
             name: String::new(),
             policy: Policy::parse_identity(&translation.text).unwrap(),
         };
         let policies = ApplicablePolicies {
-            identity: &[Arc::new(policy)],
+            identity_policies: &[Arc::new(policy)],
             ..ApplicablePolicies::default()
         };
         let principal = Principal {
@@ -553,10 +575,11 @@ mod tests {
     #[test]
     fn administrative_actions_are_never_allowed() {
         let admin_only = json!({ "Effect": "Allow", "Action": ["admin:*", "kms:*"] });
-        let all_but_put = with_negated_element(statement("Allow", "s3:PutObject", "*"), "Action");
+        let all_but_put =
+            with_negated_element(build_statement("Allow", "s3:PutObject", "*"), "Action");
         for (original, allows_s3) in [
             (admin_only, false),
-            (statement("Allow", "*", "*"), true),
+            (build_statement("Allow", "*", "*"), true),
             (all_but_put, true),
         ] {
             let policy = translate_statements(&[original]);
@@ -570,7 +593,7 @@ mod tests {
 
     #[test]
     fn s3_wildcard_does_not_allow_operations_unknown_to_minio() {
-        let policy = translate_statements(&[statement("Allow", "s3:*", "data/*")]);
+        let policy = translate_statements(&[build_statement("Allow", "s3:*", "data/*")]);
         assert!(allows(&policy, "s3:DeleteObjectVersion", "data/a"));
         assert!(allows(&policy, "s3:PutBucketCORS", "data"));
         assert!(!allows(&policy, "s3:PutObjectAcl", "data/a"));
@@ -582,23 +605,23 @@ mod tests {
 
     #[test]
     fn bucket_name_wildcards_do_not_widen_access() {
-        let policy = translate_statements(&[statement("Allow", "s3:*", "*-logs/*")]);
+        let policy = translate_statements(&[build_statement("Allow", "s3:*", "*-logs/*")]);
         assert!(allows(&policy, "s3:ListBucket", "web-logs"));
         assert!(allows(&policy, "s3:GetObjectVersion", "web-logs/a"));
         assert!(!allows(&policy, "s3:GetObject", "secret/web-logs"));
-        let policy = translate_statements(&[statement("Allow", "s3:*", "*-logs")]);
+        let policy = translate_statements(&[build_statement("Allow", "s3:*", "*-logs")]);
         assert!(!allows(&policy, "s3:DeleteBucket", "web-logs"));
     }
 
     #[test]
     fn untranslatable_allow_is_left_out() {
-        let allow = statement("Allow", "s3:GetObject", "data/*");
+        let allow = build_statement("Allow", "s3:GetObject", "data/*");
         let condition = json!({ "StringNotEquals": { "jwt:sub": ["guest"] } });
         for original in [
             with_element(allow, "Condition", condition),
-            statement("Allow", "s3:GetObject", "data/${ldap:user}*"),
+            build_statement("Allow", "s3:GetObject", "data/${ldap:user}*"),
             with_negated_element(
-                statement("Allow", "s3:GetObject", "${jwt:sub}/*"),
+                build_statement("Allow", "s3:GetObject", "${jwt:sub}/*"),
                 "Resource",
             ),
         ] {
@@ -610,18 +633,21 @@ mod tests {
 
     #[test]
     fn untranslatable_deny_is_widened() {
-        let deny = statement("Deny", "s3:GetObject", "data/*");
+        let deny = build_statement("Deny", "s3:GetObject", "data/*");
         let condition = json!({ "ForAnyValue:StringEquals": { "aws:groups": ["interns"] } });
         for original in [
             with_element(deny, "Condition", condition),
-            statement("Deny", "s3:GetObject", "data/${jwt:sub}/*"),
+            build_statement("Deny", "s3:GetObject", "data/${jwt:sub}/*"),
             with_negated_element(
-                statement("Deny", "s3:GetObject", "${jwt:sub}/*"),
+                build_statement("Deny", "s3:GetObject", "${jwt:sub}/*"),
                 "Resource",
             ),
-            with_negated_element(statement("Deny", "s3:GetObject", "*-logs/*"), "Resource"),
+            with_negated_element(
+                build_statement("Deny", "s3:GetObject", "*-logs/*"),
+                "Resource",
+            ),
         ] {
-            let policy = translate_statements(&[statement("Allow", "s3:*", "*"), original]);
+            let policy = translate_statements(&[build_statement("Allow", "s3:*", "*"), original]);
             assert!(!allows(&policy, "s3:GetObject", "data/web-logs"));
             assert!(allows(&policy, "s3:PutObject", "data/web-logs"));
             assert_eq!(policy.notes.len(), 1);
@@ -631,16 +657,16 @@ mod tests {
     #[test]
     fn deny_covers_actions_that_minio_lacks() {
         for deny in [
-            statement("Deny", "s3:PutBucketPolicy", "data"),
-            statement("Deny", "s3:Put*", "data/*"),
-            with_negated_element(statement("Deny", "s3:GetObject", "data/*"), "Action"),
+            build_statement("Deny", "s3:PutBucketPolicy", "data"),
+            build_statement("Deny", "s3:Put*", "data/*"),
+            with_negated_element(build_statement("Deny", "s3:GetObject", "data/*"), "Action"),
         ] {
             // Add an `Allow` for everything, as another policy of the same user might, to check
             // that the `Deny` overrides it.
             let mut policy = translate_statements(&[deny]);
             let translated: Value = serde_json::from_str(&policy.text).unwrap();
             let mut statements = translated["Statement"].as_array().unwrap().clone();
-            statements.push(statement("Allow", "s3:*", "*"));
+            statements.push(build_statement("Allow", "s3:*", "*"));
             policy.text = policy_document(&statements);
             assert!(!allows(&policy, "s3:PutBucketAcl", "data"));
             assert!(allows(&policy, "s3:GetObject", "data/a"));
@@ -650,8 +676,11 @@ mod tests {
 
     #[test]
     fn userid_variable_resolves_to_user_name() {
-        let policy =
-            translate_statements(&[statement("Allow", "s3:GetObject", "home/${aws:userid}/*")]);
+        let policy = translate_statements(&[build_statement(
+            "Allow",
+            "s3:GetObject",
+            "home/${aws:userid}/*",
+        )]);
         assert!(allows(&policy, "s3:GetObject", "home/alice/a"));
         assert!(!allows(&policy, "s3:GetObject", "home/bob/a"));
     }
@@ -660,7 +689,7 @@ mod tests {
     fn text_does_not_depend_on_the_order_of_lists() {
         let translated_text = |actions: [&str; 2], prefixes: [&str; 2]| {
             let condition = json!({ "StringLike": { "s3:prefix": prefixes } });
-            let original = with_element(statement("Deny", "", "*"), "Action", json!(actions));
+            let original = with_element(build_statement("Deny", "", "*"), "Action", json!(actions));
             translate_statements(&[with_element(original, "Condition", condition)]).text
         };
         assert_eq!(
@@ -671,7 +700,11 @@ mod tests {
 
     #[test]
     fn statement_with_an_unknown_element_is_rejected() {
-        let original = with_element(statement("Allow", "s3:*", "*"), "Principal", json!("bob"));
+        let original = with_element(
+            build_statement("Allow", "s3:*", "*"),
+            "Principal",
+            json!("bob"),
+        );
         assert!(translate(&json!({ "Statement": [original] }), "aws:username").is_err());
     }
 }

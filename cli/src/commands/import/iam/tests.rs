@@ -15,11 +15,11 @@ fn policy_allowing(action: &str) -> Value {
     json!({ "Version": "2012-10-17", "Statement": [{ "Effect": "Allow", "Action": [action], "Resource": ["arn:aws:s3:::*"] }] })
 }
 
-fn user() -> Value {
+fn minio_user_json() -> Value {
     json!({ "secretKey": "secret12", "status": "enabled" })
 }
 
-fn service_account(parent: &str) -> Value {
+fn service_account_json(parent: &str) -> Value {
     json!({ "parent": parent, "secretKey": "secret12", "status": "on", "expiration": "1970-01-01T00:00:00Z" })
 }
 
@@ -28,26 +28,26 @@ fn service_account(parent: &str) -> Value {
 fn sample_export() -> Value {
     json!({
         "policies": { "read": policy_allowing("s3:GetObject") },
-        "users": { "alice": user() },
+        "users": { "alice": minio_user_json() },
         "groups": { "staff": { "status": "enabled", "members": ["alice"] } },
         "group_mappings": { "staff": { "policy": "read" } },
-        "service_accounts": { "job": service_account("alice") },
+        "service_accounts": { "job": service_account_json("alice") },
     })
 }
 
 /// Plans the import of `export`, applies it to `config`, and returns the result for each entry.
-fn import(export: &Value, config: &mut Config) -> Vec<Item> {
+fn plan_and_apply(export: &Value, config: &mut Config) -> Vec<Item> {
     let export = serde_json::from_value(export.clone()).unwrap();
-    let Plan { items, steps } = plan::plan(&export, None, config, NOW_S);
+    let Plan { items, steps } = plan::plan_import(&export, None, config, NOW_S);
     for batch in merge_into_batches(steps) {
-        apply(batch, config);
+        apply_identity_change(batch, config);
         let directory = iam_directory(config);
         assert!(directory.users().all(|user| user.owner.is_none()));
     }
     items
 }
 
-fn apply(change: IdentityChange, config: &mut Config) {
+fn apply_identity_change(change: IdentityChange, config: &mut Config) {
     let (mut users, mut identities) = (config.users.clone(), (*config.identities).clone());
     users.extend(
         change
@@ -56,7 +56,7 @@ fn apply(change: IdentityChange, config: &mut Config) {
             .map(|user| (user.access_key.clone(), user)),
     );
     for (key, text) in change.documents {
-        identities.documents.set(key, text);
+        identities.documents.insert_or_remove(key, text);
     }
     *config = Config {
         users,
@@ -65,20 +65,20 @@ fn apply(change: IdentityChange, config: &mut Config) {
     };
 }
 
-fn names_with_outcome(items: &[Item], outcome: Outcome) -> Vec<&str> {
+fn names_with_outcome(items: &[Item], outcome: EntryOutcome) -> Vec<&str> {
     let items = items.iter().filter(|item| item.outcome == outcome);
     items.map(|item| item.name.as_str()).collect()
 }
 
-fn may_read(config: &Config, access_key: &str, time: &str) -> bool {
+fn may_read(config: &Config, access_key: &str, current_time: &str) -> bool {
     let identity = iam_directory(config).identity_for_key(access_key).unwrap();
     let policies = ApplicablePolicies {
-        identity: &identity.policies,
-        boundary: identity.boundary.as_deref(),
+        identity_policies: &identity.identity_policies,
+        permissions_boundary: identity.permissions_boundary.as_deref(),
         ..ApplicablePolicies::default()
     };
     let mut context = Context::default();
-    context.add("aws:CurrentTime", time);
+    context.add("aws:CurrentTime", current_time);
     let request = Request {
         principal: &identity.principal,
         action: "s3:GetObject",
@@ -91,24 +91,27 @@ fn may_read(config: &Config, access_key: &str, time: &str) -> bool {
 #[test]
 fn repeated_import_adds_only_what_is_new() {
     let (mut export, mut config) = (sample_export(), Config::default());
-    let items = import(&export, &mut config);
+    let items = plan_and_apply(&export, &mut config);
     assert_eq!(
-        names_with_outcome(&items, Outcome::Created),
+        names_with_outcome(&items, EntryOutcome::Created),
         ["read", "staff", "alice", "job"]
     );
-    export["service_accounts"]["new-job"] = service_account("alice");
-    let items = import(&export, &mut config);
-    assert_eq!(names_with_outcome(&items, Outcome::Created), ["new-job"]);
-    assert_eq!(names_with_outcome(&items, Outcome::Unchanged).len(), 4);
+    export["service_accounts"]["new-job"] = service_account_json("alice");
+    let items = plan_and_apply(&export, &mut config);
+    assert_eq!(
+        names_with_outcome(&items, EntryOutcome::Created),
+        ["new-job"]
+    );
+    assert_eq!(names_with_outcome(&items, EntryOutcome::Unchanged).len(), 4);
     assert_eq!(iam_directory(&config).user("alice").unwrap().keys.len(), 3);
 }
 
 #[test]
 fn conflicting_entities_are_unchanged_and_their_dependents_are_skipped() {
     let mut config = Config::default();
-    import(&sample_export(), &mut config);
-    let original = config.clone();
-    for (json_pointer, value, skipped) in [
+    plan_and_apply(&sample_export(), &mut config);
+    let config_before = config.clone();
+    for (json_pointer, value, expected_skipped) in [
         (
             "/policies/read",
             policy_allowing("s3:*"),
@@ -130,10 +133,10 @@ fn conflicting_entities_are_unchanged_and_their_dependents_are_skipped() {
         let mut export = sample_export();
         *export.pointer_mut(json_pointer).unwrap() = value;
         assert_eq!(
-            names_with_outcome(&import(&export, &mut config), Outcome::Skipped),
-            skipped
+            names_with_outcome(&plan_and_apply(&export, &mut config), EntryOutcome::Skipped),
+            expected_skipped
         );
-        assert_eq!(config, original, "{json_pointer}");
+        assert_eq!(config, config_before, "{json_pointer}");
     }
 }
 
@@ -153,13 +156,13 @@ fn existing_users_and_keys_are_not_taken_over() {
         ..IdentityChange::default()
     };
     let mut config = Config::default();
-    apply(change, &mut config);
-    let items = import(
-        &json!({ "users": { "admin": user(), "bob": user() } }),
+    apply_identity_change(change, &mut config);
+    let items = plan_and_apply(
+        &json!({ "users": { "admin": minio_user_json(), "bob": minio_user_json() } }),
         &mut config,
     );
     assert_eq!(
-        names_with_outcome(&items, Outcome::Skipped),
+        names_with_outcome(&items, EntryOutcome::Skipped),
         ["admin", "bob"]
     );
 }
@@ -168,7 +171,7 @@ fn existing_users_and_keys_are_not_taken_over() {
 fn service_account_expires() {
     let (mut export, mut config) = (sample_export(), Config::default());
     export["service_accounts"]["job"]["expiration"] = json!("2027-06-01T02:00:00+02:00");
-    import(&export, &mut config);
+    plan_and_apply(&export, &mut config);
     assert!(may_read(&config, "job", "2027-05-31T23:59:59Z"));
     assert!(!may_read(&config, "job", "2027-06-01T00:00:00Z"));
     assert!(may_read(&config, "alice", "2027-06-01T00:00:00Z"));
@@ -192,7 +195,7 @@ fn invalid_or_unsupported_service_accounts_are_skipped() {
         let (mut export, mut config) = (sample_export(), Config::default());
         export["service_accounts"]["job"][field] = value;
         assert_eq!(
-            names_with_outcome(&import(&export, &mut config), Outcome::Skipped),
+            names_with_outcome(&plan_and_apply(&export, &mut config), EntryOutcome::Skipped),
             ["job"],
             "{field}"
         );
@@ -203,13 +206,13 @@ fn invalid_or_unsupported_service_accounts_are_skipped() {
 #[test]
 fn external_identities_and_unusable_keys_are_listed() {
     let export = json!({
-        "users": { "a b": user(), "jörg": user() },
+        "users": { "a b": minio_user_json(), "jörg": minio_user_json() },
         "group_mappings": { "cn=staff": { "policy": "readwrite" } },
         "external_mappings": { "uid=carol": { "policy": "readonly" } },
     });
-    let items = import(&export, &mut Config::default());
+    let items = plan_and_apply(&export, &mut Config::default());
     assert_eq!(
-        names_with_outcome(&items, Outcome::Skipped),
+        names_with_outcome(&items, EntryOutcome::Skipped),
         ["a b", "jörg", "cn=staff", "uid=carol"]
     );
 }
@@ -218,17 +221,18 @@ fn external_identities_and_unusable_keys_are_listed() {
 fn large_export_is_committed_in_bounded_batches() {
     let mut export = sample_export();
     for number in 0..2000 {
-        export["users"][format!("user-{number}")] = user();
+        export["users"][format!("user-{number}")] = minio_user_json();
     }
     let parsed_export = serde_json::from_value(export.clone()).unwrap();
-    let batches =
-        merge_into_batches(plan::plan(&parsed_export, None, &Config::default(), NOW_S).steps);
+    let batches = merge_into_batches(
+        plan::plan_import(&parsed_export, None, &Config::default(), NOW_S).steps,
+    );
     assert!((2..10).contains(&batches.len()), "{}", batches.len());
 
     // If an import is interrupted after its first batch, the next import completes it.
     let mut config = Config::default();
-    apply(batches[0].clone(), &mut config);
-    let items = import(&export, &mut config);
-    assert!(names_with_outcome(&items, Outcome::Skipped).is_empty());
+    apply_identity_change(batches[0].clone(), &mut config);
+    let items = plan_and_apply(&export, &mut config);
+    assert!(names_with_outcome(&items, EntryOutcome::Skipped).is_empty());
     assert_eq!(config.users.len(), 2002);
 }

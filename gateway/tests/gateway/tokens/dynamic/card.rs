@@ -7,7 +7,7 @@ use super::super::{
 };
 use super::CLIENT_PATH_ENV;
 use crate::support::client::{TestRequest, TestResponse};
-use crate::support::harness::pattern;
+use crate::support::harness::pseudo_random_bytes;
 use crate::support::model::Model;
 use crate::support::{ALICE, ModelServer};
 use futures::future::join_all;
@@ -69,14 +69,14 @@ async fn wait_until_idle(server: &ModelServer) {
 
 /// A client process with registered memory. `token` is the RDMA descriptor that lets the gateway
 /// access that memory.
-struct Client {
+struct DcClient {
     process: Child,
     stdout: BufReader<ChildStdout>,
     memory_file: NamedTempFile,
     token: String,
 }
 
-impl Client {
+impl DcClient {
     fn start(bytes: &[u8], dc_key: &str) -> Self {
         let mut memory_file = NamedTempFile::new().unwrap();
         memory_file.write_all(bytes).unwrap();
@@ -100,7 +100,7 @@ impl Client {
         }
     }
 
-    fn with_memory(bytes: &[u8]) -> Self {
+    fn start_with_default_key(bytes: &[u8]) -> Self {
         Self::start(bytes, DEFAULT_DC_KEY)
     }
 
@@ -111,11 +111,11 @@ impl Client {
         writeln!(self.process.stdin.as_ref().unwrap(), "{command}").unwrap();
         let mut line = String::new();
         self.stdout.read_line(&mut line).unwrap();
-        let counts: Vec<u32> = line
+        let initiator_counts: Vec<u32> = line
             .split_whitespace()
             .map(|number| number.parse().unwrap())
             .collect();
-        (counts[0], counts[1])
+        (initiator_counts[0], initiator_counts[1])
     }
 
     fn read_memory(&self) -> Vec<u8> {
@@ -205,12 +205,15 @@ async fn send_all_ok(server: &ModelServer, requests: Vec<TestRequest>) {
     );
 }
 
-async fn round_trip_objects(server: &ModelServer, sizes: &[usize]) {
-    for &size in sizes {
-        let (bytes, path) = (pattern(size as u64, size), format!("/photos/{size}"));
+async fn round_trip_objects(server: &ModelServer, object_sizes: &[usize]) {
+    for &size in object_sizes {
+        let (bytes, path) = (
+            pseudo_random_bytes(size as u64, size),
+            format!("/photos/{size}"),
+        );
         let (sender, receiver) = (
-            Client::with_memory(&bytes),
-            Client::with_memory(&vec![0; size + 5]),
+            DcClient::start_with_default_key(&bytes),
+            DcClient::start_with_default_key(&vec![0; size + 5]),
         );
         assert_served_over_rdma(
             &send_ok(rdma_put_request(&path, &sender.token), server).await,
@@ -258,7 +261,7 @@ mod direct {
         let mut gateway_config = cluster.gateway_config();
         gateway_config.min_hedge_delay = Duration::from_millis(250);
         gateway_config.max_hedge_delay = Duration::from_millis(500);
-        let gateway = cluster.gateway_with(gateway_config).await;
+        let gateway = cluster.start_gateway_with(gateway_config).await;
         let config = HttpConfig {
             listen: "127.0.0.1:0".parse().unwrap(),
             rdma_tokens: TokenConfig {
@@ -267,26 +270,28 @@ mod direct {
             },
             ..HttpConfig::default()
         };
-        let server = bind_http(gateway.clone(), config).await.unwrap();
-        let address = server.local_addr();
-        tokio::spawn(server.run(std::future::pending()));
-        let content = pattern(1, (5 << 20) + 999);
-        put(&gateway, "object", content.clone()).await.unwrap();
-        let client = Client::with_memory(&vec![0; content.len() + 5]);
+        let http_server = bind_http(gateway.clone(), config).await.unwrap();
+        let address = http_server.local_addr();
+        tokio::spawn(http_server.run(std::future::pending()));
+        let object_data = pseudo_random_bytes(1, (5 << 20) + 999);
+        put(&gateway, "object", object_data.clone()).await.unwrap();
+        let client = DcClient::start_with_default_key(&vec![0; object_data.len() + 5]);
         let get_with_token = async |token: &str| {
             let request = TestRequest::new("GET", "/bucket/object", ("root", "secret"));
             request.header(TOKEN_HEADER, token).send(address).await
         };
         let get_and_verify_memory = async || {
             let response = get_with_token(&client.token).await;
-            assert_served_over_rdma(&response, "200", content.len());
-            assert!(client.read_memory() == [&content[..], &[0; 5]].concat());
+            assert_served_over_rdma(&response, "200", object_data.len());
+            assert!(client.read_memory() == [&object_data[..], &[0; 5]].concat());
         };
         let clear_memory = || {
             let file = std::fs::File::options()
                 .write(true)
                 .open(client.memory_file.path());
-            file.unwrap().write_all(&vec![0; content.len()]).unwrap();
+            file.unwrap()
+                .write_all(&vec![0; object_data.len()])
+                .unwrap();
         };
         let counter_value = |counter: &AtomicU64| counter.load(Ordering::Relaxed) as usize;
 
@@ -294,7 +299,7 @@ mod direct {
             let bytes_before = counter_value(&gateway.counters().direct_bytes);
             get_and_verify_memory().await;
             clear_memory();
-            counter_value(&gateway.counters().direct_bytes) - bytes_before == content.len()
+            counter_value(&gateway.counters().direct_bytes) - bytes_before == object_data.len()
         })
         .await;
 
@@ -318,10 +323,10 @@ mod direct {
             ..Faults::default()
         });
         retry_until("the gateway gives up on the slow node", async || {
-            let failures_before = counter_value(&gateway.counters().direct_failures);
+            let failures_before = counter_value(&gateway.counters().direct_chunk_failures);
             get_and_verify_memory().await;
             clear_memory();
-            counter_value(&gateway.counters().direct_failures) > failures_before
+            counter_value(&gateway.counters().direct_chunk_failures) > failures_before
         })
         .await;
         tokio::time::sleep(READ_DELAY).await;
@@ -337,25 +342,25 @@ mod ethernet {
     #[ignore = "needs the mock NIC; run by the tests in tokens::dynamic"]
     async fn dell_descriptor_headers_are_accepted() {
         let server = start_server(TokenConfig::default()).await;
-        for header in ["x-rdma-info", "x-amz-meta-rdma-token"] {
+        for header_name in ["x-rdma-info", "x-amz-meta-rdma-token"] {
             let (sender, receiver) = (
-                Client::with_memory(header.as_bytes()),
-                Client::with_memory(&vec![0; header.len()]),
+                DcClient::start_with_default_key(header_name.as_bytes()),
+                DcClient::start_with_default_key(&vec![0; header_name.len()]),
             );
             let request = TestRequest::new("PUT", "/photos/k", ALICE).header("content-length", "0");
             assert_served_over_rdma(
-                &send_ok(request.header(header, &sender.token), &server).await,
+                &send_ok(request.header(header_name, &sender.token), &server).await,
                 "200",
-                header.len(),
+                header_name.len(),
             );
             let response = send_ok(
-                TestRequest::new("GET", "/photos/k", ALICE).header(header, &receiver.token),
+                TestRequest::new("GET", "/photos/k", ALICE).header(header_name, &receiver.token),
                 &server,
             )
             .await;
-            assert_eq!(receiver.read_memory(), header.as_bytes());
+            assert_eq!(receiver.read_memory(), header_name.as_bytes());
             assert!(
-                !response.headers.contains_key(header),
+                !response.headers.contains_key(header_name),
                 "the descriptor must not be stored"
             );
             sender.stop();
@@ -372,7 +377,7 @@ mod ethernet {
         let counters = server.token_service.counters();
         assert_eq!(counters.puts.load(Ordering::Relaxed), 5);
         assert_eq!(counters.gets.load(Ordering::Relaxed), 5);
-        let client = Client::with_memory(b"hello world");
+        let client = DcClient::start_with_default_key(b"hello world");
         // Test a range GET, a part upload, and the older descriptor format. That format appends an
         // address and a length, which select part of the registered memory.
         assert_served_over_rdma(
@@ -380,7 +385,7 @@ mod ethernet {
             "200",
             11,
         );
-        let receiver = Client::with_memory(&[b'.'; 8]);
+        let receiver = DcClient::start_with_default_key(&[b'.'; 8]);
         assert_served_over_rdma(
             &send_ok(
                 get_request("/photos/k", &receiver.token).header("range", "bytes=6-"),
@@ -449,12 +454,12 @@ mod ethernet {
     #[ignore = "needs the mock NIC; run by the tests in tokens::dynamic"]
     async fn transfer_to_inaccessible_memory_fails_and_dc_initiator_is_reset() {
         let server = start_server(TokenConfig::default()).await;
-        let mut client = Client::with_memory(&pattern(1, 100_000));
-        let counts_before = client.send_command("count");
+        let mut client = DcClient::start_with_default_key(&pseudo_random_bytes(1, 100_000));
+        let initiator_counts_before = client.send_command("count");
         let base_address = u64::from_str_radix(&client.token[..16], 16).unwrap();
         let shifted_token = client.token_with_field(0, &format!("{:016x}", base_address + 1));
         let oversized_token = client.token_with_field(1, "000186a1");
-        let (wrong_rkey_token, wrong_dct_token) = (
+        let (wrong_rkey_token, wrong_dc_target_token) = (
             client.token_with_field(2, "0badc0de"),
             client.token_with_field(4, "0c0ffe"),
         );
@@ -467,7 +472,7 @@ mod ethernet {
             &shifted_token,
             &oversized_token,
             &wrong_rkey_token,
-            &wrong_dct_token,
+            &wrong_dc_target_token,
         ] {
             let response = rdma_put_request("/photos/old", token)
                 .send(server.address)
@@ -488,7 +493,7 @@ mod ethernet {
             "200",
             100_000,
         );
-        for token in [&shifted_token, &wrong_rkey_token, &wrong_dct_token] {
+        for token in [&shifted_token, &wrong_rkey_token, &wrong_dc_target_token] {
             let response = get_request("/photos/k", token).send(server.address).await;
             assert_eq!(
                 status_code_and_rdma_reply(&response),
@@ -509,19 +514,20 @@ mod ethernet {
         // Each of the 8 failed transfers resets a DC initiator. The gateway may also create up to 2
         // new initiators, because the previous request's initiator may not be back in the pool when
         // the next request arrives.
-        let counts_after = client.send_command("count");
+        let initiator_counts_after = client.send_command("count");
         assert!(
-            counts_after.1 - counts_before.1 == 8 && counts_after.0 - counts_before.0 <= 2,
-            "initiators (created, reset) went from {counts_before:?} to {counts_after:?}"
+            initiator_counts_after.1 - initiator_counts_before.1 == 8
+                && initiator_counts_after.0 - initiator_counts_before.0 <= 2,
+            "initiators (created, reset) went from {initiator_counts_before:?} to {initiator_counts_after:?}"
         );
-        let other_client = Client::with_memory(&pattern(2, 5000));
+        let other_client = DcClient::start_with_default_key(&pseudo_random_bytes(2, 5000));
         assert_served_over_rdma(
             &send_ok(rdma_put_request("/photos/k", &other_client.token), &server).await,
             "200",
             5000,
         );
         // The client's DC target does not respond if its DC key differs from the gateway's.
-        let wrong_key_client = Client::start(b"hello", "0x1234");
+        let wrong_key_client = DcClient::start(b"hello", "0x1234");
         assert_eq!(
             status_code_and_rdma_reply(
                 &rdma_put_request("/photos/k", &wrong_key_client.token)
@@ -557,10 +563,10 @@ mod ethernet {
     #[ignore = "needs the mock NIC; run by the tests in tokens::dynamic"]
     async fn unresponsive_client_fails_only_its_own_transfer() {
         let server = start_server(TokenConfig::default()).await;
-        let mut stalled_client = Client::with_memory(&pattern(1, 3 << 20));
+        let mut stalled_client = DcClient::start_with_default_key(&pseudo_random_bytes(1, 3 << 20));
         let (sender, receiver) = (
-            Client::with_memory(&pattern(2, 1 << 20)),
-            Client::with_memory(&vec![0; 1 << 20]),
+            DcClient::start_with_default_key(&pseudo_random_bytes(2, 1 << 20)),
+            DcClient::start_with_default_key(&vec![0; 1 << 20]),
         );
         assert_served_over_rdma(
             &send_ok(
@@ -590,7 +596,7 @@ mod ethernet {
             "200",
             1 << 20,
         );
-        assert!(receiver.read_memory() == pattern(2, 1 << 20));
+        assert!(receiver.read_memory() == pseudo_random_bytes(2, 1 << 20));
         let (put_response, get_response) = stalled_requests.await.unwrap();
         assert_eq!(
             status_code_and_rdma_reply(&put_response),
@@ -600,7 +606,9 @@ mod ethernet {
             status_code_and_rdma_reply(&get_response),
             (500, "RDMATransferFailed".into(), None)
         );
-        assert!(read_over_http(&server, "/photos/k").await.unwrap() == pattern(2, 1 << 20));
+        assert!(
+            read_over_http(&server, "/photos/k").await.unwrap() == pseudo_random_bytes(2, 1 << 20)
+        );
         // When a client closes its HTTP connection, the gateway stops the transfer and frees the
         // transfer's buffers.
         wait_until_idle(&server).await;
@@ -637,8 +645,8 @@ mod ethernet {
     #[ignore = "needs the mock NIC; run by the tests in tokens::dynamic"]
     async fn concurrent_clients_get_separate_initiators() {
         let server = start_server(TokenConfig::default()).await;
-        let clients: Vec<Client> = (0..24)
-            .map(|i| Client::with_memory(&pattern(i, 700_000)))
+        let clients: Vec<DcClient> = (0..24)
+            .map(|i| DcClient::start_with_default_key(&pseudo_random_bytes(i, 700_000)))
             .collect();
         for _ in 0..3 {
             let puts = clients.iter().enumerate();
@@ -653,7 +661,7 @@ mod ethernet {
         }
         for (i, client) in clients.into_iter().enumerate() {
             assert!(
-                client.read_memory() == pattern(i as u64 ^ 1, 700_000),
+                client.read_memory() == pseudo_random_bytes(i as u64 ^ 1, 700_000),
                 "{i}"
             );
             client.stop();
@@ -666,7 +674,7 @@ mod ethernet {
     #[ignore = "needs the mock NIC; run by the tests in tokens::dynamic"]
     async fn dc_targets_in_other_networks_are_declined() {
         let server = start_server(TokenConfig::default()).await;
-        let client = Client::with_memory(b"hello");
+        let client = DcClient::start_with_default_key(b"hello");
         // This descriptor addresses its DC target by LID, as on InfiniBand, but the gateway's NIC
         // is on Ethernet.
         let infiniband_token = client.token_with_field(3, "0005").replace(":1:", ":0:");
@@ -710,7 +718,7 @@ mod infiniband {
     async fn dc_target_is_reached_by_lid() {
         let server = start_server(TokenConfig::default()).await;
         round_trip_objects(&server, &[5, 2 << 20]).await;
-        let client = Client::with_memory(b"hello");
+        let client = DcClient::start_with_default_key(b"hello");
         let token_without_gid = client.token_with_field(5, "0");
         assert_served_over_rdma(
             &send_ok(rdma_put_request("/photos/k", &token_without_gid), &server).await,
@@ -776,13 +784,13 @@ mod cuobject {
         /// Makes cuObject transfer the client's whole buffer. `command` is "put" or "get". cuObject
         /// splits the buffer into chunks, and this function sends one HTTP request for each chunk.
         /// Returns the client program's result line: `= ` followed by cuObject's return value.
-        async fn transfer(&mut self, server: &ModelServer, command: &str) -> String {
+        async fn transfer_whole_buffer(&mut self, server: &ModelServer, command: &str) -> String {
             let mut line = self.send_command(command);
             while !line.starts_with('=') {
                 let fields: Vec<&str> = line.split(' ').collect();
-                let (token, offset, size) =
+                let (token, offset, chunk_len_text) =
                     (fields[0], fields[1].parse::<usize>().unwrap(), fields[2]);
-                let chunk_len: usize = size.parse().unwrap();
+                let chunk_len: usize = chunk_len_text.parse().unwrap();
                 let response = match command {
                     "put" => {
                         send_ok(
@@ -794,7 +802,7 @@ mod cuobject {
                     _ => send_ok(get_request(&format!("/photos/{offset}"), token), server).await,
                 };
                 assert_served_over_rdma(&response, "200", chunk_len);
-                line = self.send_command(size);
+                line = self.send_command(chunk_len_text);
             }
             line
         }
@@ -804,11 +812,17 @@ mod cuobject {
     #[ignore = "needs NVIDIA's library and the mock NIC; run by tools/check-cuobject"]
     async fn cuobject_puts_and_gets_over_rdma() {
         let server = start_server(TokenConfig::default()).await;
-        let bytes = pattern(3, 3_000_000);
+        let bytes = pseudo_random_bytes(3, 3_000_000);
         let mut sender = CuObjectClient::start(&bytes);
-        assert_eq!(sender.transfer(&server, "put").await, "= 3000000");
+        assert_eq!(
+            sender.transfer_whole_buffer(&server, "put").await,
+            "= 3000000"
+        );
         let mut receiver = CuObjectClient::start(&vec![0; bytes.len()]);
-        assert_eq!(receiver.transfer(&server, "get").await, "= 3000000");
+        assert_eq!(
+            receiver.transfer_whole_buffer(&server, "get").await,
+            "= 3000000"
+        );
         assert_eq!(receiver.send_command("save"), "=");
         assert!(std::fs::read(receiver.memory_file.path()).unwrap() == bytes);
         for mut client in [sender, receiver] {

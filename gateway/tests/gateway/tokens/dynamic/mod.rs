@@ -15,7 +15,7 @@ use tempfile::TempDir;
 /// Environment variable with the path of the client program.
 const CLIENT_PATH_ENV: &str = "TENFOUR_DC_CLIENT";
 
-fn compile_c(output_path: &Path, arguments: &[&str]) {
+fn compile_c(output_path: &Path, compiler_arguments: &[&str]) {
     let source_dir = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/gateway/tokens/dynamic");
     let compiler = std::env::var("CC").unwrap_or_else(|_| "cc".to_owned());
     let common_flags = ["-std=gnu11", "-Wall", "-Wextra", "-Werror", "-O1", "-o"];
@@ -24,7 +24,7 @@ fn compile_c(output_path: &Path, arguments: &[&str]) {
         .current_dir(source_dir)
         .args(common_flags)
         .arg(output_path)
-        .args(arguments)
+        .args(compiler_arguments)
         .output()
         .expect("failed to run the C compiler");
     assert!(
@@ -34,15 +34,15 @@ fn compile_c(output_path: &Path, arguments: &[&str]) {
     );
 }
 
-/// Runs the tests in the submodule `module` of [`card`] in a child process, with a mock NIC of the
+/// Runs the tests in the submodule `test_module` of [`card`] in a child process, with a mock NIC of the
 /// given `nic_kind`.
-fn run_with_mock_nic(nic_kind: &str, module: &str) {
+fn run_with_mock_nic(nic_kind: &str, test_module: &str) {
     let dir = TempDir::new().unwrap();
     let temp_path = |name: &str| -> PathBuf { dir.path().join(name) };
-    let library = temp_path("libmlx5.so.1");
-    let library_path = library.to_str().unwrap();
+    let mock_library = temp_path("libmlx5.so.1");
+    let library_path = mock_library.to_str().unwrap();
     compile_c(
-        &library,
+        &mock_library,
         &[
             "-fPIC",
             "-shared",
@@ -57,10 +57,10 @@ fn run_with_mock_nic(nic_kind: &str, module: &str) {
     command.args([
         "--ignored",
         "--test-threads=1",
-        &format!("tokens::dynamic::card::{module}::"),
+        &format!("tokens::dynamic::card::{test_module}::"),
     ]);
     command
-        .env("LD_PRELOAD", &library)
+        .env("LD_PRELOAD", &mock_library)
         .env("TENFOUR_FABRIC", temp_path("fabric"))
         .env("TENFOUR_CARD", nic_kind);
     let output = command

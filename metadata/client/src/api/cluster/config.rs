@@ -43,39 +43,39 @@ pub struct Config {
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub enum ConfigKey {
     /// The assignment of key slots to metadata groups.
-    Slots,
+    KeySlots,
     Bucket(BucketName),
     /// The settings of a bucket.
     Settings(BucketId),
     /// An access key.
     User(String),
     /// An IAM document, such as a user, role or policy.
-    Document(String),
+    IamDocument(String),
 }
 
 /// A [`ConfigKey`] and its current value. The value is `None` if the entry was removed.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum ConfigEntry {
     /// The assignment of key slots to metadata groups.
-    Slots(Vec<MetaGroupId>, SplitHistory),
+    KeySlots(Vec<MetaGroupId>, SplitHistory),
     Bucket(BucketName, Option<Bucket>),
     /// The settings of a bucket.
     Settings(BucketId, Option<Arc<BucketSettings>>),
     /// An access key and its user.
     User(String, Option<User>),
     /// An IAM document, such as a user, role or policy.
-    Document(String, Option<String>),
+    IamDocument(String, Option<String>),
 }
 
 impl ConfigEntry {
     /// Returns the key that identifies this entry.
     pub fn key(&self) -> ConfigKey {
         match self {
-            Self::Slots(..) => ConfigKey::Slots,
+            Self::KeySlots(..) => ConfigKey::KeySlots,
             Self::Bucket(name, _) => ConfigKey::Bucket(name.clone()),
             Self::Settings(bucket, _) => ConfigKey::Settings(*bucket),
             Self::User(access_key, _) => ConfigKey::User(access_key.clone()),
-            Self::Document(name, _) => ConfigKey::Document(name.clone()),
+            Self::IamDocument(name, _) => ConfigKey::IamDocument(name.clone()),
         }
     }
 }
@@ -111,13 +111,19 @@ impl Config {
         identities.revision = batch.identities_revision;
         for entry in batch.entries {
             match entry {
-                ConfigEntry::Slots(slots, grouping) => {
-                    (self.key_slot_owners, self.split_history) = (slots, grouping);
+                ConfigEntry::KeySlots(key_slot_owners, split_history) => {
+                    (self.key_slot_owners, self.split_history) = (key_slot_owners, split_history);
                 }
-                ConfigEntry::Bucket(name, bucket) => self.buckets.set(name, bucket),
-                ConfigEntry::Settings(bucket, settings) => self.settings.set(bucket, settings),
-                ConfigEntry::User(access_key, user) => self.users.set(access_key, user),
-                ConfigEntry::Document(name, text) => identities.documents.set(name, text),
+                ConfigEntry::Bucket(name, bucket) => self.buckets.insert_or_remove(name, bucket),
+                ConfigEntry::Settings(bucket, settings) => {
+                    self.settings.insert_or_remove(bucket, settings);
+                }
+                ConfigEntry::User(access_key, user) => {
+                    self.users.insert_or_remove(access_key, user);
+                }
+                ConfigEntry::IamDocument(name, text) => {
+                    identities.documents.insert_or_remove(name, text);
+                }
             }
         }
         Self {
@@ -174,7 +180,7 @@ impl Config {
     }
 
     /// Returns the buckets whose settings include a document with this name, such as a quota. For
-    /// [`BucketSettings::OBJECT_LOCK`], returns the buckets with Object Lock enabled.
+    /// [`BucketSettings::OBJECT_LOCK_DOCUMENT_NAME`], returns the buckets with Object Lock enabled.
     pub fn buckets_with_document(&self, document_name: &str) -> SharedMap<BucketId, ()> {
         let index = self.derive(|index: &Arc<BucketsByDocumentName>, previous_config| {
             let mut index = BucketsByDocumentName::clone(index);
@@ -231,10 +237,10 @@ struct BucketsByDocumentName(NamedSets<BucketId>);
 
 fn set_membership<T: Ord>(sets: &mut NamedSets<T>, name: &str, member: T, is_member: bool) {
     let Some(set) = sets.get_mut(name) else {
-        sets.set(name.to_owned(), is_member.then(|| [(member, ())].into()));
+        sets.insert_or_remove(name.to_owned(), is_member.then(|| [(member, ())].into()));
         return;
     };
-    set.set(member, is_member.then_some(()));
+    set.insert_or_remove(member, is_member.then_some(()));
     if set.is_empty() {
         sets.remove(name);
     }

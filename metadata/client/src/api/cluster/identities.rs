@@ -26,5 +26,5 @@ pub struct IdentityChange {
     pub documents: Vec<(String, Option<String>)>,
     /// Users (one per access key) to create or update.
     pub put_users: Vec<User>,
-    pub removed_users: Vec<String>,
+    pub removed_access_keys: Vec<String>,
 }

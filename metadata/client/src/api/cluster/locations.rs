@@ -7,7 +7,7 @@ use tenfour_types::MetaGroupId;
 
 /// The replicas that host one metadata group.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Location {
+pub struct GroupLocation {
     /// Replica ids of the group's voters.
     pub replicas: BTreeSet<u64>,
     /// Index of the membership entry in the group's Raft log that these voters were taken from.
@@ -19,36 +19,37 @@ pub struct Location {
 pub struct GroupMove {
     pub group: MetaGroupId,
     pub from: u64,
-    pub to: u64,
+    pub destination_replica: u64,
     /// Whether the move was cancelled. If so, the destination replica is removed from the group,
     /// unless it has already become a voter.
     pub is_cancelled: bool,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Locations {
+pub struct GroupLocations {
     /// Each group's location, as reported by the group itself. A group has no entry until it has
     /// reported its location.
-    pub groups: BTreeMap<MetaGroupId, Location>,
+    pub groups: BTreeMap<MetaGroupId, GroupLocation>,
     /// The move in progress; at most one at a time.
     pub current_move: Option<GroupMove>,
     /// Whether groups move automatically to replicas that host fewer groups.
     pub is_auto_spread_enabled: bool,
 }
 
-impl Locations {
+impl GroupLocations {
     /// Whether the replica hosts the group, or the group's location is unknown.
-    pub fn may_host(&self, group: MetaGroupId, replica: u64) -> bool {
+    pub fn may_host(&self, group: MetaGroupId, replica_id: u64) -> bool {
         self.groups
             .get(&group)
-            .is_none_or(|location| location.replicas.contains(&replica))
+            .is_none_or(|location| location.replicas.contains(&replica_id))
     }
 
     /// Whether the group is known to be hosted only by other replicas, and is not moving to this
     /// one.
-    pub fn is_hosted_elsewhere(&self, group: MetaGroupId, replica: u64) -> bool {
-        let is_incoming =
-            |group_move: &GroupMove| group_move.group == group && group_move.to == replica;
-        !self.may_host(group, replica) && !self.current_move.as_ref().is_some_and(is_incoming)
+    pub fn is_hosted_elsewhere(&self, group: MetaGroupId, replica_id: u64) -> bool {
+        let is_incoming = |group_move: &GroupMove| {
+            group_move.group == group && group_move.destination_replica == replica_id
+        };
+        !self.may_host(group, replica_id) && !self.current_move.as_ref().is_some_and(is_incoming)
     }
 }

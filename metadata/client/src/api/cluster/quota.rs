@@ -6,7 +6,7 @@ use std::fmt;
 
 /// Name of the quota document in a bucket's settings. A user's quota is the identity document
 /// `quota/ACCESS-KEY`.
-const DOCUMENT_NAME: &str = "quota";
+const QUOTA_DOCUMENT_NAME: &str = "quota";
 
 /// Limits on a bucket, or on everything that a user owns. `None` means unlimited.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -16,14 +16,14 @@ pub struct Quota {
     /// Number of objects. Each version counts as one object.
     pub objects: Option<u64>,
     /// Number of buckets; applies to users only.
-    pub buckets: Option<u64>,
+    pub max_buckets: Option<u64>,
 }
 
 impl Quota {
-    pub const BUCKET_DOCUMENT_NAME: &str = DOCUMENT_NAME;
+    pub const BUCKET_DOCUMENT_NAME: &str = QUOTA_DOCUMENT_NAME;
 
     pub fn user_document_name(access_key: &str) -> String {
-        format!("{DOCUMENT_NAME}/{access_key}")
+        format!("{QUOTA_DOCUMENT_NAME}/{access_key}")
     }
 
     pub fn from_settings(settings: &BucketSettings) -> Self {
@@ -39,7 +39,7 @@ impl Quota {
         let documents = identities.documents.range(Self::user_document_name("")..);
         documents.map_while(|(name, text)| {
             Some((
-                name.strip_prefix(DOCUMENT_NAME)?.strip_prefix('/')?,
+                name.strip_prefix(QUOTA_DOCUMENT_NAME)?.strip_prefix('/')?,
                 Self::parse(text),
             ))
         })
@@ -56,7 +56,7 @@ impl Quota {
             match name {
                 "bytes" => quota.bytes = value,
                 "objects" => quota.objects = value,
-                "buckets" => quota.buckets = value,
+                "buckets" => quota.max_buckets = value,
                 _ => {}
             }
         }
@@ -73,7 +73,7 @@ impl fmt::Display for Quota {
         let limits = [
             ("bytes", self.bytes),
             ("objects", self.objects),
-            ("buckets", self.buckets),
+            ("buckets", self.max_buckets),
         ];
         let formatted_limits = limits
             .iter()
@@ -97,7 +97,7 @@ mod tests {
             Quota {
                 bytes: Some(0),
                 objects: Some(7),
-                buckets: Some(2),
+                max_buckets: Some(2),
             },
         ];
         for quota in quotas {

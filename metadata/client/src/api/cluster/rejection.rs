@@ -84,7 +84,7 @@ pub enum ClusterRejection {
     VersioningOff,
     #[error("bucket settings are limited to {} KiB per bucket, and to 3 MiB for all buckets and users \
          together", super::LEGACY_BUCKET_SETTINGS_BYTES_MAX >> 10)]
-    SettingTooLong,
+    ConfigTooLarge,
     #[error("users, groups, roles or policies were changed concurrently; try again")]
     IdentitiesChanged,
     #[error(
@@ -130,7 +130,7 @@ pub enum ClusterRejection {
     IdentityTooLarge,
     #[error(
         "the node failure tolerance of stripes must be between 1 and {}",
-        tenfour_placement::NODE_LOSSES_MAX
+        tenfour_placement::NODE_TOLERANCE_MAX
     )]
     InvalidNodeLosses,
 }

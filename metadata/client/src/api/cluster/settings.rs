@@ -29,19 +29,19 @@ pub struct BucketSettings {
     pub documents: BTreeMap<String, String>,
     /// Cache of values parsed from the documents.
     #[serde(skip)]
-    pub memo: Memo,
+    pub parsed_cache: Memo,
 }
 
 impl BucketSettings {
     /// A pseudo document name for the Object Lock configuration. It is never a key of `documents`.
     /// It exists so that a lookup by document name can also find the buckets with Object Lock.
-    pub const OBJECT_LOCK: &str = "object-lock";
+    pub const OBJECT_LOCK_DOCUMENT_NAME: &str = "object-lock";
 
     pub(super) fn document_names(&self) -> impl Iterator<Item = &str> {
         self.documents
             .keys()
             .map(String::as_str)
-            .chain(self.object_lock.map(|_| Self::OBJECT_LOCK))
+            .chain(self.object_lock.map(|_| Self::OBJECT_LOCK_DOCUMENT_NAME))
     }
 
     /// The size of the documents that count against the limits of the bucket and its owner.
@@ -68,14 +68,14 @@ pub struct ObjectLock {
 pub struct DefaultRetention {
     pub mode: RetentionMode,
     /// The retention period, in days or years.
-    pub count: u32,
+    pub period: u32,
     /// Whether `count` is in years of 365 days.
     pub is_years: bool,
 }
 
 impl DefaultRetention {
-    pub fn days(self) -> u64 {
-        u64::from(self.count) * if self.is_years { 365 } else { 1 }
+    pub fn period_days(self) -> u64 {
+        u64::from(self.period) * if self.is_years { 365 } else { 1 }
     }
 }
 

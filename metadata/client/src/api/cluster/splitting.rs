@@ -56,7 +56,7 @@ pub struct Split {
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Splits {
+pub struct SplitStatus {
     /// The split in progress; at most one at a time.
     pub current: Option<Split>,
     /// Object count above which a group is split automatically; `None` if automatic splitting is

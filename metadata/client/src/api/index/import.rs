@@ -40,14 +40,14 @@ pub struct ImportState {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ImportProgress {
     /// Identifies the pass over the source; later passes have higher numbers.
-    pub pass: u64,
+    pub pass_number: u64,
     /// Milliseconds since the Unix epoch.
     pub updated_ms: u64,
     /// The scan that counts the source's versions, for the estimate of the remaining time.
     pub counted: ImportScan,
     /// The scan that copies the versions. Its counts include versions that were already in this
     /// cluster, or that failed to copy.
-    pub copied: ImportScan,
+    pub copy_scan: ImportScan,
     /// Bytes transferred so far, including partly copied objects. The byte count of `copied` omits
     /// those, but includes skipped objects. The larger of the two counts is the better measure of
     /// progress.
@@ -55,7 +55,7 @@ pub struct ImportProgress {
     /// Copy rate. This and `bytes_per_second` are moving averages over the last few seconds.
     pub versions_per_second: u64,
     pub bytes_per_second: u64,
-    pub failed_keys: u64,
+    pub failed_key_count: u64,
     /// The first failed keys, with the reasons.
     pub failures: Vec<(String, String)>,
     /// Why the copy is interrupted; empty if it is not.
@@ -68,6 +68,6 @@ pub struct ImportScan {
     /// The scan is complete up to and including this key.
     pub last_key: Option<String>,
     pub is_done: bool,
-    pub versions: u64,
+    pub version_count: u64,
     pub bytes: u64,
 }

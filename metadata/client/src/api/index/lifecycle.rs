@@ -18,5 +18,5 @@ pub struct LifecycleScanProgress {
     /// Number of object versions and multipart uploads scanned.
     pub rows: u64,
     /// Number of object versions and multipart uploads that expired and were removed.
-    pub removed: u64,
+    pub removed_count: u64,
 }

@@ -6,10 +6,10 @@ use tenfour_types::{BucketId, Extent, ObjectKey, VersionId};
 /// A version of a small object that is worth repacking. Either its data is spread over too many
 /// nodes, or it shares a stripe with deleted objects and prevents their space from being reclaimed.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Repackable {
+pub struct RepackCandidate {
     pub bucket: BucketId,
     pub key: ObjectKey,
-    pub id: VersionId,
+    pub version_id: VersionId,
     /// The single extent that holds all of the version's data.
     pub extent: Extent,
 }
@@ -17,7 +17,7 @@ pub struct Repackable {
 /// A page of candidates, in row order.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct RepackPage {
-    pub candidates: Vec<Repackable>,
+    pub candidates: Vec<RepackCandidate>,
     /// The key of the last row scanned, after which the next page starts; `None` on the last page.
     pub after: Option<Vec<u8>>,
 }

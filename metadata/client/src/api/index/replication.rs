@@ -55,7 +55,7 @@ impl ReplicationStatus {
 
 /// The part of a replication rule that selects versions.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Filter {
+pub struct RuleFilter {
     pub prefix: String,
     /// A version must have all of these tags.
     pub tags: Vec<(String, String)>,
@@ -66,15 +66,15 @@ pub struct Filter {
     pub includes_existing: bool,
 }
 
-impl Filter {
+impl RuleFilter {
     /// Whether the version's key and tags match the rule. A match alone does not mean that the
     /// version is replicated. The highest-priority matching rule decides that, in
-    /// [`Filter::includes`].
+    /// [`Filter::includes_version_kind`].
     pub fn matches(&self, key: &str, attributes: &Attributes) -> bool {
         key.starts_with(&self.prefix) && self.tags.iter().all(|tag| attributes.tags.contains(tag))
     }
 
-    pub fn includes(&self, attributes: &Attributes) -> bool {
+    pub fn includes_version_kind(&self, attributes: &Attributes) -> bool {
         let encryption = attributes.encryption.as_deref();
         let is_kms = encryption.is_some_and(|encryption| encryption.kind == EncryptionKind::Kms);
         (self.includes_markers || !attributes.is_marker) && (self.includes_kms || !is_kms)
@@ -87,7 +87,7 @@ pub struct ExistingVersionScan {
     /// A metadata group restarts its scan when the id changes. Never 0.
     pub id: u64,
     /// Highest priority first.
-    pub filters: Vec<Filter>,
+    pub filters: Vec<RuleFilter>,
     /// Whether to queue versions that were received from another cluster.
     pub includes_replicas: bool,
 }
@@ -131,7 +131,7 @@ pub enum TaskChange {
         revision: u64,
         /// The version id that the destination assigned, if it does not preserve the source's
         /// version ids.
-        replica_id: Option<String>,
+        destination_version_id: Option<String>,
         now_ms: u64,
     },
     /// Marks a pending task as failed, unless the version has changed since `revision`.
@@ -147,12 +147,12 @@ pub enum TaskChange {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Attempt {
     /// The gateway that is sending the version.
-    pub holder: LeaseId,
+    pub holder_lease: LeaseId,
     /// Other gateways leave the task alone until this time, in milliseconds since the Unix epoch.
     pub expires_ms: u64,
     /// The id of the key's newest version at the destination before the first attempt. If the
     /// newest version has another id now, an earlier attempt reached the destination.
-    pub previous_id: Option<String>,
+    pub previous_destination_version_id: Option<String>,
     /// The multipart upload at the destination.
     pub upload_id: Option<String>,
 }
@@ -164,7 +164,7 @@ pub struct Task {
     pub version: VersionId,
     pub size: u64,
     /// Time of the oldest change that is not yet replicated, in milliseconds since the Unix epoch.
-    pub since_ms: u64,
+    pub pending_since_ms: u64,
     /// Changes whenever the version's tags, retention or legal hold do.
     pub revision: u64,
     pub attempt: Option<Attempt>,
@@ -178,15 +178,15 @@ pub struct Task {
 pub struct TaskView {
     pub task: Task,
     /// The destination's id for this version.
-    pub replica_id: Option<String>,
+    pub destination_version_id: Option<String>,
     /// The destination's id for the key's newest replicated version, if that is newer than this
     /// one.
-    pub newer_replica_id: Option<String>,
+    pub newer_destination_version_id: Option<String>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum TaskState {
-    /// Listed by `Task::since_ms`, except that the versions of one key are listed in version order,
+    /// Listed by `Task::pending_since_ms`, except that the versions of one key are listed in version order,
     /// oldest first.
     Pending,
     /// Listed by key.
@@ -202,8 +202,8 @@ pub struct TaskPage {
 
 /// A number of versions, and their total size.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct TaskCount {
-    pub versions: u64,
+pub struct TaskTotals {
+    pub version_count: u64,
     pub bytes: u64,
 }
 
@@ -211,8 +211,8 @@ pub struct TaskCount {
 /// until each has deleted the rows that belong to the other.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ReplicationBacklog {
-    pub pending: TaskCount,
-    pub failed: TaskCount,
+    pub pending: TaskTotals,
+    pub failed: TaskTotals,
     /// Why the destination is not accepting versions; empty if it is.
     pub error: String,
     /// The id of the latest [`ExistingVersionScan`]; 0 before the first.
@@ -222,7 +222,7 @@ pub struct ReplicationBacklog {
 }
 
 impl ReplicationBacklog {
-    pub fn has_finished(&self, scan_id: u64) -> bool {
+    pub fn has_finished_scan(&self, scan_id: u64) -> bool {
         self.scan_id == scan_id && self.scan_cursor.is_none()
     }
 }
@@ -232,6 +232,6 @@ impl ReplicationBacklog {
 pub struct BacklogView {
     pub bucket: BucketId,
     pub backlog: ReplicationBacklog,
-    /// The lowest [`Task::since_ms`] of the pending tasks.
+    /// The lowest [`Task::pending_since_ms`] of the pending tasks.
     pub oldest_pending_ms: Option<u64>,
 }

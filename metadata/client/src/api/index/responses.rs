@@ -11,8 +11,8 @@ use super::versions::{EventPage, VersionPage};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use tenfour_types::{
-    Attributes, BucketId, ChecksumKind, ConfigVersion, ETag, Extent, Headers, Manifest, Override,
-    PlacementGroupId, StripeId, StripeRow, UploadId,
+    Attributes, BucketId, ChecksumKind, ConfigVersion, ETag, Extent, Headers, Manifest,
+    PlacementGroupId, PlacementOverride, StripeId, StripeRow, UploadId,
 };
 
 /// The response to an [`IndexQuery`](super::IndexQuery), with the config version and log index at
@@ -23,7 +23,7 @@ pub struct VersionedIndexResponse {
     /// it is newer than the caller's, the caller must authorize the request again.
     pub config: ConfigVersion,
     /// Log index of the state that was read. `Watermark::reads_below` refers to this index.
-    pub applied: u64,
+    pub applied_index: u64,
     pub response: IndexResponse,
     /// The config version of the last split that this group knows of (see
     /// [`SplitHistory`](crate::api::cluster::SplitHistory)). If the caller's value is lower, the
@@ -106,8 +106,8 @@ pub enum StripeState {
     /// The stripe has a row. Each shard is on the disk that the placement group assigns to it,
     /// unless it is listed in `overrides`.
     Referenced {
-        group: PlacementGroupId,
-        overrides: Vec<Override>,
+        placement_group: PlacementGroupId,
+        overrides: Vec<PlacementOverride>,
     },
     /// The stripe was written under a lease that this metadata group does not know yet, or the
     /// stripe belongs to another metadata group. With intact metadata, this never happens for a
@@ -143,7 +143,7 @@ pub struct Segment {
     /// Offset of the segment's first byte in the object.
     pub object_offset: u64,
     pub extent: Extent,
-    pub row: Arc<StripeRow>,
+    pub stripe_row: Arc<StripeRow>,
 }
 
 /// A request for one page of a listing.
@@ -190,7 +190,7 @@ pub enum ListEntry {
         /// Milliseconds since the Unix epoch.
         modified_ms: u64,
         checksums: Vec<ChecksumKind>,
-        class: String,
+        storage_class: String,
     },
 }
 

@@ -20,7 +20,7 @@ impl ShapeCounts {
     }
 
     /// Returns the number of stripes that have more data shards than `shape`.
-    pub fn wider_than(&self, shape: Shape) -> u64 {
+    pub fn count_wider_than(&self, shape: Shape) -> u64 {
         Shape::all()
             .filter(|other_shape| *other_shape > shape)
             .map(|other_shape| self.get(other_shape))

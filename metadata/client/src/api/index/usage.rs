@@ -53,5 +53,5 @@ pub struct BucketUsage {
     pub share: QuotaShare,
     /// Revision number of `share`. It increases when the quota is redistributed among the metadata
     /// groups.
-    pub revision: u64,
+    pub share_revision: u64,
 }

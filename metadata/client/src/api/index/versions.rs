@@ -23,7 +23,7 @@ pub struct NewVersion {
     pub notification: Option<EventNotification>,
     /// Whether the retention comes from the bucket's default. If so, the retention period starts
     /// when the version is stored.
-    pub is_retained_by_default: bool,
+    pub has_default_retention: bool,
 }
 
 /// Conditions for deleting a version.
@@ -80,9 +80,9 @@ pub struct EventNotification {
     pub bucket: String,
     pub owner: String,
     /// Id of the notification rule that matched.
-    pub rule: String,
+    pub rule_id: String,
     /// Name of the notification target, which is configured on the gateways.
-    pub target: String,
+    pub target_name: String,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
@@ -137,10 +137,10 @@ pub struct EventPage {
 /// One metadata group's undelivered events for one notification target.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct EventBacklog {
-    pub pending: u64,
+    pub pending_count: u64,
     /// Number of events dropped because the backlog was full, or the target rejected them
     /// permanently.
-    pub dropped: u64,
+    pub dropped_count: u64,
     /// All events with a lower number have been delivered.
     pub delivered_below: u64,
     /// The error from the last attempt to deliver the oldest pending event; empty if there was

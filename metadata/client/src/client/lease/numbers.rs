@@ -29,7 +29,7 @@ impl SequenceTracker {
         }
     }
     /// Returns the lowest undecided number, or the next number if all are decided.
-    pub(super) fn watermark(&self) -> u64 {
+    pub(super) fn lowest_undecided(&self) -> u64 {
         self.ref_counts
             .first_key_value()
             .map_or(self.peek_next(), |(number, _)| *number)
@@ -45,19 +45,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn watermark_waits_for_all_references_to_be_released() {
+    fn number_stays_undecided_while_referenced() {
         let mut tracker = SequenceTracker::default();
         assert_eq!(
-            (tracker.allocate(), tracker.allocate(), tracker.watermark()),
+            (
+                tracker.allocate(),
+                tracker.allocate(),
+                tracker.lowest_undecided()
+            ),
             (1, 2, 1)
         );
         tracker.add_ref(1);
         tracker.release(2);
         tracker.release(1);
-        assert_eq!(tracker.watermark(), 1);
+        assert_eq!(tracker.lowest_undecided(), 1);
         tracker.release(1);
-        assert_eq!(tracker.watermark(), 3);
+        assert_eq!(tracker.lowest_undecided(), 3);
         tracker.release(1);
-        assert_eq!(tracker.watermark(), 3);
+        assert_eq!(tracker.lowest_undecided(), 3);
     }
 }

@@ -19,15 +19,15 @@ impl CommandTicket {
     }
     /// Marks the command as decided. Call this after receiving its reply.
     pub fn mark_decided(self) {
-        self.close();
+        self.release_id();
     }
     /// Releases the id of a command that was never sent, and never will be.
     pub fn abandon(self) {
-        self.close();
+        self.release_id();
     }
-    fn close(&self) {
-        let mut state = self.lease.shared.state.lock();
-        state.commands.release(self.id.sequence);
+    fn release_id(&self) {
+        let mut state = self.lease.inner.state.lock();
+        state.command_numbers.release(self.id.sequence);
         state.has_new_decisions = true;
     }
 }
@@ -38,7 +38,7 @@ pub(super) enum StripeTicketState {
     Open,
     /// A commit was sent, and its outcome is not known yet.
     CommitSent,
-    Closed,
+    Released,
 }
 
 /// An allocated stripe id. Dropping the ticket abandons the stripe, unless a commit has been sent.
@@ -57,7 +57,7 @@ impl StripeTicket {
     /// Returns another ticket, for a further command that references the stripe. The stripe is
     /// decided once all its tickets are decided. Must be called before this ticket is decided.
     pub fn share(&self) -> Self {
-        let mut state = self.lease.shared.state.lock();
+        let mut state = self.lease.inner.state.lock();
         state.stripes.add_ref(self.id.counter);
         drop(state);
         Self {
@@ -78,15 +78,15 @@ impl StripeTicket {
         self.state = StripeTicketState::Open;
     }
     pub fn mark_committed(mut self) {
-        self.close();
+        self.release_id();
     }
     /// Abandons a stripe that was not and will never be committed, which makes its shards garbage.
     pub fn abandon(mut self) {
-        self.close();
+        self.release_id();
     }
-    fn close(&mut self) {
-        self.state = StripeTicketState::Closed;
-        let mut state = self.lease.shared.state.lock();
+    fn release_id(&mut self) {
+        self.state = StripeTicketState::Released;
+        let mut state = self.lease.inner.state.lock();
         state.stripes.release(self.id.counter);
         state.has_new_decisions = true;
     }
@@ -95,7 +95,7 @@ impl StripeTicket {
 impl Drop for StripeTicket {
     fn drop(&mut self) {
         if self.state == StripeTicketState::Open {
-            self.close();
+            self.release_id();
         }
     }
 }
@@ -118,9 +118,11 @@ impl ReadTicket {
     /// Moves the ticket to the group and log index of the query's response. The new index is pinned
     /// (its data is kept from being freed), and the previous one is unpinned.
     pub(super) fn repin(&mut self, group: MetaGroupId, log_index: u64) {
-        let mut state = self.lease.shared.state.lock();
-        state.group(group).pin(log_index);
-        state.group(self.group).unpin(self.pinned_log_index);
+        let mut state = self.lease.inner.state.lock();
+        state.group_state_mut(group).pin(log_index);
+        state
+            .group_state_mut(self.group)
+            .unpin(self.pinned_log_index);
         (self.group, self.pinned_log_index) = (group, log_index);
     }
 }
@@ -132,17 +134,17 @@ impl Clone for ReadTicket {
         let Self {
             number,
             group,
-            pinned_log_index: applied,
+            pinned_log_index: log_index,
             lease,
         } = self;
-        let mut state = lease.shared.state.lock();
-        state.reads.add_ref(*number);
-        state.group(*group).pin(*applied);
+        let mut state = lease.inner.state.lock();
+        state.read_numbers.add_ref(*number);
+        state.group_state_mut(*group).pin(*log_index);
         drop(state);
         Self {
             number: *number,
             group: *group,
-            pinned_log_index: *applied,
+            pinned_log_index: *log_index,
             lease: lease.clone(),
         }
     }
@@ -150,9 +152,11 @@ impl Clone for ReadTicket {
 
 impl Drop for ReadTicket {
     fn drop(&mut self) {
-        let mut state = self.lease.shared.state.lock();
-        state.reads.release(self.number);
-        state.group(self.group).unpin(self.pinned_log_index);
+        let mut state = self.lease.inner.state.lock();
+        state.read_numbers.release(self.number);
+        state
+            .group_state_mut(self.group)
+            .unpin(self.pinned_log_index);
         state.has_new_decisions = true;
     }
 }

@@ -12,8 +12,8 @@ use crate::api::index::{
     BucketUsage, IndexQuery, IndexResponse, QuotaShare, USAGE_BUCKETS_MAX, Usage,
     VersionedIndexResponse,
 };
-use crate::client::{Metadata, MetadataError, invalid_response};
-use plan::{Step, UsageAndShare};
+use crate::client::{Metadata, MetadataError, invalid_response_error};
+use plan::{AllocationStep, UsageAndShare};
 use std::time::Duration;
 use tenfour_types::{BucketId, MetaGroupId, Scaled as _};
 
@@ -34,7 +34,7 @@ pub enum QuotaCheck {
     /// The write fits. Holds the bucket's current usage.
     Available(Usage),
     /// The write would exceed the quota. Holds the bucket's current usage.
-    Full(Usage),
+    Exceeded(Usage),
     /// The usage has not been counted yet.
     NotCounted,
 }
@@ -49,20 +49,20 @@ struct QuotaAllocation {
 }
 
 impl QuotaAllocation {
-    fn new(usages_by_group: Vec<(MetaGroupId, Vec<BucketUsage>)>) -> Self {
-        let first_usage = |(group, usage): (MetaGroupId, Vec<BucketUsage>)| {
-            (group, usage.first().copied().unwrap_or_default())
+    fn new(responses: Vec<(MetaGroupId, Vec<BucketUsage>)>) -> Self {
+        let first_usage = |(group, bucket_usages): (MetaGroupId, Vec<BucketUsage>)| {
+            (group, bucket_usages.first().copied().unwrap_or_default())
         };
         let usage_by_group: Vec<(MetaGroupId, BucketUsage)> =
-            usages_by_group.into_iter().map(first_usage).collect();
+            responses.into_iter().map(first_usage).collect();
         let revision = usage_by_group
             .iter()
-            .map(|(_, usage)| usage.revision)
+            .map(|(_, usage)| usage.share_revision)
             .max()
             .unwrap_or(0);
         let is_converged = usage_by_group
             .iter()
-            .all(|(_, usage)| usage.revision == revision);
+            .all(|(_, usage)| usage.share_revision == revision);
         Self {
             groups: usage_by_group,
             revision,
@@ -74,16 +74,19 @@ impl QuotaAllocation {
 impl Metadata {
     /// Returns the usage of each bucket, in the order of `buckets`, or `None` while any group is
     /// still counting its usage.
-    pub async fn usage(&self, buckets: &[BucketId]) -> Result<Option<Vec<Usage>>, MetadataError> {
+    pub async fn bucket_usages(
+        &self,
+        buckets: &[BucketId],
+    ) -> Result<Option<Vec<Usage>>, MetadataError> {
         let mut totals = Vec::with_capacity(buckets.len());
         for batch in buckets.chunks(USAGE_BUCKETS_MAX) {
-            let Some(usages_by_group) = self.usage_by_group(batch).await? else {
+            let Some(usages_by_group) = self.query_usage_by_group(batch).await? else {
                 return Ok(None);
             };
-            let total_for_bucket = |index: usize| {
+            let total_for_bucket = |bucket_index: usize| {
                 let group_usages = usages_by_group
                     .iter()
-                    .filter_map(|(_, usage)| usage.get(index));
+                    .filter_map(|(_, usage)| usage.get(bucket_index));
                 group_usages.fold(Usage::default(), |sum, usage| {
                     sum.saturating_add(usage.used)
                 })
@@ -93,7 +96,7 @@ impl Metadata {
         Ok(Some(totals))
     }
 
-    async fn usage_by_group(
+    async fn query_usage_by_group(
         &self,
         buckets: &[BucketId],
     ) -> Result<Option<Vec<(MetaGroupId, Vec<BucketUsage>)>>, MetadataError> {
@@ -103,7 +106,7 @@ impl Metadata {
         let extract_usage =
             |(group, response): (MetaGroupId, VersionedIndexResponse)| match response.response {
                 IndexResponse::Usage(usage) => Ok(usage.map(|usage| (group, usage))),
-                _ => Err(invalid_response()),
+                _ => Err(invalid_response_error()),
             };
         let usage_results = self.query_all(&query).await?.into_iter().map(extract_usage);
         let group_usages = usage_results.collect::<Result<Vec<_>, MetadataError>>()?;
@@ -118,7 +121,7 @@ impl Metadata {
     ) -> Result<Option<QuotaAllocation>, MetadataError> {
         let mut total_backoff = Duration::ZERO;
         loop {
-            let Some(usages_by_group) = self.usage_by_group(&[bucket]).await? else {
+            let Some(usages_by_group) = self.query_usage_by_group(&[bucket]).await? else {
                 return Ok(None);
             };
             let allocation = QuotaAllocation::new(usages_by_group);
@@ -176,10 +179,10 @@ impl Metadata {
                 .position(|(group, _)| *group == requesting_group)
                 .unwrap_or(0);
             let next_step_for_resource =
-                |quota, select_quota: fn(&BucketUsage) -> UsageAndShare, needed_amount| {
+                |quota, select_resource: fn(&BucketUsage) -> UsageAndShare, needed_amount| {
                     let group_quotas: Vec<UsageAndShare> = groups
                         .iter()
-                        .map(|(_, usage)| select_quota(usage))
+                        .map(|(_, usage)| select_resource(usage))
                         .collect();
                     plan::next_step(
                         quota,
@@ -187,29 +190,31 @@ impl Metadata {
                         (requesting_group_index, needed_amount),
                     )
                 };
-            let object_quota = |usage: &BucketUsage| UsageAndShare {
+            let select_objects = |usage: &BucketUsage| UsageAndShare {
                 used: usage.used.objects,
                 share: usage.share.objects,
             };
-            let byte_quota = |usage: &BucketUsage| UsageAndShare {
+            let select_bytes = |usage: &BucketUsage| UsageAndShare {
                 used: usage.used.bytes,
                 share: usage.share.bytes,
             };
             let steps = (
-                next_step_for_resource(quota.objects, object_quota, extra_usage_needed.objects),
-                next_step_for_resource(quota.bytes, byte_quota, extra_usage_needed.bytes),
+                next_step_for_resource(quota.objects, select_objects, extra_usage_needed.objects),
+                next_step_for_resource(quota.bytes, select_bytes, extra_usage_needed.bytes),
             );
             let (objects_step, bytes_step) = match steps {
-                (Step::InsufficientQuota, _) | (_, Step::InsufficientQuota) => {
-                    return Ok(QuotaCheck::Full(total_usage));
+                (AllocationStep::InsufficientQuota, _) | (_, AllocationStep::InsufficientQuota) => {
+                    return Ok(QuotaCheck::Exceeded(total_usage));
                 }
-                (Step::Settled, Step::Settled) => return Ok(QuotaCheck::Available(total_usage)),
+                (AllocationStep::Settled, AllocationStep::Settled) => {
+                    return Ok(QuotaCheck::Available(total_usage));
+                }
                 steps => steps,
             };
             let share_after_step =
-                |step: &Step, index: usize, current_share: Option<u64>| match step {
-                    Step::SetShares(shares) => shares.get(index).copied().flatten(),
-                    Step::Settled | Step::InsufficientQuota => current_share,
+                |step: &AllocationStep, index: usize, current_share: Option<u64>| match step {
+                    AllocationStep::SetShares(shares) => shares.get(index).copied().flatten(),
+                    AllocationStep::Settled | AllocationStep::InsufficientQuota => current_share,
                 };
             let shares = groups.iter().enumerate().map(|(index, (group, usage))| {
                 let QuotaShare {

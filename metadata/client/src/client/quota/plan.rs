@@ -16,7 +16,7 @@ pub(super) struct UsageAndShare {
 
 /// The next step of an allocation.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) enum Step {
+pub(super) enum AllocationStep {
     /// The shares need no change.
     Settled,
     /// Set these shares, and then read the usage again.
@@ -29,47 +29,43 @@ fn saturating_sum(values: impl Iterator<Item = u64>) -> u64 {
     values.fold(0, u64::saturating_add)
 }
 
-/// Returns the next step towards giving the group at `group_index` capacity for `amount` more
+/// Returns the next step towards giving the group at `requesting_group_index` capacity for `requested_amount` more
 /// objects or bytes.
 pub(super) fn next_step(
     quota: Option<u64>,
-    group_quotas: &[UsageAndShare],
-    (group_index, amount): (usize, u64),
-) -> Step {
+    groups: &[UsageAndShare],
+    (requesting_group_index, requested_amount): (usize, u64),
+) -> AllocationStep {
     let Some(quota) = quota else {
-        let is_unlimited = group_quotas
-            .iter()
-            .all(|group_quota| group_quota.share.is_none());
+        let is_unlimited = groups.iter().all(|group_quota| group_quota.share.is_none());
         return if is_unlimited {
-            Step::Settled
+            AllocationStep::Settled
         } else {
-            Step::SetShares(vec![None; group_quotas.len()])
+            AllocationStep::SetShares(vec![None; groups.len()])
         };
     };
     let unused_quota = quota.saturating_sub(saturating_sum(
-        group_quotas.iter().map(|group_quota| group_quota.used),
+        groups.iter().map(|group_quota| group_quota.used),
     ));
-    if amount > unused_quota {
-        return Step::InsufficientQuota;
+    if requested_amount > unused_quota {
+        return AllocationStep::InsufficientQuota;
     }
-    let group_count = group_quotas.len().max(1) as u64;
-    let all_groups_have_shares = group_quotas
-        .iter()
-        .all(|group_quota| group_quota.share.is_some());
-    let capacity =
+    let group_count = groups.len().max(1) as u64;
+    let all_groups_have_shares = groups.iter().all(|group_quota| group_quota.share.is_some());
+    let capacity_of =
         |group_quota: &UsageAndShare| group_quota.share.unwrap_or(0).max(group_quota.used);
     let unallocated_quota = quota
-        .checked_sub(saturating_sum(group_quotas.iter().map(capacity)))
+        .checked_sub(saturating_sum(groups.iter().map(capacity_of)))
         .filter(|_| all_groups_have_shares);
-    let headroom = group_quotas
-        .get(group_index)
+    let headroom = groups
+        .get(requesting_group_index)
         .map_or(u64::MAX, |group_quota| {
-            capacity(group_quota) - group_quota.used
+            capacity_of(group_quota) - group_quota.used
         });
-    let shortfall = amount.saturating_sub(headroom);
-    let allocate_shares = |share_for: &dyn Fn(usize, &UsageAndShare) -> u64| {
-        Step::SetShares(
-            group_quotas
+    let shortfall = requested_amount.saturating_sub(headroom);
+    let set_shares_step = |share_for: &dyn Fn(usize, &UsageAndShare) -> u64| {
+        AllocationStep::SetShares(
+            groups
                 .iter()
                 .enumerate()
                 .map(|(index, group_quota)| Some(share_for(index, group_quota)))
@@ -77,16 +73,16 @@ pub(super) fn next_step(
         )
     };
     match unallocated_quota {
-        Some(_) if shortfall == 0 => Step::Settled,
+        Some(_) if shortfall == 0 => AllocationStep::Settled,
         Some(unallocated_quota) if shortfall <= unallocated_quota => {
             let (extra_per_group, remainder) = (
                 (unallocated_quota - shortfall) / group_count,
                 (unallocated_quota - shortfall) % group_count,
             );
-            allocate_shares(&|index, group_quota| {
-                capacity(group_quota)
+            set_shares_step(&|index, group_quota| {
+                capacity_of(group_quota)
                     + extra_per_group
-                    + if index == group_index {
+                    + if index == requesting_group_index {
                         shortfall + remainder
                     } else {
                         0
@@ -95,19 +91,23 @@ pub(super) fn next_step(
         }
         // The quota is used up, so no group may store more.
         None if unused_quota == 0
-            && group_quotas
+            && groups
                 .iter()
                 .all(|group_quota| group_quota.share == Some(0)) =>
         {
-            Step::Settled
+            AllocationStep::Settled
         }
-        None if unused_quota == 0 => allocate_shares(&|_, _| 0),
+        None if unused_quota == 0 => set_shares_step(&|_, _| 0),
         _ => {
-            let extra_per_group = (unused_quota - amount) / group_count;
-            allocate_shares(&|index, group_quota| {
+            let extra_per_group = (unused_quota - requested_amount) / group_count;
+            set_shares_step(&|index, group_quota| {
                 let desired_share = group_quota.used
                     + extra_per_group
-                    + if index == group_index { amount } else { 0 };
+                    + if index == requesting_group_index {
+                        requested_amount
+                    } else {
+                        0
+                    };
                 group_quota
                     .share
                     .map_or(desired_share, |share| share.min(desired_share))
@@ -131,83 +131,77 @@ mod tests {
     /// needs. Returns the number of steps, and whether the request was satisfied.
     fn run_until_settled(
         quota: Option<u64>,
-        group_quotas: &mut [UsageAndShare],
+        groups: &mut [UsageAndShare],
         request: (usize, u64),
     ) -> (usize, bool) {
         for step_count in 0..5 {
-            match next_step(quota, group_quotas, request) {
-                Step::Settled => return (step_count, true),
-                Step::InsufficientQuota => return (step_count, false),
-                Step::SetShares(shares) => {
-                    group_quotas
+            match next_step(quota, groups, request) {
+                AllocationStep::Settled => return (step_count, true),
+                AllocationStep::InsufficientQuota => return (step_count, false),
+                AllocationStep::SetShares(shares) => {
+                    groups
                         .iter_mut()
                         .zip(shares)
                         .for_each(|(group_quota, share)| group_quota.share = share);
                 }
             }
         }
-        panic!("the allocation does not converge: {group_quotas:?}");
+        panic!("the allocation does not converge: {groups:?}");
     }
 
     #[test]
     fn one_group_can_get_all_remaining_quota() {
-        let mut group_quotas = [UsageAndShare::default(); 4];
+        let mut groups = [UsageAndShare::default(); 4];
+        assert_eq!(run_until_settled(Some(100), &mut groups, (0, 0)), (1, true));
+        assert_eq!(groups.map(|part| part.share), [Some(25); 4]);
+        groups[1].used = 10;
         assert_eq!(
-            run_until_settled(Some(100), &mut group_quotas, (0, 0)),
-            (1, true)
-        );
-        assert_eq!(group_quotas.map(|part| part.share), [Some(25); 4]);
-        group_quotas[1].used = 10;
-        assert_eq!(
-            run_until_settled(Some(100), &mut group_quotas, (2, 90)),
+            run_until_settled(Some(100), &mut groups, (2, 90)),
             (2, true),
             "expected two steps, because the other groups' shares must be lowered first"
         );
         assert_eq!(
-            group_quotas.map(|part| part.share),
+            groups.map(|part| part.share),
             [Some(0), Some(10), Some(90), Some(0)]
         );
         assert_eq!(
-            run_until_settled(Some(100), &mut group_quotas, (2, 91)),
+            run_until_settled(Some(100), &mut groups, (2, 91)),
             (0, false)
         );
         assert_eq!(
-            run_until_settled(Some(200), &mut group_quotas, (0, 20)),
+            run_until_settled(Some(200), &mut groups, (0, 20)),
             (1, true),
             "a raised quota should be allocated in one step"
         );
         assert_eq!(
-            run_until_settled(None, &mut group_quotas, (0, u64::MAX)),
+            run_until_settled(None, &mut groups, (0, u64::MAX)),
             (1, true)
         );
-        assert_eq!(group_quotas.map(|part| part.share), [None; 4]);
+        assert_eq!(groups.map(|part| part.share), [None; 4]);
     }
 
     #[test]
     fn over_quota_bucket_rejects_writes_until_usage_drops() {
-        let mut group_quotas = [UsageAndShare {
+        let mut groups = [UsageAndShare {
             used: 60,
             share: None,
         }; 2];
+        assert_eq!(run_until_settled(Some(100), &mut groups, (0, 0)), (1, true));
         assert_eq!(
-            run_until_settled(Some(100), &mut group_quotas, (0, 0)),
-            (1, true)
-        );
-        assert_eq!(
-            run_until_settled(Some(100), &mut group_quotas, (0, 1)),
+            run_until_settled(Some(100), &mut groups, (0, 1)),
             (0, false)
         );
-        group_quotas[1].used = 30;
-        assert_eq!(group_quotas.map(|part| part.share), [Some(0); 2]);
+        groups[1].used = 30;
+        assert_eq!(groups.map(|part| part.share), [Some(0); 2]);
         assert_eq!(
-            run_until_settled(Some(100), &mut group_quotas, (1, 10)),
+            run_until_settled(Some(100), &mut groups, (1, 10)),
             (1, true)
         );
-        assert_eq!(group_quotas.map(|part| part.share), [Some(60), Some(40)]);
+        assert_eq!(groups.map(|part| part.share), [Some(60), Some(40)]);
     }
 
     #[derive(Clone, Debug)]
-    enum Event {
+    enum QuotaAction {
         Store(usize, u64),
         Remove(usize, u64),
         SetQuota(u64),
@@ -215,21 +209,21 @@ mod tests {
         Allocate(usize, u64, Vec<(usize, u64)>),
     }
 
-    fn events() -> impl Strategy<Value = Vec<Event>> {
+    fn arbitrary_actions() -> impl Strategy<Value = Vec<QuotaAction>> {
         let (group, bytes) = (0..3usize, 0..60u64);
-        let event = prop_oneof![
-            4 => (group.clone(), bytes.clone()).prop_map(|(group, bytes)| Event::Store(group, bytes)),
-            2 => (group.clone(), bytes.clone()).prop_map(|(group, bytes)| Event::Remove(group, bytes)),
-            1 => (50..200u64).prop_map(Event::SetQuota),
+        let action = prop_oneof![
+            4 => (group.clone(), bytes.clone()).prop_map(|(group, bytes)| QuotaAction::Store(group, bytes)),
+            2 => (group.clone(), bytes.clone()).prop_map(|(group, bytes)| QuotaAction::Remove(group, bytes)),
+            1 => (50..200u64).prop_map(QuotaAction::SetQuota),
             4 => (group.clone(), bytes.clone(), prop::collection::vec((group, bytes), 0..6))
-                .prop_map(|(group, bytes, concurrent_writes)| Event::Allocate(group, bytes, concurrent_writes)),
+                .prop_map(|(group, bytes, concurrent_writes)| QuotaAction::Allocate(group, bytes, concurrent_writes)),
         ];
-        prop::collection::vec(event, 1..60)
+        prop::collection::vec(action, 1..60)
     }
 
     /// Applies a write as the state machine does: only if it fits into the group's share.
-    fn write_if_within_share(group_quotas: &mut [UsageAndShare], group: usize, bytes: u64) {
-        let group_quota = &mut group_quotas[group];
+    fn write_if_within_share(groups: &mut [UsageAndShare], group_index: usize, bytes: u64) {
+        let group_quota = &mut groups[group_index];
         if group_quota
             .share
             .is_none_or(|share| group_quota.used + bytes <= share)
@@ -240,23 +234,23 @@ mod tests {
 
     proptest! {
         #[test]
-        fn total_usage_never_exceeds_quota(events in events()) {
+        fn total_usage_never_exceeds_quota(arbitrary_actions in arbitrary_actions()) {
             let (mut quota, mut quotas_by_group) = (100, [UsageAndShare::default(); 3]);
             run_until_settled(Some(quota), &mut quotas_by_group, (0, 0));
-            for event in events {
+            for event in arbitrary_actions {
                 let used_before = saturating_sum(quotas_by_group.iter().map(|part| part.used));
                 match event {
-                    Event::Store(group, bytes) => write_if_within_share(&mut quotas_by_group, group, bytes),
-                    Event::Remove(group, bytes) => quotas_by_group[group].used = quotas_by_group[group].used.saturating_sub(bytes),
-                    Event::SetQuota(new_quota) => {
+                    QuotaAction::Store(group, bytes) => write_if_within_share(&mut quotas_by_group, group, bytes),
+                    QuotaAction::Remove(group, bytes) => quotas_by_group[group].used = quotas_by_group[group].used.saturating_sub(bytes),
+                    QuotaAction::SetQuota(new_quota) => {
                         quota = new_quota;
                         run_until_settled(Some(quota), &mut quotas_by_group, (0, 0));
                     }
-                    Event::Allocate(group, needed_bytes, concurrent_writes) => {
+                    QuotaAction::Allocate(group, needed_bytes, concurrent_writes) => {
                         for (writing_group, bytes) in concurrent_writes {
                             let snapshot = quotas_by_group;
                             write_if_within_share(&mut quotas_by_group, writing_group, bytes);
-                            if let Step::SetShares(shares) = next_step(Some(quota), &snapshot, (group, needed_bytes)) {
+                            if let AllocationStep::SetShares(shares) = next_step(Some(quota), &snapshot, (group, needed_bytes)) {
                                 quotas_by_group.iter_mut().zip(shares).for_each(|(part, share)| part.share = share);
                             }
                         }

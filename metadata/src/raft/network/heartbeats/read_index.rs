@@ -28,7 +28,7 @@ use futures::stream::FuturesUnordered;
 use openraft::Membership;
 use std::collections::BTreeSet;
 use std::time::Duration;
-use tenfour_metadata_client::net::{GROUP_HEARTBEATS_LEVEL, Kind, Link};
+use tenfour_metadata_client::net::{FrameKind, GROUP_HEARTBEATS_LEVEL, Link};
 use tenfour_types::{Level, Scaled};
 use tokio::time::timeout;
 
@@ -54,7 +54,7 @@ impl GroupLiveness {
             return false;
         };
         let peers = self
-            .peers(&metrics)
+            .heartbeat_recipients(&metrics)
             .filter(|_| Level::process_max() >= GROUP_HEARTBEATS_LEVEL);
         let Some(peers) = peers else { return false };
         let majority_probe = self.probe_majority(vote, (metrics.id, membership), &peers);
@@ -63,12 +63,12 @@ impl GroupLiveness {
             .unwrap_or(false);
         // This replica counts towards the majority, so check that it has not voted for another
         // candidate meanwhile.
-        if !is_confirmed || *self.network.vote.lock() != Some(vote) {
+        if !is_confirmed || *self.network.persisted_vote.lock() != Some(vote) {
             return false;
         }
         self.applied_index
             .clone()
-            .wait_for(|applied| *applied >= committed_log_id.index)
+            .wait_for(|applied_index| *applied_index >= committed_log_id.index)
             .await
             .is_ok()
     }
@@ -82,9 +82,9 @@ impl GroupLiveness {
         (own_id, membership): (u64, &Membership<u64, Replica>),
         peers: &PeerLinkList,
     ) -> bool {
-        let last_majority = self.last_read_index_quorum.lock().clone();
+        let last_quorum = self.last_read_index_quorum.lock().clone();
         let (preferred_peers, mut other_peers): (Vec<_>, Vec<_>) =
-            peers.iter().partition(|(id, _)| last_majority.contains(id));
+            peers.iter().partition(|(id, _)| last_quorum.contains(id));
         let mut probes = FuturesUnordered::new();
         for (id, link) in preferred_peers {
             probes.push(self.probe_follower(vote, *id, link));
@@ -98,8 +98,8 @@ impl GroupLiveness {
                 response.unwrap_or(None)
             };
             match response {
-                Some(Some(follower)) => {
-                    confirmed_ids.insert(follower);
+                Some(Some(follower_id)) => {
+                    confirmed_ids.insert(follower_id);
                 }
                 None if other_peers.is_empty() => return false,
                 _ => {
@@ -114,22 +114,22 @@ impl GroupLiveness {
     }
 
     /// Returns the peer's id if it confirms that it follows `vote`.
-    async fn probe_follower(&self, vote: Vote, id: u64, link: &Link) -> Option<u64> {
+    async fn probe_follower(&self, vote: Vote, peer_id: u64, link: &Link) -> Option<u64> {
         let connection = link
             .get_or_connect()
             .await
             .ok()
             .filter(|connection| connection.max_feature_level >= GROUP_HEARTBEATS_LEVEL)?;
-        let (group, probe_timeout) = (self.network.group, self.heartbeat_interval);
+        let (group_id, probe_timeout) = (self.network.group_id, self.heartbeat_interval);
         let response = connection
             .request_with_timeout(
                 probe_timeout,
-                Kind::ConfirmLeader,
-                group,
+                FrameKind::ConfirmLeader,
+                group_id,
                 postcard_encoder(&vote),
             )
             .await
             .ok()?;
-        (response.kind == Kind::Success && response.decode() == Some(true)).then_some(id)
+        (response.kind == FrameKind::Success && response.decode() == Some(true)).then_some(peer_id)
     }
 }

@@ -19,13 +19,13 @@ use tenfour_metadata_client::api::index::{
 };
 use tenfour_types::BucketId;
 
-fn load_count_progress(table: &dyn Table) -> Result<Option<UsageBackfillProgress>, TableError> {
-    load_progress_by_tag(table, tag::LEAVING_COUNT_PROGRESS)
+fn load_backfill_progress(table: &dyn Table) -> Result<Option<UsageBackfillProgress>, TableError> {
+    load_progress_by_tag(table, tag::LEAVING_BACKFILL_PROGRESS)
 }
 
 /// Whether all rows of the leaving keys have been counted.
 pub(in crate::state::index) fn is_counted(table: &dyn Table) -> Result<bool, TableError> {
-    Ok(load_count_progress(table)? == Some(UsageBackfillProgress::All))
+    Ok(load_backfill_progress(table)? == Some(UsageBackfillProgress::All))
 }
 
 /// Starts counting the usage of the leaving keys, from zero.
@@ -34,7 +34,7 @@ pub(in crate::state::index) fn start(table: &mut dyn TableMut) -> Result<(), Tab
     rows::put(
         table,
         Space::State,
-        keys::state(tag::LEAVING_COUNT_PROGRESS),
+        keys::state(tag::LEAVING_BACKFILL_PROGRESS),
         &UsageBackfillProgress::Versions(Vec::new()),
     )
 }
@@ -44,10 +44,10 @@ pub(in crate::state::index) fn clear(table: &mut dyn TableMut) -> Result<(), Tab
     for (bucket, _) in load_all_usage(table)? {
         table.remove(
             Space::State,
-            &keys::state_number(tag::LEAVING_USAGE, bucket.0),
+            &keys::state_with_number(tag::LEAVING_USAGE, bucket.0),
         );
     }
-    table.remove(Space::State, &keys::state(tag::LEAVING_COUNT_PROGRESS));
+    table.remove(Space::State, &keys::state(tag::LEAVING_BACKFILL_PROGRESS));
     Ok(())
 }
 
@@ -55,32 +55,32 @@ fn load_all_usage(table: &dyn Table) -> Result<Vec<(BucketId, BucketUsage)>, Tab
     super::load_all_usage(table, tag::LEAVING_USAGE)
 }
 
-fn load(table: &dyn Table, bucket: BucketId) -> Result<BucketUsage, TableError> {
-    let key = keys::state_number(tag::LEAVING_USAGE, bucket.0);
+fn load_leaving_usage(table: &dyn Table, bucket: BucketId) -> Result<BucketUsage, TableError> {
+    let key = keys::state_with_number(tag::LEAVING_USAGE, bucket.0);
     Ok(rows::get(table, Space::State, &key)?.unwrap_or_default())
 }
 
 fn adjust_usage(
     table: &mut dyn TableMut,
     bucket: BucketId,
-    removed: Usage,
-    added: Usage,
+    removed_usage: Usage,
+    added_usage: Usage,
 ) -> Result<(), TableError> {
-    if removed == added {
+    if removed_usage == added_usage {
         return Ok(());
     }
-    let stored_usage = load(table, bucket)?;
+    let stored_usage = load_leaving_usage(table, bucket)?;
     let new_usage = BucketUsage {
         used: stored_usage
             .used
-            .saturating_add(added)
-            .saturating_sub(removed),
+            .saturating_add(added_usage)
+            .saturating_sub(removed_usage),
         ..stored_usage
     };
     rows::put(
         table,
         Space::State,
-        keys::state_number(tag::LEAVING_USAGE, bucket.0),
+        keys::state_with_number(tag::LEAVING_USAGE, bucket.0),
         &new_usage,
     )
 }
@@ -107,7 +107,7 @@ pub(super) fn record_change(
         return Ok(());
     };
     if !is_leaving(&leaving_keys, row)
-        || !load_count_progress(table)?.is_some_and(|progress| progress.covers(row))
+        || !load_backfill_progress(table)?.is_some_and(|progress| progress.covers(row))
     {
         return Ok(());
     }
@@ -119,19 +119,19 @@ pub(super) fn record_row_key_change(
     table: &mut dyn TableMut,
     bucket: BucketId,
     [old_key, new_key]: [&[u8]; 2],
-    bytes: u64,
+    object_bytes: u64,
 ) -> Result<(), TableError> {
     if LeavingKeys::load(table)?
         .is_none_or(|leaving_keys| !is_leaving(&leaving_keys, UsageRow::Version(old_key)))
     {
         return Ok(());
     }
-    let Some(progress) = load_count_progress(table)? else {
+    let Some(progress) = load_backfill_progress(table)? else {
         return Ok(());
     };
     let counted_usage = |key| {
         if progress.covers(UsageRow::Version(key)) {
-            Usage::object(bytes)
+            Usage::object(object_bytes)
         } else {
             Usage::default()
         }
@@ -152,17 +152,17 @@ pub(in crate::state::index) fn backfill(
     let limit = (limit as usize).clamp(1, STRIPES_MAX);
     let (Some(leaving_keys), Some(progress)) = (
         LeavingKeys::load(txn.table)?,
-        load_count_progress(txn.table)?,
+        load_backfill_progress(txn.table)?,
     ) else {
         return Ok(Ok(IndexSuccess::Done));
     };
-    let filter = |row: UsageRow<'_>| is_leaving(&leaving_keys, row);
+    let should_count = |row: UsageRow<'_>| is_leaving(&leaving_keys, row);
     let (batch_usage, new_progress): (UsageByBucket, UsageBackfillProgress) = match progress {
         UsageBackfillProgress::Versions(last_key) => {
-            sum_version_usage(txn.table, &successor_key(last_key), limit, &filter)?
+            sum_version_usage(txn.table, &successor_key(last_key), limit, &should_count)?
         }
         UsageBackfillProgress::Uploads(last_key) => {
-            sum_upload_usage(txn.table, &successor_key(last_key), limit, &filter)?
+            sum_upload_usage(txn.table, &successor_key(last_key), limit, &should_count)?
         }
         UsageBackfillProgress::All => return Ok(Ok(IndexSuccess::Done)),
     };
@@ -172,7 +172,7 @@ pub(in crate::state::index) fn backfill(
     rows::put(
         txn.table,
         Space::State,
-        keys::state(tag::LEAVING_COUNT_PROGRESS),
+        keys::state(tag::LEAVING_BACKFILL_PROGRESS),
         &new_progress,
     )?;
     Ok(Ok(IndexSuccess::Done))
@@ -183,7 +183,7 @@ pub(in crate::state::index) fn backfill(
 /// one metadata group may use. The parent's and the child's shares add up to the original share.
 pub(in crate::state::index) fn split_usage(table: &mut dyn TableMut) -> Result<(), TableError> {
     for (bucket, stored_usage) in super::load_all_usage(table, tag::USAGE)? {
-        let leaving_usage = load(table, bucket)?.used;
+        let leaving_usage = load_leaving_usage(table, bucket)?.used;
         let parent_usage = stored_usage.used.saturating_sub(leaving_usage);
         let (parent_object_share, child_object_share) = split_share(
             stored_usage.share.objects,
@@ -195,7 +195,7 @@ pub(in crate::state::index) fn split_usage(table: &mut dyn TableMut) -> Result<(
             parent_usage.bytes,
             leaving_usage.bytes,
         );
-        super::save(
+        super::save_bucket_usage(
             table,
             bucket,
             &BucketUsage {
@@ -207,23 +207,23 @@ pub(in crate::state::index) fn split_usage(table: &mut dyn TableMut) -> Result<(
                 ..stored_usage
             },
         )?;
-        let share = QuotaShare {
+        let child_share = QuotaShare {
             objects: child_object_share,
             bytes: child_byte_share,
         };
         let child_usage = BucketUsage {
             used: leaving_usage,
-            share,
+            share: child_share,
             ..stored_usage
         };
         rows::put(
             table,
             Space::State,
-            keys::state_number(tag::LEAVING_USAGE, bucket.0),
+            keys::state_with_number(tag::LEAVING_USAGE, bucket.0),
             &child_usage,
         )?;
     }
-    table.remove(Space::State, &keys::state(tag::LEAVING_COUNT_PROGRESS));
+    table.remove(Space::State, &keys::state(tag::LEAVING_BACKFILL_PROGRESS));
     Ok(())
 }
 
@@ -248,10 +248,10 @@ pub(in crate::state::index) fn adopt_child_usage(
     table: &mut dyn TableMut,
 ) -> Result<(), TableError> {
     for (bucket, _) in super::load_all_usage(table, tag::USAGE)? {
-        table.remove(Space::State, &keys::state_number(tag::USAGE, bucket.0));
+        table.remove(Space::State, &keys::state_with_number(tag::USAGE, bucket.0));
     }
     for (bucket, usage) in load_all_usage(table)? {
-        super::save(table, bucket, &usage)?;
+        super::save_bucket_usage(table, bucket, &usage)?;
     }
     clear(table)
 }
@@ -263,7 +263,7 @@ pub(in crate::state::index) fn restart_usage_backfill(
 ) -> Result<(), TableError> {
     clear(table)?;
     for (bucket, stored_usage) in super::load_all_usage(table, tag::USAGE)? {
-        super::save(
+        super::save_bucket_usage(
             table,
             bucket,
             &BucketUsage {

@@ -3,7 +3,7 @@
 
 use crate::config::Tunables;
 use crate::link::Link;
-use crate::verbs::link::DATA_RECEIVES;
+use crate::verbs::link::DATA_RECEIVE_COUNT;
 use crate::verbs::{VerbsListener, accept, handshake};
 use crate::{
     ClusterKey, ConnectOptions, Connection, ConnectionError, Domain, DomainConfig, Endpoint,
@@ -18,9 +18,9 @@ use tokio::time::{sleep, timeout};
 #[ignore = "needs an RDMA device: tools/with-rxe"]
 async fn idle_connection_detects_loss_of_peer_host() {
     TimeScale::try_from(8.0).unwrap().set_for_process();
-    let key = ClusterKey::generate();
+    let cluster_key = ClusterKey::generate();
     let open_domain = |name, operation_timeout| {
-        let mut config = DomainConfig::new(Provider::Verbs, name, key.clone(), 1 << 20);
+        let mut config = DomainConfig::new(Provider::Verbs, name, cluster_key.clone(), 1 << 20);
         config.tunables = Tunables {
             operation_timeout,
             ..Tunables::default()
@@ -30,12 +30,12 @@ async fn idle_connection_detects_loss_of_peer_host() {
     // The long timeout keeps the server from probing the connection. A probe would fail on the
     // server's destroyed queue pair, and the server would then disconnect, which a dead host cannot
     // do.
-    let (server, client) = (
+    let (server_domain, client_domain) = (
         open_domain("server", Duration::from_secs(3600)),
         open_domain("client", Duration::from_secs(1)),
     );
     let mut listener = VerbsListener::bind(
-        server.devices().unwrap().clone(),
+        server_domain.devices().unwrap().clone(),
         "10.77.0.1:0".parse().unwrap(),
         1,
     )
@@ -43,41 +43,54 @@ async fn idle_connection_detects_loss_of_peer_host() {
     let endpoint = Endpoint::Verbs(listener.local_address());
     let accept_future = async {
         let request = listener.accept().await.unwrap();
-        let (session, setup, pending) =
-            handshake(server.local_end(), server.devices().unwrap(), request, &key)
-                .await
-                .unwrap();
-        let link = accept(server.local_end(), pending, session, setup, Vec::new())
-            .await
-            .unwrap();
+        let (session, setup, pending_connection) = handshake(
+            server_domain.local_end(),
+            server_domain.devices().unwrap(),
+            request,
+            &cluster_key,
+        )
+        .await
+        .unwrap();
+        let server_link = accept(
+            server_domain.local_end(),
+            pending_connection,
+            session,
+            setup,
+            Vec::new(),
+        )
+        .await
+        .unwrap();
         (
             Connection::new(
-                server
+                server_domain
                     .reserve_connection()
                     .unwrap()
-                    .register_link(Link::Verbs(link.clone())),
+                    .register_link(Link::Verbs(server_link.clone())),
             ),
-            link,
+            server_link,
         )
     };
-    let (client_connection, (_server_connection, link)) = tokio::join!(
-        client.connect(&endpoint, ConnectOptions::default()),
+    let (client_connection, (_server_connection, server_link)) = tokio::join!(
+        client_domain.connect(&endpoint, ConnectOptions::default()),
         accept_future
     );
     let client_connection = client_connection.unwrap();
-    let buffer = client.pool().try_lease(4096).unwrap();
+    let buffer = client_domain.pool().try_lease(4096).unwrap();
     let grant = client_connection
         .grant_write(buffer, 0..4096, WHILE_CONNECTED)
         .unwrap();
     // Simulate a power failure: the server sends no disconnect and stops responding.
-    link.device.completion_handlers.remove(link.number);
-    link.device_qp.destroy();
+    server_link
+        .device
+        .completion_handlers
+        .remove(server_link.number);
+    server_link.device_qp.destroy();
     timeout(Duration::from_secs(300), client_connection.closed())
         .await
         .expect("the client should detect the loss of its peer");
     assert_eq!(client_connection.error(), Some(ConnectionError::PeerGone));
     drop((grant, client_connection));
-    let pool = client.pool();
+    let pool = client_domain.pool();
     let wait_until_pool_is_free = async {
         while pool.free_bytes() < pool.capacity_bytes() {
             sleep(Duration::from_millis(10)).await;
@@ -95,12 +108,12 @@ async fn idle_connection_detects_loss_of_peer_host() {
 #[ignore = "needs an RDMA device: tools/with-rxe"]
 async fn deferred_credits_are_returned_when_queue_drains() {
     TimeScale::try_from(8.0).unwrap().set_for_process();
-    let key = ClusterKey::generate();
+    let cluster_key = ClusterKey::generate();
     let open_domain = |name| {
         Domain::open(DomainConfig::new(
             Provider::Verbs,
             name,
-            key.clone(),
+            cluster_key.clone(),
             1 << 20,
         ))
         .unwrap()
@@ -125,7 +138,7 @@ async fn deferred_credits_are_returned_when_queue_drains() {
         accept_future
     );
     let sender = sender.unwrap();
-    let Link::Verbs(link) = receiver.link() else {
+    let Link::Verbs(receiver_link) = receiver.link() else {
         panic!("expected a verbs link")
     };
     // Nearly fill the receive queue. It must still have space when the receiver queues its next
@@ -133,22 +146,25 @@ async fn deferred_credits_are_returned_when_queue_drains() {
     for _ in 0..230 {
         sender.send(Bytes::new()).await.unwrap();
     }
-    link.cq_reservation.queue.poll_all();
-    while std::mem::replace(&mut link.state.lock().is_posting, true) {
+    receiver_link.cq_reservation.queue.poll_all();
+    while std::mem::replace(&mut receiver_link.state.lock().is_posting, true) {
         sleep(Duration::from_millis(1)).await;
     }
     let mut pending_sends = Vec::new();
     for _ in 0..100 {
         pending_sends.push(sender.post_send(Bytes::new()).await.unwrap());
     }
-    while link.state.lock().owed_credits < DATA_RECEIVES {
+    while receiver_link.state.lock().owed_credits < DATA_RECEIVE_COUNT {
         sleep(Duration::from_millis(1)).await;
     }
-    assert!(link.state.lock().is_credit_return_queued && !link.pair.receive_queue.has_space());
+    assert!(
+        receiver_link.state.lock().is_credit_return_queued
+            && !receiver_link.pair.receive_queue.has_space()
+    );
     // Let the connection's task handle all pending notifications.
     sleep(Duration::from_millis(500)).await;
-    link.state.lock().is_posting = false;
-    link.post_queued();
+    receiver_link.state.lock().is_posting = false;
+    receiver_link.post_queued();
     for _ in 0..330 {
         receiver
             .recv()

@@ -15,18 +15,18 @@ use tokio::time::timeout;
 
 const BUFFER_BYTES: usize = 4096;
 
-fn open_domain(name: &str, key: &ClusterKey, tunables: Tunables) -> Domain {
-    let mut config = DomainConfig::new(Provider::Verbs, name, key.clone(), 4 << 20);
+fn open_domain(name: &str, cluster_key: &ClusterKey, tunables: Tunables) -> Domain {
+    let mut config = DomainConfig::new(Provider::Verbs, name, cluster_key.clone(), 4 << 20);
     config.tunables = tunables;
     Domain::open(config).unwrap()
 }
 
-async fn connect(tunables: Tunables) -> ([Domain; 2], [Connection; 2]) {
+async fn connect_two_domains(tunables: Tunables) -> ([Domain; 2], [Connection; 2]) {
     TimeScale::try_from(8.0).unwrap().set_for_process();
-    let key = ClusterKey::generate();
+    let cluster_key = ClusterKey::generate();
     let (local_domain, remote_domain) = (
-        open_domain("near", &key, tunables.clone()),
-        open_domain("far", &key, Tunables::default()),
+        open_domain("near", &cluster_key, tunables.clone()),
+        open_domain("far", &cluster_key, Tunables::default()),
     );
     let mut listener = remote_domain
         .listen(&"verbs:10.77.0.1:0".parse().unwrap())
@@ -60,7 +60,7 @@ fn filled_buffer(domain: &Domain, fill_byte: u8) -> Buffer {
 
 /// Mimics a PUT and a GET. The local end grants access to its buffers, and the remote end writes
 /// one and reads the other. The local end revokes each grant afterwards.
-async fn grant_write_and_read(
+async fn run_write_and_read(
     [local_domain, remote_domain]: &[Domain; 2],
     [local_end, remote_end]: &[Connection; 2],
     fill_byte: u8,
@@ -72,7 +72,7 @@ async fn grant_write_and_read(
             WHILE_CONNECTED,
         )
         .unwrap();
-    let write = remote_end
+    let pending_write = remote_end
         .post_write(
             filled_buffer(remote_domain, fill_byte).freeze(),
             grant.remote(),
@@ -80,7 +80,7 @@ async fn grant_write_and_read(
         )
         .await
         .unwrap();
-    write.await.unwrap();
+    pending_write.await.unwrap();
     assert!(grant.seal().await.iter().all(|byte| *byte == fill_byte));
     let grant = local_end
         .grant_read(
@@ -89,11 +89,17 @@ async fn grant_write_and_read(
             WHILE_CONNECTED,
         )
         .unwrap();
-    let read = remote_end
+    let pending_read = remote_end
         .post_read(filled_buffer(remote_domain, 0), grant.remote())
         .await
         .unwrap();
-    assert!(read.await.unwrap().iter().all(|byte| *byte == !fill_byte));
+    assert!(
+        pending_read
+            .await
+            .unwrap()
+            .iter()
+            .all(|byte| *byte == !fill_byte)
+    );
     grant.revoke();
 }
 
@@ -101,9 +107,9 @@ async fn grant_write_and_read(
 #[ignore = "needs an RDMA device: tools/with-rxe"]
 async fn transfers_issue_no_firmware_commands() {
     EMULATE_HARDWARE.store(true, Ordering::Relaxed);
-    let (domains, connections) = connect(Tunables::default()).await;
+    let (domains, connections) = connect_two_domains(Tunables::default()).await;
     EMULATE_HARDWARE.store(false, Ordering::Relaxed);
-    grant_write_and_read(&domains, &connections, 1).await;
+    run_write_and_read(&domains, &connections, 1).await;
     let initial_command_count = FIRMWARE_COMMAND_COUNT.load(Ordering::Relaxed);
     // A memory window has only 256 distinct keys. Run more transfers than that, so that the keys
     // wrap around.
@@ -111,7 +117,7 @@ async fn transfers_issue_no_firmware_commands() {
         let time_limit = Duration::from_secs(60);
         timeout(
             time_limit,
-            grant_write_and_read(&domains, &connections, round as u8),
+            run_write_and_read(&domains, &connections, round as u8),
         )
         .await
         .expect("transfer timed out");
@@ -133,7 +139,7 @@ async fn transfers_issue_no_firmware_commands() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs an RDMA device: tools/with-rxe"]
 async fn revoked_key_cannot_access_later_grants() {
-    let (domains, [local_end, remote_end]) = connect(Tunables::default()).await;
+    let (domains, [local_end, remote_end]) = connect_two_domains(Tunables::default()).await;
     let old_grant = local_end
         .grant_write(
             filled_buffer(&domains[0], 0),
@@ -159,14 +165,14 @@ async fn revoked_key_cannot_access_later_grants() {
             .iter()
             .all(|grant| grant.remote().key != old_remote_range.key)
     );
-    let write = remote_end
+    let post_result = remote_end
         .post_write(
             filled_buffer(&domains[1], 9).freeze(),
             old_remote_range,
             None,
         )
         .await;
-    let result = timeout(Duration::from_secs(60), async { write?.await })
+    let result = timeout(Duration::from_secs(60), async { post_result?.await })
         .await
         .expect("the write should complete or fail in time");
     assert!(result.is_err());
@@ -179,7 +185,7 @@ async fn revoked_key_cannot_access_later_grants() {
 #[ignore = "needs an RDMA device: tools/with-rxe"]
 async fn both_ends_use_traffic_class_of_connecting_end() {
     for traffic_class in [TRAFFIC_CLASS, 0x20] {
-        let (_domains, connections) = connect(Tunables {
+        let (_domains, connections) = connect_two_domains(Tunables {
             traffic_class,
             ..Tunables::default()
         })
