@@ -8,8 +8,8 @@ use serde_json::{Value, json};
 use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;
-use tenfour_erasure::bench::{Options, Row, measure};
-use tenfour_gpu::measure::Row as GpuRow;
+use tenfour_erasure::bench::{Options, ThroughputResult, measure};
+use tenfour_gpu::measure::BenchmarkResult as GpuResult;
 use tenfour_gpu::{Gpu, OffloadPolicy};
 use tenfour_report::units::ByteSize;
 
@@ -60,7 +60,7 @@ pub fn run(arguments: &EncodeArguments) -> Result<()> {
         report.machine.clone(),
         report.rows.iter().map(cpu_row_json).collect::<Vec<_>>(),
     );
-    match Gpu::open(tenfour_erasure::best(), OffloadPolicy::Always, 1) {
+    match Gpu::open(tenfour_erasure::best_codec(), OffloadPolicy::Always, 1) {
         Err(error) => println!("{error}"),
         Ok(gpu) => match gpu.bench(&options.shard_bytes, options.slice * GPU_DURATION_FACTOR) {
             // Not fatal: the CPU results are still valid.
@@ -82,13 +82,13 @@ pub fn run(arguments: &EncodeArguments) -> Result<()> {
     Ok(())
 }
 
-fn print_gpu_results(device_name: &str, rows: &[GpuRow]) {
+fn print_gpu_results(device_name: &str, rows: &[GpuResult]) {
     println!("{device_name}: throughput in GB/s of data");
     println!(
         "  {:<14}{:>10}  {:<12}{:>8}{:>9}{:>16}",
         "operation", "shard", "memory", "callers", "GB/s", "vs. memcpy"
     );
-    for GpuRow {
+    for GpuResult {
         op,
         shard_bytes,
         residency,
@@ -110,7 +110,7 @@ fn print_gpu_results(device_name: &str, rows: &[GpuRow]) {
     );
 }
 
-fn gpu_row_json(row: &GpuRow) -> Value {
+fn gpu_row_json(row: &GpuResult) -> Value {
     json!({
         "kernel": "tenfour-cuda",
         "op": row.op,
@@ -122,7 +122,7 @@ fn gpu_row_json(row: &GpuRow) -> Value {
     })
 }
 
-fn cpu_row_json(row: &Row) -> Value {
+fn cpu_row_json(row: &ThroughputResult) -> Value {
     json!({
         "kernel": row.kernel,
         "op": row.operation.name(),
@@ -154,7 +154,7 @@ mod tests {
         let document: Value = serde_json::from_str(&fs::read_to_string(&path).unwrap()).unwrap();
         assert!(!document["machine"].as_str().unwrap().is_empty());
         let rows = document["rows"].as_array().unwrap();
-        for codec in tenfour_erasure::all() {
+        for codec in tenfour_erasure::all_codecs() {
             let name = codec.name().to_owned();
             let name = if name == "reed-solomon-erasure" {
                 name

@@ -10,7 +10,7 @@ use tenfour_daemon::config::{
 use tenfour_daemon::process::validate::{Validate, reject_port_conflicts};
 use tenfour_daemon::process::{CONNECTION_DESCRIPTORS, meta, node};
 use tenfour_node::RepairConfig;
-use tenfour_rdma::TRAFFIC_CLASS;
+use tenfour_rdma::TRAFFIC_CLASS_DEFAULT;
 use tenfour_types::HostPort;
 
 /// The processes configured for this host. Empty if there is no configuration.
@@ -155,7 +155,7 @@ impl HostConfig {
         self.cluster
             .as_ref()
             .and_then(|cluster| cluster.rdma_traffic_class)
-            .unwrap_or(TRAFFIC_CLASS)
+            .unwrap_or(TRAFFIC_CLASS_DEFAULT)
     }
 }
 
@@ -426,7 +426,7 @@ gateway = true
         let role_names: Vec<_> = host_config.roles.iter().map(|role| role.name).collect();
         assert_eq!(
             (role_names, host_config.traffic_class()),
-            (vec!["gateway"], TRAFFIC_CLASS)
+            (vec!["gateway"], TRAFFIC_CLASS_DEFAULT)
         );
     }
 }

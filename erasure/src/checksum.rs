@@ -108,7 +108,7 @@ fn shift_by_block(crc: u64) -> u64 {
 }
 
 /// Computes the block CRCs of a shard's payload. Blocks beyond `CRC_BLOCKS_MAX` (in a payload
-/// longer than `SHARD_BYTES_MAX`) are ignored, so check [`BlockSums::fits`] first.
+/// longer than `SHARD_BYTES_MAX`) are ignored, so check [`BlockSums::can_hold`] first.
 #[must_use]
 pub fn block_sums(bytes: &[u8]) -> BlockSums {
     let mut sums = BlockSums::new();
@@ -122,8 +122,8 @@ pub fn block_sums(bytes: &[u8]) -> BlockSums {
 /// index `first_block_index`, and `sums` holds the checksums of the whole payload.
 ///
 /// `bytes` must consist of whole blocks
-/// ([`geometry::whole_blocks`](crate::geometry::whole_blocks)), because a partial block fails the
-/// check. Only the payload's last block may be shorter than `CRC_BLOCK_BYTES`.
+/// ([`geometry::align_to_crc_blocks`](crate::geometry::align_to_crc_blocks)), because a partial
+/// block fails the check. Only the payload's last block may be shorter than `CRC_BLOCK_BYTES`.
 pub fn verify_blocks(bytes: &[u8], first_block_index: usize, sums: &[u64]) -> Result<(), BadBlock> {
     for (position, block) in bytes.chunks(CRC_BLOCK_BYTES).enumerate() {
         let block_index = first_block_index.saturating_add(position);
@@ -190,7 +190,7 @@ impl BlockSums {
 
     /// Whether a `BlockSums` can hold all block checksums of a payload of this length.
     #[must_use]
-    pub const fn fits(payload_bytes: usize) -> bool {
+    pub const fn can_hold(payload_bytes: usize) -> bool {
         payload_bytes.div_ceil(CRC_BLOCK_BYTES) <= CRC_BLOCKS_MAX
     }
 
@@ -365,8 +365,8 @@ mod tests {
             CRC_BLOCKS_MAX
         );
         assert!(
-            BlockSums::fits(CRC_BLOCKS_MAX * CRC_BLOCK_BYTES)
-                && !BlockSums::fits(CRC_BLOCKS_MAX * CRC_BLOCK_BYTES + 1)
+            BlockSums::can_hold(CRC_BLOCKS_MAX * CRC_BLOCK_BYTES)
+                && !BlockSums::can_hold(CRC_BLOCKS_MAX * CRC_BLOCK_BYTES + 1)
         );
         sums.clear();
         assert!(sums.is_empty());

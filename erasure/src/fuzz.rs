@@ -6,7 +6,9 @@
 //! or the same error, as the reference codec (`reed-solomon-erasure`). After an error, the output
 //! buffers must be unchanged. No codec may write outside its buffers.
 
-use crate::{BlockSums, Codec, CodecError, all, block_sums, crc64, crc64_of_blocks, verify_blocks};
+use crate::{
+    BlockSums, Codec, CodecError, all_codecs, block_sums, crc64, crc64_of_blocks, verify_blocks,
+};
 
 /// Limit on the shard length, in multiples of `UNIT_BYTES`, so that a case takes only microseconds.
 const SHARD_UNITS_MAX: usize = 20;
@@ -34,7 +36,7 @@ pub fn reconstruct(bytes: &[u8]) -> bool {
     };
     let case = FuzzCase::from_header(header);
     let stripe = build_stripe(&case, seed_bytes);
-    let codecs = all();
+    let codecs = all_codecs();
     let Some((reference, other_codecs)) = codecs.split_last() else {
         return false;
     };
@@ -133,7 +135,7 @@ fn build_stripe(case: &FuzzCase, seed_bytes: &[u8]) -> [Vec<u8>; 14] {
             .collect()
     });
     let (data, parity) = shards.split_at_mut(10);
-    let parity_by_codec: Vec<_> = all()
+    let parity_by_codec: Vec<_> = all_codecs()
         .into_iter()
         .map(|codec| (codec.name(), encode_and_verify_checksums(&*codec, data)))
         .collect();

@@ -15,6 +15,9 @@ use std::ops::Range;
 use tenfour_types::Shape;
 use tenfour_types::limits::CRC_BLOCK_BYTES;
 
+#[allow(deprecated, reason = "re-exports the deprecated names")]
+pub use crate::deprecated::whole_blocks;
+
 /// The dimensions of a stripe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
@@ -24,7 +27,7 @@ pub struct StripeGeometry {
     /// Payload size of each shard: `data_bytes` divided by the number of data shards, rounded up by
     /// [`Shape::shard_bytes`].
     pub shard_bytes: usize,
-    /// The number of data shards that the stripe stores.
+    /// The stripe's erasure-code layout, which sets its number of data shards.
     pub shape: Shape,
 }
 
@@ -52,7 +55,7 @@ impl StripeGeometry {
     /// Returns the range of the stripe's data that one data shard stores. The range is empty if
     /// that shard is all padding.
     #[must_use]
-    pub const fn shard_data(&self, shard_index: usize) -> Range<usize> {
+    pub const fn shard_data_range(&self, shard_index: usize) -> Range<usize> {
         let start = shard_index.saturating_mul(self.shard_bytes);
         let end = start.saturating_add(self.shard_bytes);
         let data_end = self.data_bytes;
@@ -65,7 +68,7 @@ impl StripeGeometry {
 
     /// Maps `range` of the stripe's data to ranges within the data shards. The results are
     /// non-empty and in order. `range` is clamped to the end of the stripe.
-    pub fn touched(&self, range: Range<usize>) -> impl Iterator<Item = ShardRange> + use<> {
+    pub fn shard_ranges(&self, range: Range<usize>) -> impl Iterator<Item = ShardRange> + use<> {
         let geometry = *self;
         let end = range.end.min(self.data_bytes);
         let start = range.start.min(end);
@@ -76,7 +79,7 @@ impl StripeGeometry {
             first_shard_index..end.div_ceil(self.shard_bytes)
         };
         shard_indices.map(move |shard_index| {
-            let shard_data_range = geometry.shard_data(shard_index);
+            let shard_data_range = geometry.shard_data_range(shard_index);
             let range_in_shard = start.max(shard_data_range.start) - shard_data_range.start
                 ..end.min(shard_data_range.end) - shard_data_range.start;
             ShardRange {
@@ -99,7 +102,7 @@ pub struct ShardRange {
 /// Expands `range`, a byte range within a shard's payload, to CRC block boundaries. The result
 /// never extends past `shard_bytes`, because the payload's last block may be partial.
 #[must_use]
-pub fn whole_blocks(range: Range<usize>, shard_bytes: usize) -> Range<usize> {
+pub fn align_to_crc_blocks(range: Range<usize>, shard_bytes: usize) -> Range<usize> {
     let end = range.end.min(shard_bytes);
     let start = range.start.min(end);
     let aligned_start = start - start % CRC_BLOCK_BYTES;
@@ -127,10 +130,10 @@ mod tests {
         assert_eq!(StripeGeometry::new(STRIPE_DATA_BYTES_MAX + 1), None);
         let full_stripe = StripeGeometry::new(STRIPE_DATA_BYTES_MAX).unwrap();
         assert_eq!(full_stripe.shard_bytes, SHARD_BYTES_MAX);
-        assert_eq!(full_stripe.touched(0..usize::MAX).count(), DATA_SHARDS);
-        assert_eq!(full_stripe.touched(5..5).count(), 0);
+        assert_eq!(full_stripe.shard_ranges(0..usize::MAX).count(), DATA_SHARDS);
+        assert_eq!(full_stripe.shard_ranges(5..5).count(), 0);
         let one_byte_stripe = StripeGeometry::new(1).unwrap();
-        let ranges: Vec<_> = one_byte_stripe.touched(0..usize::MAX).collect();
+        let ranges: Vec<_> = one_byte_stripe.shard_ranges(0..usize::MAX).collect();
         assert_eq!(
             ranges,
             [ShardRange {
@@ -138,8 +141,8 @@ mod tests {
                 within: 0..1
             }]
         );
-        assert_eq!(one_byte_stripe.shard_data(usize::MAX), 1..1);
-        assert!(whole_blocks(usize::MAX..usize::MAX, 640).is_empty());
+        assert_eq!(one_byte_stripe.shard_data_range(usize::MAX), 1..1);
+        assert!(align_to_crc_blocks(usize::MAX..usize::MAX, 640).is_empty());
     }
 
     proptest! {
@@ -154,13 +157,13 @@ mod tests {
             let [first_end, second_end] = ends.map(|end| end.index(data_bytes + 1));
             let range = first_end.min(second_end)..first_end.max(second_end);
             let mut next_offset = range.start;
-            for shard_range in geometry.touched(range.clone()) {
+            for shard_range in geometry.shard_ranges(range.clone()) {
                 prop_assert!(!shard_range.within.is_empty() && shard_range.within.end <= geometry.shard_bytes);
                 prop_assert_eq!(shard_range.shard * geometry.shard_bytes + shard_range.within.start, next_offset);
                 next_offset += shard_range.within.len();
             }
             prop_assert_eq!(next_offset, range.end);
-            let total_bytes: usize = (0..DATA_SHARDS).map(|shard| geometry.shard_data(shard).len()).sum();
+            let total_bytes: usize = (0..DATA_SHARDS).map(|shard| geometry.shard_data_range(shard).len()).sum();
             prop_assert_eq!(total_bytes, data_bytes);
         }
 
@@ -169,7 +172,7 @@ mod tests {
             let shard_bytes = cache_lines * 64;
             let [first_end, second_end] = ends.map(|end| end.index(shard_bytes + 1));
             let range = first_end.min(second_end)..first_end.max(second_end);
-            let blocks = whole_blocks(range.clone(), shard_bytes);
+            let blocks = align_to_crc_blocks(range.clone(), shard_bytes);
             prop_assert!(blocks.start <= range.start && range.end <= blocks.end || range.is_empty());
             prop_assert!(blocks.start.is_multiple_of(CRC_BLOCK_BYTES) || blocks.is_empty());
             prop_assert!(blocks.end.is_multiple_of(CRC_BLOCK_BYTES) || blocks.end == shard_bytes || blocks.is_empty());

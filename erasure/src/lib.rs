@@ -4,9 +4,9 @@
 //! the others. Every kernel produces the same bytes as `reed-solomon-erasure`'s `galois_8` code
 //! (GF(2^8) over 0x11d, systematic Vandermonde).
 //!
-//! Start at [`Codec`] in `codec`; [`best`] returns the fastest codec for this machine. `kernel` has
-//! the SIMD code, and [`geometry`] describes the layout of data in a stripe. [`encode_shortened`]
-//! and [`reconstruct_shortened`] handle stripes with fewer data shards.
+//! Start at [`Codec`] in `codec`; [`best_codec`] returns the fastest codec for this machine.
+//! `kernel` has the SIMD code, and [`geometry`] describes the layout of data in a stripe.
+//! [`encode_shortened`] and [`reconstruct_shortened`] handle stripes with fewer data shards.
 //!
 //! The crate also computes two kinds of checksums: block CRCs (in the same pass as the parity) and
 //! multi-stream MD5.
@@ -23,7 +23,7 @@
 //! Encode a stripe, lose four shards, and reconstruct them:
 //!
 //! ```
-//! let codec = tenfour_erasure::best();
+//! let codec = tenfour_erasure::best_codec();
 //!
 //! // All shards have the same length, a multiple of 64 bytes.
 //! let data: [[u8; 64]; 10] = std::array::from_fn(|index| [index as u8 + 1; 64]);
@@ -53,6 +53,7 @@
 pub mod bench;
 mod checksum;
 mod codec;
+mod deprecated;
 mod field;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzz;
@@ -66,9 +67,13 @@ pub use checksum::{
     BadBlock, BlockSums, TooManyBlocks, block_sums, crc64, crc64_combine, crc64_of_blocks,
     verify_blocks,
 };
-pub use codec::{Codec, CodecError, Rebuilt, Source, all, best, by_name};
+pub use codec::{
+    Codec, CodecError, RebuiltShard, SourceShard, all_codecs, best_codec, codec_by_name,
+};
+#[allow(deprecated, reason = "re-exports the deprecated names")]
+pub use deprecated::{Plan, Rebuilt, Source, all, best, by_name};
 pub use field::PARITY_MATRIX;
 pub use md5::{Md5, Md5Lanes};
-pub use plan::Plan;
+pub use plan::ReconstructionPlan;
 pub use shortened::{encode_shortened, reconstruct_shortened};
 pub use tenfour_types::Shape;

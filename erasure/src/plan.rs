@@ -21,7 +21,7 @@ type SquareMatrix = [[u8; PARITY_SHARDS]; PARITY_SHARDS];
 ///   syndrome `T[q]`, compute parity `q` with zeros in place of the lost data, and add the stored
 ///   parity `q` if that shard is present.
 #[derive(Debug)]
-pub struct Plan {
+pub struct ReconstructionPlan {
     /// Coefficients of the syndrome form: one row per requested shard, one column per syndrome.
     pub combine: SquareMatrix,
     /// Coefficients of the plain matrix product over the ten source shards.
@@ -30,7 +30,7 @@ pub struct Plan {
     pub sources: [usize; DATA_SHARDS],
 }
 
-impl Plan {
+impl ReconstructionPlan {
     /// Computes a plan. At least 10 shards must be `present`, and `requested` must list distinct
     /// missing shards.
     #[must_use]
@@ -149,7 +149,7 @@ pub(crate) struct PartnerPlan {
     pub rows: [[u8; CORRECTION_TERM_COUNT]; PARITY_SHARDS],
 }
 
-impl Plan {
+impl ReconstructionPlan {
     /// Returns a [`PartnerPlan`] if four shards are requested and they belong to four different
     /// pairs.
     pub(crate) fn partner_plan(&self, requested_indices: &[usize]) -> Option<PartnerPlan> {

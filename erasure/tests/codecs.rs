@@ -7,8 +7,8 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use reed_solomon_erasure::galois_8::ReedSolomon;
 use tenfour_erasure::{
-    BlockSums, Codec, CodecError, PARITY_MATRIX, Rebuilt, Shape, Source, all, best, block_sums,
-    by_name, encode_shortened, reconstruct_shortened,
+    BlockSums, Codec, CodecError, PARITY_MATRIX, RebuiltShard, Shape, SourceShard, all_codecs,
+    best_codec, block_sums, codec_by_name, encode_shortened, reconstruct_shortened,
 };
 
 type Stripe = [Vec<u8>; 14];
@@ -89,7 +89,7 @@ fn every_codec_rebuilds_all_1471_loss_patterns() {
     assert_eq!(lost_masks.len(), 1471);
     for shard_bytes in [64, 64 * 3, 64 * 17, 8192 + 64, 64 * 301] {
         let stripe = random_stripe(shard_bytes, shard_bytes as u64);
-        for codec in all() {
+        for codec in all_codecs() {
             for lost_mask in &lost_masks {
                 check_rebuild(&*codec, &stripe, *lost_mask, &lost_indices(*lost_mask), 0);
             }
@@ -120,7 +120,7 @@ fn every_codec_rebuilds_every_loss_pattern_of_every_shape() {
             .filter(|lost| lost.len() <= 5 && lost.iter().all(|shard| is_stored(*shard)))
             .collect();
         pattern_count += loss_patterns.iter().filter(|lost| lost.len() <= 4).count();
-        for codec in all() {
+        for codec in all_codecs() {
             let mut parity = [[0xa5; SHARD_BYTES]; 4];
             let mut outputs = parity.each_mut().map(|shard| &mut shard[..]);
             encode_shortened(&*codec, shape, &data_shards(&stripe), &mut outputs, None).unwrap();
@@ -161,7 +161,7 @@ fn every_codec_rebuilds_every_loss_pattern_of_every_shape() {
 #[test]
 fn reference_crate_reconstructs_from_our_parity() {
     let original_stripe = random_stripe(64 * 5, 3);
-    for codec in all() {
+    for codec in all_codecs() {
         let mut our_stripe = original_stripe.clone();
         our_stripe[10..].iter_mut().for_each(|shard| shard.fill(0));
         let (data, parity) = our_stripe.split_at_mut(10);
@@ -193,7 +193,7 @@ fn reference_crate_reconstructs_from_our_parity() {
 #[test]
 fn rebuilds_a_subset_of_lost_shards() {
     let stripe = random_stripe(64 * 9, 11);
-    for codec in all() {
+    for codec in all_codecs() {
         for lost_mask in (0..1_u32 << 14).filter(|mask| mask.count_ones() == 4) {
             let lost_shard_indices = lost_indices(lost_mask);
             check_rebuild(
@@ -231,9 +231,9 @@ fn sources_with_checksums<'a>(
     stripe: &'a Stripe,
     checksums: &'a [BlockSums; 14],
     lost_mask: u32,
-) -> [Option<Source<'a>>; 14] {
+) -> [Option<SourceShard<'a>>; 14] {
     std::array::from_fn(|shard_index| {
-        let source = Source {
+        let source = SourceShard {
             bytes: &stripe[shard_index],
             sums: &checksums[shard_index],
         };
@@ -246,15 +246,15 @@ fn verified_reconstruction_handles_all_loss_patterns() {
     for shard_bytes in [64 * 3, 16384 + 64 * 5] {
         let stripe = random_stripe(shard_bytes, 17);
         let checksums = stripe.each_ref().map(|shard| block_sums(shard));
-        for codec in all() {
+        for codec in all_codecs() {
             for lost_mask in (0..1_u32 << 14).filter(|mask| mask.count_ones() <= 4) {
                 let mut buffers =
                     [const { Vec::new() }; 4].map(|_: Vec<u8>| vec![0x77; shard_bytes]);
                 let stale_checksums = || BlockSums::try_from(&[1, 2, 3][..]).unwrap();
-                let mut shards_to_rebuild: Vec<Rebuilt<'_>> = lost_indices(lost_mask)
+                let mut shards_to_rebuild: Vec<RebuiltShard<'_>> = lost_indices(lost_mask)
                     .into_iter()
                     .zip(&mut buffers)
-                    .map(|(index, bytes)| Rebuilt {
+                    .map(|(index, bytes)| RebuiltShard {
                         index,
                         bytes,
                         sums: stale_checksums(),
@@ -292,7 +292,7 @@ fn verified_reconstruction_reports_the_bad_shard() {
     let shard_bytes = 2 * 16384 + 64 * 7;
     let original_stripe = random_stripe(shard_bytes, 23);
     let checksums = original_stripe.each_ref().map(|shard| block_sums(shard));
-    for codec in all() {
+    for codec in all_codecs() {
         for (bad_index, offset) in (0..14).flat_map(|bad_index| {
             [0, 16383, 16384, shard_bytes - 1].map(|offset| (bad_index, offset))
         }) {
@@ -303,7 +303,7 @@ fn verified_reconstruction_reports_the_bad_shard() {
             let mut omitted_shard_mask = 1 << lost_index;
             let mut bad_blocks = Vec::new();
             loop {
-                let mut shards_to_rebuild = [Rebuilt {
+                let mut shards_to_rebuild = [RebuiltShard {
                     index: lost_index,
                     bytes: &mut buffer,
                     sums: BlockSums::new(),
@@ -347,7 +347,7 @@ fn verified_reconstruction_reports_the_bad_shard() {
                 .fold(1 << lost_index, |omitted_shard_mask, shard| {
                     omitted_shard_mask | 1 << shard
                 });
-            let mut shards_to_rebuild = [Rebuilt {
+            let mut shards_to_rebuild = [RebuiltShard {
                 index: lost_index,
                 bytes: &mut buffer,
                 sums: BlockSums::new(),
@@ -368,14 +368,14 @@ fn verified_reconstruction_reports_the_bad_shard() {
         }
         // A shard with too few checksums also counts as bad.
         let mut buffer = vec![0; shard_bytes];
-        let mut shards_to_rebuild = [Rebuilt {
+        let mut shards_to_rebuild = [RebuiltShard {
             index: 0,
             bytes: &mut buffer,
             sums: BlockSums::new(),
         }];
         let mut present_shards =
             sources_with_checksums(&original_stripe, &checksums, 0b11_1000_0000_0001);
-        present_shards[4] = Some(Source {
+        present_shards[4] = Some(SourceShard {
             bytes: &original_stripe[4],
             sums: &checksums[4][..2],
         });
@@ -396,7 +396,7 @@ fn update_adjusts_parity_for_changed_shard() {
             random_stripe(shard_bytes, 29),
             random_stripe(shard_bytes, 31),
         );
-        for codec in all() {
+        for codec in all_codecs() {
             for changed_shard_index in 0..10 {
                 let mut new_stripe = old_stripe.clone();
                 new_stripe[changed_shard_index]
@@ -448,7 +448,7 @@ fn update_adjusts_parity_for_changed_shard() {
 /// shards) determine all other results.
 #[test]
 fn encodes_all_80_basis_vectors() {
-    for codec in all() {
+    for codec in all_codecs() {
         for input_bit_index in 0..80 {
             let mut data = [[0_u8; 64]; 10];
             data[input_bit_index / 8][input_bit_index % 64] = 1 << (input_bit_index % 8);
@@ -553,7 +553,7 @@ fn encoding_is_correct_around_block_and_cache_sizes() {
         1 << 20,
     ] {
         let stripe = random_stripe(shard_bytes, 5);
-        for codec in all() {
+        for codec in all_codecs() {
             // Non-temporal stores are used only if the memory is 64-byte aligned.
             check_encode(&*codec, &stripe, [0; 14], false);
             check_encode(&*codec, &stripe, [0; 14], true);
@@ -575,7 +575,7 @@ proptest! {
     ) {
         let stripe = random_stripe(cache_lines * 64, seed);
         let mask = lost_shard_set.iter().fold(0, |mask, shard| mask | 1 << shard);
-        for codec in all() {
+        for codec in all_codecs() {
             check_encode(&*codec, &stripe, shard_misalignments.map(|misalignment| usize::from(misalignment % 70)), seed % 2 == 0);
             check_rebuild(&*codec, &stripe, mask, &lost_indices(mask), misalignment);
         }
@@ -587,7 +587,7 @@ proptest! {
         present_mask in any::<u16>(),
         requests in prop::collection::vec((0..20_usize, prop_oneof![Just(64_usize), 0..200_usize]), 0..7),
     ) {
-        for codec in all() {
+        for codec in all_codecs() {
             let shards: Vec<Vec<u8>> = lengths.iter().map(|length| vec![1; *length]).collect();
             let inputs = std::array::from_fn(|shard| (present_mask >> shard & 1 == 1).then_some(&shards[shard][..]));
             let mut buffers: Vec<Vec<u8>> = requests.iter().map(|(_, length)| vec![0xa5; *length]).collect();
@@ -611,7 +611,7 @@ proptest! {
 fn invalid_calls_return_specific_errors() {
     let original_stripe = random_stripe(128, 1);
     let mut output = [0; 128];
-    for codec in all() {
+    for codec in all_codecs() {
         let mut parity = [[0; 128]; 4];
         let mut encode = |data: [&[u8]; 10]| {
             codec.encode(
@@ -720,13 +720,13 @@ fn invalid_calls_return_specific_errors() {
 
 #[test]
 fn codecs_are_found_by_name() {
-    let names: Vec<_> = all().iter().map(|codec| codec.name()).collect();
-    assert_eq!(best().name(), names[0]);
+    let names: Vec<_> = all_codecs().iter().map(|codec| codec.name()).collect();
+    assert_eq!(best_codec().name(), names[0]);
     assert!(names.contains(&"scalar"));
     for name in &names {
-        assert_eq!(by_name(name).unwrap().name(), *name);
+        assert_eq!(codec_by_name(name).unwrap().name(), *name);
     }
-    assert!(by_name("abacus").is_none());
+    assert!(codec_by_name("abacus").is_none());
     #[cfg(target_arch = "x86_64")]
     assert_eq!(names.contains(&"avx2"), is_x86_feature_detected!("avx2"));
 }

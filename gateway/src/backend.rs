@@ -66,7 +66,7 @@ impl Backend for Gateway {
     }
 
     fn issue_ticket(&self, session_id: u64, expires_s: u64) -> Option<DirectReadTicket> {
-        let cluster_key = self.shared.cluster_key.expose();
+        let cluster_key = self.shared.cluster_key.expose_secret();
         Some(DirectReadTicket::issue(cluster_key, session_id, expires_s))
     }
 

@@ -31,8 +31,8 @@ use tenfour_ops::lifecycle::DEFAULT_DAY_LENGTH;
 use tenfour_outbound::events::{EventTargets, EventsConfig, EventsConfigError};
 use tenfour_placement::ClusterMap;
 use tenfour_rdma::{
-    AdvertisedEndpoint, ClusterKey, Domain, DomainConfig, Fabric, Pool, Provider, SelectionError,
-    Tunables,
+    AdvertisedEndpoint, ClusterKey, Domain, DomainConfig, Fabric, FabricConfigError, Pool,
+    Provider, Tunables,
 };
 use tenfour_types::limits::NODE_DOWN_AFTER_MS;
 use tenfour_types::{ClusterId, HostPort, Scaled};
@@ -130,7 +130,7 @@ impl GatewayConfig {
             fabric_upgrade_interval: Duration::from_secs(15),
             pool_bytes: POOL_BYTES_DEFAULT,
             cache_bytes: CACHE_BYTES_DEFAULT,
-            codec: tenfour_erasure::best(),
+            codec: tenfour_erasure::best_codec(),
             etag: EtagKind::Md5,
             node_down_timeout: Duration::from_millis(NODE_DOWN_AFTER_MS),
             min_hedge_delay: Duration::from_millis(75),
@@ -158,7 +158,7 @@ pub enum StartError {
     Config(&'static str),
     /// The configured transport is not available on this machine.
     #[error(transparent)]
-    Fabric(#[from] SelectionError),
+    Fabric(#[from] FabricConfigError),
     /// No node offers the configured transport.
     #[error(
         "fabric = {requested}: no node listens on this transport (the nodes offer: {registered}); \

@@ -109,7 +109,7 @@ impl StripeBuilder {
     /// full.
     pub(crate) fn unfilled_space(&mut self) -> &mut [u8] {
         let shard_index = self.filled_bytes / self.geometry.shard_bytes;
-        let data_range = self.geometry.shard_data(shard_index);
+        let data_range = self.geometry.shard_data_range(shard_index);
         let filled_in_shard = self.filled_bytes.saturating_sub(data_range.start);
         match self
             .shard_buffers
@@ -194,7 +194,7 @@ impl StripeBuilder {
 /// Returns the range of object data in a shard's buffer.
 fn object_range(geometry: StripeGeometry, shard_index: usize) -> Range<usize> {
     let start = record_start(geometry, shard_index) + payload_offset_bytes(geometry.shard_bytes);
-    start..start + geometry.shard_data(shard_index).len()
+    start..start + geometry.shard_data_range(shard_index).len()
 }
 
 /// Returns the payload (data or parity, including padding) within a shard's buffer.
@@ -330,7 +330,7 @@ impl AddressedStripe {
             .enumerate()
             .take(self.geometry.shape.data_shards())
             .filter_map(move |(shard_index, record)| {
-                let data_len = self.geometry.shard_data(shard_index).len();
+                let data_len = self.geometry.shard_data_range(shard_index).len();
                 record
                     .as_ref()
                     .filter(|_| data_len > 0)?
@@ -429,7 +429,7 @@ mod tests {
         assert!(builder.unfilled_space().is_empty());
         assert_eq!(next_offset, data_bytes);
         let encoded_stripe = builder
-            .encode(STRIPE_ID, &*tenfour_erasure::best())
+            .encode(STRIPE_ID, &*tenfour_erasure::best_codec())
             .unwrap();
         let object_data: Vec<u8> = encoded_stripe
             .object_data_slices()
@@ -515,7 +515,7 @@ mod tests {
             16 << 20,
         );
         let domain = Domain::open(config).unwrap();
-        let codec = tenfour_erasure::best();
+        let codec = tenfour_erasure::best_codec();
         let completes_in_one_poll = |data_bytes| {
             let encode_future =
                 empty_builder(&domain, data_bytes).encode_yielding(STRIPE_ID, &*codec);
@@ -544,7 +544,7 @@ mod tests {
             let [exact_size_stripe, truncated_stripe] =
                 [exact_size_stripe, truncated_stripe].map(|builder| {
                     let encoded_stripe = builder
-                        .encode(STRIPE_ID, &*tenfour_erasure::best())
+                        .encode(STRIPE_ID, &*tenfour_erasure::best_codec())
                         .unwrap();
                     encoded_stripe
                         .write_headers(&std::array::from_fn(|index| DiskId(index as u32)), Epoch(9))

@@ -58,7 +58,7 @@ fn gf_double(byte: u8) -> u8 {
 mod tests {
     use super::*;
     use crate::tests::{data_shards, random_stripe};
-    use tenfour_erasure::{best, block_sums};
+    use tenfour_erasure::{best_codec, block_sums};
 
     #[test]
     fn folding_commutes_with_encoding() {
@@ -67,7 +67,7 @@ mod tests {
             let folded_data = data_shards(&shards).map(|shard| fold_shard(shard, None));
             let mut expected = [[0; SHARD_ALIGN_BYTES]; 4];
             let mut expected_line_slices = expected.each_mut().map(|line| &mut line[..]);
-            best()
+            best_codec()
                 .encode(
                     &folded_data.each_ref().map(|line| &line[..]),
                     &mut expected_line_slices,

@@ -14,8 +14,8 @@ use crate::codec::DeviceCodec;
 use crate::counters::OffloadCounters;
 use crate::device::{DeviceError, call_with_timeout, catch_driver_panic};
 use crate::engine::{BATCH_TIMEOUT, DeviceEngine, SLOT_COUNT};
-use crate::ffi::{self, CudaDevice, DeviceMemory, Module, PinnedMemory};
-use crate::measure::{self, MEASURED_STRIPE_BYTES_MAX, Row};
+use crate::ffi::{self, CudaDevice, DeviceMemory, KernelModule, PinnedMemory};
+use crate::measure::{self, BenchmarkResult, MEASURED_STRIPE_BYTES_MAX};
 use crate::probe::{CUDA_LIBRARIES, Probe, probe, probe_with_timeout};
 use crate::selector::{CodecSelector, Costs, OffloadPolicy, STARTUP_TIMEOUT};
 use crate::work::StripeOperation;
@@ -41,7 +41,7 @@ pub struct OpenError {
 #[derive(Debug)]
 pub struct Gpu {
     selector: Arc<CodecSelector<CudaDevice>>,
-    module: Arc<Module>,
+    module: Arc<KernelModule>,
     counters: Arc<OffloadCounters>,
 }
 
@@ -86,7 +86,7 @@ impl Gpu {
         let probe_result = Self::require_device(probe_with_timeout(STARTUP_TIMEOUT))?;
         let (module_tx, module_rx) = sync_channel(1);
         let open_device = move || {
-            let module = Module::open(0)?;
+            let module = KernelModule::open(0)?;
             let device = CudaDevice::new(&module)?;
             let _ = module_tx.send(module);
             Ok(device)
@@ -251,14 +251,14 @@ impl Gpu {
     }
 
     /// Allocates device memory, for encoding data that is already on the device.
-    pub fn device_memory(&self, bytes: usize) -> Result<DeviceMemory, DeviceError> {
+    pub fn allocate_device_memory(&self, bytes: usize) -> Result<DeviceMemory, DeviceError> {
         let module = self.module.clone();
         self.call_driver(Duration::ZERO, move || DeviceMemory::new(&module, bytes))
     }
 
     /// Returns the CUDA module that holds the erasure coding kernels.
     #[must_use]
-    pub fn module(&self) -> &Arc<Module> {
+    pub fn module(&self) -> &Arc<KernelModule> {
         &self.module
     }
 
@@ -269,7 +269,7 @@ impl Gpu {
         &self,
         shard_sizes: &[usize],
         duration: Duration,
-    ) -> Result<Vec<Row>, DeviceError> {
+    ) -> Result<Vec<BenchmarkResult>, DeviceError> {
         let mut rows = Vec::new();
         for shard_bytes in shard_sizes.iter().copied() {
             rows.extend(catch_driver_panic(|| {
@@ -304,7 +304,7 @@ impl Gpu {
                             duration,
                         )
                         .map_err(measurement_error)?;
-                        rows.push(Row {
+                        rows.push(BenchmarkResult {
                             op: operation_name,
                             shard_bytes,
                             residency: memory_kind,
@@ -323,7 +323,7 @@ impl Gpu {
         &self,
         shard_bytes: usize,
         duration: Duration,
-    ) -> Result<Vec<Row>, DeviceError> {
+    ) -> Result<Vec<BenchmarkResult>, DeviceError> {
         let mut memory = DeviceMemory::new(&self.module, BENCH_BUFFER_BYTES)?;
         let copy_bytes = BENCH_BUFFER_BYTES / 2;
         let (copy_count, elapsed) = repeat_launches(&mut memory, duration, |memory| {
@@ -358,7 +358,7 @@ impl Gpu {
                 measure::gb_per_s(launch_count * stripe_count as u64, shard_bytes, elapsed);
             let bandwidth_fraction =
                 gb_per_s * accessed_shard_count as f64 / DATA_SHARDS as f64 / copy_gb_per_s;
-            rows.push(Row {
+            rows.push(BenchmarkResult {
                 op: operation_name,
                 shard_bytes,
                 residency: "device",

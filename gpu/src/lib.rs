@@ -30,7 +30,7 @@
 //!
 //! println!("{}", tenfour_gpu::probe());
 //!
-//! let cpu = tenfour_erasure::best();
+//! let cpu = tenfour_erasure::best_codec();
 //! let gpu = Gpu::open(cpu.clone(), OffloadPolicy::Always, 1).ok();
 //! let codec = gpu.as_ref().map_or(cpu, Gpu::codec);
 //!
@@ -47,6 +47,7 @@
 
 mod codec;
 mod counters;
+mod deprecated;
 mod device;
 mod digest;
 mod engine;
@@ -61,14 +62,16 @@ mod selector;
 mod tests;
 mod work;
 
+#[allow(deprecated, reason = "re-exports the deprecated names")]
+pub use deprecated::{Cost, FoundDevice, Module, NotShared};
 pub use device::DeviceError;
 pub use ffi::{
-    CudaDevices, CudaMemory, CudaRegion, DeviceMemory, DmaBuf, FoundDevice, Module, NotShared,
-    PointerError,
+    CudaDevices, CudaMemory, CudaRegion, DeviceInfo, DeviceMemory, DmaBuf, DmaBufExportError,
+    KernelModule, PointerError,
 };
 pub use gpu::{Gpu, OpenError};
 pub use probe::{CUDA_LIBRARIES, Probe, probe};
-pub use selector::{Cost, Costs, OffloadPolicy, Operation};
+pub use selector::{Costs, OffloadPolicy, Operation, StripeCost};
 
 /// Former name of [`CUDA_LIBRARIES`].
 #[deprecated(note = "renamed to `CUDA_LIBRARIES`")]

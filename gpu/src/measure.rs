@@ -13,7 +13,10 @@ use tenfour_types::limits::{DATA_SHARDS, PARITY_SHARDS, SHARD_BYTES_MAX, TOTAL_S
 
 use crate::codec::DeviceCodec;
 use crate::device::Device;
-use crate::selector::{Cost, Costs, Operation};
+use crate::selector::{Costs, Operation, StripeCost};
+
+#[allow(deprecated, reason = "re-exports the deprecated names")]
+pub use crate::deprecated::Row;
 
 /// Shard sizes that are measured. Any other size is assumed to cost the same as the next smaller
 /// measured size.
@@ -27,7 +30,7 @@ pub(crate) const MEASURED_STRIPE_BYTES_MAX: usize = TOTAL_SHARDS * SHARD_BYTES_M
 
 /// One benchmark result. Field names match `tenfour bench encode --json`.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Row {
+pub struct BenchmarkResult {
     /// The operation measured: `encode`, `encode+crc`, `reconstruct1` or `reconstruct4`.
     pub op: &'static str,
     /// Size of each shard.
@@ -159,7 +162,7 @@ pub(crate) fn measure_costs<D: Device>(
                 median(device_latencies),
                 median(offload_cpu_times),
             );
-            costs.push(Cost {
+            costs.push(StripeCost {
                 operation,
                 shard_bytes,
                 in_place: is_registered,

@@ -9,7 +9,7 @@ use std::time::Duration;
 use tenfour_types::Scaled;
 
 use crate::device::{DeviceError, call_with_timeout, catch_driver_panic};
-use crate::ffi::{self, FoundDevice};
+use crate::ffi::{self, DeviceInfo};
 use crate::selector::STARTUP_TIMEOUT;
 
 /// Names of the libraries that [`probe`] tries to load, as shown in messages: first the driver,
@@ -27,7 +27,7 @@ pub struct Probe {
     /// Whether NVRTC, CUDA's run-time compiler, can be loaded.
     pub compiler: bool,
     /// The devices, in the driver's order; empty without a driver.
-    pub devices: Vec<FoundDevice>,
+    pub devices: Vec<DeviceInfo>,
 }
 
 /// Detects the driver, the run-time compiler and the devices. Creates no CUDA context on any
@@ -83,7 +83,7 @@ impl fmt::Display for Probe {
             CUDA_LIBRARIES[1],
             if self.compiler { "found" } else { "not found" }
         )?;
-        for FoundDevice {
+        for DeviceInfo {
             ordinal,
             name,
             compute_capability: (major, minor),
@@ -106,7 +106,7 @@ mod tests {
 
     #[test]
     fn display_lists_detected_devices() {
-        let device = FoundDevice {
+        let device = DeviceInfo {
             ordinal: 0,
             name: "H".into(),
             compute_capability: (9, 0),

@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use parking_lot::RwLock;
-use tenfour_erasure::{BlockSums, Codec, CodecError, Rebuilt, Source};
+use tenfour_erasure::{BlockSums, Codec, CodecError, RebuiltShard, SourceShard};
 use tenfour_types::limits::{DATA_SHARDS, PARITY_SHARDS, TOTAL_SHARDS};
 
 use crate::codec::DeviceCodec;
@@ -47,7 +47,7 @@ pub enum Operation {
 
 /// The measured cost of one stripe on the CPU and on the device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Cost {
+pub struct StripeCost {
     /// The operation measured.
     pub operation: Operation,
     /// Size of each shard.
@@ -64,7 +64,7 @@ pub struct Cost {
 
 /// Measured costs by operation, shard size and kind of memory.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Costs(pub Vec<Cost>);
+pub struct Costs(pub Vec<StripeCost>);
 
 impl Costs {
     /// Whether the device is cheaper than the CPU for a stripe with these properties. Uses the
@@ -79,7 +79,7 @@ impl Costs {
         is_cpu_saturated: bool,
     ) -> bool {
         let is_same_operation_and_memory =
-            |cost: &&Cost| cost.operation == operation && cost.in_place == is_registered;
+            |cost: &&StripeCost| cost.operation == operation && cost.in_place == is_registered;
         let applicable_costs = self
             .0
             .iter()
@@ -281,8 +281,8 @@ impl<D: Device> Codec for CodecSelector<D> {
 
     fn reconstruct_verified(
         &self,
-        present_shards: &[Option<Source<'_>>; TOTAL_SHARDS],
-        shards_to_rebuild: &mut [Rebuilt<'_>],
+        present_shards: &[Option<SourceShard<'_>>; TOTAL_SHARDS],
+        shards_to_rebuild: &mut [RebuiltShard<'_>],
     ) -> Result<(), CodecError> {
         let sample_shard = present_shards
             .iter()
@@ -319,9 +319,9 @@ mod tests {
         cpu_micros: u64,
         device_micros: u64,
         offload_cpu_micros: u64,
-    ) -> Cost {
+    ) -> StripeCost {
         let micros = Duration::from_micros;
-        Cost {
+        StripeCost {
             operation: Operation::Encode,
             shard_bytes,
             in_place: true,

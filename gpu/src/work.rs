@@ -2,10 +2,10 @@
 //! the parameters must match the structs in `kernel/code.cu` exactly.
 //!
 //! A stripe's buffer holds up to fourteen shards of equal length back to back: the ten sources in
-//! the order of [`Work::sources`], then the outputs. A kernel therefore needs no other memory, and
-//! its output is contiguous.
+//! the order of [`StripeOperation::sources`], then the outputs. A kernel therefore needs no other
+//! memory, and its output is contiguous.
 
-use tenfour_erasure::Plan;
+use tenfour_erasure::ReconstructionPlan;
 use tenfour_types::limits::{DATA_SHARDS, PARITY_SHARDS, TOTAL_SHARDS};
 
 /// Maximum number of stripes per kernel launch.
@@ -15,8 +15,8 @@ pub(crate) const THREADS_PER_BLOCK: u32 = 256;
 /// Bytes of each shard that one thread processes.
 const VECTOR_BYTES: usize = 16;
 /// Maximum number of output shards that are rebuilt with a plain matrix product. Up to this count,
-/// the product needs fewer multiplications than syndrome decoding (see [`Plan`]), and no more
-/// memory traffic. More outputs are rebuilt by syndrome decoding.
+/// the product needs fewer multiplications than syndrome decoding (see [`ReconstructionPlan`]), and
+/// no more memory traffic. More outputs are rebuilt by syndrome decoding.
 const PLAIN_PRODUCT_ROWS_MAX: usize = 2;
 
 /// The kernels of `kernel/code.cu`. The digit in a name is the number of shards that the kernel
@@ -90,7 +90,7 @@ impl StripeOperation {
             4 => Kernel::Syndrome4,
             _ => return None,
         };
-        let plan = Plan::new(is_present, requested_indices);
+        let plan = ReconstructionPlan::new(is_present, requested_indices);
         let mut coefficients = plan.rows;
         if requested_indices.len() > PLAIN_PRODUCT_ROWS_MAX {
             for (row, syndrome_coefficients) in coefficients.iter_mut().zip(plan.combine) {
@@ -118,7 +118,7 @@ impl StripeOperation {
     /// Builds the kernel's second parameter, which is the struct `Product` or `Syndrome` of
     /// `kernel/code.cu`. Both structs consist only of 32-bit words, so they have no padding. Empty
     /// for `Kernel::Encode`, which has no second parameter.
-    pub(crate) fn plan_parameter(&self) -> Vec<u32> {
+    pub(crate) fn coefficient_words(&self) -> Vec<u32> {
         let coefficients_per_row = match self.kernel {
             Kernel::Encode => return Vec::new(),
             Kernel::Product1 | Kernel::Product2 => DATA_SHARDS,
@@ -257,7 +257,7 @@ mod tests {
             let lost_indices: Vec<usize> = (0..lost_count).collect();
             let work = StripeOperation::rebuild(is_present, &lost_indices).unwrap();
             assert!(
-                size_of::<Batch>() + 4 * work.plan_parameter().len() <= 4096,
+                size_of::<Batch>() + 4 * work.coefficient_words().len() <= 4096,
                 "the kernel parameters exceed 4 KiB with {lost_count} lost shards"
             );
         }

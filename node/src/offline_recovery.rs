@@ -21,7 +21,7 @@ use std::io::{self, Read};
 use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
-use tenfour_erasure::{best, reconstruct_shortened};
+use tenfour_erasure::{best_codec, reconstruct_shortened};
 use tenfour_metadata_client::backup::{
     Backup, GroupSnapshot, SealError, StoredShard, UsedIds, chunk_shape, chunk_stripe_id, open,
     stripe_id_with_shape,
@@ -444,7 +444,7 @@ fn decode_data(shards: &[Option<Vec<u8>>; TOTAL_SHARDS], shape: Shape) -> Option
         }
     }
     let present_shards = shards.each_ref().map(Option::as_deref);
-    reconstruct_shortened(&*best(), shape, &present_shards, &mut missing_shards).ok()?;
+    reconstruct_shortened(&*best_codec(), shape, &present_shards, &mut missing_shards).ok()?;
     Some(data)
 }
 

@@ -13,7 +13,7 @@ pub const MESSAGE_BYTES_MAX: usize = 16 << 10;
 pub const PRIVATE_DATA_BYTES_MAX: usize = 56;
 /// TTL for a grant that lasts until its connection ends. A grant is a peer's permission to access
 /// local memory.
-pub const WHILE_CONNECTED: Duration = Duration::MAX;
+pub const GRANT_TTL_UNLIMITED: Duration = Duration::MAX;
 /// Maximum outstanding operations per connection. At this limit, a new post waits until an
 /// operation completes.
 pub(crate) const SEND_QUEUE_OPERATIONS_MAX: usize = 128;
@@ -52,7 +52,7 @@ pub struct DomainConfig {
     ///
     /// - A WRITE's source buffer must be exclusively owned, and cannot be sent a second time.
     /// - The peer cannot be granted READ access.
-    pub encrypts_payloads: bool,
+    pub allows_payload_encryption: bool,
     /// Timeouts and other settings that have sensible defaults.
     pub tunables: Tunables,
 }
@@ -71,14 +71,14 @@ impl DomainConfig {
         pool_bytes: usize,
     ) -> Self {
         let (name, encryption) = (name.to_owned(), WireEncryption::of_process());
-        let (encrypts_payloads, tunables) = (false, Tunables::default());
+        let (allows_payload_encryption, tunables) = (false, Tunables::default());
         Self {
             providers,
             name,
             cluster_key,
             pool_bytes,
             encryption,
-            encrypts_payloads,
+            allows_payload_encryption,
             tunables,
         }
     }
@@ -106,7 +106,7 @@ pub struct Tunables {
     /// is delayed by this duration.
     pub spin: Duration,
     /// `verbs`: the packets' traffic class, six bits of DSCP and two of ECN. Defaults to the
-    /// process-wide setting, initially [`TRAFFIC_CLASS`].
+    /// process-wide setting, initially [`TRAFFIC_CLASS_DEFAULT`].
     pub traffic_class: u8,
     /// `verbs` on InfiniBand: the service level of queue pairs that are connected without the RDMA
     /// connection manager. Defaults to the process-wide setting, initially 0.
@@ -118,11 +118,11 @@ pub struct Tunables {
 
 /// Default traffic class: DSCP 26 with ECN. Networks configured according to vendors' RoCE guides
 /// map it to lossless priority 3. Other networks treat it as best effort.
-pub const TRAFFIC_CLASS: u8 = 26 << 2 | 2;
+pub const TRAFFIC_CLASS_DEFAULT: u8 = 26 << 2 | 2;
 /// Number of InfiniBand service levels.
-pub const SERVICE_LEVELS: u8 = 16;
+pub const SERVICE_LEVEL_COUNT: u8 = 16;
 
-static PROCESS_TRAFFIC_CLASS: AtomicU8 = AtomicU8::new(TRAFFIC_CLASS);
+static PROCESS_TRAFFIC_CLASS: AtomicU8 = AtomicU8::new(TRAFFIC_CLASS_DEFAULT);
 static PROCESS_SERVICE_LEVEL: AtomicU8 = AtomicU8::new(0);
 static PROCESS_BUSY_POLL_US: AtomicU16 = AtomicU16::new(0);
 

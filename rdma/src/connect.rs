@@ -53,7 +53,7 @@ impl Domain {
         }
         let total_timeout = options.timeout.scaled();
         let connect_future = timeout(total_timeout, async {
-            let resolved_endpoints = peer_endpoint.resolved().await?;
+            let resolved_endpoints = peer_endpoint.resolve().await?;
             // Split the timeout among the addresses, so that an unresponsive address cannot use all
             // of it.
             let per_address_timeout = total_timeout / resolved_endpoints.len().max(1) as u32;

@@ -10,7 +10,7 @@ use crate::config::MESSAGE_BYTES_MAX;
 use crate::domain::OpenLink;
 use crate::engine::QueuePair;
 use crate::engine::grants::{
-    AccessRight, DeviceGrant, Grant, Open, ReadGrant, grant_gpu_memory, grant_read, grant_write,
+    AccessRight, DeviceGrant, Grant, ReadGrant, Unsealed, grant_gpu_memory, grant_read, grant_write,
 };
 use crate::engine::receive_queue::Received;
 use crate::engine::send_queue::{Completer, Operation};
@@ -62,7 +62,7 @@ impl Connection {
         buffer: Buffer,
         range: Range<usize>,
         ttl: Duration,
-    ) -> Result<Grant<Open>, WriteGrantError> {
+    ) -> Result<Grant<Unsealed>, WriteGrantError> {
         let queue_pair = self.queue_pair();
         if !queue_pair.pool.owns_buffer(&buffer) {
             return Err(WriteGrantError {
@@ -138,7 +138,7 @@ impl Connection {
         ttl: Duration,
     ) -> Result<DeviceGrant, GrantError> {
         let queue_pair = self.queue_pair();
-        if !queue_pair.pool.has_adopted_region(region) {
+        if !queue_pair.pool.owns_device_region(region) {
             return Err(GrantError::OtherDomain);
         }
         if self.provider() != Provider::Verbs || queue_pair.payload_cipher().is_some() {
@@ -217,7 +217,7 @@ impl Connection {
     /// - Payload encryption works in place, so it would corrupt the data for other owners of
     ///   `source`.
     fn needs_copy(&self, source: &Frozen) -> bool {
-        (source.is_host() && matches!(self.open_link.link, Link::Shm(_)))
+        (source.is_externally_owned() && matches!(self.open_link.link, Link::Shm(_)))
             || (self.queue_pair().payload_cipher().is_some() && !source.is_exclusively_owned())
     }
 

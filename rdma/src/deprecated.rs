@@ -1,9 +1,12 @@
 //! Deprecated names from release 0.1.0. `tenfour-client` re-exports these items, so programs that
 //! use the old names must keep compiling.
 
+use std::io;
+
 use crate::{
-    Buffer, ExposedMemory, ForeignCompletion, ForeignError, ForeignPair, Frozen, OperationError,
-    Provider, QueuePairAddress, ReceivedImmediate, RemoteAddress, Unavailable,
+    Buffer, Endpoint, ExposedMemory, ForeignCompletion, ForeignError, ForeignPair, Frozen,
+    HostRegion, OperationError, Provider, QueuePairAddress, ReceivedImmediate, RemoteAddress,
+    Unavailable,
 };
 
 #[deprecated(note = "renamed to `QueuePairAddress`")]
@@ -35,9 +38,9 @@ impl ForeignPair {
         self.local_address()
     }
 
-    #[deprecated(note = "renamed to `next_arrival`")]
+    #[deprecated(note = "renamed to `next_immediate`")]
     pub async fn arrival(&self) -> Result<ReceivedImmediate, OperationError> {
-        self.next_arrival().await
+        self.next_immediate().await
     }
 
     #[deprecated(note = "renamed to `expose_for_write`")]
@@ -67,5 +70,34 @@ impl<T> ForeignCompletion<T> {
     #[deprecated(note = "renamed to `wait`")]
     pub async fn done(&mut self) -> Result<T, OperationError> {
         self.wait().await
+    }
+}
+
+impl Buffer {
+    #[deprecated(note = "renamed to `is_externally_owned`")]
+    pub fn is_host(&self) -> bool {
+        self.is_externally_owned()
+    }
+}
+
+impl Frozen {
+    #[deprecated(note = "renamed to `is_externally_owned`")]
+    pub fn is_host(&self) -> bool {
+        self.is_externally_owned()
+    }
+}
+
+impl HostRegion {
+    #[deprecated(note = "renamed to `with_keepalive`")]
+    #[must_use]
+    pub fn holding(&self, keepalive: impl Send + Sync + 'static) -> Self {
+        self.with_keepalive(keepalive)
+    }
+}
+
+impl Endpoint {
+    #[deprecated(note = "renamed to `resolve`")]
+    pub async fn resolved(&self) -> io::Result<Vec<Self>> {
+        self.resolve().await
     }
 }

@@ -123,7 +123,7 @@ impl Endpoint {
 
     /// Resolves the host name, and returns one endpoint for each of its addresses, in the order to
     /// try them. An endpoint without a host name is returned unchanged.
-    pub async fn resolved(&self) -> io::Result<Vec<Self>> {
+    pub async fn resolve(&self) -> io::Result<Vec<Self>> {
         Ok(match self {
             Self::TcpHost(name) => resolve(name).await?.into_iter().map(Self::Tcp).collect(),
             Self::VerbsHost(name) => resolve(name).await?.into_iter().map(Self::Verbs).collect(),
@@ -134,7 +134,7 @@ impl Endpoint {
     /// Resolves a host name into the addresses to listen on. For `verbs`, the name must resolve to
     /// an IP address of the RDMA device.
     pub(crate) async fn resolve_for_listen(&self) -> io::Result<Vec<Self>> {
-        let resolved_endpoints = self.resolved().await?;
+        let resolved_endpoints = self.resolve().await?;
         let resolved_ips = resolved_endpoints.iter().filter_map(Self::ip).collect();
         Ok(match self {
             Self::TcpHost(name) => {

@@ -200,7 +200,7 @@ impl Session {
         if self.peer_nonce[NONCE_BYTES - 1] & SUPPORTS_TLS_FLAG == 0 {
             let secret = self
                 .ephemeral_key
-                .derive_shared_secret(&self.peer_nonce, self.key.expose());
+                .derive_shared_secret(&self.peer_nonce, self.key.expose_secret());
             return Ok(KeyExchangeResult::Legacy(Box::new(
                 secret.map_err(|_| HandshakeError::Protocol)?,
             )));
@@ -209,7 +209,7 @@ impl Session {
         // future.
         let tls_handshake = Box::pin(TlsSession::establish(
             stream,
-            self.key.expose(),
+            self.key.expose_secret(),
             self.is_initiator,
         ));
         let tls_session = timeout(TLS_HANDSHAKE_TIMEOUT.scaled(), tls_handshake)
@@ -261,11 +261,11 @@ pub async fn accept_session<S>(
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
-    accept_session_with(stream, |_| key.clone(), hello).await
+    accept_session_with_key_selector(stream, |_| key.clone(), hello).await
 }
 
 /// Like [`accept_session`], but `select_key` chooses the key based on the peer's hello.
-pub async fn accept_session_with<S>(
+pub async fn accept_session_with_key_selector<S>(
     stream: &mut S,
     select_key: impl FnOnce(&[u8]) -> ClusterKey,
     hello: &[u8],
@@ -356,7 +356,7 @@ impl HandshakeSecrets {
     }
 
     fn mac_for_label(&self, label: &str) -> blake3::Hash {
-        blake3::Hasher::new_keyed(self.cluster_key.expose())
+        blake3::Hasher::new_keyed(self.cluster_key.expose_secret())
             .update(self.transcript_hash.as_bytes())
             .update(label.as_bytes())
             .finalize()
@@ -392,7 +392,7 @@ mod tests {
             ("transcript", secrets.transcript_hash.as_bytes()),
             ("acceptor", secrets.mac_for_label("acceptor").as_bytes()),
             ("initiator", secrets.mac_for_label("initiator").as_bytes()),
-            ("session", secrets.session_key().expose()),
+            ("session", secrets.session_key().expose_secret()),
         ]);
     }
 
@@ -407,8 +407,8 @@ mod tests {
         let (initiator, acceptor) = (initiator.unwrap(), acceptor.unwrap());
         assert_eq!(initiator.peer_hello, [9; HELLO_BYTES_MAX]);
         assert_eq!(acceptor.peer_hello, b"from the left");
-        assert_eq!(initiator.key.expose(), acceptor.key.expose());
-        assert_ne!(initiator.key.expose(), key.expose());
+        assert_eq!(initiator.key.expose_secret(), acceptor.key.expose_secret());
+        assert_ne!(initiator.key.expose_secret(), key.expose_secret());
         let (initiator, acceptor) = tokio::try_join!(
             initiator.into_stream_ciphers(&mut initiator_stream),
             acceptor.into_stream_ciphers(&mut acceptor_stream)
@@ -460,7 +460,7 @@ mod tests {
         let secret = ephemeral_key
             .derive_shared_secret(
                 &extract_nonce(&peer_message).unwrap(),
-                secrets.session_key().expose(),
+                secrets.session_key().expose_secret(),
             )
             .unwrap();
         KeyExchangeResult::Legacy(Box::new(secret))

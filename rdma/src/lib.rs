@@ -59,8 +59,8 @@ mod wire;
 
 pub use completion::Completion;
 pub use config::{
-    ConnectOptions, DomainConfig, MESSAGE_BYTES_MAX, PRIVATE_DATA_BYTES_MAX, SERVICE_LEVELS,
-    TRAFFIC_CLASS, Tunables, WHILE_CONNECTED, set_process_busy_poll, set_process_qos,
+    ConnectOptions, DomainConfig, GRANT_TTL_UNLIMITED, MESSAGE_BYTES_MAX, PRIVATE_DATA_BYTES_MAX,
+    SERVICE_LEVEL_COUNT, TRAFFIC_CLASS_DEFAULT, Tunables, set_process_busy_poll, set_process_qos,
 };
 pub use connection::Connection;
 #[allow(deprecated, reason = "re-exports the deprecated names")]
@@ -71,7 +71,7 @@ pub use endpoint::resolve::{
     connect_stream, listen_addresses_for_name, reachable_addresses, resolve,
 };
 pub use endpoint::{Endpoint, EndpointError, Provider, Unavailable};
-pub use engine::grants::{DeviceGrant, Grant, Open, ReadGrant, SealedBuffer};
+pub use engine::grants::{DeviceGrant, Grant, ReadGrant, SealedBuffer, Unsealed};
 pub use engine::receive_queue::Received;
 pub use error::{
     AcceptError, ConnectError, ConnectionError, GrantError, ListenError, OpenError, OperationError,
@@ -80,21 +80,21 @@ pub use error::{
 #[cfg(not(feature = "verbs"))]
 pub use foreign::absent::{ExposedMemory, ForeignCompletion, ForeignDomain, ForeignPair};
 pub use foreign::{
-    DynamicTarget, ForeignConfig, ForeignError, PeerAccess, QueuePairAddress, ReceivedImmediate,
+    DcTarget, ForeignConfig, ForeignError, PeerAccess, QueuePairAddress, ReceivedImmediate,
     RemoteAddress,
 };
 pub use handshake::HandshakeError;
-pub use handshake::key::{ClusterKey, KeyError};
+pub use handshake::key::{ClusterKey, InvalidClusterKey};
 pub use handshake::unauthenticated_peers::{UnauthenticatedPeer, UnauthenticatedPeers};
 pub use listener::{IncomingConnection, Listener};
 pub use memory::{
-    Buffer, BufferParts, DeviceMemory, DeviceRegion, Export, ExportBuffer, Frozen, HostCounters,
-    HostMemory, HostRegion, LeaseError, Pool,
+    AdoptedMemoryStats, Buffer, BufferParts, DeviceMemory, DeviceRegion, Export, ExportBuffer,
+    Frozen, HostMemory, HostRegion, LeaseError, Pool,
 };
 pub use port::{PortKind, RdmaPort, list_ports};
 pub use rails::sort_nearest_first;
-pub use selection::{Fabric, ListenEndpoint, SelectionError, all_and_optional_providers};
-pub use tcp::configure_socket as prepare_stream;
+pub use selection::{Fabric, FabricConfigError, ListenEndpoint, all_and_optional_providers};
+pub use tcp::configure_socket;
 pub use tenfour_types::Remote;
 #[cfg(feature = "verbs")]
 pub use verbs::foreign::{ExposedMemory, ForeignCompletion, ForeignDomain, ForeignPair};

@@ -427,7 +427,7 @@ impl IncomingConnection {
     /// Accepts the connection, and sends the peer `private_data` (at most 56 bytes).
     pub async fn accept(self, private_data: Vec<u8>) -> Result<Connection, ConnectError> {
         let domain = self.domain.clone();
-        self.accept_into(&domain, private_data).await
+        self.accept_in_domain(&domain, private_data).await
     }
 
     /// Accepts the connection into `domain` instead of the listener's domain, so that the peer can
@@ -436,7 +436,7 @@ impl IncomingConnection {
     /// An `shm` peer maps its domain's whole pool, so isolating such peers from each other requires
     /// separate domains. For `verbs`, `domain` must be the listener's domain, because the
     /// connection cannot leave the RDMA protection domain in which its request arrived.
-    pub async fn accept_into(
+    pub async fn accept_in_domain(
         self,
         domain: &Domain,
         private_data: Vec<u8>,

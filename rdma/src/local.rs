@@ -79,7 +79,7 @@ impl LocalEnd {
     /// Returns this end's preference for payload encryption on `shm` and `verbs` connections. Their
     /// peers access memory directly, so there is no stream to encrypt as on `tcp`.
     pub(crate) fn payload_encryption_offer(&self) -> EncryptionOffer {
-        match self.config.encrypts_payloads {
+        match self.config.allows_payload_encryption {
             true => EncryptionOffer::for_direct_memory_access(self.config.encryption),
             false => EncryptionOffer::PlainText,
         }

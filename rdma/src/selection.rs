@@ -28,7 +28,7 @@ pub enum Fabric {
 
 /// Why the configured fabric or listen addresses cannot be used.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
-pub enum SelectionError {
+pub enum FabricConfigError {
     /// The value is neither `auto` nor a provider name.
     #[error("invalid fabric {0:?}: must be auto, verbs, shm or tcp")]
     Unknown(String),
@@ -128,11 +128,11 @@ const NO_VERBS_MESSAGE: &str = "this build has no verbs support: build with --fe
 impl Fabric {
     /// Returns the providers that this process uses, in order of preference. With `auto`,
     /// unavailable providers are logged and skipped.
-    pub fn providers(self) -> Result<Vec<Provider>, SelectionError> {
+    pub fn providers(self) -> Result<Vec<Provider>, FabricConfigError> {
         match self {
             Self::Only(provider) => match provider.check_available() {
                 Ok(()) => Ok(vec![provider]),
-                Err(reason) => Err(SelectionError::Unavailable { provider, reason }),
+                Err(reason) => Err(FabricConfigError::Unavailable { provider, reason }),
             },
             Self::Auto => Ok(PROVIDER_PREFERENCE
                 .into_iter()
@@ -153,7 +153,7 @@ impl Fabric {
     pub fn listen_endpoints(
         self,
         addresses: &[String],
-    ) -> Result<Vec<ListenEndpoint>, SelectionError> {
+    ) -> Result<Vec<ListenEndpoint>, FabricConfigError> {
         self.expand_listen_addresses(addresses, || Rails::discover().listen_addresses())
     }
 
@@ -161,7 +161,7 @@ impl Fabric {
         self,
         addresses: &[String],
         get_rdma_port_addresses: impl Fn() -> Vec<IpAddr>,
-    ) -> Result<Vec<ListenEndpoint>, SelectionError> {
+    ) -> Result<Vec<ListenEndpoint>, FabricConfigError> {
         let providers = self.providers()?;
         let mut endpoints = Vec::new();
         for address in addresses {
@@ -171,11 +171,11 @@ impl Fabric {
                     if let Self::Only(fabric) = self
                         && fabric != provider
                     {
-                        return Err(SelectionError::ProviderMismatch { fabric, endpoint });
+                        return Err(FabricConfigError::ProviderMismatch { fabric, endpoint });
                     }
                     provider
                         .check_available()
-                        .map_err(|reason| SelectionError::Unavailable { provider, reason })?;
+                        .map_err(|reason| FabricConfigError::Unavailable { provider, reason })?;
                     endpoints.push(ListenEndpoint::from(endpoint));
                 }
                 // `auto:PORT` found no active RDMA port. Fail even if other addresses (such as a
@@ -184,7 +184,7 @@ impl Fabric {
                 ListenSpec::Candidates(candidates) if candidates.is_empty() => {
                     let hint = "auto:PORT expands to the active ports of RDMA devices, and this host has \
                          none: specify an ADDRESS:PORT";
-                    return Err(SelectionError::NoListenAddress { fabric: self, hint });
+                    return Err(FabricConfigError::NoListenAddress { fabric: self, hint });
                 }
                 ListenSpec::Candidates(candidates) => endpoints.extend(
                     candidates
@@ -210,7 +210,7 @@ impl Fabric {
                 Self::Only(_) => "specify an ADDRESS:PORT",
                 Self::Auto => "specify an ADDRESS:PORT, an absolute socket path, or both",
             };
-            return Err(SelectionError::NoListenAddress { fabric: self, hint });
+            return Err(FabricConfigError::NoListenAddress { fabric: self, hint });
         }
         Ok(endpoints)
     }
@@ -239,7 +239,7 @@ impl ListenSpec {
     fn parse(
         text: &str,
         get_rdma_port_addresses: impl Fn() -> Vec<IpAddr>,
-    ) -> Result<Self, SelectionError> {
+    ) -> Result<Self, FabricConfigError> {
         if text.starts_with('/') {
             return Ok(Self::Candidates(vec![Endpoint::Shm(PathBuf::from(text))]));
         }
@@ -268,21 +268,21 @@ impl ListenSpec {
             _ => text
                 .parse()
                 .map(Self::Endpoint)
-                .map_err(|_| SelectionError::Malformed(text.to_owned())),
+                .map_err(|_| FabricConfigError::Malformed(text.to_owned())),
         }
     }
 }
 
 impl FromStr for Fabric {
-    type Err = SelectionError;
+    type Err = FabricConfigError;
 
-    fn from_str(text: &str) -> Result<Self, SelectionError> {
+    fn from_str(text: &str) -> Result<Self, FabricConfigError> {
         match text {
             "auto" => Ok(Self::Auto),
             _ => text
                 .parse()
                 .map(Self::Only)
-                .map_err(|_| SelectionError::Unknown(text.to_owned())),
+                .map_err(|_| FabricConfigError::Unknown(text.to_owned())),
         }
     }
 }
@@ -303,7 +303,7 @@ mod tests {
     fn non_verbs_listen_endpoints(
         fabric_setting: &str,
         addresses: &[&str],
-    ) -> Result<Vec<String>, SelectionError> {
+    ) -> Result<Vec<String>, FabricConfigError> {
         let addresses: Vec<String> = addresses
             .iter()
             .map(|address| (*address).to_owned())
@@ -335,15 +335,15 @@ mod tests {
         );
         assert!(matches!(
             non_verbs_listen_endpoints("shm", &addresses[..1]),
-            Err(SelectionError::NoListenAddress { .. })
+            Err(FabricConfigError::NoListenAddress { .. })
         ));
         assert!(matches!(
             non_verbs_listen_endpoints("auto", &[]),
-            Err(SelectionError::NoListenAddress { .. })
+            Err(FabricConfigError::NoListenAddress { .. })
         ));
         assert!(matches!(
             non_verbs_listen_endpoints("tcp", &["shm:/run/a.sock"]),
-            Err(SelectionError::ProviderMismatch { .. })
+            Err(FabricConfigError::ProviderMismatch { .. })
         ));
         assert_eq!(
             non_verbs_listen_endpoints("auto", &["node-4.lan:7001"]).unwrap(),
@@ -353,14 +353,14 @@ mod tests {
             assert!(
                 matches!(
                     non_verbs_listen_endpoints("auto", &[invalid_address]),
-                    Err(SelectionError::Malformed(_))
+                    Err(FabricConfigError::Malformed(_))
                 ),
                 "{invalid_address}"
             );
         }
         assert!(matches!(
             non_verbs_listen_endpoints("rdma", &addresses),
-            Err(SelectionError::Unknown(_))
+            Err(FabricConfigError::Unknown(_))
         ));
     }
 

@@ -156,7 +156,7 @@ pub(crate) fn mac(
         Role::Initiator => b"fabric set-up, initiator",
         Role::Acceptor => b"fabric set-up, acceptor",
     };
-    blake3::Hasher::new_keyed(session_key.expose())
+    blake3::Hasher::new_keyed(session_key.expose_secret())
         .update(label)
         .update(signed_bytes)
         .finalize()

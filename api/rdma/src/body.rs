@@ -23,7 +23,7 @@ use tenfour_ops::checksum::{MultiChecksumHasher, name};
 use tenfour_ops::pace::SlowClientGuard;
 use tenfour_ops::rejection::Rejection;
 use tenfour_ops::transfer::{BodySummary, ComputedDigests, Source, SourceError, WriteError};
-use tenfour_rdma::{Buffer, Completion, Grant, Open, Remote};
+use tenfour_rdma::{Buffer, Completion, Grant, Remote, Unsealed};
 use tenfour_types::limits::PUT_BYTES_MAX;
 use tenfour_types::native::{
     CHUNK_BYTES, Content, GRANTED_CHUNKS_MAX, PULL_RANGES_MAX, ToClient, TransferMode,
@@ -108,7 +108,7 @@ struct PushTransfer<'a> {
     follow_ups: &'a mut mpsc::Receiver<FollowUp>,
     /// The index, grant and memory permit of each chunk that the client has not yet reported as
     /// written, oldest first.
-    open_grants: VecDeque<(u32, Grant<Open>, MemoryPermit)>,
+    open_grants: VecDeque<(u32, Grant<Unsealed>, MemoryPermit)>,
     next_chunk_index: u32,
     granted_bytes: u64,
     current_chunk: Option<ReceivedChunk>,

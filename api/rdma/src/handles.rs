@@ -16,7 +16,7 @@ use tenfour_ops::reading::ReadOutcome;
 use tenfour_ops::rejection::Rejection;
 use tenfour_ops::requester::{AccessRequest, LookupAuthorizer};
 use tenfour_ops::transfer::{AccessError, Authorize as _, OpenObject};
-use tenfour_rdma::{Frozen, Provider, ReadGrant, Remote, WHILE_CONNECTED};
+use tenfour_rdma::{Frozen, GRANT_TTL_UNLIMITED, Provider, ReadGrant, Remote};
 use tenfour_types::native::block_table::BlockChecksumKind;
 use tenfour_types::native::handles::{BYTES_PER_READ_GRANT, LoadedObjectAccess};
 use tenfour_types::native::{
@@ -231,7 +231,7 @@ impl SessionContext {
         let (connection, mut remotes) = (&self.sender.connection, Vec::new());
         for start in (0..len).step_by(BYTES_PER_READ_GRANT) {
             let range = start..len.min(start + BYTES_PER_READ_GRANT);
-            let grant = connection.grant_read(source.clone(), range, WHILE_CONNECTED);
+            let grant = connection.grant_read(source.clone(), range, GRANT_TTL_UNLIMITED);
             let grant = grant.map_err(one_sided_unavailable_error)?;
             remotes.push(grant.remote());
             grants.push(grant);

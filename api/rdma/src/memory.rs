@@ -67,7 +67,7 @@ impl ClientMemoryManager {
         shared_domain_config.tunables = config.tunables.clone();
         (
             shared_domain_config.encryption,
-            shared_domain_config.encrypts_payloads,
+            shared_domain_config.allows_payload_encryption,
         ) = (config.encryption, true);
         let mut private_domain_config = DomainConfig::new(
             Provider::Shm,
@@ -78,7 +78,7 @@ impl ClientMemoryManager {
         private_domain_config.tunables = config.tunables.clone();
         (
             private_domain_config.encryption,
-            private_domain_config.encrypts_payloads,
+            private_domain_config.allows_payload_encryption,
         ) = (config.encryption, true);
         Ok(Self {
             shared_domain: Domain::open_with_fallback(shared_domain_config, &optional_providers)?,

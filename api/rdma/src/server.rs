@@ -274,7 +274,7 @@ impl PendingClient {
         let server_greeting = Greeting::new(rand::random())
             .with_encryption(self.encryption != WireEncryption::Never)
             .with_crc64(self.accepts_crc64);
-        let accept_future = incoming.accept_into(
+        let accept_future = incoming.accept_in_domain(
             &self.client_memory.domain,
             server_greeting.encode().to_vec(),
         );

@@ -8,7 +8,7 @@
 use crate::memory::ClientAllocator;
 use parking_lot::Mutex;
 use std::time::Duration;
-use tenfour_rdma::{Buffer, Connection, Grant, Open, SealedBuffer};
+use tenfour_rdma::{Buffer, Connection, Grant, SealedBuffer, Unsealed};
 use tenfour_types::native::{
     REQUEST_SLOT_BYTES, REQUEST_SLOTS_MAX, RequestSlot, SESSION_LIFETIME_MS_MAX,
 };
@@ -18,7 +18,7 @@ const GRANT_TTL: Duration = Duration::from_millis(SESSION_LIFETIME_MS_MAX + 3_60
 
 pub(super) struct RequestSlots {
     connection: Connection,
-    grants: Mutex<Vec<Option<Grant<Open>>>>,
+    grants: Mutex<Vec<Option<Grant<Unsealed>>>>,
 }
 
 impl RequestSlots {

@@ -12,7 +12,7 @@ use hdrhistogram::Histogram;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 use tenfour_rdma::{
-    ClusterKey, Connection, Domain, Endpoint, Frozen, Grant, Open, Provider, Received, Remote,
+    ClusterKey, Connection, Domain, Endpoint, Frozen, Grant, Provider, Received, Remote, Unsealed,
 };
 use tenfour_report::units::ByteSize;
 use tenfour_types::{Scaled, WireEncryption};
@@ -82,7 +82,7 @@ struct BenchSession {
     /// The peer's memory regions: `(writable, readable)`.
     peer_regions: (Remote, Remote),
     /// The region that the peer writes to.
-    _local_region: Grant<Open>,
+    _local_region: Grant<Unsealed>,
     _socket_dir: tempfile::TempDir,
     _affinity_guard: Option<AffinityGuard>,
 }

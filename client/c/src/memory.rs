@@ -281,7 +281,7 @@ impl MemoryTracker {
                 release_flag: ReleaseFlag::default(),
             };
             let region = match region {
-                SdkRegion::Host(region) => SdkRegion::Host(region.holding(release_tx)),
+                SdkRegion::Host(region) => SdkRegion::Host(region.with_keepalive(release_tx)),
                 SdkRegion::Device(region) => SdkRegion::Device(region.holding(release_tx)),
             };
             return (region, offset..offset + slice.bytes, borrowed_memory);

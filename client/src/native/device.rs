@@ -61,10 +61,10 @@ impl DeviceAllocation {
         let export_dma_buf = || {
             let cuda_region = &self.cuda_region;
             let dma_buf = cuda_region
-                .share()
+                .export_dma_buf()
                 .inspect_err(|error| log_copy_fallback(&error.to_string()))
                 .ok()?;
-            Some(pool.adopt_device(DeviceMemory {
+            Some(pool.adopt_device_memory(DeviceMemory {
                 address: cuda_region.address(),
                 bytes: cuda_region.bytes(),
                 is_writable: cuda_region.is_writable(),
@@ -452,7 +452,7 @@ impl Client {
         // The grants are revoked, so the gateway can no longer change the data. Make the gateway's
         // RDMA writes visible to GPU kernels, and then verify the digest.
         self.run_gpu_call(destination_region, 0, |allocation, _| {
-            Ok(allocation.cuda_region.order_writes()?)
+            Ok(allocation.cuda_region.flush_rdma_writes()?)
         })
         .await?;
         if self.digest_on_gpu(destination_region, result.bytes).await? == digest {

@@ -387,7 +387,7 @@ impl ObjectHandle {
             Ok(Some(options)) => options,
             result => return (Some(destination), result.map(|_| 0)),
         };
-        let is_caller_memory = destination.is_host();
+        let is_caller_memory = destination.is_externally_owned();
         let mut retry_state = RetryState::new(client, RetrySafety::ReadOnly);
         loop {
             let binding = match self.binding_or_reopen().await {

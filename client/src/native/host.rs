@@ -69,7 +69,7 @@ impl Client {
 
     /// Returns the counters of transfers with caller-owned memory.
     pub fn host_memory_counters(&self) -> HostMemoryCounters {
-        let pool_counters = self.inner.domain.pool().host_counters();
+        let pool_counters = self.inner.domain.pool().adopted_memory_stats();
         HostMemoryCounters {
             zero_copy_transfers: pool_counters.device_transfers,
             zero_copy_bytes: pool_counters.device_bytes,

@@ -25,7 +25,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tenfour_rdma::{
     Buffer, ConnectError, ConnectOptions, Connection, DeviceGrant, Domain, Endpoint, Frozen, Grant,
-    Open, OperationError, ReadGrant, Received, Remote,
+    OperationError, ReadGrant, Received, Remote, Unsealed,
 };
 use tenfour_types::direct::Chunk;
 use tenfour_types::native::batch::ItemResult;
@@ -79,7 +79,7 @@ pub(super) struct Reply {
 /// The client memory that the gateway may access for one request.
 #[derive(Default)]
 pub(super) struct RequestGrants {
-    pub(super) write_grant: Option<Grant<Open>>,
+    pub(super) write_grant: Option<Grant<Unsealed>>,
     pub(super) read_grants: Vec<ReadGrant>,
     /// GPU memory, granted for reading or writing.
     pub(super) device_grants: Vec<DeviceGrant>,

@@ -132,7 +132,10 @@ impl Client {
         let mut domain_config =
             DomainConfig::with_providers(providers, "client", handshake_key, config.pool_bytes);
         domain_config.tunables = config.tunables.clone();
-        (domain_config.encryption, domain_config.encrypts_payloads) = (config.encryption, true);
+        (
+            domain_config.encryption,
+            domain_config.allows_payload_encryption,
+        ) = (config.encryption, true);
         // If the RDMA device cannot register the pool, continue without `verbs`.
         let domain = Domain::open_with_fallback(domain_config, &[Provider::Verbs]);
         let domain = domain.map_err(|error| Error::Config(error.to_string()))?;

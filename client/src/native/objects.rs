@@ -49,7 +49,7 @@ impl Client {
         options: &GetOptions,
     ) -> (Option<Buffer>, Result<Got, Error>) {
         let mut retry_state = RetryState::new(self, RetrySafety::ReadOnly);
-        let is_caller_memory = destination.is_host();
+        let is_caller_memory = destination.is_externally_owned();
         let mut buffer = Some(destination);
         loop {
             let Some(destination) = buffer.take() else {
@@ -114,7 +114,7 @@ impl Client {
                 Ok(grant) => grant,
                 Err(grant_failure)
                     if grant_failure.error == GrantError::NoResources
-                        && grant_failure.buffer.is_host() =>
+                        && grant_failure.buffer.is_externally_owned() =>
                 {
                     return self
                         .get_via_pool_buffer(

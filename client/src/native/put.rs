@@ -115,7 +115,11 @@ impl Client {
             };
             match result {
                 Ok(result) => {
-                    self.record_transfer_if_copied(body.is_host(), &result.0.served, body.len());
+                    self.record_transfer_if_copied(
+                        body.is_externally_owned(),
+                        &result.0.served,
+                        body.len(),
+                    );
                     return Ok(result);
                 }
                 Err(failure) => retry_state.wait_for_retry(failure).await?,
@@ -242,7 +246,7 @@ impl PutAttempt<'_> {
         };
         call.send_in_slot(staging_buffer, slot, &message, self.body)
             .await?;
-        if self.body.is_host() && self.link.uses_rdma_device() {
+        if self.body.is_externally_owned() && self.link.uses_rdma_device() {
             self.client.inner.record_copy(self.body.len());
         }
         self.await_put_response(&mut call).await.map(Some)
@@ -263,7 +267,7 @@ impl PutAttempt<'_> {
                 // Fall back to push: the gateway cannot READ over an encrypted connection, or from
                 // some kinds of caller memory.
                 Err(GrantError::NotShared) => return self.send_in_push_mode().await,
-                Err(GrantError::NoResources) if self.body.is_host() => {
+                Err(GrantError::NoResources) if self.body.is_externally_owned() => {
                     return self.send_in_push_mode().await;
                 }
                 Err(error) => return Err(error.into()),

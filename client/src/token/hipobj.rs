@@ -173,7 +173,7 @@ impl TokenClient {
             .send_control_request(READY_PATH, &ready_request.to_headers())
             .await?;
         let transferred_bytes = parse_bytes_transferred(&response_headers)?;
-        let wait_result = timeout(COMPLETION_TIMEOUT.scaled(), queue_pair.next_arrival()).await;
+        let wait_result = timeout(COMPLETION_TIMEOUT.scaled(), queue_pair.next_immediate()).await;
         let completion = wait_result.map_err(|_| tenfour_rdma::OperationError::RetryExceeded)??;
         if completion.value != cookie {
             return Err(TokenCallError::Malformed(

@@ -47,7 +47,7 @@ use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize, Deserializer, Serialize};
 use std::path::{Path, PathBuf};
 use tenfour_rdma::{
-    ClusterKey, SERVICE_LEVELS, TRAFFIC_CLASS, set_process_busy_poll, set_process_qos,
+    ClusterKey, SERVICE_LEVEL_COUNT, TRAFFIC_CLASS_DEFAULT, set_process_busy_poll, set_process_qos,
 };
 use tenfour_types::{ClusterId, HostPort, Level, TimeScale, WireEncryption};
 
@@ -100,9 +100,9 @@ fn deserialize_service_level<'de, D: Deserializer<'de>>(
     let service_level = u8::deserialize(deserializer)?;
     let error_message = format!(
         "invalid rdma_service_level = {service_level}: must be between 0 and {}",
-        SERVICE_LEVELS - 1
+        SERVICE_LEVEL_COUNT - 1
     );
-    if service_level < SERVICE_LEVELS {
+    if service_level < SERVICE_LEVEL_COUNT {
         Ok(Some(service_level))
     } else {
         Err(D::Error::custom(error_message))
@@ -115,7 +115,7 @@ impl ClusterSection {
     pub fn apply_to_process(&self) {
         self.timeout_scale.set_for_process();
         self.wire_encryption.set_for_process();
-        let traffic_class = self.rdma_traffic_class.unwrap_or(TRAFFIC_CLASS);
+        let traffic_class = self.rdma_traffic_class.unwrap_or(TRAFFIC_CLASS_DEFAULT);
         set_process_qos(traffic_class, self.rdma_service_level.unwrap_or(0));
         set_process_busy_poll(self.busy_poll_us);
         if let Some(level) = self.level {

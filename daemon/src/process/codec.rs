@@ -26,7 +26,7 @@ pub fn check_available(name: &str) -> Result<()> {
 /// Opens the named codec. With `auto`, a GPU is not used until [`Encoder::calibrate`] has
 /// benchmarked it.
 pub fn open(name: &str) -> Result<Encoder> {
-    let best_cpu_codec = tenfour_erasure::best;
+    let best_cpu_codec = tenfour_erasure::best_codec;
     let cpu_count = std::thread::available_parallelism().map_or(1, usize::from);
     let make_gpu_encoder = |gpu: Gpu| Encoder {
         codec: gpu.codec(),
@@ -48,8 +48,8 @@ pub fn open(name: &str) -> Result<Encoder> {
 }
 
 fn cpu_codec_by_name(name: &str) -> Result<Arc<dyn Codec>> {
-    tenfour_erasure::by_name(name).with_context(|| {
-        let names: Vec<_> = tenfour_erasure::all()
+    tenfour_erasure::codec_by_name(name).with_context(|| {
+        let names: Vec<_> = tenfour_erasure::all_codecs()
             .iter()
             .map(|codec| codec.name())
             .collect();
@@ -129,7 +129,7 @@ mod tests {
         assert_eq!(open("scalar").unwrap().codec().name(), "scalar");
         assert_eq!(
             open("cpu").unwrap().codec().name(),
-            tenfour_erasure::best().name()
+            tenfour_erasure::best_codec().name()
         );
         let error = check_available("abacus").unwrap_err().to_string();
         assert!(

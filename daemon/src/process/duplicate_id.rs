@@ -104,7 +104,7 @@ fn has_unregistered_disk(
 /// names that no longer resolve.
 async fn resolve_ips(endpoints: impl Iterator<Item = Endpoint>) -> Vec<IpAddr> {
     let resolved_endpoints =
-        join_all(endpoints.map(async |endpoint| endpoint.resolved().await.unwrap_or_default()))
+        join_all(endpoints.map(async |endpoint| endpoint.resolve().await.unwrap_or_default()))
             .await;
     resolved_endpoints
         .iter()

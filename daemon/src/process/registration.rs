@@ -100,7 +100,7 @@ async fn advertised_endpoints(endpoints: &[Endpoint], feature_level: Level) -> R
 /// Resolves an endpoint to the addresses at which other machines can reach it. Fails if the
 /// endpoint's host name resolves only to a loopback address on this machine.
 async fn resolve_to_ip_endpoints(endpoint: &Endpoint) -> Result<Vec<Endpoint>> {
-    let resolved_endpoints = endpoint.resolved().await?;
+    let resolved_endpoints = endpoint.resolve().await?;
     let (Endpoint::TcpHost(name) | Endpoint::VerbsHost(name)) = endpoint else {
         return Ok(resolved_endpoints);
     };

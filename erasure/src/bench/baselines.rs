@@ -11,7 +11,7 @@ use crate::bench::{BenchError, Operation, Options};
 use crate::checksum::crc64;
 use crate::field::PARITY_MATRIX;
 use crate::kernel::baselines::{IsaL, IsaLLoadError, IsaLTables};
-use crate::plan::Plan;
+use crate::plan::ReconstructionPlan;
 
 /// Name of the baseline against which all candidates are verified.
 pub(super) const REFERENCE_NAME: &str = "reed-solomon-erasure";
@@ -53,7 +53,7 @@ pub(super) fn baselines(options: &Options) -> Result<Vec<Box<dyn Candidate>>, Be
 struct ReferenceCandidate(ReedSolomon);
 
 fn reference_candidate() -> Result<ReferenceCandidate, BenchError> {
-    if !crate::all()
+    if !crate::all_codecs()
         .iter()
         .any(|codec| codec.name() == REFERENCE_NAME)
     {
@@ -115,7 +115,7 @@ struct IsaLCandidate {
     name: &'static str,
     library: IsaL,
     encode_tables: IsaLTables,
-    reconstruct_tables: [(IsaLTables, Plan); 2],
+    reconstruct_tables: [(IsaLTables, ReconstructionPlan); 2],
 }
 
 impl IsaLCandidate {
@@ -171,7 +171,7 @@ impl Candidate for IsaLCandidate {
 struct MemoryBandwidthBaseline {
     traffic_generator: crate::kernel::baselines::TrafficGenerator,
     non_temporal: bool,
-    reconstruct1_plan: Plan,
+    reconstruct1_plan: ReconstructionPlan,
 }
 
 #[cfg(target_arch = "x86_64")]

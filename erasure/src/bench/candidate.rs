@@ -13,7 +13,7 @@ use crate::bench::stripes::Shards;
 use crate::checksum::BlockSums;
 use crate::codec::{Codec, KernelCodec};
 use crate::kernel::{self, Kernel};
-use crate::plan::Plan;
+use crate::plan::ReconstructionPlan;
 
 /// An implementation to benchmark. It computes an operation's output shards in place. The caller
 /// checks [`supports`](Candidate::supports) before timing starts.
@@ -76,9 +76,9 @@ pub(super) fn split_sources_and_outputs<'a>(
 }
 
 /// Returns the plan that computes the operation's output shards from the others.
-pub(super) fn plan(operation: Operation) -> Plan {
+pub(super) fn plan(operation: Operation) -> ReconstructionPlan {
     let output_indices = operation.output_indices();
-    Plan::new(
+    ReconstructionPlan::new(
         std::array::from_fn(|index| !output_indices.contains(&index)),
         output_indices,
     )

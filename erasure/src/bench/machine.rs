@@ -4,7 +4,7 @@ use std::fs;
 
 /// Returns a one-line summary: CPU model, cores, caches, load average and huge page support.
 #[must_use]
-pub fn machine() -> String {
+pub fn describe_machine() -> String {
     let read_file = |path: &str| fs::read_to_string(path).unwrap_or_default();
     let cpuinfo = read_file("/proc/cpuinfo");
     let cpu_model = cpuinfo

@@ -22,9 +22,12 @@ mod stripes;
 use std::path::PathBuf;
 use std::time::Duration;
 
-pub use machine::machine;
-pub use report::{Report, Row};
+pub use machine::describe_machine;
+pub use report::{Report, ThroughputResult};
 pub use rounds::measure;
+
+#[allow(deprecated, reason = "re-exports the deprecated names")]
+pub use crate::deprecated::bench::{Row, machine};
 
 /// What to measure, and for how long.
 #[derive(Debug, Clone)]

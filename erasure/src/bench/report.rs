@@ -13,14 +13,14 @@ pub struct Report {
     /// Description of the machine.
     pub machine: String,
     /// Results ordered by operation, then by shard size and cache state.
-    pub rows: Vec<Row>,
+    pub rows: Vec<ThroughputResult>,
     /// Performance goals, and the ratios achieved.
     pub(super) goal_results: Vec<GoalResult>,
 }
 
 /// The result for one candidate implementation, operation, shard size and cache state.
 #[derive(Debug, Clone)]
-pub struct Row {
+pub struct ThroughputResult {
     /// Name of the candidate implementation. This crate's implementations have names that start
     /// with `tenfour-`.
     pub kernel: String,
@@ -41,7 +41,7 @@ pub struct Row {
     pub to_isa_l: Option<f64>,
 }
 
-impl Row {
+impl ThroughputResult {
     pub(super) fn new(
         series: &Entry,
         samples: &Samples,
@@ -128,7 +128,7 @@ impl fmt::Display for Report {
             "median throughput on one core, in GB/s of data shards (10 x shard size per stripe)"
         )?;
         for operation in Operation::ALL {
-            let rows: Vec<&Row> = self
+            let rows: Vec<&ThroughputResult> = self
                 .rows
                 .iter()
                 .filter(|row| row.operation == operation)
@@ -184,7 +184,7 @@ impl fmt::Display for Report {
 fn write_table(
     formatter: &mut fmt::Formatter<'_>,
     operation: Operation,
-    rows: &[&Row],
+    rows: &[&ThroughputResult],
 ) -> fmt::Result {
     let mut columns: Vec<(usize, Residency)> = Vec::new();
     let mut candidate_names: Vec<&str> = Vec::new();
@@ -212,7 +212,7 @@ fn write_table(
     };
     let mut write_line = |row_label: &str,
                           candidate_name: &str,
-                          cell_value: &dyn Fn(&Row) -> Option<f64>,
+                          cell_value: &dyn Fn(&ThroughputResult) -> Option<f64>,
                           precision: usize| {
         write!(formatter, "  {row_label:<32}")?;
         for column in &columns {

@@ -8,8 +8,8 @@ use tenfour_types::limits::DATA_SHARDS;
 
 use crate::bench::baselines::{MEMORY_BANDWIDTH_NAME, REFERENCE_NAME, baselines};
 use crate::bench::candidate::{Candidate, builtin_candidates};
-use crate::bench::machine::machine;
-use crate::bench::report::{Report, Row, evaluate_goals};
+use crate::bench::machine::describe_machine;
+use crate::bench::report::{Report, ThroughputResult, evaluate_goals};
 use crate::bench::samples::{Entry, Samples};
 use crate::bench::stripes::{Region, Shards};
 use crate::bench::{BenchError, Operation, Options, Residency};
@@ -55,19 +55,19 @@ pub fn measure(
                 samples
                     .entries
                     .iter()
-                    .map(|entry| Row::new(entry, &samples, shard_bytes, residency)),
+                    .map(|entry| ThroughputResult::new(entry, &samples, shard_bytes, residency)),
             );
             goal_results.extend(evaluate_goals(&samples, shard_bytes, residency));
         }
     }
-    let operation_index = |row: &Row| {
+    let operation_index = |row: &ThroughputResult| {
         Operation::ALL
             .iter()
             .position(|operation| *operation == row.operation)
     };
     rows.sort_by_key(operation_index);
     Ok(Report {
-        machine: machine(),
+        machine: describe_machine(),
         rows,
         goal_results,
     })

@@ -3,7 +3,7 @@
 use tenfour_types::limits::{DATA_SHARDS, PARITY_SHARDS, SHARD_ALIGN_BYTES, TOTAL_SHARDS};
 
 use crate::checksum::BlockSums;
-use crate::codec::{CodecError, Rebuilt, Source};
+use crate::codec::{CodecError, RebuiltShard, SourceShard};
 
 /// Validates the arguments of `encode`, and returns the common shard length.
 pub(super) fn validate_encode(
@@ -19,7 +19,7 @@ pub(super) fn validate_encode(
     for (shard_index, found_bytes) in lengths.enumerate() {
         check_equal_length(shard_index, shard_bytes, found_bytes)?;
     }
-    if with_checksums && !BlockSums::fits(shard_bytes) {
+    if with_checksums && !BlockSums::can_hold(shard_bytes) {
         return Err(CodecError::TooManyBlocks { shard_bytes });
     }
     Ok(shard_bytes)
@@ -71,15 +71,15 @@ pub(super) fn validate_reconstruct(
 /// Like `validate_reconstruct`, but also checks that the shards are small enough to have block
 /// checksums.
 pub(super) fn validate_reconstruct_verified(
-    present_shards: &[Option<Source<'_>>; TOTAL_SHARDS],
-    outputs: &[Rebuilt<'_>],
+    present_shards: &[Option<SourceShard<'_>>; TOTAL_SHARDS],
+    outputs: &[RebuiltShard<'_>],
 ) -> Result<usize, CodecError> {
     let requested_shards = outputs.iter().map(|shard| (shard.index, shard.bytes.len()));
     let shard_bytes = validate_reconstruct(
         &present_shards.map(|source| source.map(|source| source.bytes.len())),
         requested_shards,
     )?;
-    if !BlockSums::fits(shard_bytes) {
+    if !BlockSums::can_hold(shard_bytes) {
         return Err(CodecError::TooManyBlocks { shard_bytes });
     }
     Ok(shard_bytes)

@@ -10,10 +10,10 @@ use std::ops::Range;
 use tenfour_types::limits::{CRC_BLOCK_BYTES, DATA_SHARDS, PARITY_SHARDS, TOTAL_SHARDS};
 
 use crate::checksum::BlockSums;
-use crate::codec::{Codec, CodecError, Rebuilt, Source, check};
+use crate::codec::{Codec, CodecError, RebuiltShard, SourceShard, check};
 use crate::field::PARITY_MATRIX;
 use crate::kernel::{Kernel, private_cache_bytes};
-use crate::plan::Plan;
+use crate::plan::ReconstructionPlan;
 
 /// Minimum number of rebuilt shards at which syndrome decoding is faster than a plain matrix
 /// product.
@@ -93,7 +93,7 @@ impl Codec for KernelCodec {
         if outputs.count == 0 {
             return Ok(());
         }
-        let plan = Plan::new(
+        let plan = ReconstructionPlan::new(
             present_shards.each_ref().map(Option::is_some),
             outputs.shard_indices(),
         );
@@ -130,13 +130,13 @@ impl Codec for KernelCodec {
 
     fn reconstruct_verified(
         &self,
-        present_shards: &[Option<Source<'_>>; TOTAL_SHARDS],
-        shards_to_rebuild: &mut [Rebuilt<'_>],
+        present_shards: &[Option<SourceShard<'_>>; TOTAL_SHARDS],
+        shards_to_rebuild: &mut [RebuiltShard<'_>],
     ) -> Result<(), CodecError> {
         let shard_bytes = check::validate_reconstruct_verified(present_shards, shards_to_rebuild)?;
         let (mut outputs, mut output_sums) =
             (OutputShards::default(), [const { None }; PARITY_SHARDS]);
-        for (output_sums_slot, Rebuilt { index, bytes, sums }) in
+        for (output_sums_slot, RebuiltShard { index, bytes, sums }) in
             output_sums.iter_mut().zip(shards_to_rebuild)
         {
             outputs.add(*index, bytes);
@@ -146,7 +146,7 @@ impl Codec for KernelCodec {
         if outputs.count == 0 {
             return Ok(());
         }
-        let plan = Plan::new(
+        let plan = ReconstructionPlan::new(
             present_shards.each_ref().map(Option::is_some),
             outputs.shard_indices(),
         );
@@ -163,8 +163,9 @@ impl Codec for KernelCodec {
                 block_range,
                 non_temporal,
             );
-            let has_wrong_crc =
-                |(source, crc): &(&Source<'_>, &u64)| source.sums.get(block_index) != Some(crc);
+            let has_wrong_crc = |(source, crc): &(&SourceShard<'_>, &u64)| {
+                source.sums.get(block_index) != Some(crc)
+            };
             if let Some(corrupt_source_position) = sources
                 .iter()
                 .zip(&block_crcs)

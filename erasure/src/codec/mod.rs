@@ -22,14 +22,14 @@ use tenfour_types::limits::{
 use crate::checksum::{BadBlock, BlockSums, block_sums, verify_blocks};
 use crate::codec::reference::ReferenceCodec;
 use crate::kernel;
-use crate::plan::Plan;
+use crate::plan::ReconstructionPlan;
 
 pub(crate) use crate::codec::fast::KernelCodec;
 
 /// An encoder and decoder for the 10+4 code. Calls run on the calling thread and, except in the
 /// reference implementation, do not allocate.
 pub trait Codec: Send + Sync + Debug {
-    /// Returns the name that [`by_name`] accepts.
+    /// Returns the name that [`codec_by_name`] accepts.
     fn name(&self) -> &'static str;
 
     /// Whether callers should pass a whole stripe to each `encode` call instead of splitting it
@@ -69,17 +69,19 @@ pub trait Codec: Send + Sync + Debug {
     /// shard.
     fn reconstruct_verified(
         &self,
-        present: &[Option<Source<'_>>; TOTAL_SHARDS],
-        rebuild: &mut [Rebuilt<'_>],
+        present: &[Option<SourceShard<'_>>; TOTAL_SHARDS],
+        rebuild: &mut [RebuiltShard<'_>],
     ) -> Result<(), CodecError> {
         check::validate_reconstruct_verified(present, rebuild)?;
         let requested_indices: Vec<usize> = rebuild.iter().map(|shard| shard.index).collect();
         if requested_indices.is_empty() {
             return Ok(());
         }
-        for index in Plan::new(present.each_ref().map(Option::is_some), &requested_indices).sources
+        for index in
+            ReconstructionPlan::new(present.each_ref().map(Option::is_some), &requested_indices)
+                .sources
         {
-            let Source { bytes, sums } = present[index].unwrap_or_default();
+            let SourceShard { bytes, sums } = present[index].unwrap_or_default();
             verify_blocks(bytes, 0, sums)
                 .map_err(|BadBlock { block }| CodecError::BadShard { index, block })?;
         }
@@ -111,7 +113,7 @@ pub trait Codec: Send + Sync + Debug {
 
 /// An input shard of a reconstruction, with its expected block CRCs.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Source<'a> {
+pub struct SourceShard<'a> {
     /// The shard's payload.
     pub bytes: &'a [u8],
     /// Expected CRC of each block.
@@ -120,7 +122,7 @@ pub struct Source<'a> {
 
 /// An output shard of a reconstruction, with its computed block CRCs.
 #[derive(Debug)]
-pub struct Rebuilt<'a> {
+pub struct RebuiltShard<'a> {
     /// Index of the shard in the stripe.
     pub index: usize,
     /// Buffer that receives the payload.
@@ -131,21 +133,21 @@ pub struct Rebuilt<'a> {
 
 /// Returns the fastest codec that this machine can run.
 #[must_use]
-pub fn best() -> Arc<dyn Codec> {
+pub fn best_codec() -> Arc<dyn Codec> {
     Arc::new(KernelCodec::new(kernel::best()))
 }
 
 /// Returns the codec with this name, if this machine can run it. The names are `gfni512`,
 /// `gfni256`, `avx2`, `ssse3`, `neon`, `scalar` and `reed-solomon-erasure`.
 #[must_use]
-pub fn by_name(name: &str) -> Option<Arc<dyn Codec>> {
-    all().into_iter().find(|codec| codec.name() == name)
+pub fn codec_by_name(name: &str) -> Option<Arc<dyn Codec>> {
+    all_codecs().into_iter().find(|codec| codec.name() == name)
 }
 
 /// Returns every codec that this machine can run, fastest first. The reference implementation is
 /// last.
 #[must_use]
-pub fn all() -> Vec<Arc<dyn Codec>> {
+pub fn all_codecs() -> Vec<Arc<dyn Codec>> {
     let mut codecs: Vec<Arc<dyn Codec>> = kernel::all()
         .into_iter()
         .map(|kernel| Arc::new(KernelCodec::new(kernel)) as Arc<dyn Codec>)

@@ -272,7 +272,7 @@ fn fast_etag_of_bytes(bytes: &[u8]) -> ETag {
     if let Some(geometry) = StripeGeometry::new(bytes.len()) {
         for shard_index in 0..DATA_SHARDS {
             let mut padded_shard = bytes
-                .get(geometry.shard_data(shard_index))
+                .get(geometry.shard_data_range(shard_index))
                 .unwrap_or_default()
                 .to_vec();
             padded_shard.resize(geometry.shard_bytes, 0);
@@ -399,7 +399,7 @@ mod tests {
                 assert!(builder.is_full());
                 let mut hasher = etag_factory.new_hasher(length as u64, WITH_MD5);
                 let encoded_stripe = builder
-                    .encode(stripe_id, &*tenfour_erasure::best())
+                    .encode(stripe_id, &*tenfour_erasure::best_codec())
                     .unwrap();
                 let submitter = hasher.add_stripe(&encoded_stripe).unwrap();
                 let stripe = encoded_stripe

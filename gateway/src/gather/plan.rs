@@ -2,7 +2,7 @@
 //! are needed, received or in flight, and the shards that are unavailable (failed or late).
 
 use std::ops::Range;
-use tenfour_erasure::geometry::{StripeGeometry, whole_blocks};
+use tenfour_erasure::geometry::{StripeGeometry, align_to_crc_blocks};
 use tenfour_types::limits::{DATA_SHARDS, TOTAL_SHARDS};
 use tenfour_types::{Shape, ShardIndex};
 
@@ -81,20 +81,23 @@ pub(super) enum FetchPlan {
 pub(super) fn needed_ranges(geometry: StripeGeometry, range: Range<usize>) -> Vec<ShardRange> {
     let to_shard_range = |shard_span: tenfour_erasure::geometry::ShardRange| {
         let covers_all_shard_data =
-            shard_span.within == (0..geometry.shard_data(shard_span.shard).len());
+            shard_span.within == (0..geometry.shard_data_range(shard_span.shard).len());
         let byte_range = if covers_all_shard_data {
             0..geometry.shard_bytes
         } else {
             shard_span.within.clone()
         };
-        let block_range = whole_blocks(byte_range, geometry.shard_bytes);
+        let block_range = align_to_crc_blocks(byte_range, geometry.shard_bytes);
         Some(ShardRange {
             index: ShardIndex::new(shard_span.shard)?,
             payload_range: shard_span.within,
             block_range,
         })
     };
-    geometry.touched(range).filter_map(to_shard_range).collect()
+    geometry
+        .shard_ranges(range)
+        .filter_map(to_shard_range)
+        .collect()
 }
 
 pub(super) fn covers(outer: &Range<usize>, inner: &Range<usize>) -> bool {

@@ -157,7 +157,7 @@ impl ObjectReader {
             })
         };
         let holders: Vec<_> = geometry
-            .touched(stored_range)
+            .shard_ranges(stored_range)
             .map(|span| (find_holder(span.shard), span.within))
             .collect();
         let deadline = Instant::now() + gateway_state.nodes.delivery_hedge_delay();

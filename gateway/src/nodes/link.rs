@@ -23,8 +23,8 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 use tenfour_rdma::{
-    Buffer, Completion, Connection, Frozen, Grant, OperationError, Provider, Remote,
-    WHILE_CONNECTED,
+    Buffer, Completion, Connection, Frozen, GRANT_TTL_UNLIMITED, Grant, OperationError, Provider,
+    Remote,
 };
 use tenfour_types::direct::{DeliveryError, DirectReadSupport};
 use tenfour_types::level::VERIFY_AT_READER_LEVEL;
@@ -353,7 +353,7 @@ impl Link {
     fn grant_write(&self, buffer: Buffer, bytes: usize) -> Result<Grant, NodeError> {
         let grant = self
             .connection
-            .grant_write(buffer, 0..bytes, WHILE_CONNECTED);
+            .grant_write(buffer, 0..bytes, GRANT_TTL_UNLIMITED);
         grant.map_err(|error| {
             if error.is_retryable() {
                 NodeError::Busy

@@ -149,7 +149,7 @@ mod tests {
         layout
             .ranges
             .iter()
-            .map(|range| layout.geometry.touched(range.clone()).count())
+            .map(|range| layout.geometry.shard_ranges(range.clone()).count())
             .collect()
     }
 

@@ -62,7 +62,7 @@ impl IncrementalEncoder {
             .take(geometry.shape.data_shards())
         {
             let padding = payload_mut(geometry, shard_index, buffer)
-                .get_mut(geometry.shard_data(shard_index).len()..);
+                .get_mut(geometry.shard_data_range(shard_index).len()..);
             padding.unwrap_or_default().fill(0);
         }
         let empty_checksums = || Box::new([const { BlockSums::new() }; TOTAL_SHARDS]);

@@ -460,11 +460,11 @@ async fn node_admits_only_valid_tickets_and_accepts_no_messages() {
     let forged_ticket = DirectReadTicket::issue(&[0; 32], 1, u64::MAX);
     for ticket in [
         forged_ticket,
-        DirectReadTicket::issue(cluster_key.expose(), 1, 1),
+        DirectReadTicket::issue(cluster_key.expose_secret(), 1, 1),
     ] {
         assert!(matches!(connect(ticket).await, Err(ConnectError::Rejected)));
     }
-    let ticket = DirectReadTicket::issue(cluster_key.expose(), 1, u64::MAX);
+    let ticket = DirectReadTicket::issue(cluster_key.expose_secret(), 1, u64::MAX);
     let connection = connect(ticket).await.unwrap();
     drop(connection.post_send("a request".into()).await.unwrap());
     eventually("the node disconnects", || !connection.is_connected()).await;

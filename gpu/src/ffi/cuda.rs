@@ -7,7 +7,7 @@ use cudarc::driver::result;
 use tenfour_types::limits::{DATA_SHARDS, SHARD_BYTES_MAX, TOTAL_SHARDS};
 
 use super::module::Stream;
-use super::{DriverResultExt, Module, PinnedMemory};
+use super::{DriverResultExt, KernelModule, PinnedMemory};
 use crate::device::{
     Device, DeviceError, InputLocation, LANE_COUNT, Slot, StripeJob, group_by_work,
 };
@@ -15,7 +15,7 @@ use crate::host_memory::RegisteredRanges;
 
 #[derive(Debug)]
 pub(crate) struct CudaDevice {
-    module: Arc<Module>,
+    module: Arc<KernelModule>,
     lane_streams: Vec<Stream>,
     registrations: RegisteredRanges,
 }
@@ -26,7 +26,7 @@ pub(crate) struct CudaDevice {
 pub(crate) struct CudaSlot {
     host_memory: PinnedMemory,
     device_address: u64,
-    module: Arc<Module>,
+    module: Arc<KernelModule>,
     /// Shard size of the current job.
     shard_bytes: usize,
     output_count: usize,
@@ -34,7 +34,7 @@ pub(crate) struct CudaSlot {
 
 impl CudaDevice {
     /// Creates the device's streams. Must be called on the thread that will use the device.
-    pub(crate) fn new(module: &Arc<Module>) -> Result<Self, DeviceError> {
+    pub(crate) fn new(module: &Arc<KernelModule>) -> Result<Self, DeviceError> {
         module.make_current()?;
         let lane_streams = (0..LANE_COUNT)
             .map(|_| Stream::new(module.context()))

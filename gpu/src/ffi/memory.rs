@@ -17,7 +17,7 @@ use tenfour_types::limits::{SHARD_ALIGN_BYTES, TOTAL_SHARDS};
 
 use super::context::CudaContext;
 use super::module::Stream;
-use super::{DriverResultExt, Module};
+use super::{DriverResultExt, KernelModule};
 use crate::device::{DeviceError, catch_driver_panic};
 use crate::engine::BATCH_TIMEOUT;
 use crate::host_memory::RegisteredRanges;
@@ -93,7 +93,7 @@ impl fmt::Debug for PinnedMemory {
 /// A range of host memory that is registered with the driver, and is unregistered on drop. `_owner`
 /// keeps the range mapped until then.
 struct HostRegistration {
-    module: Arc<Module>,
+    module: Arc<KernelModule>,
     start_address: usize,
     _owner: Box<dyn Any + Send + Sync>,
 }
@@ -114,7 +114,7 @@ impl Drop for HostRegistration {
 /// registered. Otherwise the old pages would stay pinned, the device would read stale data from
 /// them, and its output would fail verification.
 pub(crate) fn register(
-    module: &Arc<Module>,
+    module: &Arc<KernelModule>,
     registrations: &RegisteredRanges,
     owner: Box<dyn Any + Send + Sync>,
     start_address: usize,
@@ -148,7 +148,7 @@ pub(crate) fn register(
 #[derive(Debug)]
 pub struct DeviceMemory {
     stream: Stream,
-    module: Arc<Module>,
+    module: Arc<KernelModule>,
     start_address: u64,
     size_bytes: usize,
     free_on_drop: bool,
@@ -156,7 +156,7 @@ pub struct DeviceMemory {
 
 impl DeviceMemory {
     /// Allocates device memory.
-    pub(crate) fn new(module: &Arc<Module>, size_bytes: usize) -> Result<Self, DeviceError> {
+    pub(crate) fn new(module: &Arc<KernelModule>, size_bytes: usize) -> Result<Self, DeviceError> {
         module.make_current()?;
         let stream = Stream::new(module.context())?;
         // SAFETY: a context is current.
@@ -177,7 +177,7 @@ impl DeviceMemory {
     /// `start` must be a multiple of 16, and point to `bytes` bytes of device memory that outlive
     /// the returned value. Nothing else may use that memory while a method runs.
     pub unsafe fn adopt(
-        module: &Arc<Module>,
+        module: &Arc<KernelModule>,
         start: u64,
         bytes: usize,
     ) -> Result<Self, DeviceError> {

@@ -21,9 +21,9 @@ mod worker;
 pub(crate) use cuda::CudaDevice;
 pub use memory::DeviceMemory;
 pub(crate) use memory::{PinnedMemory, register};
-pub use module::Module;
-pub use probe::FoundDevice;
-pub use region::{CudaDevices, CudaMemory, CudaRegion, DmaBuf, NotShared, PointerError};
+pub use module::KernelModule;
+pub use probe::DeviceInfo;
+pub use region::{CudaDevices, CudaMemory, CudaRegion, DmaBuf, DmaBufExportError, PointerError};
 
 use cudarc::driver::result::DriverError;
 

@@ -22,19 +22,19 @@ const ERASURE_KERNELS: KernelSource = KernelSource {
 
 /// The erasure coding kernels, loaded into a device's primary context.
 #[derive(Debug)]
-pub struct Module {
+pub struct KernelModule {
     loaded_module: LoadedModule,
     kernel_functions: [sys::CUfunction; Kernel::ALL.len()],
     device_name: String,
 }
 
 // SAFETY: driver handles may be used from any thread.
-unsafe impl Send for Module {}
+unsafe impl Send for KernelModule {}
 // SAFETY: driver handles may be used from several threads at once; the driver synchronises
 // internally.
-unsafe impl Sync for Module {}
+unsafe impl Sync for KernelModule {}
 
-impl Module {
+impl KernelModule {
     /// Loads the kernels on the device with this ordinal. The caller must have checked that the
     /// CUDA driver is installed.
     pub(crate) fn open(device_ordinal: i32) -> Result<Arc<Self>, DeviceError> {
@@ -148,11 +148,11 @@ impl Stream {
     /// the work completes.
     pub(crate) unsafe fn launch(
         &self,
-        module: &Module,
+        module: &KernelModule,
         work: &StripeOperation,
         stripes: &[Stripe],
     ) -> Result<(), DeviceError> {
-        let plan_parameter_words = work.plan_parameter();
+        let coefficient_words = work.coefficient_words();
         let function = module.kernel_functions[work.kernel as usize];
         for KernelLaunch {
             block_count,
@@ -163,9 +163,9 @@ impl Stream {
             let batch_parameter = (&raw const *batch).cast_mut().cast::<c_void>();
             let mut all_parameters = [
                 batch_parameter,
-                plan_parameter_words.as_ptr().cast_mut().cast::<c_void>(),
+                coefficient_words.as_ptr().cast_mut().cast::<c_void>(),
             ];
-            let parameters = if plan_parameter_words.is_empty() {
+            let parameters = if coefficient_words.is_empty() {
                 &mut all_parameters[..1]
             } else {
                 &mut all_parameters[..]

@@ -172,7 +172,7 @@ impl Device for HostDevice {
             slot_addresses.push(job.slot.memory.as_mut_ptr().expose_provenance() as u64);
         }
         for (work, stripes) in group_by_work(jobs, |job_index, _| slot_addresses[job_index]) {
-            let plan_parameter_words = work.plan_parameter();
+            let coefficient_words = work.coefficient_words();
             for KernelLaunch {
                 block_count,
                 stripes,
@@ -187,7 +187,7 @@ impl Device for HostDevice {
                         block_count,
                         stripes,
                         (&raw const *batch).cast(),
-                        plan_parameter_words.as_ptr().cast(),
+                        coefficient_words.as_ptr().cast(),
                     );
                 };
             }

@@ -11,7 +11,7 @@ use crate::device::DeviceError;
 
 /// One CUDA device.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct FoundDevice {
+pub struct DeviceInfo {
     /// Index of the device in the driver's order.
     pub ordinal: i32,
     /// Name reported by the driver.
@@ -48,17 +48,17 @@ pub(crate) fn driver_version() -> Result<(i32, i32), DeviceError> {
 }
 
 /// Lists the driver's devices.
-pub(crate) fn devices() -> Result<Vec<FoundDevice>, DeviceError> {
+pub(crate) fn devices() -> Result<Vec<DeviceInfo>, DeviceError> {
     let device_count = result::device::get_count().with_call_name("cuDeviceGetCount")?;
     (0..device_count).map(device_info).collect()
 }
 
 /// Describes the device with this ordinal.
-pub(super) fn device_info(ordinal: i32) -> Result<FoundDevice, DeviceError> {
+pub(super) fn device_info(ordinal: i32) -> Result<DeviceInfo, DeviceError> {
     query_device(ordinal).with_call_name("cuDeviceGetAttribute")
 }
 
-fn query_device(ordinal: i32) -> Result<FoundDevice, result::DriverError> {
+fn query_device(ordinal: i32) -> Result<DeviceInfo, result::DriverError> {
     use sys::CUdevice_attribute::{
         CU_DEVICE_ATTRIBUTE_COMPUTE_CAPABILITY_MAJOR as MAJOR,
         CU_DEVICE_ATTRIBUTE_COMPUTE_CAPABILITY_MINOR as MINOR,
@@ -72,7 +72,7 @@ fn query_device(ordinal: i32) -> Result<FoundDevice, result::DriverError> {
             result::device::total_mem(handle)?,
         )
     };
-    Ok(FoundDevice {
+    Ok(DeviceInfo {
         ordinal,
         name: result::device::get_name(handle)?,
         compute_capability: (major, minor),

@@ -97,12 +97,12 @@ pub enum PointerError {
     Driver(#[from] DeviceError),
 }
 
-/// Why device memory cannot be exported as a DMA-BUF ([`CudaRegion::share`]).
+/// Why device memory cannot be exported as a DMA-BUF ([`CudaRegion::export_dma_buf`]).
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub struct NotShared(String);
+pub struct DmaBufExportError(String);
 
-impl From<DeviceError> for NotShared {
+impl From<DeviceError> for DmaBufExportError {
     fn from(error: DeviceError) -> Self {
         Self(error.to_string())
     }
@@ -227,8 +227,8 @@ impl CudaRegion {
     /// Exports the memory as a DMA-BUF, so that another device, such as a network card, can access
     /// it directly. Fails if the memory cannot be exported. Also fails if [`CudaRegion::blake3`]
     /// could not hash the memory on the device.
-    pub fn share(&self) -> Result<DmaBuf, NotShared> {
-        let not_shared_error = |reason: &str| Err(NotShared(reason.to_owned()));
+    pub fn export_dma_buf(&self) -> Result<DmaBuf, DmaBufExportError> {
+        let not_shared_error = |reason: &str| Err(DmaBufExportError(reason.to_owned()));
         if self.pointer_info.is_managed {
             return not_shared_error(
                 "CUDA managed memory cannot be shared, because it can migrate between device and \
@@ -254,7 +254,7 @@ impl CudaRegion {
                  kernel modules",
             );
         }
-        self.order_writes()?;
+        self.flush_rdma_writes()?;
         Ok(catch_driver_panic(|| {
             self.worker.check_hash_kernels()?;
             export_dma_buf(&self.worker, self.address(), self.bytes())
@@ -263,7 +263,7 @@ impl CudaRegion {
 
     /// Flushes GPUDirect RDMA writes by another device, such as a network card, so that they are
     /// visible to this GPU. Does nothing if the GPU already orders such writes.
-    pub fn order_writes(&self) -> Result<(), DeviceError> {
+    pub fn flush_rdma_writes(&self) -> Result<(), DeviceError> {
         use sys::CUGPUDirectRDMAWritesOrdering::CU_GPU_DIRECT_RDMA_WRITES_ORDERING_OWNER as ORDERED_FOR_OWNER;
         catch_driver_panic(|| {
             let context = &self.worker.context;

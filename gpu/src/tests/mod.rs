@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
-use tenfour_erasure::{Codec, by_name};
+use tenfour_erasure::{Codec, codec_by_name};
 
 /// The 14 shards of a stripe.
 pub(crate) type Shards = [Vec<u8>; 14];
@@ -18,8 +18,8 @@ pub(crate) type Shards = [Vec<u8>; 14];
 /// Returns the `reed-solomon-erasure` codec, or the scalar codec if this CPU cannot run
 /// `reed-solomon-erasure`.
 fn reference_codec() -> Arc<dyn Codec> {
-    by_name("reed-solomon-erasure")
-        .or_else(|| by_name("scalar"))
+    codec_by_name("reed-solomon-erasure")
+        .or_else(|| codec_by_name("scalar"))
         .unwrap()
 }
 

@@ -381,7 +381,7 @@ impl Device for PtxDevice {
         }) {
             let program = &self.0[work.kernel as usize];
             let plan_parameter_bytes: Vec<u8> = work
-                .plan_parameter()
+                .coefficient_words()
                 .iter()
                 .flat_map(|word| word.to_le_bytes())
                 .collect();

@@ -8,7 +8,8 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use tenfour_erasure::{
-    BlockSums, Codec, CodecError, Shape, best, block_sums, encode_shortened, reconstruct_shortened,
+    BlockSums, Codec, CodecError, Shape, best_codec, block_sums, encode_shortened,
+    reconstruct_shortened,
 };
 
 use super::{Shards, data_shards, random_stripe};
@@ -19,7 +20,7 @@ use crate::engine::{DeviceEngine, SLOT_COUNT};
 use crate::ffi::on_host::{HostDevice, HostSlot, host_kernels};
 use crate::host_memory::RegisteredRanges;
 use crate::measure;
-use crate::selector::{CodecSelector, Cost, Costs, OffloadPolicy, Operation};
+use crate::selector::{CodecSelector, Costs, OffloadPolicy, Operation, StripeCost};
 
 /// Short enough to keep the tests fast, but longer than scheduling delays on a loaded machine.
 const TEST_BATCH_TIMEOUT: Duration = Duration::from_secs(2);
@@ -153,7 +154,7 @@ fn faulty_codec(
     let counters = Arc::<OffloadCounters>::default();
     let engine = DeviceEngine::start(open_device, batch_timeout, Duration::from_secs(60)).unwrap();
     Some((
-        DeviceCodec::new(engine, best(), counters.clone()),
+        DeviceCodec::new(engine, best_codec(), counters.clone()),
         counters,
         fault_switch,
     ))
@@ -434,7 +435,7 @@ fn selection_follows_measured_costs() {
         "the CPU must be used until costs have been measured"
     );
     assert!(!selector.takes_whole_stripes());
-    let cost = Cost {
+    let cost = StripeCost {
         operation: Operation::Encode,
         shard_bytes: 8192,
         in_place: false,
@@ -483,7 +484,7 @@ fn selector_compares_cpu_time_when_all_cores_are_encoding() {
             processor_count,
             counters.clone(),
         );
-        selector.set_costs(Costs(vec![Cost {
+        selector.set_costs(Costs(vec![StripeCost {
             operation: Operation::Encode,
             shard_bytes: 8192,
             in_place: false,
@@ -584,7 +585,7 @@ fn device_encodes_and_rebuilds_every_shape() {
     };
     let shards = random_stripe(256, 1);
     for shape in Shape::all() {
-        let [device_parity, cpu_parity] = [&codec as &dyn Codec, &*best()].map(|codec| {
+        let [device_parity, cpu_parity] = [&codec as &dyn Codec, &*best_codec()].map(|codec| {
             let mut parity = [[0; 256]; 4];
             let mut outputs = parity.each_mut().map(|shard| &mut shard[..]);
             encode_shortened(codec, shape, &data_shards(&shards), &mut outputs, None).unwrap();

@@ -46,7 +46,7 @@ mod with_configured_mock_driver {
     use std::sync::mpsc::channel;
     use std::thread;
     use std::time::{Duration, Instant};
-    use tenfour_erasure::best;
+    use tenfour_erasure::best_codec;
     use tenfour_gpu::{DeviceError, Gpu, OffloadPolicy, OpenError};
     use tenfour_types::TimeScale;
 
@@ -67,7 +67,7 @@ mod with_configured_mock_driver {
     #[test]
     #[ignore = "needs the mock driver; run by runs_against_mock_driver"]
     fn old_driver_is_reported() {
-        let message = Gpu::open(best(), OffloadPolicy::Always, 1)
+        let message = Gpu::open(best_codec(), OffloadPolicy::Always, 1)
             .unwrap_err()
             .to_string();
         assert!(
@@ -81,8 +81,9 @@ mod with_configured_mock_driver {
     fn hung_driver_counts_as_absent() {
         shorten_timeouts();
         for policy in [OffloadPolicy::Measured, OffloadPolicy::Always] {
-            let OpenError { reason, .. } = run_with_timeout(move || Gpu::open(best(), policy, 1))
-                .expect_err("opening the GPU must fail when the driver hangs");
+            let OpenError { reason, .. } =
+                run_with_timeout(move || Gpu::open(best_codec(), policy, 1))
+                    .expect_err("opening the GPU must fail when the driver hangs");
             let is_expected_message = reason.starts_with("the GPU timed out after 6000 ms")
                 && reason.contains("nvidia-persistenced");
             assert!(is_expected_message, "{reason}");
@@ -92,7 +93,7 @@ mod with_configured_mock_driver {
     #[test]
     #[ignore = "needs the mock driver; run by runs_against_mock_driver"]
     fn hang_during_measurement_disables_device() {
-        let gpu = Arc::new(Gpu::open(best(), OffloadPolicy::Measured, 1).unwrap());
+        let gpu = Arc::new(Gpu::open(best_codec(), OffloadPolicy::Measured, 1).unwrap());
         let measure_result = run_with_timeout({
             let gpu = gpu.clone();
             move || gpu.measure()
@@ -107,7 +108,7 @@ mod with_configured_mock_driver {
     #[test]
     #[ignore = "needs the mock driver; run by runs_against_mock_driver"]
     fn hang_during_registration_disables_device() {
-        let gpu = Arc::new(Gpu::open(best(), OffloadPolicy::Measured, 1).unwrap());
+        let gpu = Arc::new(Gpu::open(best_codec(), OffloadPolicy::Measured, 1).unwrap());
         shorten_timeouts();
         let (register_result, measure_result) = run_with_timeout({
             let gpu = gpu.clone();
@@ -127,7 +128,7 @@ mod with_configured_mock_driver {
     #[test]
     #[ignore = "needs the mock driver; run by runs_against_mock_driver"]
     fn release_frees_all_resources() {
-        let gpu = Gpu::open(best(), OffloadPolicy::Always, 1).unwrap();
+        let gpu = Gpu::open(best_codec(), OffloadPolicy::Always, 1).unwrap();
         let host_memory = vec![0_u8; 4096];
         let start_address = host_memory.as_ptr().addr();
         gpu.register(host_memory, start_address, 4096).unwrap();
@@ -144,7 +145,7 @@ mod with_configured_mock_driver {
         }
         let data = [const { [7; 64] }; 10];
         let mut parity_by_codec = [const { [[0; 64]; 4] }; 2];
-        for (codec, parity_by_codec) in [codec, best()].iter().zip(&mut parity_by_codec) {
+        for (codec, parity_by_codec) in [codec, best_codec()].iter().zip(&mut parity_by_codec) {
             let mut parity_by_codec = parity_by_codec.each_mut().map(|shard| &mut shard[..]);
             codec
                 .encode(

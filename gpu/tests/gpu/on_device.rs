@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
-use tenfour_erasure::{BlockSums, best, block_sums, by_name};
+use tenfour_erasure::{BlockSums, best_codec, block_sums, codec_by_name};
 use tenfour_gpu::{Gpu, OffloadPolicy};
 
 type StripeShards = [Vec<u8>; 14];
 
 fn open_gpu() -> Gpu {
-    Gpu::open(best(), OffloadPolicy::Always, 1).expect("these tests need a GPU")
+    Gpu::open(best_codec(), OffloadPolicy::Always, 1).expect("these tests need a GPU")
 }
 
 fn counter_value(gpu: &Gpu, name: &str) -> u64 {
@@ -31,7 +31,7 @@ fn random_stripe(shard_bytes: usize, seed: u64) -> StripeShards {
     let data: [&[u8]; 10] = std::array::from_fn(|shard| &data[shard][..]);
     let mut parity = parity.iter_mut().map(|shard| &mut shard[..]);
     let mut parity: [&mut [u8]; 4] = std::array::from_fn(|_| parity.next().unwrap());
-    by_name("reed-solomon-erasure")
+    codec_by_name("reed-solomon-erasure")
         .unwrap()
         .encode(&data, &mut parity, None)
         .unwrap();
@@ -143,7 +143,7 @@ pub fn registered_memory_is_read_without_staging() {
         )
         .unwrap();
     let mut expected_parity = [const { [0; 65536] }; 4];
-    best()
+    best_codec()
         .encode(
             &data,
             &mut expected_parity.each_mut().map(|shard| &mut shard[..]),
@@ -162,7 +162,7 @@ pub fn device_memory_is_encoded_and_rebuilt_in_place() {
     let gpu = open_gpu();
     let stripes: Vec<StripeShards> = (0..30).map(|seed| random_stripe(1 << 16, seed)).collect();
     let expected_contents: Vec<u8> = stripes.iter().flatten().flatten().copied().collect();
-    let mut device_memory = gpu.device_memory(expected_contents.len()).unwrap();
+    let mut device_memory = gpu.allocate_device_memory(expected_contents.len()).unwrap();
     let with_shards_zeroed = |lost_shard_indices: &[usize]| {
         let mut bytes = expected_contents.clone();
         for stripe in bytes.chunks_exact_mut(14 << 16) {

@@ -59,7 +59,7 @@ impl RepairResources {
             bandwidth_limiter: RateLimiter::new(config.repair.bytes_per_second),
             latencies: DiskLatencies::default(),
             counters: Arc::clone(counters),
-            codec: tenfour_erasure::best(),
+            codec: tenfour_erasure::best_codec(),
         }
     }
 

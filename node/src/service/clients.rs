@@ -189,7 +189,7 @@ impl DirectReadClients {
         let now_s = now.unwrap_or_default().as_secs();
         let Some(ticket) = DirectReadTicket::from_bytes(incoming.private_data())
             .ok()
-            .filter(|ticket| ticket.is_valid(self.cluster_key.expose(), now_s))
+            .filter(|ticket| ticket.is_valid(self.cluster_key.expose_secret(), now_s))
         else {
             tracing::debug!("rejected a client whose ticket is invalid or has expired");
             return incoming.reject().await;
@@ -231,7 +231,10 @@ impl DirectReadClients {
             node: self.node,
             connection_id: rand::random(),
         };
-        let connection = match incoming.accept_into(domain, admission.to_bytes()).await {
+        let connection = match incoming
+            .accept_in_domain(domain, admission.to_bytes())
+            .await
+        {
             Ok(connection) => connection,
             Err(error) => return tracing::debug!(%error, "failed to accept a client's connection"),
         };

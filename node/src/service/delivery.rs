@@ -11,10 +11,10 @@ use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::{Arc, Once};
 use std::time::Duration;
-use tenfour_erasure::geometry::whole_blocks;
+use tenfour_erasure::geometry::align_to_crc_blocks;
 use tenfour_erasure::{crc64, crc64_of_blocks};
 use tenfour_rdma::{
-    Buffer, Connection, DynamicTarget, ForeignPair, Frozen, Pool, Provider, Remote, RemoteAddress,
+    Buffer, Connection, DcTarget, ForeignPair, Frozen, Pool, Provider, Remote, RemoteAddress,
 };
 use tenfour_types::bugs::{Bug, is_planted};
 use tenfour_types::direct::{
@@ -211,7 +211,7 @@ impl GatewayDeliveries {
         let domain = clients
             .and_then(|clients| clients.dc_domain.as_ref())
             .ok_or(DeliveryError::NotConnected)?;
-        let target = DynamicTarget {
+        let target = DcTarget {
             number: dc_destination.target_number,
             key: dc_destination.access_key,
             gid: dc_destination.gid,
@@ -258,7 +258,7 @@ impl GatewayDeliveries {
         if !self.node_state.epoch_check.can_serve_reads(shard.disk) {
             return Err(ShardError::DiskOutOfService);
         }
-        let block_range = whole_blocks(chunk_range.clone(), shard_bytes);
+        let block_range = align_to_crc_blocks(chunk_range.clone(), shard_bytes);
         let read_buffer =
             acquire_with_timeout(read_pool.lease(fetch_buffer_bytes(block_range.len()))).await?;
         let fetch_range = FetchRange {

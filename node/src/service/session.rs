@@ -33,7 +33,8 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use tenfour_rdma::{
-    Buffer, Connection, Grant, LeaseError, Open, Pool, Provider, Received, Remote, WHILE_CONNECTED,
+    Buffer, Connection, GRANT_TTL_UNLIMITED, Grant, LeaseError, Pool, Provider, Received, Remote,
+    Unsealed,
 };
 use tenfour_types::Wire;
 use tenfour_types::limits::SHARD_BYTES_MAX;
@@ -66,7 +67,7 @@ pub(super) struct PeerSession {
     connection: Connection,
     pool: Pool,
     _slot_reservation: SlotReservation,
-    staging_slot_grants: Vec<Option<Grant<Open>>>,
+    staging_slot_grants: Vec<Option<Grant<Unsealed>>>,
     response_tx: mpsc::UnboundedSender<StorageResponse>,
     response_rx: mpsc::UnboundedReceiver<StorageResponse>,
     /// Fetches that are waiting for a buffer, in arrival order. `pending_buffer_lease` is the buffer
@@ -199,7 +200,7 @@ impl PeerSession {
         .await
     }
 
-    fn grant_slot(&self, mut buffer: Buffer) -> Result<Grant<Open>, SessionError> {
+    fn grant_slot(&self, mut buffer: Buffer) -> Result<Grant<Unsealed>, SessionError> {
         // Clear the record header. Otherwise, if the peer signalled a write without making one, the
         // slot's previous record would be stored again.
         if let Some(header) = buffer.get_mut(..BLOCK_TABLE_OFFSET) {
@@ -207,7 +208,7 @@ impl PeerSession {
         }
         let result = self
             .connection
-            .grant_write(buffer, 0..RECORD_BYTES_MAX, WHILE_CONNECTED);
+            .grant_write(buffer, 0..RECORD_BYTES_MAX, GRANT_TTL_UNLIMITED);
         Ok(result.map_err(|rejection| rejection.error)?)
     }
 

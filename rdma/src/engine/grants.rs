@@ -24,7 +24,7 @@
 
 mod handles;
 
-pub use handles::{DeviceGrant, Grant, Open, ReadGrant, SealedBuffer};
+pub use handles::{DeviceGrant, Grant, ReadGrant, SealedBuffer, Unsealed};
 pub(crate) use handles::{grant_gpu_memory, grant_read, grant_write, random_key};
 
 use super::guard::{DevicePermission, RevocationHandle};

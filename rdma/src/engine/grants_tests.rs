@@ -2,13 +2,13 @@
 //! connection, so they control interleavings exactly.
 
 use super::*;
-use crate::WHILE_CONNECTED;
+use crate::GRANT_TTL_UNLIMITED;
 use crate::memory::Pool;
 use proptest::prelude::*;
 
 const LONG_TTL: Duration = Duration::from_secs(60);
 
-fn new_table_with_write_grant(range: Range<usize>) -> (Pool, Arc<GrantTable>, Grant<Open>) {
+fn new_table_with_write_grant(range: Range<usize>) -> (Pool, Arc<GrantTable>, Grant<Unsealed>) {
     let pool = Pool::create("test", 1 << 16).unwrap();
     let table = Arc::new(GrantTable::default());
     let grant = grant_write(
@@ -103,7 +103,7 @@ fn grant_with_unlimited_ttl_never_expires() {
     let pool = Pool::create("test", 1 << 16).unwrap();
     let table = Arc::new(GrantTable::default());
     let in_100_years = Instant::now() + Duration::from_secs(100 * 365 * 24 * 3600);
-    for (ttl, should_expire) in [(WHILE_CONNECTED, false), (LONG_TTL, true)] {
+    for (ttl, should_expire) in [(GRANT_TTL_UNLIMITED, false), (LONG_TTL, true)] {
         let grant = grant_write(
             &table,
             pool.try_lease(4096).unwrap(),

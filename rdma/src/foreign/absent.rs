@@ -2,7 +2,7 @@
 //! `verbs` feature. The types are uninhabited, so their methods can never be called.
 
 use super::{
-    DynamicTarget, ForeignConfig, ForeignError, PeerAccess, QueuePairAddress, ReceivedImmediate,
+    DcTarget, ForeignConfig, ForeignError, PeerAccess, QueuePairAddress, ReceivedImmediate,
     RemoteAddress,
 };
 use crate::{Buffer, Frozen, OpenError, OperationError, Pool, Provider};
@@ -48,7 +48,7 @@ impl ForeignDomain {
         match self.0 {}
     }
 
-    pub async fn connect_dc_target(&self, _: &DynamicTarget) -> Result<ForeignPair, ForeignError> {
+    pub async fn connect_dc_target(&self, _: &DcTarget) -> Result<ForeignPair, ForeignError> {
         match self.0 {}
     }
 }
@@ -84,7 +84,7 @@ impl ForeignPair {
         match self.0 {}
     }
 
-    pub async fn next_arrival(&self) -> Result<ReceivedImmediate, OperationError> {
+    pub async fn next_immediate(&self) -> Result<ReceivedImmediate, OperationError> {
         match self.0 {}
     }
 

@@ -68,7 +68,7 @@ pub struct QueuePairAddress {
 /// A peer's dynamically connected (DC) target. A device with DC support can reach it without
 /// setting up a connection first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct DynamicTarget {
+pub struct DcTarget {
     /// The DC target number: 24 bits.
     pub number: u32,
     /// The DC access key.

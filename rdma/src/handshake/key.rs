@@ -8,7 +8,7 @@ use thiserror::Error;
 /// Error for text that is not a valid cluster key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 #[error("a cluster key must be 64 hexadecimal digits")]
-pub struct KeyError;
+pub struct InvalidClusterKey;
 
 /// 32 secret bytes, zeroed when dropped and hidden from `Debug`.
 #[derive(Clone)]
@@ -20,18 +20,18 @@ impl ClusterKey {
     }
 
     /// Parses 64 hexadecimal digits, ignoring surrounding whitespace.
-    pub fn from_hex(text: &str) -> Result<Self, KeyError> {
+    pub fn from_hex(text: &str) -> Result<Self, InvalidClusterKey> {
         let hex_digits = text.trim().as_bytes();
         if hex_digits.len() != 64 {
-            return Err(KeyError);
+            return Err(InvalidClusterKey);
         }
         let mut key = Self([0; 32]);
         for (byte, digit_pair) in key.0.iter_mut().zip(hex_digits.chunks_exact(2)) {
-            let pair_text = std::str::from_utf8(digit_pair).map_err(|_| KeyError)?;
+            let pair_text = std::str::from_utf8(digit_pair).map_err(|_| InvalidClusterKey)?;
             if !digit_pair.iter().all(u8::is_ascii_hexdigit) {
-                return Err(KeyError);
+                return Err(InvalidClusterKey);
             }
-            *byte = u8::from_str_radix(pair_text, 16).map_err(|_| KeyError)?;
+            *byte = u8::from_str_radix(pair_text, 16).map_err(|_| InvalidClusterKey)?;
         }
         Ok(key)
     }
@@ -42,7 +42,7 @@ impl ClusterKey {
     }
 
     /// Returns the secret bytes.
-    pub fn expose(&self) -> &[u8; 32] {
+    pub fn expose_secret(&self) -> &[u8; 32] {
         &self.0
     }
 }
@@ -68,7 +68,7 @@ mod tests {
     #[test]
     fn invalid_hex_is_rejected_and_debug_output_hides_the_key() {
         let key = ClusterKey::from_hex(&format!(" {}\n", "0a".repeat(32))).unwrap();
-        assert_eq!(key.expose(), &[10; 32]);
+        assert_eq!(key.expose_secret(), &[10; 32]);
         assert_eq!(format!("{key:?}"), "ClusterKey(hidden)");
         for invalid_hex in [
             "",

@@ -124,7 +124,7 @@ impl Buffer {
 
     /// Returns whether the buffer is in externally owned memory ([`super::HostRegion`]) rather than
     /// in the pool.
-    pub fn is_host(&self) -> bool {
+    pub fn is_externally_owned(&self) -> bool {
         self.adopted_memory().is_some()
     }
 
@@ -294,8 +294,8 @@ impl Frozen {
 
     /// Returns whether the view is in externally owned memory ([`super::HostRegion`]) rather than
     /// in the pool.
-    pub fn is_host(&self) -> bool {
-        self.buffer.is_host()
+    pub fn is_externally_owned(&self) -> bool {
+        self.buffer.is_externally_owned()
     }
 
     pub(super) fn pool(&self) -> &Arc<PagePool> {

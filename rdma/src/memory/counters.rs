@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 /// A snapshot of a domain's use of externally owned memory.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct HostCounters {
+pub struct AdoptedMemoryStats {
     /// Bytes of externally owned memory that the domain currently uses.
     pub adopted_bytes: u64,
     /// Number of memory registrations with RDMA devices since the domain was opened.
@@ -18,7 +18,7 @@ pub struct HostCounters {
     pub device_bytes: u64,
 }
 
-/// The live counters behind `HostCounters`.
+/// The live counters behind `AdoptedMemoryStats`.
 #[derive(Default)]
 pub(crate) struct AdoptedMemoryCounters {
     adopted_bytes: AtomicU64,
@@ -45,9 +45,9 @@ impl AdoptedMemoryCounters {
             .fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
-    pub(super) fn snapshot(&self) -> HostCounters {
+    pub(super) fn snapshot(&self) -> AdoptedMemoryStats {
         let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-        HostCounters {
+        AdoptedMemoryStats {
             adopted_bytes: load(&self.adopted_bytes),
             registrations: load(&self.registrations),
             device_transfers: load(&self.zero_copy_transfer_count),

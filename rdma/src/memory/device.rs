@@ -31,8 +31,8 @@ pub struct DeviceMemory {
     pub owner: Box<dyn Any + Send + Sync>,
 }
 
-/// Device memory that a domain can grant to its peers (see [`Pool::adopt_device`]). Clones share
-/// the memory.
+/// Device memory that a domain can grant to its peers (see [`Pool::adopt_device_memory`]). Clones
+/// share the memory.
 #[derive(Clone)]
 pub struct DeviceRegion {
     memory: Arc<AdoptedMemory>,
@@ -42,7 +42,7 @@ pub struct DeviceRegion {
 impl Pool {
     /// Makes device memory usable by the connections that share this pool. The memory is registered
     /// with the RDMA NIC on first use.
-    pub fn adopt_device(&self, memory: DeviceMemory) -> DeviceRegion {
+    pub fn adopt_device_memory(&self, memory: DeviceMemory) -> DeviceRegion {
         let DeviceMemory {
             address,
             bytes,
@@ -67,7 +67,7 @@ impl Pool {
         }
     }
 
-    pub(crate) fn has_adopted_region(&self, region: &DeviceRegion) -> bool {
+    pub(crate) fn owns_device_region(&self, region: &DeviceRegion) -> bool {
         Arc::ptr_eq(self.page_pool(), &region.memory.pool)
     }
 }

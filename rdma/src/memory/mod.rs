@@ -24,7 +24,7 @@ mod region;
 
 pub(crate) use buffer::Keepalive;
 pub use buffer::{Buffer, Frozen};
-pub use counters::HostCounters;
+pub use counters::AdoptedMemoryStats;
 pub use device::{DeviceMemory, DeviceRegion};
 pub use export::{Export, ExportBuffer};
 pub(crate) use host::AdoptedMemory;

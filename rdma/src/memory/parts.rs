@@ -9,8 +9,8 @@ use std::sync::Arc;
 /// A buffer whose ranges are handed out as buffers of their own. Each part keeps the whole buffer's
 /// memory alive.
 ///
-/// Granting a peer access to a part does not count as a transfer in [`super::HostCounters`]. Such
-/// grants replace an earlier grant of the whole buffer, which has already been counted.
+/// Granting a peer access to a part does not count as a transfer in [`super::AdoptedMemoryStats`].
+/// Such grants replace an earlier grant of the whole buffer, which has already been counted.
 pub struct BufferParts {
     /// Keeps the memory alive. Its bytes are never accessed through this field, because the parts
     /// own them.

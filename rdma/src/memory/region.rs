@@ -3,7 +3,7 @@
 #![allow(unsafe_code)] // `buffer` and `frozen` are unsafe: only callers can rule out aliasing.
 
 use super::buffer::{Buffer, Frozen, Keepalive};
-use super::counters::HostCounters;
+use super::counters::AdoptedMemoryStats;
 use super::host::{AdoptedMemory, HostMemory};
 use super::pool::Pool;
 use std::fmt;
@@ -40,7 +40,7 @@ impl Pool {
     }
 
     /// Returns the counters for externally owned memory.
-    pub fn host_counters(&self) -> HostCounters {
+    pub fn adopted_memory_stats(&self) -> AdoptedMemoryStats {
         self.page_pool().adopted_memory_counters.snapshot()
     }
 }
@@ -62,7 +62,7 @@ impl HostRegion {
 
     /// Returns another handle to the same memory, with the guard `keepalive` attached. The guard is
     /// dropped once the new handle and the buffers created from it are gone.
-    pub fn holding(&self, keepalive: impl Send + Sync + 'static) -> Self {
+    pub fn with_keepalive(&self, keepalive: impl Send + Sync + 'static) -> Self {
         Self {
             memory: self.memory.clone(),
             keepalive: Some(Arc::new(keepalive)),
@@ -215,7 +215,7 @@ mod tests {
         let region = pool.adopt(memory);
         // SAFETY: nothing else accesses the memory.
         let mut buffer = unsafe { region.buffer(10..30) }.unwrap();
-        assert!(region.is_in_use() && pool.host_counters().adopted_bytes == 100);
+        assert!(region.is_in_use() && pool.adopted_memory_stats().adopted_bytes == 100);
         drop(region);
         buffer.fill(7);
         let frozen = buffer.freeze();
@@ -226,7 +226,9 @@ mod tests {
         let buffer = slice.try_unfreeze().unwrap();
         assert_eq!(buffer.len(), 20);
         drop(buffer);
-        assert!(is_dropped.load(Ordering::Acquire) && pool.host_counters().adopted_bytes == 0);
+        assert!(
+            is_dropped.load(Ordering::Acquire) && pool.adopted_memory_stats().adopted_bytes == 0
+        );
         assert_eq!(pool.free_bytes(), pool.capacity_bytes());
     }
 
@@ -235,7 +237,7 @@ mod tests {
         let pool = Pool::create("test", 4096).unwrap();
         let region = pool.adopt(tracked_memory(true).0);
         let keepalive = Arc::new(());
-        let region_with_keepalive = region.holding(keepalive.clone());
+        let region_with_keepalive = region.with_keepalive(keepalive.clone());
         // SAFETY: nothing else accesses the memory.
         let (buffer, other_buffer) = unsafe {
             (

@@ -11,8 +11,8 @@ use crate::engine::grants::grant_write;
 use crate::link::Link;
 use crate::memory::Pool;
 use crate::{
-    ClusterKey, Connection, ConnectionError, Domain, DomainConfig, Grant, Open, Provider, Received,
-    Remote,
+    ClusterKey, Connection, ConnectionError, Domain, DomainConfig, Grant, Provider, Received,
+    Remote, Unsealed,
 };
 use proptest::prelude::*;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -54,7 +54,7 @@ impl MaliciousPeer {
     }
 
     /// Grants the peer write access to a page filled with `fill_byte`.
-    fn grant_page(&self, pool: &Pool, fill_byte: u8, ttl: Duration) -> Grant<Open> {
+    fn grant_page(&self, pool: &Pool, fill_byte: u8, ttl: Duration) -> Grant<Unsealed> {
         let mut page = pool.try_lease(4096).unwrap();
         page.fill(fill_byte);
         let allocate_key = crate::engine::grants::random_key;

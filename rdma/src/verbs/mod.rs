@@ -12,8 +12,8 @@
 //!
 //! Limitations: one-sided operations cannot detect a paused peer, since the peer's device executes
 //! them even while the peer's process is not running. Traffic is not encrypted unless
-//! `DomainConfig::encrypts_payloads` is set. A connection cannot migrate to another port; the
-//! caller must reconnect through the other port.
+//! `DomainConfig::allows_payload_encryption` is set. A connection cannot migrate to another port;
+//! the caller must reconnect through the other port.
 //!
 //! Invariant: a libibverbs object is destroyed after all objects created from it, and memory is
 //! released only when the device can no longer access it.

@@ -1,5 +1,5 @@
 //! Payload encryption for connections with direct memory access (`shm` and `verbs`). It is used
-//! only if the application enables it with `DomainConfig::encrypts_payloads`.
+//! only if the application enables it with `DomainConfig::allows_payload_encryption`.
 //!
 //! Data is encrypted in the sender's memory before a WRITE, and decrypted when the receiver seals
 //! (revokes) the grant. The granted memory has no space for the authentication tag, so a message

@@ -13,7 +13,7 @@ use crate::common::{
 };
 use bytes::Bytes;
 use tenfour_rdma::{
-    Connection, Grant, GrantError, Open, OperationError, Provider, Received, Remote,
+    Connection, Grant, GrantError, OperationError, Provider, Received, Remote, Unsealed,
 };
 
 on_every_provider!(
@@ -42,7 +42,7 @@ async fn new_write_grant(
     connection: &Connection,
     domain: &tenfour_rdma::Domain,
     bytes: usize,
-) -> Grant<Open> {
+) -> Grant<Unsealed> {
     let mut buffer = domain.pool().lease(bytes).await.unwrap();
     buffer.fill(0);
     connection
@@ -632,7 +632,7 @@ async fn caller_memory_is_accessed_in_place(provider: Provider) {
         }
         Err(error) => assert_eq!((error, provider), (GrantError::NotShared, Provider::Shm)),
     }
-    let counters = pool.host_counters();
+    let counters = pool.adopted_memory_stats();
     let expected_zero_copy_transfers = if provider == Provider::Verbs { 4 } else { 0 };
     assert_eq!(
         (counters.adopted_bytes, counters.device_transfers),
@@ -640,7 +640,7 @@ async fn caller_memory_is_accessed_in_place(provider: Provider) {
     );
     drop(source);
     common::wait_until("the caller's memory is released", || {
-        pool.host_counters().adopted_bytes == 0
+        pool.adopted_memory_stats().adopted_bytes == 0
     })
     .await;
 }
@@ -686,7 +686,7 @@ async fn caller_memory_works_as_write_source_and_read_destination(provider: Prov
     );
     drop((source, read_buffer));
     common::wait_until("the caller's memory is released", || {
-        pool.host_counters().adopted_bytes == 0
+        pool.adopted_memory_stats().adopted_bytes == 0
     })
     .await;
 }
@@ -694,7 +694,8 @@ async fn caller_memory_works_as_write_source_and_read_destination(provider: Prov
 async fn caller_memory_is_held_until_grants_end(provider: Provider) {
     let mut fabric = TestFabric::new(provider).await;
     let pool = fabric.server_domain.pool().clone();
-    let holds_adopted_bytes = |bytes: usize| pool.host_counters().adopted_bytes == bytes as u64;
+    let holds_adopted_bytes =
+        |bytes: usize| pool.adopted_memory_stats().adopted_bytes == bytes as u64;
     for round in 0..scaled_repeat_count(40) {
         let (client, server) = fabric.connect().await;
         let buffer = pool.adopt_bytes(vec![0; UNALIGNED_BYTES].into_boxed_slice());

@@ -333,7 +333,7 @@ async fn sealing_a_grant_decrypts_its_payload(provider: Provider) {
     let (cluster_key, dir) = (ClusterKey::generate(), tempfile::tempdir().unwrap());
     let open_domain = |encryption| {
         let mut config = DomainConfig::new(provider, "payloads", cluster_key.clone(), POOL_BYTES);
-        (config.encryption, config.encrypts_payloads) = (encryption, true);
+        (config.encryption, config.allows_payload_encryption) = (encryption, true);
         Domain::open(config).unwrap()
     };
     let (client, server) = (open_domain(Always), open_domain(Auto));

@@ -197,7 +197,7 @@ mod verbs {
             )
             .await
             .unwrap();
-            let immediate = write_only_server_qp.next_arrival().await.unwrap();
+            let immediate = write_only_server_qp.next_immediate().await.unwrap();
             assert_eq!((immediate.value, immediate.bytes), (0xdead_beef, 5000));
             let remote_address = exposed_memory.remote_address();
             assert!(exposed_memory.revoke().unwrap()[..] == data);
@@ -369,7 +369,7 @@ mod verbs {
                 read_and_wait(&server_qp, &server, 1, remote_address).await,
                 Err(OperationError::Flushed)
             );
-            assert!(server_qp.next_arrival().await.is_err() && server_qp.post_receive().is_err());
+            assert!(server_qp.next_immediate().await.is_err() && server_qp.post_receive().is_err());
             // Each of the invalid calls below is rejected locally, before anything is posted.
             let (server_qp, client_qp) = connect_queue_pairs(
                 (&server, PeerAccess::None),

@@ -50,7 +50,7 @@ use tenfour_ops::direct::ClientRoute;
 use tenfour_ops::rejection::{Rejection, overloaded};
 use tenfour_ops::transfer::BodyStream;
 use tenfour_rdma::{
-    DynamicTarget, ForeignConfig, ForeignDomain, ForeignError, PeerAccess, Pool, Provider,
+    DcTarget, ForeignConfig, ForeignDomain, ForeignError, PeerAccess, Pool, Provider,
     QueuePairAddress, Tunables,
 };
 use tenfour_types::Scaled;
@@ -387,7 +387,7 @@ impl TokenService {
             open_device.register_connection(owner)?,
             self.sessions.acquire_permit()?,
         );
-        let dc_target = DynamicTarget {
+        let dc_target = DcTarget {
             number: dc_target_number,
             key: self.config.dc_key,
             gid,

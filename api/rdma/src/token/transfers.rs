@@ -149,7 +149,7 @@ impl NegotiatedTransfer {
         &mut self,
         expected_checksums: ExpectedChecksums,
     ) -> Result<RdmaBodySource, TransferError> {
-        let arrival_result = timeout(self.write_timeout, self.queue_pair.next_arrival()).await;
+        let arrival_result = timeout(self.write_timeout, self.queue_pair.next_immediate()).await;
         let arrival_result = arrival_result.map_err(|_| {
             TransferError::Failed("timed out waiting for the client's RDMA WRITE".to_owned())
         })?;

@@ -235,7 +235,9 @@ impl BatchReader<'_> {
     }
 
     fn buffer_is_caller_memory(&self) -> bool {
-        self.buffer.as_ref().is_some_and(Buffer::is_host)
+        self.buffer
+            .as_ref()
+            .is_some_and(Buffer::is_externally_owned)
     }
 
     /// Sends one `GetMany` request, whose destination is the unfilled part of the buffer. Returns

@@ -149,7 +149,7 @@ impl Client {
             let body = &items[*index].body;
             bodies[offset..offset + body.len()].copy_from_slice(body);
             offset += body.len();
-            if body.is_host() {
+            if body.is_externally_owned() {
                 self.inner.record_copy(body.len());
             }
         }

@@ -21,7 +21,7 @@ struct Fixture {
     link: Arc<Link>,
     gateway_connection: Connection,
     gateway_domain: Domain,
-    _slot_grant: Grant<Open>,
+    _slot_grant: Grant<Unsealed>,
 }
 
 impl Fixture {

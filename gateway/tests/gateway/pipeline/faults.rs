@@ -9,7 +9,7 @@ use futures::FutureExt as _;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
-use tenfour_erasure::{BlockSums, Codec, CodecError, best, block_sums};
+use tenfour_erasure::{BlockSums, Codec, CodecError, best_codec, block_sums};
 use tenfour_gateway::Gateway;
 use tenfour_metadata_client::api::index::{SEGMENTS_MAX, StripeState};
 use tenfour_metadata_client::api::{
@@ -886,7 +886,7 @@ impl Codec for FaultyCodec {
         parity: &mut [&mut [u8]; 4],
         sums: Option<&mut [BlockSums; 14]>,
     ) -> Result<(), CodecError> {
-        best().encode(data, parity, None)?;
+        best_codec().encode(data, parity, None)?;
         parity[self.bad_parity_index][7] ^= 1;
         let shards = data
             .iter()
@@ -904,7 +904,7 @@ impl Codec for FaultyCodec {
         present_shards: &[Option<&[u8]>; 14],
         shards_to_rebuild: &mut [(usize, &mut [u8])],
     ) -> Result<(), CodecError> {
-        best().reconstruct(present_shards, shards_to_rebuild)?;
+        best_codec().reconstruct(present_shards, shards_to_rebuild)?;
         shards_to_rebuild[0].1[7] ^= u8::from(self.corrupts_reconstruction.load(Ordering::Relaxed));
         Ok(())
     }
@@ -916,7 +916,7 @@ impl Codec for FaultyCodec {
         new_shard: &[u8],
         parity: &mut [&mut [u8]; 4],
     ) -> Result<(), CodecError> {
-        best().update(shard_index, old_shard, new_shard, parity)
+        best_codec().update(shard_index, old_shard, new_shard, parity)
     }
 }
 

@@ -207,7 +207,7 @@ fn dma_buf_exposes_the_same_bytes() {
     let subregion = devices
         .region(BorrowedRange(whole_region.address() + 8_208, 9_000))
         .unwrap();
-    let dma_buf = subregion.share().unwrap();
+    let dma_buf = subregion.export_dma_buf().unwrap();
     // The mock driver sets the file position to the start of the exported range.
     let mut file = File::from(dma_buf.file);
     let start_offset = file.stream_position().unwrap() + dma_buf.offset;
@@ -216,7 +216,7 @@ fn dma_buf_exposes_the_same_bytes() {
     assert!(read_back == data[8_208..17_208]);
     file.write_all_at(b"by another device", start_offset + 3)
         .unwrap();
-    subregion.order_writes().unwrap();
+    subregion.flush_rdma_writes().unwrap();
     subregion.read(3, &mut read_back[..17]).unwrap();
     assert_eq!(&read_back[..17], b"by another device");
     let unaligned_region = devices
@@ -224,7 +224,7 @@ fn dma_buf_exposes_the_same_bytes() {
         .unwrap();
     assert!(
         unaligned_region
-            .share()
+            .export_dma_buf()
             .unwrap_err()
             .to_string()
             .contains("aligned to 16")
@@ -237,7 +237,13 @@ fn unshareable_memory_can_still_be_copied() {
     let region = CudaDevices::default()
         .region(DeviceAllocation::new(100))
         .unwrap();
-    assert!(region.share().unwrap_err().to_string().contains("DMA-BUF"));
+    assert!(
+        region
+            .export_dma_buf()
+            .unwrap_err()
+            .to_string()
+            .contains("DMA-BUF")
+    );
     region.write(0, &[7; 100]).unwrap();
     let mut read_back = [0; 100];
     region.read(0, &mut read_back).unwrap();

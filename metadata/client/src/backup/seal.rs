@@ -134,7 +134,7 @@ pub fn open(
 #[allow(clippy::expect_used)] // The key length is a constant.
 fn derive_cipher(cluster_key: &ClusterKey, salt: &[u8; SALT_BYTES]) -> LessSafeKey {
     let mut hasher = blake3::Hasher::new_derive_key(KEY_CONTEXT);
-    hasher.update(cluster_key.expose());
+    hasher.update(cluster_key.expose_secret());
     hasher.update(salt);
     LessSafeKey::new(
         UnboundKey::new(&CHACHA20_POLY1305, hasher.finalize().as_bytes())

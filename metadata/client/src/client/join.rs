@@ -5,7 +5,7 @@ use crate::net::{ConnectionKeys, Frame, FrameKind, JoinToken};
 use std::io;
 use std::net::IpAddr;
 use std::time::Duration;
-use tenfour_rdma::{HandshakeError, connect_stream, handshake, prepare_stream};
+use tenfour_rdma::{HandshakeError, configure_socket, connect_stream, handshake};
 use tenfour_types::{HostPort, Scaled};
 use thiserror::Error;
 
@@ -74,7 +74,7 @@ async fn send_join_request(
         .await
         .map_err(|_| unreachable_error("timed out connecting".to_owned()))?
         .map_err(io_error)?;
-    prepare_stream(&stream).map_err(io_error)?;
+    configure_socket(&stream).map_err(io_error)?;
     let local_address = stream.local_addr().map_err(io_error)?.ip();
     let handshake_result =
         handshake::initiate_session(&mut stream, &token.key(), &token.encode_hello()).await;

@@ -13,7 +13,7 @@ use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
-use tenfour_rdma::{ClusterKey, EncryptionOffer, connect_stream, handshake, prepare_stream};
+use tenfour_rdma::{ClusterKey, EncryptionOffer, configure_socket, connect_stream, handshake};
 use tenfour_types::{HostPort, Level, LogLimiter, Scaled, WireEncryption};
 use thiserror::Error;
 use tokio::net::TcpStream;
@@ -221,7 +221,7 @@ impl Link {
         let mut stream = connect_stream(&self.address, CONNECT_TIMEOUT.scaled())
             .await
             .map_err(unreachable_error)?;
-        prepare_stream(&stream).map_err(unreachable_error)?;
+        configure_socket(&stream).map_err(unreachable_error)?;
         let Identity {
             key,
             hello,

@@ -37,7 +37,7 @@ impl JoinToken {
     pub fn new(cluster_key: &ClusterKey, id: u64) -> Self {
         let mut hasher = blake3::Hasher::new_derive_key(TOKEN_KDF_CONTEXT);
         let digest = *hasher
-            .update(cluster_key.expose())
+            .update(cluster_key.expose_secret())
             .update(&id.to_le_bytes())
             .finalize()
             .as_bytes();
@@ -115,8 +115,8 @@ mod tests {
         assert_eq!(JoinToken::new(&key, 0xab), token);
         assert_ne!(JoinToken::new(&other_key, 0xab), token);
         assert_ne!(
-            JoinToken::new(&key, 0xac).key().expose(),
-            token.key().expose()
+            JoinToken::new(&key, 0xac).key().expose_secret(),
+            token.key().expose_secret()
         );
         assert!(!format!("{token:?}").contains(&text[16..]));
         for invalid_text in ["", &text[1..], &text.replace('a', "g"), &format!("{text}0")] {

@@ -37,7 +37,7 @@ use tenfour_metadata_client::net::{
 };
 use tenfour_placement::NodeState;
 use tenfour_rdma::{
-    EncryptionOffer, UnauthenticatedPeer, UnauthenticatedPeers, handshake, prepare_stream,
+    EncryptionOffer, UnauthenticatedPeer, UnauthenticatedPeers, configure_socket, handshake,
 };
 use tenfour_types::metrics::ReplicaMetrics;
 use tenfour_types::{ConfigVersion, Epoch, Level, LogLimiter, NodeId, Scaled};
@@ -109,7 +109,7 @@ async fn serve_connection(
     unauthenticated_peer: UnauthenticatedPeer,
     connection_permits: &Semaphore,
 ) -> Result<(), ConnectionError> {
-    prepare_stream(&stream)?;
+    configure_socket(&stream)?;
     let encryption = core.link_identity.encryption;
     let local_hello = core
         .hello
@@ -121,7 +121,7 @@ async fn serve_connection(
         None => cluster_key.clone(),
     };
     let handshake_future =
-        handshake::accept_session_with(&mut stream, key_for_hello, &encoded_hello);
+        handshake::accept_session_with_key_selector(&mut stream, key_for_hello, &encoded_hello);
     let handshake_result = unauthenticated_peer
         .unless_evicted(tokio::time::timeout(
             HANDSHAKE_TIMEOUT.scaled(),

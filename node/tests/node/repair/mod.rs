@@ -324,7 +324,7 @@ impl TestCluster {
         let mut parity = vec![vec![0; shard_bytes]; PARITY_SHARDS];
         let data_slices: Vec<&[u8]> = data.iter().map(Vec::as_slice).collect();
         let mut parity_slices: Vec<&mut [u8]> = parity.iter_mut().map(Vec::as_mut_slice).collect();
-        let codec = tenfour_erasure::best();
+        let codec = tenfour_erasure::best_codec();
         let (data_inputs, parity_outputs) = (
             data_slices.as_slice().try_into().unwrap(),
             parity_slices.as_mut_slice(),

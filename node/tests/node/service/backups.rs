@@ -34,7 +34,7 @@ async fn store_stripe(
             .try_into()
             .expect("expected four parity shards"),
     );
-    tenfour_erasure::best()
+    tenfour_erasure::best_codec()
         .encode(data_shards, parity_shards, None)
         .unwrap();
     for (index, payload) in ShardIndex::all()

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 /// Typestate of a [`Grant`]: the peer may write.
 #[derive(Debug)]
-pub struct Open;
+pub struct Unsealed;
 
 /// Allows the peer of one connection to WRITE to one range of a buffer, until the grant is sealed,
 /// dropped or expired.
@@ -22,13 +22,13 @@ pub struct Open;
 /// The bytes are accessible only through [`Grant::seal`], so they are never read while the peer can
 /// still modify them. Dropping the grant revokes it; the memory returns to the pool once no
 /// operation can access it.
-pub struct Grant<S = Open> {
+pub struct Grant<S = Unsealed> {
     handle: GrantHandle,
     range: Range<usize>,
     typestate: PhantomData<S>,
 }
 
-impl Grant<Open> {
+impl Grant<Unsealed> {
     /// Returns the address, length and key that the peer needs for its WRITEs.
     pub fn remote(&self) -> Remote {
         self.handle.remote
@@ -58,7 +58,7 @@ impl Grant<Open> {
     }
 }
 
-impl fmt::Debug for Grant<Open> {
+impl fmt::Debug for Grant<Unsealed> {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(out, "Grant({} bytes, open)", self.handle.remote.bytes)
     }
@@ -200,7 +200,7 @@ pub(crate) fn grant_write(
     range: Range<usize>,
     ttl: Duration,
     allocate_key: impl FnOnce(u64, u32, AccessRight) -> Result<GrantKey, GrantError>,
-) -> Result<Grant<Open>, WriteGrantError> {
+) -> Result<Grant<Unsealed>, WriteGrantError> {
     let result = checked_start_and_length(&range, buffer.len()).and_then(|(start, bytes)| {
         let address = ADDRESS_BASE + buffer.pool_offset() as u64 + start;
         Ok((

@@ -7,7 +7,7 @@
 
 use super::super::ffi::ProtectionDomain;
 use super::port::{Gid, Port};
-use crate::foreign::DynamicTarget;
+use crate::foreign::DcTarget;
 use rdma_sys::{ibv_ah, ibv_ah_attr, ibv_create_ah, ibv_destroy_ah, ibv_gid};
 use std::io;
 use std::mem::zeroed;
@@ -21,7 +21,7 @@ const SUBNET_PREFIX_BYTES: usize = 8;
 /// A DC target and its address handle.
 pub(super) struct DcDestination {
     pub(super) address: AddressHandle,
-    pub(super) dc_target: DynamicTarget,
+    pub(super) dc_target: DcTarget,
 }
 
 /// An owned `ibv_ah`.
@@ -69,7 +69,7 @@ impl Drop for AddressHandle {
 /// Builds the address attributes for reaching `target` from the local `port`, with `local_gid` as
 /// the source GID.
 pub(super) fn address_attributes(
-    target: &DynamicTarget,
+    target: &DcTarget,
     port: &Port,
     local_gid: Gid,
 ) -> Result<ibv_ah_attr, &'static str> {
@@ -114,7 +114,7 @@ mod tests {
             bytes: parse_gid("fe80::1"),
             is_roce_v2: true,
         };
-        let make_target = |gid: Option<&str>, lid| DynamicTarget {
+        let make_target = |gid: Option<&str>, lid| DcTarget {
             number: 7,
             key: 9,
             gid: gid.map(parse_gid),

@@ -191,13 +191,13 @@ impl Link {
             OperationMemory::Buffer(buffer) => (
                 buffer.pool_offset(),
                 self.domain_state.pool.owns_buffer(buffer)
-                    && !buffer.is_host()
+                    && !buffer.is_externally_owned()
                     && bytes <= buffer.len(),
             ),
             OperationMemory::Frozen(frozen) => (
                 frozen.pool_offset(),
                 self.domain_state.pool.owns_frozen(frozen)
-                    && !frozen.is_host()
+                    && !frozen.is_externally_owned()
                     && bytes <= frozen.len(),
             ),
         };
@@ -292,7 +292,7 @@ impl Link {
         Ok(())
     }
 
-    pub(super) async fn next_arrival(&self) -> Result<ReceivedImmediate, OperationError> {
+    pub(super) async fn next_immediate(&self) -> Result<ReceivedImmediate, OperationError> {
         loop {
             let notified = self.immediate_notify.notified();
             tokio::pin!(notified);

@@ -32,7 +32,7 @@ use super::device::{SYSFS_DEVICES_DIR, available, device_numa_node};
 use super::ffi::{Access, CompletionChannel, CompletionQueue, MemoryRegion, ProtectionDomain};
 use crate::engine::grants::ADDRESS_BASE;
 use crate::foreign::{
-    DynamicTarget, ForeignConfig, ForeignError, PeerAccess, QueuePairAddress, ReceivedImmediate,
+    DcTarget, ForeignConfig, ForeignError, PeerAccess, QueuePairAddress, ReceivedImmediate,
     RemoteAddress,
 };
 use crate::memory::Pool;
@@ -193,10 +193,7 @@ impl ForeignDomain {
     /// Leases a dynamically connected (DC) queue pair for one transfer to `target`. The queue pair
     /// needs no `connect` call, allows no remote access and does not support immediate data. If all
     /// DC queue pairs are in use, waits up to the operation timeout for one.
-    pub async fn connect_dc_target(
-        &self,
-        target: &DynamicTarget,
-    ) -> Result<ForeignPair, ForeignError> {
+    pub async fn connect_dc_target(&self, target: &DcTarget) -> Result<ForeignPair, ForeignError> {
         let (domain_state, target) = (self.0.clone(), *target);
         domain_state
             .ensure_completion_task()
@@ -478,15 +475,15 @@ impl ForeignPair {
     }
 
     /// Waits for the next incoming WRITE with immediate data.
-    pub async fn next_arrival(&self) -> Result<ReceivedImmediate, OperationError> {
-        self.link().next_arrival().await
+    pub async fn next_immediate(&self) -> Result<ReceivedImmediate, OperationError> {
+        self.link().next_immediate().await
     }
 
     /// Lets the peer write to `memory` until the returned `ExposedMemory` is revoked or dropped.
     /// The queue pair must allow remote writes.
     pub fn expose_for_write(&self, memory: Buffer) -> Result<ExposedMemory<Buffer>, ForeignError> {
         let (offset, bytes) = (memory.pool_offset(), memory.len());
-        if memory.is_host() || !self.link().pool().owns_buffer(&memory) {
+        if memory.is_externally_owned() || !self.link().pool().owns_buffer(&memory) {
             return Err(ForeignError::OtherDomain);
         }
         self.expose(memory, offset, bytes, Access::RemoteWrite)
@@ -496,7 +493,7 @@ impl ForeignPair {
     /// queue pair must have been created with `PeerAccess::ReadWrite`.
     pub fn expose_for_read(&self, memory: Frozen) -> Result<ExposedMemory<Frozen>, ForeignError> {
         let (offset, bytes) = (memory.pool_offset(), memory.len());
-        if memory.is_host() || !self.link().pool().owns_frozen(&memory) {
+        if memory.is_externally_owned() || !self.link().pool().owns_frozen(&memory) {
             return Err(ForeignError::OtherDomain);
         }
         self.expose(memory, offset, bytes, Access::RemoteRead)

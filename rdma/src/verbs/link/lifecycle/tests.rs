@@ -7,7 +7,7 @@ use crate::verbs::link::DATA_RECEIVE_COUNT;
 use crate::verbs::{VerbsListener, accept, handshake};
 use crate::{
     ClusterKey, ConnectOptions, Connection, ConnectionError, Domain, DomainConfig, Endpoint,
-    Provider, WHILE_CONNECTED,
+    GRANT_TTL_UNLIMITED, Provider,
 };
 use bytes::Bytes;
 use std::time::Duration;
@@ -77,7 +77,7 @@ async fn idle_connection_detects_loss_of_peer_host() {
     let client_connection = client_connection.unwrap();
     let buffer = client_domain.pool().try_lease(4096).unwrap();
     let grant = client_connection
-        .grant_write(buffer, 0..4096, WHILE_CONNECTED)
+        .grant_write(buffer, 0..4096, GRANT_TTL_UNLIMITED)
         .unwrap();
     // Simulate a power failure: the server sends no disconnect and stops responding.
     server_link

@@ -1,12 +1,13 @@
 //! Memory window tests. Run them in a VM with an RDMA device: `tools/with-rxe --
 //! target/release/deps/tenfour_rdma-… --ignored verbs::`.
 
-use crate::config::{TRAFFIC_CLASS, Tunables};
+use crate::config::{TRAFFIC_CLASS_DEFAULT, Tunables};
 use crate::link::Link;
 use crate::verbs::device::EMULATE_HARDWARE;
 use crate::verbs::ffi::FIRMWARE_COMMAND_COUNT;
 use crate::{
-    Buffer, ClusterKey, ConnectOptions, Connection, Domain, DomainConfig, Provider, WHILE_CONNECTED,
+    Buffer, ClusterKey, ConnectOptions, Connection, Domain, DomainConfig, GRANT_TTL_UNLIMITED,
+    Provider,
 };
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -69,7 +70,7 @@ async fn run_write_and_read(
         .grant_write(
             filled_buffer(local_domain, 0),
             0..BUFFER_BYTES,
-            WHILE_CONNECTED,
+            GRANT_TTL_UNLIMITED,
         )
         .unwrap();
     let pending_write = remote_end
@@ -86,7 +87,7 @@ async fn run_write_and_read(
         .grant_read(
             filled_buffer(local_domain, !fill_byte).freeze(),
             0..BUFFER_BYTES,
-            WHILE_CONNECTED,
+            GRANT_TTL_UNLIMITED,
         )
         .unwrap();
     let pending_read = remote_end
@@ -144,7 +145,7 @@ async fn revoked_key_cannot_access_later_grants() {
         .grant_write(
             filled_buffer(&domains[0], 0),
             0..BUFFER_BYTES,
-            WHILE_CONNECTED,
+            GRANT_TTL_UNLIMITED,
         )
         .unwrap();
     let old_remote_range = old_grant.remote();
@@ -155,7 +156,7 @@ async fn revoked_key_cannot_access_later_grants() {
                 .grant_write(
                     filled_buffer(&domains[0], 0),
                     0..BUFFER_BYTES,
-                    WHILE_CONNECTED,
+                    GRANT_TTL_UNLIMITED,
                 )
                 .unwrap()
         })
@@ -184,7 +185,7 @@ async fn revoked_key_cannot_access_later_grants() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs an RDMA device: tools/with-rxe"]
 async fn both_ends_use_traffic_class_of_connecting_end() {
-    for traffic_class in [TRAFFIC_CLASS, 0x20] {
+    for traffic_class in [TRAFFIC_CLASS_DEFAULT, 0x20] {
         let (_domains, connections) = connect_two_domains(Tunables {
             traffic_class,
             ..Tunables::default()
