@@ -32,7 +32,7 @@ use tenfour_ops::transfer::{
     AccessError, Authorize, AuthorizedBucket, BodyStream as _, ReadError, ReadRange, WriteError,
 };
 use tenfour_types::level::REPACKING_LEVEL;
-use tenfour_types::{BucketId, ChecksumKind, MetaGroupId, VersionRef};
+use tenfour_types::{BucketId, Checksum, ChecksumKind, MetaGroupId, VersionRef};
 use thiserror::Error;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
@@ -76,6 +76,8 @@ enum RepackError {
     Commit(#[from] CommitError),
     #[error("the object changed while it was being repacked")]
     Changed,
+    #[error("the data that was read does not match the object's CRC-64 checksum")]
+    ChecksumMismatch,
 }
 
 /// Authorizer for background jobs. Allows any access to this bucket, as long as the bucket exists.
@@ -295,18 +297,8 @@ impl Gateway {
         }
         // The read verified the data, but it could have been corrupted in memory since. Check the
         // object's checksum before writing to the new stripe.
-        let checksum = opened_object
-            .manifest
-            .checksums
-            .iter()
-            .find(|checksum| checksum.kind == ChecksumKind::Crc64Nvme);
-        let checksum_matches = checksum
-            .is_none_or(|checksum| checksum.value == crc64(&small_object.bytes).to_be_bytes());
-        if checksum_matches {
-            Ok(small_object)
-        } else {
-            Err(RepackError::Changed)
-        }
+        verify_crc64(&opened_object.manifest.checksums, &small_object.bytes)?;
+        Ok(small_object)
     }
 
     /// Waits until the object's new stripe is durable, and then points the object's metadata at it.
@@ -362,12 +354,33 @@ fn is_nearly_full(status: &ClusterStatus, free_divisor: u64) -> bool {
     capacity_bytes > 0 && capacity_bytes.saturating_sub(used_bytes) <= capacity_bytes / free_divisor
 }
 
+/// Checks `bytes` against the object's CRC-64 checksum, if it has one.
+fn verify_crc64(checksums: &[Checksum], bytes: &[u8]) -> Result<(), RepackError> {
+    let checksum = checksums
+        .iter()
+        .find(|checksum| checksum.kind == ChecksumKind::Crc64Nvme);
+    if checksum.is_none_or(|checksum| checksum.value == crc64(bytes).to_be_bytes()) {
+        Ok(())
+    } else {
+        Err(RepackError::ChecksumMismatch)
+    }
+}
+
 fn log_skipped(candidate: &RepackCandidate, error: &RepackError) {
-    tracing::debug!(
-        key = candidate.key.as_str(),
-        %error,
-        "failed to repack a small object; leaving it in place"
-    );
+    if matches!(error, RepackError::ChecksumMismatch) {
+        tracing::warn!(
+            bucket_id = candidate.bucket.0,
+            key = candidate.key.as_str(),
+            %error,
+            "detected corrupt data while repacking a small object; leaving it in place"
+        );
+    } else {
+        tracing::debug!(
+            key = candidate.key.as_str(),
+            %error,
+            "failed to repack a small object; leaving it in place"
+        );
+    }
 }
 
 fn version_ref_of(candidate: &RepackCandidate) -> VersionRef {
@@ -385,6 +398,21 @@ mod tests {
     use tenfour_placement::{ClusterMap, Disk, DiskState, Node, NodeState};
     use tenfour_types::shard_service::DiskStatus;
     use tenfour_types::{DiskId, NodeId};
+
+    #[test]
+    fn corrupt_data_is_a_checksum_mismatch() {
+        let checksums = [Checksum {
+            kind: ChecksumKind::Crc64Nvme,
+            value: crc64(b"data").to_be_bytes().to_vec(),
+            parts: None,
+        }];
+        assert!(matches!(verify_crc64(&checksums, b"data"), Ok(())));
+        assert!(matches!(
+            verify_crc64(&checksums, b"date"),
+            Err(RepackError::ChecksumMismatch)
+        ));
+        assert!(matches!(verify_crc64(&[], b"date"), Ok(())));
+    }
 
     #[test]
     fn repacking_stops_when_at_most_a_sixteenth_is_free() {
