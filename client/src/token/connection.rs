@@ -3,8 +3,8 @@
 //! that memory.
 
 use super::{
-    HeaderMapLookup, TokenCallError, TokenClient, TokenRead, TokenStored, parse_bytes_transferred,
-    queue_pair_address, queue_pair_token, unquoted_header,
+    HeaderMapLookup, TokenCallError, TokenClient, TokenRead, TokenStored, empty_range_error,
+    parse_bytes_transferred, queue_pair_address, queue_pair_token, unquoted_header,
 };
 use crate::signed::object_path;
 use http::{HeaderMap, Method};
@@ -131,6 +131,8 @@ impl TokenConnection<'_> {
 
     /// Reads an object, or a range of it, into `destination`. On error the buffer is handed back
     /// too, unless the RDMA device failed to grant or revoke the gateway's access to it.
+    ///
+    /// An empty or inverted range is rejected with `InvalidArgument`, without sending a request.
     pub async fn get_object(
         &self,
         bucket: &str,
@@ -143,6 +145,10 @@ impl TokenConnection<'_> {
             Ok(path) => path,
             Err(error) => return Err((Some(destination), error.into())),
         };
+        let range_header = match range.map(format_range_header).transpose() {
+            Ok(range_header) => range_header,
+            Err(error) => return Err((Some(destination), error)),
+        };
         let grant = match self.queue_pair.expose_for_write(destination) {
             Ok(grant) => grant,
             Err(error) => return Err((None, error.into())),
@@ -151,12 +157,7 @@ impl TokenConnection<'_> {
             TOKEN,
             self.token(grant.remote_address(), buffer_bytes).to_string(),
         )];
-        request_headers.extend(range.map(|range| {
-            (
-                "range",
-                format!("bytes={}-{}", range.start, range.end.saturating_sub(1)),
-            )
-        }));
+        request_headers.extend(range_header.map(|value| ("range", value)));
         let response = self
             .client
             .send_request(Method::GET, path, Vec::new(), &request_headers)
@@ -203,6 +204,18 @@ impl TokenConnection<'_> {
     }
 }
 
+/// Formats a `Range` header. Rejects an empty or inverted range, because the gateway would ignore
+/// the header and return the whole object.
+fn format_range_header(range: Range<u64>) -> Result<String, TokenCallError> {
+    if range.is_empty() {
+        return Err(empty_range_error());
+    }
+    // The gateway also ignores a `Range` header with a position above `i64::MAX`.
+    let [first, last] =
+        [range.start, range.end - 1].map(|position| position.min(i64::MAX.unsigned_abs()));
+    Ok(format!("bytes={first}-{last}"))
+}
+
 /// Fails unless the response confirms that the body was transferred by RDMA.
 fn check_rdma_reply_header(headers: HeaderMap) -> Result<HeaderMap, TokenCallError> {
     match headers.get(REPLY).and_then(|reply| reply.to_str().ok()) {
@@ -218,5 +231,28 @@ fn check_rdma_reply_header(headers: HeaderMap) -> Result<HeaderMap, TokenCallErr
         _ => Err(TokenCallError::Malformed(format!(
             "missing header {REPLY}: the endpoint may not support S3 over RDMA"
         ))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn empty_and_inverted_ranges_are_rejected() {
+        for (start, end) in [(0, 0), (5, 5), (5, 2)] {
+            let error = format_range_header(start..end).unwrap_err();
+            assert!(error.to_string().contains("InvalidArgument"), "{error}");
+            assert!(!error.is_retryable());
+        }
+    }
+
+    #[test]
+    fn range_header_is_inclusive_and_clamped() {
+        assert_eq!(format_range_header(2..5).unwrap(), "bytes=2-4");
+        assert_eq!(
+            format_range_header(2..u64::MAX).unwrap(),
+            "bytes=2-9223372036854775807"
+        );
     }
 }

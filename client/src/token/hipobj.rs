@@ -7,8 +7,8 @@
 //! immediate data, which is the transfer's cookie: a random number that the client chooses.
 
 use super::{
-    HeaderMapLookup, TokenCallError, TokenClient, TokenRead, TokenStored, parse_bytes_transferred,
-    queue_pair_address, queue_pair_token, unquoted_header,
+    HeaderMapLookup, TokenCallError, TokenClient, TokenRead, TokenStored, empty_range_error,
+    parse_bytes_transferred, queue_pair_address, queue_pair_token, unquoted_header,
 };
 use crate::signed::object_path;
 use http::HeaderMap;
@@ -94,13 +94,16 @@ impl TokenClient {
     }
 
     /// Reads `destination.len()` bytes of an object, starting at `offset`, using a negotiated
-    /// (`hipobj-rc-v2`) transfer.
+    /// (`hipobj-rc-v2`) transfer. An empty `destination` is rejected with `InvalidArgument`.
     pub async fn get_agreed(
         &self,
         (bucket, key): (&str, &str),
         destination: Buffer,
         offset: u64,
     ) -> Result<TokenRead, (Option<Buffer>, TokenCallError)> {
+        if destination.is_empty() {
+            return Err((Some(destination), empty_range_error()));
+        }
         let requested_bytes = destination.len() as u64;
         let request_target = match object_path(bucket, key) {
             Ok(target) => target,

@@ -277,6 +277,15 @@ fn queue_pair_address(token: &QueuePairToken, psn: Psn) -> QueuePairAddress {
     }
 }
 
+/// Builds the error for an empty or inverted range, which the client rejects without sending a
+/// request. It has the same error code as in the native client.
+fn empty_range_error() -> TokenCallError {
+    TokenCallError::Http(ClientError::Status {
+        status: StatusCode::BAD_REQUEST,
+        text: "InvalidArgument: The range is empty or ends before it starts.".to_owned(),
+    })
+}
+
 /// Returns the number of bytes transferred, as reported by the gateway.
 fn parse_bytes_transferred(headers: &HeaderMap) -> Result<u64, TokenCallError> {
     let header_name = tenfour_types::rdma_token::headers::BYTES_TRANSFERRED;
