@@ -78,6 +78,12 @@ fn assert_every_call_is_spawnable(client: &Client, device_region: &DeviceRegion)
     });
     let client = clone_client();
     assert_spawnable(async move {
+        client.put_many("b", &[]).await.unwrap();
+        let buffer = client.buffer(1).await.unwrap();
+        client.get_many("b", &[], buffer).await.1.unwrap();
+    });
+    let client = clone_client();
+    assert_spawnable(async move {
         let options = OpenOptions::default();
         client.open_many("b", &["k"], &options).await;
         client.open_prefix("b", "", &options).await.unwrap();
@@ -132,15 +138,14 @@ fn every_public_call_is_covered() {
     let source_dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/native");
     let this_file = include_str!("tasks.rs");
     let mut call_count = 0;
-    for path in std::fs::read_dir(source_dir)
-        .unwrap()
-        .map(|entry| entry.unwrap().path())
-    {
-        let text = if path.is_file() {
-            std::fs::read_to_string(&path).unwrap()
-        } else {
-            String::new()
-        };
+    let mut pending_paths = vec![source_dir];
+    while let Some(path) = pending_paths.pop() {
+        if path.is_dir() {
+            let entries = std::fs::read_dir(&path).unwrap();
+            pending_paths.extend(entries.map(|entry| entry.unwrap().path()));
+            continue;
+        }
+        let text = std::fs::read_to_string(&path).unwrap();
         for text_after_fn_keyword in text.split("\n    pub async fn ").skip(1) {
             let fn_name = text_after_fn_keyword.split('(').next().unwrap();
             assert!(
