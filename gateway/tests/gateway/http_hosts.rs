@@ -341,19 +341,21 @@ async fn bucket_is_taken_from_subdomain() {
         .model
         .is_metadata_down
         .store(false, Ordering::Relaxed);
-    // With a configured domain, a bucket named `s3` does not make `s3.example.com` look like a
-    // virtual-hosted-style host name.
-    TestRequest::new("PUT", "/s3", BOB)
-        .send(server.address)
-        .await;
-    TestRequest::new("PUT", "/s3x", BOB)
-        .send(server.address)
-        .await;
+    // With a configured domain, a bucket named `s3.example` does not make `s3.example.com` look
+    // like a virtual-hosted-style host name.
+    let create_response = send_to_host(&server, "s3.example.com", "PUT", "/s3.example", b"").await;
     assert_eq!(
-        send_to_host(&server, "s3.example.com", "GET", "/", b"")
-            .await
-            .status,
-        StatusCode::OK
+        create_response.status,
+        StatusCode::OK,
+        "{}",
+        create_response.text()
+    );
+    let bucket_listing = send_to_host(&server, "s3.example.com", "GET", "/", b"")
+        .await
+        .text();
+    assert!(
+        bucket_listing.contains("<Name>s3.example</Name>"),
+        "{bucket_listing}"
     );
     server.stop().await;
 }
