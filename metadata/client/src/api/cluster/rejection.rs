@@ -82,8 +82,12 @@ pub enum ClusterRejection {
     CannotSuspendVersioning,
     #[error("object lock requires versioning; enable versioning first")]
     VersioningOff,
-    #[error("bucket settings are limited to {} KiB per bucket, and to 3 MiB for all buckets and users \
-         together", super::LEGACY_BUCKET_SETTINGS_BYTES_MAX >> 10)]
+    #[error(
+        "the configuration is too large: the limits are {} KiB for a bucket's settings, {} KiB for \
+         a user, group, role or policy, and 3 MiB for all of them together",
+        super::LEGACY_BUCKET_SETTINGS_BYTES_MAX >> 10,
+        super::IAM_DOCUMENT_BYTES_MAX >> 10
+    )]
     ConfigTooLarge,
     #[error("users, groups, roles or policies were changed concurrently; try again")]
     IdentitiesChanged,
