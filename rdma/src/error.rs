@@ -18,7 +18,9 @@ pub enum OperationError {
     #[error("remote access error: the peer has not granted this access")]
     RemoteAccess,
     /// The local memory belongs to another domain or cannot be used on this connection, or the
-    /// destination is too short. Nothing was posted.
+    /// destination is too short. This is usually detected before the operation is posted. With
+    /// `verbs`, the device can also report it for a posted operation, which may then have been
+    /// partly executed; the connection is then in its error state.
     #[error("local protection error: the buffer is too short or belongs to another fabric domain")]
     LocalProtection,
     /// An earlier operation failed, or the connection was closed. This operation may or may not
