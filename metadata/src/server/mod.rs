@@ -205,8 +205,8 @@ enum InitialiseError {
 
 impl ReplicaCore {
     /// Returns the group if this replica hosts it.
-    fn group_id(&self, group: u16) -> Option<Arc<RaftGroup>> {
-        self.groups.get(group)
+    fn hosted_group(&self, group_id: u16) -> Option<Arc<RaftGroup>> {
+        self.groups.get(group_id)
     }
 
     fn cluster_group(&self) -> &RaftGroup {
@@ -232,7 +232,7 @@ impl ReplicaCore {
 
     /// Returns the id and address of a group's last known leader.
     fn leader_of(&self, group_id: u16) -> Option<(u64, String)> {
-        let leader_id = self.group_id(group_id)?.leader()?;
+        let leader_id = self.hosted_group(group_id)?.leader()?;
         Some((
             leader_id,
             self.member(leader_id)
@@ -254,17 +254,17 @@ impl ReplicaCore {
         group_id: u16,
         members: BTreeMap<u64, Replica>,
     ) -> Result<(), InitialiseError> {
-        let Some(group_id) = self.group_id(group_id) else {
+        let Some(group) = self.hosted_group(group_id) else {
             return Err(InitialiseError::NoSuchGroup);
         };
-        match group_id.raft.initialize(members).await {
+        match group.raft.initialize(members).await {
             Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
             Err(error) => Err(InitialiseError::Raft(error.into())),
         }
     }
 
     fn is_leader(&self, group_id: u16) -> bool {
-        self.group_id(group_id)
+        self.hosted_group(group_id)
             .is_some_and(|group_id| group_id.leader() == Some(self.id))
     }
 
@@ -446,7 +446,7 @@ mod tests {
         };
         let scenario = async {
             let leader = wait_for_leader_except(0).await;
-            inject_failure(&leader.core.group_id(1).unwrap());
+            inject_failure(&leader.core.hosted_group(1).unwrap());
             let reason = leader.wait_for_fatal_error().await;
             assert!(reason.contains("Raft group 1: a task panicked"), "{reason}");
             wait_for_leader_except(leader.core.id).await;

@@ -27,7 +27,7 @@ pub(super) async fn compact_periodically(core: Arc<ReplicaCore>, database: Arc<D
 /// reference to the group is kept between steps, so that the group can move off this replica.
 async fn compact_group(core: &ReplicaCore, database: &Database, group_id: MetaGroupId) {
     while let Some(tables) = core
-        .group_id(group_id.0)
+        .hosted_group(group_id.0)
         .map(|group| group.state_machine.tables())
     {
         let usable_free_bytes = database

@@ -68,7 +68,7 @@ impl BackfillKind {
             };
             // Look up the group on every iteration, since it may move to other replicas and back.
             let Some(group) = core
-                .group_id(group_id)
+                .hosted_group(group_id)
                 .filter(|_| core.is_leader(group_id) && is_supported())
             else {
                 tokio::time::sleep(POLL_INTERVAL.scaled()).await;

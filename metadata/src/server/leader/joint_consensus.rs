@@ -53,15 +53,15 @@ async fn complete_membership_change(core: Arc<ReplicaCore>, group_id: MetaGroupI
         .membership_locks
         .get(usize::from(group_id.0))
         .map(Mutex::try_lock);
-    let (Some(group_id), Some(Ok(_guard))) = (core.group_id(group_id.0), membership_lock_attempt)
+    let (Some(group), Some(Ok(_guard))) = (core.hosted_group(group_id.0), membership_lock_attempt)
     else {
         return false;
     };
-    let Some((_, voters)) = committed_joint_config(&group_id) else {
+    let Some((_, voters)) = committed_joint_config(&group) else {
         return false;
     };
-    tracing::warn!(group = %group_id.id, ?voters, "completing an interrupted membership change of a metadata group");
-    group_id.raft.change_membership(voters, false).await.is_ok()
+    tracing::warn!(group = %group.id, ?voters, "completing an interrupted membership change of a metadata group");
+    group.raft.change_membership(voters, false).await.is_ok()
 }
 
 /// If the group is in a committed joint configuration, returns its log id and the new voters.

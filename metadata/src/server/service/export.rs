@@ -64,7 +64,7 @@ pub(in crate::server) async fn serve_export_request(request: InboundRequest) {
         Some(ExportRequest::TrimChangeLog(last_log_index)) => {
             let tables = request
                 .core
-                .group_id(request.frame.group)
+                .hosted_group(request.frame.group)
                 .map(|group| group.state_machine.tables());
             // Ignore errors: the next trim request removes the remaining change log entries.
             tokio::task::spawn_blocking(move || {
@@ -81,7 +81,7 @@ pub(in crate::server) async fn serve_export_request(request: InboundRequest) {
 /// Freezes the group's tables on the leader, and serves the snapshot until the export ends.
 async fn start_export_on_leader(request: InboundRequest) {
     let (core, group_id) = (Arc::clone(&request.core), request.frame.group);
-    let Some(raft_group) = core.group_id(group_id) else {
+    let Some(raft_group) = core.hosted_group(group_id) else {
         return;
     };
     let leadership_check = raft_group.raft.ensure_linearizable();
@@ -117,7 +117,7 @@ async fn start_export_on_leader(request: InboundRequest) {
 /// `options.min_applied_index`. Only for groups 1..n.
 async fn start_export_with_options(request: InboundRequest, options: ExportOptions) {
     let (core, group_id) = (Arc::clone(&request.core), request.frame.group);
-    let Some(raft_group) = core.group_id(group_id).filter(|_| group_id != 0) else {
+    let Some(raft_group) = core.hosted_group(group_id).filter(|_| group_id != 0) else {
         return request.reject("this replica does not host that metadata group");
     };
     if !options.allow_leader && core.leader_of(group_id).is_none_or(|(id, _)| id == core.id) {
@@ -289,7 +289,7 @@ mod tests {
         assert_eq!(server.core.exports.0.lock().len(), 2);
         // Disconnect without sending `Cancel`.
         drop(connection);
-        let tables = server.core.group_id(1).unwrap().state_machine.tables();
+        let tables = server.core.hosted_group(1).unwrap().state_machine.tables();
         let has_readers = || matches!(&*tables, GroupTables::Index(store) if store.has_readers());
         while !server.core.exports.0.lock().is_empty() || has_readers() {
             assert!(

@@ -97,7 +97,7 @@ pub(in crate::server) async fn handle_members_request(request: &InboundRequest) 
     let Some(members_request) = request.frame.decode::<MembersRequest>() else {
         return request.reject("failed to decode the membership change request");
     };
-    let Some(group) = request.core.group_id(request.frame.group) else {
+    let Some(group) = request.core.hosted_group(request.frame.group) else {
         return;
     };
     let group = &*group;
@@ -134,7 +134,7 @@ pub(in crate::server) async fn handle_members_request(request: &InboundRequest) 
 
 /// Responds with the current membership, read linearizably.
 pub(in crate::server) async fn handle_confirm_members(request: &InboundRequest) {
-    let Some(group) = request.core.group_id(request.frame.group) else {
+    let Some(group) = request.core.hosted_group(request.frame.group) else {
         return;
     };
     match confirmed_members(&group).await {
@@ -694,7 +694,7 @@ mod tests {
         let replica_addresses = BTreeMap::from([(1, free_address()), (3, free_address())]);
         let server_1 = start(1, &BTreeMap::from([(1, replica_addresses[&1])]), dir.path()).await;
         let server_3 = start(3, &replica_addresses, dir.path()).await;
-        let group_handle = server_1.core.group_id(1).unwrap();
+        let group_handle = server_1.core.hosted_group(1).unwrap();
         let (core, group) = (&server_1.core, &*group_handle);
         let scenario = async {
             while !is_leader(core.cluster_group()) || !is_leader(group) {

@@ -225,7 +225,7 @@ impl InboundConnection {
             return self.handle_group_heartbeats(peer_id, &frame);
         }
         let is_from_peer = matches!(self.role, Role::Replica { .. });
-        let Some(raft_group) = self.core.group_id(group_id) else {
+        let Some(raft_group) = self.core.hosted_group(group_id) else {
             let error =
                 locations::handle_unhosted_group_request(&self.core, kind, group_id, is_from_peer);
             self.outbox
@@ -316,7 +316,7 @@ impl InboundConnection {
     }
 
     fn submit_read(&self, frame: &Frame, query: ReadQuery) {
-        if let Some(group) = self.core.group_id(frame.group) {
+        if let Some(group) = self.core.hosted_group(frame.group) {
             let reply_to = ReadReplyTo {
                 outbox: Arc::clone(&self.outbox),
                 request_id: frame.request_id,
@@ -545,7 +545,7 @@ async fn handle_watch(request: &InboundRequest) {
 async fn handle_digest(request: &InboundRequest) {
     let Some(state_machine) = request
         .core
-        .group_id(request.frame.group)
+        .hosted_group(request.frame.group)
         .map(|group| group.state_machine.clone())
     else {
         return request.reject("no such metadata group");

@@ -124,7 +124,7 @@ impl IncomingSnapshots {
 }
 
 pub(in crate::server) async fn serve_peer_request(peer_request: &InboundRequest) {
-    let Some(group) = peer_request.core.group_id(peer_request.frame.group) else {
+    let Some(group) = peer_request.core.hosted_group(peer_request.frame.group) else {
         return;
     };
     if group.is_paused() {
@@ -314,7 +314,7 @@ mod tests {
         let wait_for_idle_follower = async {
             loop {
                 for server in &servers {
-                    let group = server.core.group_id(1).unwrap();
+                    let group = server.core.hosted_group(1).unwrap();
                     let is_follower = group
                         .leader()
                         .is_some_and(|leader| leader != server.core.id);
@@ -338,7 +338,7 @@ mod tests {
         let leaders = servers.iter().filter(|server| server.core.is_leader(1));
         assert!(
             leaders
-                .map(|server| server.core.group_id(1).unwrap().has_quorum())
+                .map(|server| server.core.hosted_group(1).unwrap().has_quorum())
                 .eq([true])
         );
         futures::future::join_all(servers.into_iter().map(MetadataServer::shutdown)).await;
@@ -354,7 +354,7 @@ mod tests {
         let servers = futures::future::join_all(start_futures).await;
         let groups: Vec<Arc<RaftGroup>> = servers
             .iter()
-            .map(|server| server.core.group_id(1).unwrap())
+            .map(|server| server.core.hosted_group(1).unwrap())
             .collect();
         let wait_for_confirmed_leader = async || loop {
             for group in &groups {

@@ -119,7 +119,7 @@ impl SplitWorker {
             .for_each(|group| self.ensure_fence_driver(*group));
         let needs_local_start = |group: &&MetaGroupId| {
             self.core.will_be_created_by_split(&view, **group)
-                && self.core.group_id(group.0).is_none()
+                && self.core.hosted_group(group.0).is_none()
         };
         let missing_group_ids: Vec<MetaGroupId> = view
             .overview
@@ -232,7 +232,7 @@ impl SplitWorker {
         let Some(mut copy) = self.parent_copy.take() else {
             return Ok(None);
         };
-        let Some(parent_group) = self.core.group_id(copy.parent.0) else {
+        let Some(parent_group) = self.core.hosted_group(copy.parent.0) else {
             return Ok(None);
         };
         let metrics = parent_group.raft.metrics();
@@ -255,7 +255,7 @@ impl SplitWorker {
         let (parent, child, core) = (split.parent, split.child, Arc::clone(&self.core));
         // A replica that has not received the parent group yet has nothing to copy.
         let Some(parent_group) = core
-            .group_id(parent.0)
+            .hosted_group(parent.0)
             .filter(|group| group.member(core.id).is_some())
         else {
             return Ok(());
@@ -360,7 +360,7 @@ impl SplitWorker {
         // this replica was down. The local view of group 0 may be stale, so first confirm with its
         // leader that no split is in progress.
         let next_child_id = MetaGroupId(view.overview.object_groups.len() as u16 + 1);
-        if self.core.group_id(next_child_id.0).is_none()
+        if self.core.hosted_group(next_child_id.0).is_none()
             && tables_dir(&self.factory.dir, next_child_id.0).exists()
         {
             let response = self.metadata.cluster_query(ClusterQuery::Splits).await?;

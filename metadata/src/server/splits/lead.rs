@@ -190,10 +190,10 @@ async fn advance_split(
 
 /// Returns a group's voters according to the local membership.
 fn local_voter_ids(core: &ReplicaCore, group_id: MetaGroupId) -> BTreeSet<u64> {
-    let Some(group_id) = core.group_id(group_id.0) else {
+    let Some(group) = core.hosted_group(group_id.0) else {
         return BTreeSet::new();
     };
-    group_id
+    group
         .raft
         .metrics()
         .borrow()
@@ -210,7 +210,7 @@ async fn check_local_tables(
     group_id: MetaGroupId,
     predicate: impl FnOnce(&dyn Table) -> Result<bool, TableError> + Send + 'static,
 ) -> Option<bool> {
-    let state_machine = core.group_id(group_id.0)?.state_machine.clone();
+    let state_machine = core.hosted_group(group_id.0)?.state_machine.clone();
     tokio::task::spawn_blocking(move || state_machine.read(|table, _| predicate(table)))
         .await
         .ok()?
@@ -231,12 +231,11 @@ async fn commit_batches(core: &ReplicaCore, group_id: MetaGroupId, command: Inde
         config: ConfigVersion(u64::MAX),
         command,
     });
-    let (Some(group_id), Ok(encode_result)) = (core.group_id(group_id.0), encode_result) else {
+    let (Some(group), Ok(encode_result)) = (core.hosted_group(group_id.0), encode_result) else {
         return false;
     };
     let encode_result = Bytes::from(encode_result);
-    let commit_futures =
-        (0..PIPELINE_DEPTH).map(|_| group_id.commit_and_wait(encode_result.clone()));
+    let commit_futures = (0..PIPELINE_DEPTH).map(|_| group.commit_and_wait(encode_result.clone()));
     join_all(commit_futures).await.iter().any(Result::is_ok)
 }
 
@@ -271,7 +270,7 @@ async fn split_largest_if_oversized(core: &ReplicaCore, metadata: &Metadata, vie
     let mut largest_group = None;
     for group_id in &view.overview.object_groups {
         let led_group = core
-            .group_id(group_id.0)
+            .hosted_group(group_id.0)
             .filter(|_| core.is_leader(group_id.0));
         let Some(state_machine) = led_group.map(|group_id| group_id.state_machine.clone()) else {
             continue;

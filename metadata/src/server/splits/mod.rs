@@ -85,7 +85,7 @@ pub(super) fn pinned_log_index(
         .filter(|split| split.parent == group.id)?;
     let is_copy_relied_on =
         split.phase != SplitPhase::Copying || split.replicas_with_copy.contains(&core.id);
-    let is_needed = core.group_id(split.child.0).is_none()
+    let is_needed = core.hosted_group(split.child.0).is_none()
         && (is_copy_relied_on || free_disk_bytes > FREE_BYTES_MIN);
     if is_needed {
         core.split_log_pin

@@ -210,7 +210,7 @@ mod tests {
         write_snapshot(
             &*server
                 .core
-                .group_id(1)
+                .hosted_group(1)
                 .unwrap()
                 .state_machine
                 .freeze()
@@ -240,7 +240,7 @@ mod tests {
             let server = start(1, &replica_addresses, dir.path()).await;
             let result = server
                 .core
-                .group_id(1)
+                .hosted_group(1)
                 .unwrap()
                 .state_machine
                 .applied_index_and_digest();

@@ -225,7 +225,7 @@ fn move_store_to_lost_dir(dir: &Path) -> io::Result<()> {
 fn is_known_group(core: &ReplicaCore, group_id: MetaGroupId) -> bool {
     let is_listed_in_view =
         |view: Arc<ClusterView>| view.overview.object_groups.contains(&group_id);
-    core.group_id(group_id.0).is_some()
+    core.hosted_group(group_id.0).is_some()
         || core.cluster_state.local_view().is_ok_and(is_listed_in_view)
 }
 
