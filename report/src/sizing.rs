@@ -1,10 +1,15 @@
 //! Warnings for a new cluster that is too small to survive a failure.
 
 use tenfour_placement::Tolerance;
+use tenfour_types::level::{Level, SHORTENED_STRIPES_LEVEL};
 
 /// Returns one warning for each kind of failure (host, metadata replica) that the cluster cannot
 /// survive. `replica_count` is the number of metadata replicas, if known.
-pub fn fault_tolerance_warnings(tolerance: Tolerance, replica_count: Option<usize>) -> Vec<String> {
+pub fn fault_tolerance_warnings(
+    tolerance: Tolerance,
+    replica_count: Option<usize>,
+    feature_level: Level,
+) -> Vec<String> {
     let mut warnings = Vec::new();
     if tolerance.nodes == 0 {
         let disk_tolerance_text = match tolerance.disks {
@@ -12,10 +17,14 @@ pub fn fault_tolerance_warnings(tolerance: Tolerance, replica_count: Option<usiz
             1 => "It survives the loss of any 1 disk".to_owned(),
             disk_count => format!("It survives the loss of any {disk_count} disks"),
         };
+        let min_host_count = if feature_level >= SHORTENED_STRIPES_LEVEL {
+            "two"
+        } else {
+            "four"
+        };
         warnings.push(format!(
             "warning: this cluster does not survive the loss of a host. For host fault tolerance, \
-             run storage nodes on at least two hosts, or at least four if the cluster's feature \
-             level is below 4. {disk_tolerance_text}."
+             run storage nodes on at least {min_host_count} hosts. {disk_tolerance_text}."
         ));
     }
     if let Some(replica_count @ 1..=2) = replica_count {
@@ -25,4 +34,20 @@ pub fn fault_tolerance_warnings(tolerance: Tolerance, replica_count: Option<usiz
         ));
     }
     warnings
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn recommended_host_count_depends_on_feature_level() {
+        for (level, expected) in [
+            (Level::FIRST, "four hosts"),
+            (SHORTENED_STRIPES_LEVEL, "two hosts"),
+        ] {
+            let warnings = fault_tolerance_warnings(Tolerance::default(), None, level).concat();
+            assert!(warnings.contains(expected), "{warnings}");
+        }
+    }
 }

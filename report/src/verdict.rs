@@ -410,8 +410,9 @@ fn check_stripe_shapes(Health { shapes, .. }: &Health) -> Option<Finding> {
     let text = match shapes.wider_stripe_count {
         Some(0) => return None,
         Some(count) => format!(
-            "{count} stripes are wider than {shape}, and survive fewer node losses until they are \
-             restriped: see `tenfour admin stripes --help`."
+            "{count} stripes have more data shards than the cluster's {shape} layout, so they \
+             tolerate fewer node failures until they are restriped: see `tenfour admin stripes \
+             --help`."
         ),
         None => format!(
             "The cluster is still counting its stripes by shape (data + parity shards); some may \

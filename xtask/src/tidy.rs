@@ -53,11 +53,12 @@ fn lint_violations(path: &str, text: &str) -> Vec<String> {
             "{path}: the file must start with a `//!` comment that states the module's purpose and invariants"
         ));
     }
-    if code.contains("todo!") || code.contains("unimplemented!") {
-        violations.push(format!(
-            "{path}: contains a todo or unimplemented macro call; implement the code, or return \
-             an error"
-        ));
+    for macro_name in ["todo!", "unimplemented!"] {
+        if code.contains(macro_name) {
+            violations.push(format!(
+                "{path}: contains a call to `{macro_name}`; implement the code, or return an error"
+            ));
+        }
     }
     for marker in TODO_MARKERS
         .iter()

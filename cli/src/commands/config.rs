@@ -18,6 +18,7 @@ use tenfour_daemon::process::validate::{Validate, reject_port_conflicts};
 use tenfour_daemon::table;
 use tenfour_placement::{NODE_TOLERANCE_DEFAULT, Tolerance, widest_shape};
 use tenfour_report::sizing;
+use tenfour_types::level::Level;
 
 use toml::Table;
 
@@ -277,7 +278,7 @@ fn warn_if_low_fault_tolerance(disks_per_node: &[usize], replica_count: usize) {
             widest_shape(disks_per_node.len(), NODE_TOLERANCE_DEFAULT),
         )
     };
-    sizing::fault_tolerance_warnings(tolerance, Some(replica_count))
+    sizing::fault_tolerance_warnings(tolerance, Some(replica_count), Level::NEWEST)
         .iter()
         .for_each(|warning| report_info(warning));
 }

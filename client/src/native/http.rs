@@ -136,7 +136,7 @@ impl HttpClient {
         if let Err(error @ ClientError::Unreachable(_)) = &response
             && !self.server_has_responded()
         {
-            tracing::warn!(%error, "cannot connect to the HTTP endpoint, and no earlier request reached it either; \
+            tracing::warn!(%error, "cannot connect to the HTTP endpoint (no connection has succeeded yet); \
                  check its address");
         }
         response.map_err(|error| classify_http_error(error, is_mutation))

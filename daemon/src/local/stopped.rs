@@ -16,9 +16,9 @@ pub fn ensure_no_unfinished_restore(root: &Path, replica_count: usize) -> Result
         .any(|replica_id| has_unfinished_restore(&meta_dir(root, replica_id)))
     {
         bail!(
-            "the restore of the metadata was interrupted: run `tenfour admin restore-metadata \
-             --data {}` again or, if every replica has its data directory, remove the temporary directories \
-             (meta-*/data.restoring)",
+            "a metadata restore was interrupted. Run `tenfour admin restore-metadata --data {}` \
+             again. If meta-*/data exists for every replica, you can instead remove \
+             meta-*/data.restoring.",
             root.display()
         );
     }

@@ -94,7 +94,10 @@ pub(super) fn assign_ids(
         .map(|(id, (section, contents))| {
             id.or_else(|| choose_id(*contents)).with_context(|| {
                 let dir = section.dir.display();
-                format!("no free disk id for {dir}: set an unused `id` in its [[target]] section")
+                format!(
+                    "cannot assign a disk id to {dir} automatically: set an unused `id` in its \
+                     [[target]] section"
+                )
             })
         })
         .collect()

@@ -42,9 +42,9 @@ pub enum Token {
 pub enum TokenError {
     /// The descriptor matches no known format.
     #[error(
-        "unrecognized RDMA descriptor ({characters} characters in {fields} fields): expected \
-         cuObject's format (81 or 115 characters), rc:CONNECTION:ADDRESS:SIZE:RKEY, or \
-         hipObject's 88 digits"
+        "unrecognized RDMA descriptor ({characters} characters in {fields} fields); expected one \
+         of: a cuObject descriptor (81 or 115 characters); a hipObject descriptor (88 digits); \
+         rc:CONNECTION:ADDRESS:SIZE:RKEY"
     )]
     Form {
         characters: usize,

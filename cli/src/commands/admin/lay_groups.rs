@@ -103,9 +103,14 @@ pub async fn run(session: &Session, requested_count: Option<u32>) -> Result<()> 
             .map(|group| group.voters.len())
             .min()
     });
+    let feature_level = metadata
+        .refresh_level()
+        .await
+        .map_or_else(|_| metadata.level(), |status| status.level);
     sizing::fault_tolerance_warnings(
         map.planned_tolerance(map.shape()).unwrap_or_default(),
         min_voter_count,
+        feature_level,
     )
     .iter()
     .for_each(|warning| session.notice(warning.as_str()));

@@ -57,7 +57,7 @@ impl LoadedCopy {
         let connection = &link.core.connection;
         if connection.provider() == Provider::Tcp && !options.emulates_one_sided {
             return Err(unavailable_error(
-                "the connection uses tcp, not shm or verbs",
+                "this read requires an shm or verbs connection, but the connection uses tcp",
             ));
         }
         // Register the copy in the connection's `loaded_copies` before sending the request. The
