@@ -121,7 +121,7 @@ fn check_invariants(
     );
     assert!(
         !is_explicit_deny || !decision_with_ownership_and_acl.is_allowed,
-        "an explicit deny must win"
+        "an explicit deny must override bucket ownership and ACL grants"
     );
     assert!(
         !decision.is_allowed || decision_with_ownership_and_acl.is_allowed,

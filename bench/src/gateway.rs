@@ -155,7 +155,7 @@ impl BenchGateway {
             arguments.secret_key.clone(),
         ) else {
             bail!(
-                "no endpoint given: pass --data DIR for a local cluster, or --endpoint, \
+                "missing endpoint or credentials: pass --data DIR for a local cluster, or --endpoint, \
                  --access-key and --secret-key, and --at for S3 over RDMA"
             );
         };
@@ -177,7 +177,7 @@ impl BenchGateway {
     /// Fails unless the gateway serves S3 over RDMA.
     pub(super) fn require_rdma(&self) -> Result<()> {
         match self.rdma_endpoints.is_empty() {
-            true => bail!("no endpoint for S3 over RDMA{}", self.enable_rdma_hint()),
+            true => bail!("the benchmark needs an endpoint for S3 over RDMA{}", self.enable_rdma_hint()),
             false => Ok(()),
         }
     }

@@ -113,7 +113,7 @@ async fn measure_repair(
     let disk_dir = node_config
         .disks
         .first()
-        .context("the node has no disk")?
+        .context("the node whose disk the benchmark fails has no disk in its configuration")?
         .dir
         .clone();
 

@@ -196,7 +196,7 @@ pub async fn run(arguments: RunArguments, namespace_error: Option<anyhow::Error>
             );
         }
         println!(
-            "skipping the fault kinds cut-node, cut-meta, cut-gateway and fill-disk: {error:#}"
+            "skipping the fault kinds cut-node, cut-meta, cut-gateway and fill-disk, which require private namespaces: {error:#}"
         );
         fault_kinds.retain(|kind| !kind.needs_namespaces());
     }
@@ -481,7 +481,7 @@ async fn run_workload(
     violations.append(&mut intruder_report.violations);
     let object_handle_report = object_handle_task.await?;
     println!(
-        "handles: {} reads and {} revocations verified; {} operations failed",
+        "object handles: {} reads and {} revocations verified; {} operations failed",
         object_handle_report.verified_read_count,
         object_handle_report.verified_revocation_count,
         object_handle_report.operation_errors.len()

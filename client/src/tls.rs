@@ -77,7 +77,7 @@ pub(crate) fn build_tls_config(ca_bundle: Option<&Path>) -> Result<ClientConfig,
         WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider.clone()).build();
     let webpki_verifier = webpki_verifier.map_err(|error| {
         let message =
-            format!("cannot verify the endpoint's TLS certificate: {error}. Specify a file of trusted certificates.");
+            format!("cannot verify the endpoint's TLS certificate: {error}. Specify a CA bundle (a PEM file of trusted certificates).");
         ClientError::Unreachable(message)
     })?;
     let config_builder =

@@ -8,7 +8,7 @@ pub struct CheckFailed;
 
 impl fmt::Display for CheckFailed {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("the check failed")
+        f.write_str("the health check failed")
     }
 }
 

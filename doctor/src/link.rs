@@ -98,7 +98,7 @@ fn no_device_finding(root: &HostRoot, needs_rdma: bool) -> Finding {
         ),
         false => Finding::unchecked(
             TOPIC,
-            format!("{text}: link, GIDs, PFC, ECN and trust mode were not checked"),
+            format!("{text}: link, GIDs, PFC, ECN and DSCP trust mode were not checked"),
         ),
     }
 }

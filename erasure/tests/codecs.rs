@@ -127,7 +127,7 @@ fn every_codec_rebuilds_every_loss_pattern_of_every_shape() {
             assert_eq!(
                 parity.concat(),
                 expected_stripe[10..].concat(),
-                "{} {shape}",
+                "{} computed wrong parity for shape {shape}",
                 codec.name()
             );
             for lost_shard_indices in &loss_patterns {

@@ -231,7 +231,7 @@ impl ReadCache {
             increment(&self.counters.corrupt_cache_entries);
             tracing::warn!(
                 stripe = %cached_range.stripe_id,
-                "a read cache entry failed its checksum (memory corruption); reading from the nodes instead"
+                "a read cache entry failed its checksum (memory corruption); reading from the storage nodes instead"
             );
             table.remove(&cached_range);
         }

@@ -176,7 +176,7 @@ pub(crate) async fn write_stripe_shards(
     let durable_stripe =
         DurableStripe::new(&stripe, map.epoch, &placement, &durable_copies, transports)
             .ok_or_else(|| {
-                FanoutError::Unavailable("not all shards were acknowledged".to_owned())
+                FanoutError::Unavailable("the storage nodes did not acknowledge all shards of the stripe".to_owned())
             })?;
     increment(&gateway_state.counters.stripes);
     Ok(durable_stripe)

@@ -110,7 +110,7 @@ pub enum DeviceError {
     #[error("the GPU timed out after {} ms", .0.as_millis())]
     Hung(Duration),
     /// The device's output does not match the CPU's.
-    #[error("kernel {kernel} returned incorrect data for a stripe with {shard_bytes}-byte shards")]
+    #[error("GPU kernel {kernel} returned incorrect data for a stripe with {shard_bytes}-byte shards")]
     Wrong {
         /// Name of the kernel.
         kernel: &'static str,

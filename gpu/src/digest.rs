@@ -94,7 +94,7 @@ mod tests {
             assert_eq!(
                 finish_digest(chaining_values, last_subtree),
                 *blake3::hash(bytes).as_bytes(),
-                "{length} bytes"
+                "wrong BLAKE3 digest for an input of {length} bytes"
             );
         }
     }

@@ -46,7 +46,7 @@ impl KeyManager {
             } => tracing::error!(
                 missing,
                 "THIS GATEWAY HAS THE WRONG MASTER KEY: it cannot read objects encrypted with the \
-                 cluster's keys. Add the master key that wraps those keys to the file named by \
+                 cluster's keys. Add the master key that encrypts those keys to the file named by \
                  `master_key_file`"
             ),
             MasterKeyState::Usable => {}

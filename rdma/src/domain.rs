@@ -104,7 +104,7 @@ impl Domain {
                 tracing::warn!(
                     %error,
                     providers = ?optional_providers,
-                    "failed to open an optional transport (fabric provider); continuing without it"
+                    "failed to open the fabric with its optional transports (providers); retrying without them"
                 );
                 Self::open(fallback_config)
             }

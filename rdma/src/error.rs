@@ -239,7 +239,7 @@ pub enum ConnectError {
     Timeout,
     /// The connection setup is invalid: the peer's shared memory lacks the required memfd seals, a
     /// setup message is malformed, or the two ends cannot agree on encryption.
-    #[error("invalid connection setup from the peer: {0}")]
+    #[error("connection setup with the peer failed: {0}")]
     Setup(&'static str),
     /// The domain's connection limit is reached.
     #[error("this process has reached its limit of fabric connections")]

@@ -292,7 +292,7 @@ async fn accept_loop(
                 }
             });
             let eviction_reason =
-                || Some("evicted: too many unauthenticated connections".to_owned());
+                || Some("closed before it authenticated, because too many other connections are authenticating".to_owned());
             if let Some(reason) = failure_reason_future.await.unwrap_or_else(eviction_reason)
                 && let Some(suppressed_count) = log_limiter
                     .lock()
@@ -356,7 +356,7 @@ async fn authenticate_and_read_request(
     }
     if request.kind != SetupKind::Request || request.provider != provider {
         return Err(ConnectError::Setup(
-            "expected a connection request for this provider",
+            "the peer's first setup message is not a connection request for this transport",
         ));
     }
     Ok(IncomingConnection {

@@ -224,8 +224,8 @@ fn forbidden_dependency_is_detected() {
         ("client", "gateway", "client must not depend on gateway"),
         ("cli", "chaos", "cli must not depend on chaos"),
         ("python", "gateway", "python must not depend on gateway"),
-        ("cli", "pyo3", "cli must not use pyo3: only python may"),
-        ("node", "s3s", "node must not use s3s: only s3, admin may"),
+        ("cli", "pyo3", "cli must not use pyo3: it is allowed only in python"),
+        ("node", "s3s", "node must not use s3s: it is allowed only in s3, admin"),
         (
             "attic",
             "types",

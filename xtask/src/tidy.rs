@@ -45,7 +45,7 @@ fn lint_violations(path: &str, text: &str) -> Vec<String> {
     });
     if !is_unsafe_allowed && (has_word(&code, "unsafe") || code.contains("allow(unsafe_code)")) {
         violations.push(format!(
-            "{path}: unsafe code is allowed only in the paths listed in UNSAFE_ALLOWED"
+            "{path}: unsafe code is allowed only in the paths listed in UNSAFE_ALLOWED_PATHS"
         ));
     }
     if !text.starts_with("//!") {

@@ -121,7 +121,7 @@ fn parse_signature(
     let has_query_signature = query.has("X-Amz-Signature") || query.has("X-Amz-Credential");
     if authorization_headers.next().is_some() || authorization.is_some() && has_query_signature {
         return Err(incomplete_signature_error(
-            "The request must have only one signature.",
+            "The request has more than one signature. Use either one Authorization header or the X-Amz-Signature query parameter.",
         ));
     }
     if let Some(value) = authorization {
@@ -364,7 +364,7 @@ fn canonical_header(headers: &HeaderMap, name: &str) -> Result<String, ApiError>
         })
         .collect();
     let values = values
-        .ok_or_else(|| incomplete_signature_error(format!("The header {name} is not UTF-8.")))?;
+        .ok_or_else(|| incomplete_signature_error(format!("The value of the signed header {name} is not valid UTF-8.")))?;
     Ok(values.join(","))
 }
 

@@ -79,7 +79,7 @@ pub fn explain(config: &Config, query: &ExplainQuery) -> Result<Verdict, Explain
     let source_ip = match source_ip_entries.last() {
         Some((_, source_ip)) => source_ip
             .parse()
-            .map_err(|_| invalid_query_error(format!("invalid IP address {source_ip}")))?,
+            .map_err(|_| invalid_query_error(format!("invalid IP address {source_ip} for the condition key aws:SourceIp")))?,
         None => IpAddr::V4(Ipv4Addr::LOCALHOST),
     };
     let request_context = RequestContext::new(Some(source_ip), "explain");

@@ -133,7 +133,7 @@ mod as_marker {
         match String::deserialize(deserializer)?.parse() {
             Ok(VersionRef::Id(id)) => Ok(id),
             _ => Err(D::Error::custom(
-                "expected a version id in listing marker format",
+                "expected a version id in the format of a listing's VersionIdMarker",
             )),
         }
     }

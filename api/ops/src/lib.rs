@@ -375,7 +375,7 @@ impl OpError {
 
     /// Returns the error for a metadata response of the wrong type.
     pub fn unexpected_response(request_name: &str) -> Self {
-        Self::Metadata(format!("unexpected response to {request_name}"))
+        Self::Metadata(format!("unexpected response type for the {request_name} request"))
     }
 }
 

@@ -173,8 +173,8 @@ fn precondition_failed() -> Rejection {
 }
 
 fn outcome_unknown() -> Rejection {
-    let message = "The metadata service did not respond in time. The change was applied either completely \
-         or not at all: read it back to check, or send it again.";
+    let message = "The metadata service did not respond in time. The change may or may not have been applied, but it was not applied \
+         in part. Read it back to check, or retry the request.";
     rejection("InternalError", message).with_retry(Retry::OutcomeUnknown)
 }
 

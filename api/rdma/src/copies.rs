@@ -128,7 +128,7 @@ impl ObjectCopies {
         let used_bytes = self.counters.open_loaded_bytes.load(Relaxed);
         let reason = if is_within_size_limit && used_bytes + needed_bytes <= self.capacity_bytes {
             format!(
-                "the gateway already holds its maximum of {COPIES_MAX} objects in memory for such \
+                "the gateway already holds its maximum of {COPIES_MAX} objects in memory for one-sided \
                  reads"
             )
         } else {
@@ -284,7 +284,7 @@ impl ObjectCopy {
         let (size, seed, data) = (self.size, self.seed, export.data().clone());
         if kind == BlockChecksumKind::Crc64 {
             let table = data.slice(size..size + kind.table_bytes(size));
-            return table.ok_or_else(|| one_sided_unavailable_error("its checksums are missing"));
+            return table.ok_or_else(|| one_sided_unavailable_error("the in-memory copy has no block checksums"));
         }
         let compute_table = move || {
             let mut table = vec![0; kind.table_bytes(size)];

@@ -131,7 +131,7 @@ impl HandleUsageTracker {
                 let gateway = admin.gateway_name.to_owned();
                 let report = ClusterQuery::ReportHandles { gateway, usage };
                 if let Err(error) = admin.metadata.cluster_query(report).await {
-                    tracing::debug!(%error, "failed to report the number of open handles");
+                    tracing::debug!(%error, "failed to report object handle usage to the metadata service");
                 }
             }
         }

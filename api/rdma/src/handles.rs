@@ -61,7 +61,7 @@ impl SessionContext {
         state: &mut RequestState,
     ) -> Result<Response, Rejection> {
         if read.range != Range::All {
-            let message = "A handle covers a whole object, so it is opened without a range.";
+            let message = "A request to open an object handle cannot specify a range: a handle covers the whole object.";
             return Err(Rejection::new("InvalidArgument", message));
         }
         let backend = &*self.server.backend;

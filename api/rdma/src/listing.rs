@@ -347,7 +347,7 @@ impl<'a, E: ListingEntry> EntryStream<'a, E> {
                 Ok(Some(FollowUp::ListingCredit(message_count))) => self.add_credit(message_count),
                 Ok(Some(_)) => {
                     return Err(SourceError::Malformed(
-                        "unexpected follow-up message for a listing".into(),
+                        "the client sent a message other than flow-control credit during a listing".into(),
                     )
                     .into());
                 }

@@ -213,7 +213,7 @@ impl DirectRead<'_> {
             return Err(Rejection::new("RequestTimeout", message));
         };
         if grants.is_empty() {
-            let message = "The client cancelled the read.";
+            let message = "The client cancelled the direct read.";
             return Err(Rejection::new("RequestCancelled", message).with_status(499));
         }
         let granted_lengths = grants.iter().map(|grant| match grant {
@@ -280,7 +280,7 @@ impl DirectRead<'_> {
 }
 
 fn mismatched_grants_error() -> Rejection {
-    let message = "The client's grants do not match the chunks of the direct read.";
+    let message = "The memory regions that the client granted do not match the chunks of the direct read.";
     Rejection::new("InvalidRequest", message)
 }
 

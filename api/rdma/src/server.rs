@@ -86,7 +86,7 @@ impl RdmaServer {
         }
         if !(2 << 20..=config.memory_bytes / 2).contains(&config.shm_client_pool_bytes) {
             let message =
-                "the memory per shm client must be at least 2 MiB and at most half of the total";
+                "the memory per shared-memory (shm) client must be at least 2 MiB and at most half of the memory for all clients";
             return Err(RdmaServerError::Config(message));
         }
         let memory_manager = Arc::new(ClientMemoryManager::open(&config)?);

@@ -375,7 +375,7 @@ impl Session {
         {
             let mut in_flight_requests = self.context.in_flight_requests.lock();
             if in_flight_requests.len() >= REQUESTS_MAX {
-                return Err(SessionEndReason::Protocol("too many concurrent requests"));
+                return Err(SessionEndReason::Protocol("the client has more requests in flight than the welcome message allows"));
             }
             match in_flight_requests.entry(request_id) {
                 Entry::Occupied(_) => {

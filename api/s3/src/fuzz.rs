@@ -215,7 +215,7 @@ fn assert_admission_invariants(parts: &Parts, admitted_request: &AdmittedRequest
     );
     assert!(
         signature_count <= usize::from(has_signature_in_head),
-        "{:?} was admitted together with another signature",
+        "a request of signature kind {:?} was admitted although it carries an extra signature",
         admitted_request.signature
     );
     if admitted_request.signature == SignatureKind::Anonymous {
@@ -263,7 +263,7 @@ fn assert_admission_invariants(parts: &Parts, admitted_request: &AdmittedRequest
                 || signed_headers
                     .iter()
                     .any(|signed_header| signed_header == name),
-            "{name} is not signed"
+            "a SigV4 request was admitted with the unsigned header {name}"
         );
     }
 }
@@ -284,7 +284,7 @@ fn run_header_parsers(parts: &Parts) {
         let signature_parameters = ["X-Amz-Signature", "Signature", "AWSAccessKeyId", "Expires"];
         assert!(
             stripped_query.is_none_or(|query| !query.has_any(&signature_parameters)),
-            "a signature remains in {uri}"
+            "the normalized URI still has a signature parameter: {uri}"
         );
     }
     if let Ok(expected) = ExpectedDigests::from_headers(&parts.headers) {
@@ -357,7 +357,7 @@ pub fn text(bytes: &[u8]) -> bool {
         assert_eq!(
             encode_continuation_token(&start_after),
             text,
-            "token encoding is not canonical"
+            "continuation token encoding is not canonical"
         );
         true
     });

@@ -68,7 +68,7 @@ impl ScaleRun<'_> {
     fn check_interrupted(&self) -> Result<()> {
         ensure!(
             !self.stop_flag.load(Ordering::Relaxed),
-            "interrupted; temporary data has been removed"
+            "the scale benchmark was interrupted; its temporary data has been removed"
         );
         Ok(())
     }

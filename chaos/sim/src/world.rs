@@ -86,7 +86,7 @@ impl SeedProcess {
         }
         let trace_file = match trace_path {
             Some(path) => File::create(path)
-                .with_context(|| format!("failed to create {}", path.display()))?,
+                .with_context(|| format!("failed to create the trace file {}", path.display()))?,
             None => File::options().write(true).open("/dev/null")?,
         };
         let piped_command = command
@@ -161,7 +161,7 @@ pub fn run_in_process(arguments: &Arguments) -> Result<bool> {
     let result = run_seed(seed, &options);
     let (simulated_duration, step_count, digest) = kernel::finish();
     let result = result?;
-    println!("{DIGEST_PREFIX}{step_count} steps, {digest:016x}");
+    println!("{DIGEST_PREFIX}{step_count} system calls, {digest:016x}");
     print!(
         "{}",
         format_summary(seed, &result, simulated_duration, arguments)
@@ -277,7 +277,7 @@ fn format_summary(
     }
     let _ = writeln!(
         summary,
-        "  to reproduce with a trace: tenfour-sim {repro_options} --trace steps.txt"
+        "  to reproduce with a trace: tenfour-sim {repro_options} --trace trace.txt"
     );
     summary
 }

@@ -291,7 +291,7 @@ mod tests {
             .unwrap_err();
         assert!(
             violation.invariant == "I7"
-                && violation.text.starts_with("PUT hot/0 through gateway-1: "),
+                && violation.text.starts_with("PUT hot/0 via endpoint gateway-1: "),
             "{violation:?}"
         );
     }

@@ -296,7 +296,7 @@ impl HandleHolder<'_> {
         self.report.violations.push(Violation {
             invariant: invariant_id,
             text: format!(
-                "{handle:?} through {} {problem}",
+                "handle {handle:?} on gateway {} {problem}",
                 self.http_and_rdma_address.1
             ),
             at: self.journal.now_us(),

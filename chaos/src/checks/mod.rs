@@ -63,7 +63,7 @@ pub fn check(history: &[Record]) -> Vec<Violation> {
     let listing_errors = listing::check_listings(history).into_iter();
     violations.extend(listing_errors.map(|(text, record)| Violation {
         invariant: "I2",
-        text: format!("LIST through {}: {text}", record.endpoint),
+        text: format!("LIST via endpoint {}: {text}", record.endpoint),
         at: record.end_us,
     }));
     violations

@@ -239,7 +239,7 @@ fn end_fault(cluster: &Cluster, action: UndoAction) -> Result<()> {
             .network
             .as_ref()
             .context(
-                "cannot inject a network fault: the cluster's processes are not in separate \
+                "cannot end the network partition: the cluster's processes are not in separate \
                  network namespaces",
             )?
             .end_partition(partition),

@@ -99,7 +99,7 @@ async fn add_remote(session: &Session, arguments: AddArguments) -> Result<()> {
         .await
         .map_err(|error| {
             anyhow!(
-                "failed to sign in to {url}: {error}{}",
+                "failed to verify the credentials with {url}: {error}{}",
                 connection_hint(url, &error)
             )
         })?;

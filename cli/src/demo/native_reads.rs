@@ -57,7 +57,7 @@ async fn read_batch(client: &Client, bucket: &str, objects: &[StoredObject]) -> 
     let elapsed_ms = started_at.elapsed().as_secs_f64() * 1e3;
     let (batch_result, buffer) = (
         batch_result?,
-        buffer.context("get_many did not return the caller's buffer")?,
+        buffer.context("the batch read (get_many) did not return its buffer")?,
     );
     for ((item, result), pattern) in items.iter().zip(batch_result.items).zip(patterns) {
         let item_result =

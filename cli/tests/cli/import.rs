@@ -146,7 +146,7 @@ impl ImportFixture {
             }
             assert!(
                 started_at.elapsed() < COPY_TIMEOUT,
-                "timed out polling a command; last output: {status}"
+                "timed out polling a tenfour command; last output: {status}"
             );
             std::thread::sleep(Duration::from_millis(200));
         }

@@ -66,7 +66,7 @@ fn require_host_memory(memory: Memory) -> PyResult<PythonMemory> {
     match memory {
         Memory::Host(memory) => Ok(memory),
         Memory::Device(_) => Err(PyBufferError::new_err(
-            "batches need host memory: for an array on a GPU, use put_object or get_object_into",
+            "batch calls support only host memory: for an array on a GPU, use put_object or get_object_into",
         )),
     }
 }

@@ -107,7 +107,7 @@ impl NativeClient {
         (config.retry.attempts_max, config.retry.overwrite) = (attempts, overwrite);
         config.retry.patience = Duration::try_from_secs_f64(patience_s).map_err(|_| {
             PyValueError::new_err(format!(
-                "invalid patience: {patience_s} seconds; this retry timeout must be finite and \
+                "invalid retry timeout (the patience option): {patience_s} seconds; it must be finite and \
                  not negative"
             ))
         })?;

@@ -56,7 +56,7 @@ fn assert_script_passes(script_name: &str, arguments: &[&Path]) {
         .unwrap();
     print!("{}", String::from_utf8_lossy(&output.stdout));
     eprint!("{}", String::from_utf8_lossy(&output.stderr));
-    assert!(output.status.success(), "{}", output.status);
+    assert!(output.status.success(), "the Python check script failed: {}", output.status);
 }
 
 #[test]

@@ -130,7 +130,7 @@ impl MetricsPage {
             return;
         }
         let help =
-            "Request duration per bucket, for the buckets tracked by the option `metrics_buckets`";
+            "Request duration per bucket, for at most as many buckets as the `metrics_buckets` option allows";
         let durations = bucket_series().map(|(labels, metrics)| (labels, metrics.times.clone()));
         self.add_histograms("gateway_bucket_request_duration_seconds", help, durations);
         let per_bucket_values = |read_field: fn(&BucketMetrics) -> u64| {
@@ -216,7 +216,7 @@ impl MetricsPage {
         );
         let unread_segment_counts =
             disk_series().map(|(labels, disk)| (labels, disk.unread_segments as f64));
-        let help = "Segments left to scan while the disk's shard index is being rebuilt";
+        let help = "Segment files left to scan while the disk's shard index is being rebuilt";
         self.add_gauges("target_unread_segments", help, unread_segment_counts);
     }
 

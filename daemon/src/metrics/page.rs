@@ -339,7 +339,7 @@ impl MetricsPage {
         );
         self.add_gauge(
             "slots_moving",
-            "Placement group slots whose shards are being moved to another disk",
+            "Shard positions (slots) in placement groups that are being moved to another disk",
             effective_map.moving_slot_count() as f64,
         );
         self.add_gauge(

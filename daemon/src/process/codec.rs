@@ -43,7 +43,7 @@ pub fn open(name: &str) -> Result<Encoder> {
                 Err(error) => cpu_encoder(best_cpu_codec(), &format!("no GPU: {}", error.reason)),
             },
         ),
-        name => Ok(cpu_encoder(cpu_codec_by_name(name)?, "configured")),
+        name => Ok(cpu_encoder(cpu_codec_by_name(name)?, "named in the `codec` option")),
     }
 }
 

@@ -509,7 +509,7 @@ fn rdma_token_memory_bytes(file: &GatewayFile) -> Result<usize> {
     if token_memory_bytes + CLIENT_MEMORY_BYTES_MIN > file.rdma_memory.as_usize() {
         bail!(
             "rdma_token_memory is part of rdma_memory, and must leave at least 16 MiB of it for \
-             native protocol clients: raise rdma_memory, or lower rdma_token_memory (0 disables \
+             clients of tenfour's native RDMA protocol: raise rdma_memory, or lower rdma_token_memory (0 disables \
              RDMA tokens)"
         );
     }

@@ -137,7 +137,7 @@ pub(super) fn validate_timeouts(file: &MetaFile) -> Result<()> {
     if file.node_out_after_ms > 0 && file.node_out_after_ms < file.node_down_after_ms {
         bail!(
             "node_out_after_ms = {} is less than node_down_after_ms = {}, but a node must be down \
-             before it is out: raise node_out_after_ms, or set it to 0 for never",
+             before it is marked out (taken out of the cluster): raise node_out_after_ms, or set it to 0 for never",
             file.node_out_after_ms,
             file.node_down_after_ms
         );

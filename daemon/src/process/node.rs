@@ -517,7 +517,7 @@ async fn heartbeat_loop(
             }
             error = node.wait_until_all_disks_failed() => match should_wait_for_disks(&error, file) {
                 true => return Ok(StopReason::NoDiskAvailable),
-                false => return Err(error).context("the node cannot continue"),
+                false => return Err(error).context("the node cannot continue, because all of its disks failed to open"),
             },
         }
         registration

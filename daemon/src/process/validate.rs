@@ -303,7 +303,7 @@ impl Validate for GatewayFile {
             let audit_log_dir = section.file.as_deref().map(crate::files::parent_dir);
             ensure!(
                 audit_log_dir.is_none_or(Path::is_dir),
-                "audit: the directory that should contain the audit log (the `file` option) does \
+                "invalid `file` option in [audit]: the directory that should contain the audit log does \
                  not exist"
             );
         }

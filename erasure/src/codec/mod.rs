@@ -168,7 +168,7 @@ pub enum CodecError {
         shard_bytes: usize,
     },
     /// The shards differ in length.
-    #[error("shard {index} has {found_bytes} bytes, but the other shards have {expected_bytes}")]
+    #[error("shard {index} has {found_bytes} bytes, but the other shards of the stripe have {expected_bytes}")]
     UnequalShards {
         /// Index of the shard that differs.
         index: usize,

@@ -59,7 +59,7 @@ mod tests {
     #[test]
     fn detected_l2_size_is_plausible() {
         if let Some(bytes) = detect_l2_bytes() {
-            assert!((64 << 10..=64 << 20).contains(&bytes), "{bytes}");
+            assert!((64 << 10..=64 << 20).contains(&bytes), "implausible L2 cache size: {bytes} bytes");
         }
     }
 }

@@ -268,7 +268,7 @@ macro_rules! dispatch_by_row_count {
             (2, true) => $module::$function::<2, true> $arguments,
             (3, true) => $module::$function::<3, true> $arguments,
             (4, true) => $module::$function::<4, true> $arguments,
-            (rows, _) => panic!("expected 1 to 4 outputs, got {rows}"),
+            (rows, _) => panic!("an erasure coding kernel needs 1 to 4 output shards, got {rows}"),
         }
     };
     ($rows:expr, $columns:expr, $stream:expr, $module:ident::$function:ident $arguments:tt) => {
@@ -285,7 +285,7 @@ macro_rules! dispatch_by_row_count {
             (2, _, true) => $module::$function::<2, 4, true> $arguments,
             (3, _, true) => $module::$function::<3, 4, true> $arguments,
             (4, _, true) => $module::$function::<4, 4, true> $arguments,
-            (rows, _, _) => panic!("expected 1 to 4 outputs, got {rows}"),
+            (rows, _, _) => panic!("an erasure coding kernel needs 1 to 4 output shards, got {rows}"),
         }
     };
 }
@@ -320,11 +320,11 @@ pub(super) fn check_block(block_range: &std::ops::Range<usize>, shard_bytes: usi
     );
     assert!(
         block_range.start.is_multiple_of(SHARD_ALIGN_BYTES),
-        "block start is not a multiple of 64 bytes"
+        "the start of the checksum block is not a multiple of 64 bytes"
     );
     assert!(
         block_range.end.is_multiple_of(SHARD_ALIGN_BYTES),
-        "block end is not a multiple of 64 bytes"
+        "the end of the checksum block is not a multiple of 64 bytes"
     );
 }
 
@@ -335,7 +335,7 @@ pub(super) fn output_pointers<V: super::vector::Vector>(
 ) -> ([*mut u8; PARITY_SHARDS], bool) {
     assert!(
         outputs.len() <= PARITY_SHARDS,
-        "a kernel was called with more than four outputs"
+        "an erasure coding kernel was called with more than four output shards"
     );
     let mut output_pointers = [std::ptr::null_mut(); PARITY_SHARDS];
     output_pointers

@@ -363,7 +363,7 @@ async fn deliver_until_stalled(
             .await
             .unwrap_or_else(|_| inbox.take_now());
         if responses.is_empty() {
-            tracing::debug!(pending_count, "nodes are late with chunks of a direct read");
+            tracing::debug!(pending_count, "timed out waiting for storage nodes to deliver chunks of a direct read");
             break;
         }
         pending_count -= responses.len();

@@ -70,7 +70,7 @@ impl Gateway {
 enum ScanError {
     #[error(transparent)]
     Metadata(#[from] MetadataError),
-    #[error("metadata commit failed: {0}")]
+    #[error("a metadata commit of the lifecycle scan failed: {0}")]
     Commit(String),
     #[error("the bucket's lifecycle rules have changed")]
     RulesChanged,

@@ -239,7 +239,7 @@ async fn full_batch_is_packed_into_few_stripes_and_read_with_few_fetches() {
     let stripe_count = fixture.cluster.stripes().await.len();
     assert!(
         stripe_count <= BATCH_ITEMS_MAX / 8,
-        "{stripe_count} stripes"
+        "too many stripes for one batch: {stripe_count}"
     );
 
     assert_reads_back(&client, &objects[..256]).await;
@@ -250,7 +250,7 @@ async fn full_batch_is_packed_into_few_stripes_and_read_with_few_fetches() {
         .load(Ordering::Relaxed);
     assert!(
         (1..=14).contains(&fetch_count),
-        "{fetch_count} requests to 14 nodes"
+        "expected at most one fetch for each of the 14 nodes, got {fetch_count}"
     );
     assert_reads_back(&client, &objects).await;
 

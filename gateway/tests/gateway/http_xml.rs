@@ -146,7 +146,7 @@ async fn put_list_and_delete(server: &ModelServer, key: &str) -> Result<(), Stri
         || deleted_keys.iter().any(|deleted_key| deleted_key != key)
     {
         return Err(format!(
-            "unexpected response to the deletion: {delete_response}"
+            "unexpected DeleteObjects response: {delete_response}"
         ));
     }
     match server.model.object_and_upload_counts() {

@@ -113,7 +113,7 @@ async fn fetch_scan_progress(gateway: &Gateway, group_id: MetaGroupId) -> Lifecy
         .response
     {
         IndexResponse::Lifecycle(progress) => progress,
-        other => panic!("{other:?}"),
+        other => panic!("unexpected response to the lifecycle progress query: {other:?}"),
     }
 }
 
@@ -130,7 +130,7 @@ async fn wait_for_scan_to_finish(
         }
         assert!(
             started_at.elapsed() < Duration::from_secs(60),
-            "{progress:?}"
+            "the lifecycle scan did not finish within 60 s: {progress:?}"
         );
         sleep(Duration::from_millis(50)).await;
     }

@@ -135,7 +135,7 @@ async fn client_fails_over_from_stopping_gateway() {
     model.hang_next_write.store(true, Relaxed);
     let mut hanging_put = Box::pin(client.put_object("photos", "long", &body, &options));
     tokio::select! {
-        result = &mut hanging_put => panic!("{result:?}"),
+        result = &mut hanging_put => panic!("the PUT should hang, but it returned {result:?}"),
         () = eventually("the object is stored", || model.put_count.load(Relaxed) == 1) => {}
     }
     let first_gateway_status = first_gateway.status.clone();
@@ -149,13 +149,13 @@ async fn client_fails_over_from_stopping_gateway() {
         }
     };
     tokio::select! {
-        result = &mut hanging_put => panic!("{result:?}"),
+        result = &mut hanging_put => panic!("the PUT should still hang during the failover, but it returned {result:?}"),
         failover_result = timeout(rdma_front::scaled_for_vm(Duration::from_secs(30)), wait_for_failover) => failover_result.expect("the client should fail over to the second gateway"),
     }
     assert_eq!(
         first_gateway_status.connection_count(),
         1,
-        "the request in progress should continue"
+        "the hanging PUT should keep its connection to the first gateway open"
     );
     client.disconnect().await;
     let result = hanging_put.await;

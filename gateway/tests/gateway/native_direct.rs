@@ -114,11 +114,11 @@ impl DirectReadFixture {
         assert_eq!(get_output.bytes, end - start);
         assert!(
             buffer[..get_output.bytes] == self.object_data[start..end],
-            "{start}..{end}"
+            "the read of bytes {start}..{end} returned wrong data"
         );
         assert!(
             is_unwritten(&buffer[get_output.bytes..]),
-            "wrote past {start}..{end}"
+            "the read of bytes {start}..{end} modified the buffer past the end of the data"
         );
         (buffer, get_output.served.fabric == "direct")
     }

@@ -145,7 +145,7 @@ async fn login_requires_secret_key_and_failures_are_indistinguishable() {
             let response = send_login(&connection, &login_request(&secrets, ALICE.0, date)).await;
             assert!(
                 matches!(response, Some(LoginResponse::Rejected(_))),
-                "{date}"
+                "a login dated {date} should be rejected"
             );
         }
         // A login message cannot be replayed on another connection.
@@ -513,7 +513,7 @@ async fn limits_are_enforced_and_rejected_puts_store_nothing() {
                 slot: Some(next_slot),
                 ..
             }) => next_slot,
-            other => panic!("{other:?}"),
+            other => panic!("expected a reply that grants a new request slot, got {other:?}"),
         };
         let slot_contents = build_slot_contents(
             &mut raw_client,
@@ -929,7 +929,7 @@ async fn start_gated_proxy(
     ungated_bytes: u64,
 ) -> (Endpoint, oneshot::Sender<()>) {
     let Endpoint::Tcp(gateway_address) = *gateway_endpoint else {
-        panic!("{gateway_endpoint}")
+        panic!("expected a TCP endpoint, got {gateway_endpoint}")
     };
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let proxy_endpoint = Endpoint::Tcp(listener.local_addr().unwrap());
@@ -974,7 +974,7 @@ async fn failed_pull_put_replies_only_after_its_rdma_reads_finish() {
     tokio::select! {
         biased;
         () = tokio::time::sleep(Duration::from_millis(200)) => {}
-        early_reply = raw_client.receive() => panic!("{early_reply:?}"),
+        early_reply = raw_client.receive() => panic!("the gateway replied before its RDMA READs finished: {early_reply:?}"),
     }
     gate_tx.send(()).unwrap();
     let reply = raw_client.receive().await;

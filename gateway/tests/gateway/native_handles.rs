@@ -190,7 +190,7 @@ async fn handles_keep_their_version_until_they_are_closed() {
     assert_eq!(
         fixture.read_handle_counter(|counters| &counters.loaded_copies),
         4,
-        "the gateway should load each version into memory once, however many handles it has"
+        "the gateway should load each version into memory once, however many handles are open on that version"
     );
     let client = fixture.server.client(Provider::Shm, ROOT_CREDENTIALS).await;
     for (handles, _) in &handles_and_contents {

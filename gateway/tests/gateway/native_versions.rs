@@ -54,7 +54,7 @@ async fn list_all_version_pages(
                 ..
             } = entry
             else {
-                panic!("unexpected common prefix without a delimiter")
+                panic!("ListObjectVersions returned a common prefix, although no delimiter was given")
             };
             versions.push((key, version_id, is_latest, is_delete_marker));
         }

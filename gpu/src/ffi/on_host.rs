@@ -66,7 +66,7 @@ pub(crate) fn compile_shared_library(
         };
         assert!(
             output.status.success(),
-            "{compiler} failed to compile the kernels: {}",
+            "{compiler} failed to compile the GPU test library: {}",
             String::from_utf8_lossy(&output.stderr)
         );
         return Some(dir);
@@ -166,7 +166,7 @@ impl Device for HostDevice {
                 job.input_locations
                     .iter()
                     .all(|input| matches!(input, InputLocation::Staged)),
-                "the host device supports only staged inputs"
+                "the mock GPU device cannot read source shards from registered memory"
             );
             job.slot.set_output_range(&job.work, job.shard_bytes);
             slot_addresses.push(job.slot.memory.as_mut_ptr().expose_provenance() as u64);

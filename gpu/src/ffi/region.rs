@@ -250,7 +250,7 @@ impl CudaRegion {
         let dma_buf_attribute = DeviceAttribute::CU_DEVICE_ATTRIBUTE_DMA_BUF_SUPPORTED;
         if catch_driver_panic(|| self.worker.context.device_attribute(dma_buf_attribute))? == 0 {
             return not_shared_error(
-                "the driver does not support DMA-BUF, which requires Linux 5.12 and NVIDIA's open \
+                "the CUDA driver does not support DMA-BUF, which requires Linux 5.12 and NVIDIA's open \
                  kernel modules",
             );
         }

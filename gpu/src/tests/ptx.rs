@@ -114,7 +114,7 @@ impl Program {
             }
             assert!(
                 entry_text.starts_with('%'),
-                "unknown operand {entry_text:?}"
+                "unknown PTX operand {entry_text:?}"
             );
             register_count += 1;
             operands_by_name.insert(entry_text, Operand::Register(register_count - 1));
@@ -156,7 +156,7 @@ impl Program {
                                     Operand::Immediate(value.wrapping_add_signed(offset))
                                 }
                                 operand => {
-                                    panic!("invalid address {address} with base {operand:?}")
+                                    panic!("invalid PTX address {address} with base {operand:?}")
                                 }
                             }
                         }
@@ -274,7 +274,7 @@ impl Program {
                     let vector = *memory.vector_at(operand_u64(4));
                     for (destination, bytes) in operands.iter().zip(vector.chunks_exact(4)) {
                         let Operand::Register(destination) = *destination else {
-                            panic!("load destination {destination:?} is not a register")
+                            panic!("the destination {destination:?} of a PTX load is not a register")
                         };
                         registers[destination] =
                             u64::from(u32::from_le_bytes(bytes.try_into().unwrap()));
@@ -296,7 +296,7 @@ impl Program {
             };
             let Operand::Register(destination) = operands[0] else {
                 panic!(
-                    "destination of {opcode} is not a register: {:?}",
+                    "the destination of the PTX instruction {opcode} is not a register: {:?}",
                     operands[0]
                 )
             };

@@ -544,7 +544,7 @@ fn suspended_process_keeps_its_device() {
     let stdout = String::from_utf8_lossy(&process_output.stdout);
     assert!(
         stdout.contains("1 passed; 0 failed"),
-        "{stdout}{}",
+        "the child test process failed: {stdout}{}",
         String::from_utf8_lossy(&process_output.stderr)
     );
 }
@@ -591,7 +591,7 @@ fn device_encodes_and_rebuilds_every_shape() {
             encode_shortened(codec, shape, &data_shards(&shards), &mut outputs, None).unwrap();
             parity
         });
-        assert_eq!(device_parity, cpu_parity, "{shape}");
+        assert_eq!(device_parity, cpu_parity, "the device and the CPU computed different parity for shape {shape}");
         let mut present_shards =
             std::array::from_fn(|shard| (1..10).contains(&shard).then(|| &shards[shard][..]));
         present_shards[12] = Some(&device_parity[2][..]);
@@ -603,7 +603,7 @@ fn device_encodes_and_rebuilds_every_shape() {
             &mut [(0, &mut rebuilt_shard[..])],
         )
         .unwrap();
-        assert_eq!(rebuilt_shard[..], shards[0], "{shape}");
+        assert_eq!(rebuilt_shard[..], shards[0], "the device rebuilt shard 0 incorrectly for shape {shape}");
     }
     assert_eq!(counters.stripes.load(Ordering::Relaxed), 20);
 }

@@ -257,7 +257,7 @@ fn runs_against_mock_driver() {
             && stdout.contains(&format!("{expected_pass_count} passed; 0 failed"));
         assert!(
             all_passed,
-            "{stdout}{}",
+            "tests failed with the mock CUDA driver: {stdout}{}",
             String::from_utf8_lossy(&output.stderr)
         );
     }

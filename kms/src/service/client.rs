@@ -46,7 +46,7 @@ enum AttemptError {
     InvalidUrl,
     #[error(transparent)]
     Request(#[from] RequestError),
-    #[error("{0}")]
+    #[error("failed to read the key service's response: {0}")]
     Body(Box<dyn std::error::Error + Send + Sync>),
     #[error("the key service responded with {0}")]
     Status(StatusCode),

@@ -91,7 +91,7 @@ pub enum ServiceConfigError {
     #[error("kms: {0}")]
     Client(#[from] ClientError),
     /// The mount is not a valid URL path, or the namespace is not a valid HTTP header value.
-    #[error("kms: invalid `mount` or `namespace` for {0:?}")]
+    #[error("kms: invalid `mount` or `namespace` for the key service {0:?}")]
     InvalidMountOrNamespace(String),
     #[error(
         "kms: the key service {0:?} has no keys; list the `keys`, or use \"*\" for all keys not listed elsewhere"

@@ -516,7 +516,7 @@ async fn default_key_is_used_when_none_is_named() {
     assert_eq!(
         mock_service.received_requests.lock().len(),
         2,
-        "SSE-S3 objects should share a key"
+        "the two SSE-S3 objects should need only one request to the key service"
     );
 }
 

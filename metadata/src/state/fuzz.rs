@@ -202,7 +202,7 @@ impl InMemoryObjectGroup {
             assert_eq!(
                 self.apply_command(envelope),
                 (first_reply, 0),
-                "{envelope:?} sent twice"
+                "retrying {envelope:?} changed the reply or wrote rows"
             );
         }
     }
@@ -219,7 +219,7 @@ impl InMemoryObjectGroup {
         let is_valid_key = |key: &[u8]| (1..=ROW_KEY_BYTES_MAX).contains(&key.len());
         assert!(
             changes.iter().all(|(_, key, _)| is_valid_key(key)),
-            "{envelope:?} wrote a key that the stores do not accept"
+            "{envelope:?} wrote a row key that is empty or too long"
         );
         let written_row_count = changes.len();
         self.table.apply(changes);

@@ -144,7 +144,7 @@ impl ReplicaIdentity {
             }
             Some(_) => {
                 return Err(io_error(io::Error::other(
-                    "the log store already holds a replica's data, but the identity file is missing: restore the file",
+                    "the log store already holds a replica's data, but the identity file is missing: restore the `identity` file in this directory",
                 )));
             }
         };

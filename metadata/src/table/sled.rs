@@ -63,7 +63,7 @@ impl SledStore {
             Some(&[number @ 0..=1]) => number,
             Some(_) => {
                 return Err(TableError::Corrupt(format!(
-                    "metadata table {store_name} is corrupt: the stored id of its active sled tree is \
+                    "the metadata store {store_name} is corrupt: the stored id of its active sled tree is \
                      invalid"
                 )));
             }

@@ -244,7 +244,7 @@ async fn flipped_bit_in_log_is_detected() {
     let key_offset = db_contents
         .windows(6)
         .position(|window| window == b"key-20")
-        .expect("the log file should contain the entry");
+        .expect("the Raft log file should contain the entry for key-20");
     db_contents[key_offset + 4] ^= 1;
     std::fs::write(&db_path, db_contents).unwrap();
     let error = cluster.start_replica(2).await.unwrap_err();

@@ -191,7 +191,7 @@ async fn replica_joins_child_group_even_if_its_copy_for_the_split_is_damaged() {
     {
         assert!(
             Instant::now() < deadline,
-            "timed out waiting for replicas 1 and 2 to copy the group"
+            "timed out waiting for replicas 1 and 2 to copy the parent group's tables"
         );
         tokio::time::sleep(Duration::from_millis(50)).await;
     }

@@ -144,7 +144,7 @@ async fn replicas_with_lost_stores_rejoin_until_no_original_replica_is_left() {
     while find_entry_offset().is_none() {
         assert!(
             Instant::now() < deadline,
-            "the entry did not reach the replica's log"
+            "the last write did not reach replica 2's Raft log"
         );
         tokio::time::sleep(Duration::from_millis(20)).await;
     }

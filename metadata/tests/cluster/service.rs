@@ -435,7 +435,7 @@ async fn cluster_time_follows_majority_of_node_clocks_once_a_bucket_needs_it() {
     assert_eq!(
         query_cluster_time_ms(groups[0]).await,
         0,
-        "the cluster time should stay unset until a bucket needs it"
+        "the cluster time should stay unset until a bucket with Object Lock is created"
     );
     let name = BucketName::new("vault").unwrap();
     let object_lock = Some(ObjectLock::default());

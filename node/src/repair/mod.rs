@@ -184,8 +184,8 @@ impl RepairWorker {
                 let spread_shard_count = spread::spread_shards(&self).await.unwrap_or_else(|error| {
                     tracing::warn!(
                         %error,
-                        "failed to move shards that cannot be on their assigned disks (which are \
-                         full) to separate nodes; will retry"
+                        "failed to spread shards over separate nodes while their assigned disks are \
+                         full; will retry"
                     );
                     0
                 });

@@ -846,7 +846,7 @@ fn new_stripes_use_new_nodes_before_slots_move() {
                 .collect();
             let substitutes = map
                 .choose_substitutes(&staying_disks, &crowded_shards, |_| 1, 7)
-                .expect("substitutes exist");
+                .expect("the new nodes should provide substitute disks");
             substitutes
                 .into_iter()
                 .for_each(|(index, disk)| stripe_disks[index.get()] = disk);

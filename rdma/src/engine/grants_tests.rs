@@ -67,7 +67,7 @@ async fn grant_dropped_during_write_keeps_buffer_quarantined() {
     assert_eq!(
         pool.free_bytes(),
         pool.capacity_bytes() - 4096,
-        "the buffer must stay quarantined during the write"
+        "the buffer must not return to the pool during the write"
     );
     assert!(!incoming_write.is_permitted());
     drop(incoming_write);

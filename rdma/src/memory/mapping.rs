@@ -146,7 +146,7 @@ impl SealedMapping {
         };
         // SAFETY: this is the mapping created above, to which there are no references.
         if let Err(error) = unsafe { munmap(writable_mapping, self.bytes) } {
-            tracing::debug!(%error, "failed to unmap the temporary mapping that tests the memfd seals");
+            tracing::debug!(%error, "failed to unmap a temporary mapping after checking the memfd seals");
         }
         false
     }

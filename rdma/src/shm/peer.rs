@@ -118,7 +118,7 @@ impl PeerMapping {
         // SAFETY: the range is this mapping, and the advice changes no contents.
         let result = unsafe { madvise(self.base_address.as_ptr().cast(), self.bytes, advice) };
         if let Err(error) = result {
-            tracing::debug!(%error, "failed to prefault an shm peer's export");
+            tracing::debug!(%error, "failed to prefault a shared buffer received from an shm peer");
         }
         Bytes::from_owner(ExportMapping(self))
     }

@@ -513,7 +513,7 @@ fn try_read(
         tracing::warn!(
             connection = link.queue_pair.id,
             %error,
-            "closing a fabric connection: an encrypted record failed authentication; it may have been modified in transit"
+            "closing a fabric connection: the encrypted data failed authentication, and may have been modified in transit"
         );
     }
     result

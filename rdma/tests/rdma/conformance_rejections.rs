@@ -668,7 +668,7 @@ async fn dropping_the_last_clone_closes_the_connection(provider: Provider) {
 
 async fn peer_with_wrong_cluster_key_is_rejected(provider: Provider) {
     let mut fabric = TestFabric::new(provider).await;
-    let other_cluster_domain = open(provider, &ClusterKey::generate(), "stranger", tunables());
+    let other_cluster_domain = open(provider, &ClusterKey::generate(), "other-cluster", tunables());
     let server_endpoint = fabric.listener.local_endpoint();
     for _ in 0..3 {
         let error = other_cluster_domain
@@ -801,7 +801,7 @@ async fn idle_unauthenticated_peers_do_not_delay_new_connections(provider: Provi
             // use peers with the wrong key instead.
             _ => {
                 let other_cluster_domain =
-                    open(provider, &ClusterKey::generate(), "stranger", tunables());
+                    open(provider, &ClusterKey::generate(), "other-cluster", tunables());
                 let server_endpoint = server_endpoint.clone();
                 let connect_future = async move {
                     other_cluster_domain

@@ -66,7 +66,7 @@ pub(super) fn update(ctx: &CallContext<'_>) -> ChangeResult {
         && let Some(policy_label) = find_unbound_deny(ctx.config, &old_arn)
     {
         let message = format!(
-            "Cannot rename {old_arn}: a Deny in the {policy_label} matches the user by name, and \
+            "Cannot rename {old_arn}: a Deny statement in the {policy_label} matches the user by name, and \
              would stop applying. Save that policy again at cluster feature level 4 or later, \
              then retry the rename."
         );

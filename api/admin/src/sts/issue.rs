@@ -70,7 +70,7 @@ pub async fn ensure_session_keyring(
     Err(ApiError::new(
         "ServiceUnavailable",
         503,
-        "Temporary credentials could not be issued because of too many concurrent changes to users. Please try again.",
+        "Temporary credentials could not be issued because of too many concurrent IAM changes. Please try again.",
     ))
 }
 
@@ -101,7 +101,7 @@ pub fn issue_credentials(
         expires_s: expires_at_s,
     };
     let token = keyring.issue_token(&session, config, rand::random()).ok_or_else(|| {
-        let message = "Packed size of session tags and session policies exceeds the limit: a session token \
+        let message = "Packed size of session tags and session policies exceeds the limit: the session token \
              would be too long.";
         ApiError::new("PackedPolicyTooLarge", 400, message)
     })?;

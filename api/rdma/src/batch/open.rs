@@ -30,7 +30,7 @@ impl SessionContext {
             .receive_items(batch_state, item_count, extract_items)
             .await?;
         if items.iter().any(|item| item.range != Range::All) {
-            let message = "A handle covers a whole object, so it is opened without a range.";
+            let message = "A request to open object handles cannot specify a range: a handle covers the whole object.";
             return Err(Rejection::new("InvalidArgument", message));
         }
         let (mut item_states, mut reads) = (Vec::new(), Vec::new());

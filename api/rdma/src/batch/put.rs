@@ -43,7 +43,7 @@ impl SessionContext {
                 .any(|item| item.content.mode != TransferMode::Inline)
         {
             let message = format!(
-                "The objects of one batch request must be inline, and are limited to \
+                "The objects of a PutMany request must use the inline transfer mode, and are limited to \
                  {PUT_MANY_BYTES_MAX} bytes in total."
             );
             return Err(Rejection::new("InvalidArgument", message));

@@ -505,7 +505,7 @@ impl OpenDevice {
         self.users
             .register_connection(owner)
             .ok_or(TransferError::ResourcesExhausted(
-                "too many connections for this user",
+                "this user has too many RDMA connections and prepared transfers",
             ))
     }
 

@@ -253,7 +253,7 @@ fn parse_numeric_header(headers: &HeaderMap, name: &str) -> Result<Option<u64>, 
         Some(number) => Ok(Some(number)),
         None => Err(errors::rejection(
             S3ErrorCode::InvalidArgument,
-            format!("The header {name} is not a number."),
+            format!("The header {name} must be a non-negative integer."),
         )),
     }
 }

@@ -279,7 +279,7 @@ fn check_presigned_v4(
         rules,
         is_region_discovery(parts, query),
         error_code,
-        "query parameters",
+        "query string",
     )?;
     check_expires_range(query)?;
     check_required_headers_signed(&parts.headers, &signed_headers)?;

@@ -175,7 +175,7 @@ impl Server {
         let drain_all =
             async { tokio::join!(regular_connections.drain(), late_connections.drain()) };
         if timeout_at(deadline, drain_all).await.is_err() {
-            warn!("shutdown timed out; aborting the requests still in progress");
+            warn!("the S3 server's shutdown timed out; aborting the requests still in progress");
         }
     }
 

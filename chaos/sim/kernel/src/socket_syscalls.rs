@@ -198,7 +198,7 @@ fn append_output_to_trace(iovecs: &[(usize, usize)]) -> SyscallResult {
             for line in text.lines() {
                 world
                     .trace
-                    .log_line(now, "says", format_args!("machine {machine}: {line}"));
+                    .log_line(now, "output", format_args!("machine {machine}: {line}"));
             }
         }
     });

@@ -21,7 +21,7 @@ pub(super) async fn set_and_show_limits(
     let ClusterResponse::Rebalancing(rebalancing) =
         metadata.cluster_query(ClusterQuery::Rebalancing).await?
     else {
-        bail!("unexpected response type from the metadata service");
+        bail!("failed to read the rebalancing limits: unexpected response type from the metadata service");
     };
     let base_limits = if reset_to_defaults {
         RebalanceRate::default()

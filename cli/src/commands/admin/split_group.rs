@@ -86,7 +86,7 @@ pub(super) async fn run(session: &Session, arguments: SplitGroupArguments) -> Re
         .await?
     {
         Ok(ClusterSuccess::ChildGroup(new_group)) => new_group,
-        Ok(_) => bail!("unexpected response type from the metadata service"),
+        Ok(_) => bail!("failed to start the metadata group split: unexpected response type from the metadata service"),
         Err(error) => bail!("failed to start the metadata group split: {error}"),
     };
     outln!(

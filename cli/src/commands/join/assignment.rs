@@ -174,7 +174,7 @@ pub fn assign_host(
         .find(|id| !host_ids.contains(id) && !used_ids.is_host_id_used(*id));
     let host_id = resumed_id
         .or(free_host_id)
-        .context("the cluster already has the maximum of 999 hosts")?;
+        .context("cannot assign a host id: the cluster already has the maximum of 999 hosts")?;
     let section = build_host_section(host_id, options, replaced_host.as_ref());
     Ok(HostAssignment {
         host_id,

@@ -445,7 +445,7 @@ fn prepare_host(assignment: &HostAssignment, config_dir: &Path) -> Result<()> {
     let process_config = shared_config.process_config(this_host, "node")?;
     if !process_config.contains_key("target") {
         bail!(
-            "the cluster's configuration lists no disks: pass --disks \
+            "cluster.toml lists no disks for this host's node: pass --disks \
              '/mnt/disk-{{1...12}}/tenfour'"
         );
     }

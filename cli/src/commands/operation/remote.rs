@@ -57,7 +57,7 @@ impl AdminApiCall {
                 continue;
             }
             match serde_json::from_slice(&line)
-                .with_context(|| format!("{} is not a tenfour gateway", self.endpoint_url))?
+                .with_context(|| format!("failed to parse the response from {}: it may not be a tenfour gateway", self.endpoint_url))?
             {
                 CommandEvent::End(outcome) => {
                     // Read the response to its end, so that the gateway does not log it as aborted.

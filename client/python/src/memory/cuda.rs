@@ -128,7 +128,7 @@ impl CudaArray {
             let versioned_tensor = unsafe { &*versioned_tensor_ptr.cast::<DlVersionedTensor>() };
             if versioned_tensor.major_version != 1 {
                 return Err(PyBufferError::new_err(format!(
-                    "unsupported DLPack version {}",
+                    "unsupported DLPack major version {}: only version 1 is supported",
                     versioned_tensor.major_version
                 )));
             }
@@ -243,7 +243,7 @@ fn contiguous_element_count(
         .iter()
         .try_fold(1_i64, |count, length| count.checked_mul(*length));
     let count = count.and_then(|count| usize::try_from(count).ok());
-    let count = count.ok_or_else(|| PyTypeError::new_err(format!("invalid shape {shape:?}")))?;
+    let count = count.ok_or_else(|| PyTypeError::new_err(format!("the GPU array has an invalid shape: {shape:?}")))?;
     let is_contiguous = strides.is_none_or(|strides| {
         let lengths_and_strides = || shape.iter().zip(strides);
         is_densely_packed(lengths_and_strides().rev(), element_stride)

@@ -197,7 +197,7 @@ pub(super) fn validate_stored_headers(headers: &Headers) -> Result<HeaderList, F
         {
             let message = format!(
                 "The header {name:?} cannot be stored with an object. Use a lower-case \
-                 x-amz-meta-* header or a standard header."
+                 x-amz-meta-* header, or a standard header such as content-type."
             );
             return Err(local_rejection("InvalidArgument", message));
         }

@@ -68,7 +68,7 @@ pub(super) fn expand_disks(config: &mut Table, node_id: u32) -> Result<()> {
         .or_insert_with(|| Value::Array(Vec::new()))
     {
         Value::Array(explicit_sections) => explicit_sections.extend(disk_sections),
-        _ => bail!("`target` must be a list: write [[host.node.target]]"),
+        _ => bail!("`target` must be a list of tables: write each disk as a [[host.node.target]] section"),
     }
     Ok(())
 }

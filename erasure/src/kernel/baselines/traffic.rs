@@ -113,7 +113,7 @@ impl TrafficGenerator {
                         shard_bytes,
                     );
                 }
-                (_, output_count, _) => panic!("expected 1 or 4 outputs, got {output_count}"),
+                (_, output_count, _) => panic!("the memory traffic generator needs 1 or 4 output shards, got {output_count}"),
             }
         }
     }

@@ -209,7 +209,7 @@ async fn concurrent_readers_share_work_and_never_see_old_version() {
         .map(|counter| counter.load(Ordering::Relaxed));
     assert!(
         shared_lookups_and_reads.iter().all(|count| *count > 0),
-        "expected some shared lookups and shared reads, but counted {shared_lookups_and_reads:?} in {} GETs",
+        "expected some coalesced lookups and coalesced reads, but counted {shared_lookups_and_reads:?} in {} GETs",
         10 * READER_COUNT
     );
     // Shard fetches that are still outstanding hold gateway buffers until the nodes respond.

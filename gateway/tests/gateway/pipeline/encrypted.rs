@@ -248,7 +248,7 @@ async fn all_sizes_and_boundary_ranges_read_back() {
     assert_eq!(
         live_bytes,
         sizes.iter().sum::<usize>(),
-        "extents should count plaintext bytes"
+        "the stripes' live bytes should count plaintext, without the encryption overhead"
     );
     assert!(
         stripe_rows

@@ -72,7 +72,7 @@ async fn reads_and_full_redundancy_writes_succeed_with_four_dead_nodes() {
     }
     assert!(
         started_at.elapsed() < Duration::from_secs(8),
-        "{:?}",
+        "reads and writes with four dead nodes took too long: {:?}",
         started_at.elapsed()
     );
     assert!(gateway.counters().reconstructions.load(Ordering::Relaxed) > 0);
@@ -202,7 +202,7 @@ async fn shard_awaiting_rebalance_is_read_from_its_old_disk_without_delay() {
     }
     assert!(
         started_at.elapsed() < Duration::from_secs(10),
-        "{:?}",
+        "reads of shards awaiting rebalance took too long: {:?}",
         started_at.elapsed()
     );
 }
@@ -246,7 +246,7 @@ async fn write_is_hedged_instead_of_waiting_for_slow_node() {
         .await
         .unwrap();
     let elapsed = started_at.elapsed();
-    assert!(elapsed < Duration::from_secs(5), "{elapsed:?}");
+    assert!(elapsed < Duration::from_secs(5), "the PUT waited for the slow disk: it took {elapsed:?}");
     assert!(gateway.counters().write_hedges.load(Ordering::Relaxed) >= 1);
     assert_reads_back(&gateway, "object", &pseudo_random_bytes(2, 25 * MIB)).await;
     let stripe_rows = cluster.stripes().await;
@@ -432,7 +432,7 @@ async fn four_hung_nodes_do_not_block_requests() {
     }
     assert!(
         started_at.elapsed() < hang_duration,
-        "{:?}, {:?}",
+        "a request waited for a hung node: the requests took {:?}; counters: {:?}",
         started_at.elapsed(),
         gateway.counters()
     );

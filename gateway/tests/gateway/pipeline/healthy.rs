@@ -652,7 +652,7 @@ async fn readers_that_pause_leave_memory_for_others_and_finish() {
     let refetched_bytes = fetched_bytes() - fetched_bytes_before;
     assert!(
         refetched_bytes > 0 && refetched_bytes < MIB as u64,
-        "a resumed read should refetch some data but less than 1 MiB, in case the client pauses again; it refetched {refetched_bytes} bytes"
+        "a resumed read refetched {refetched_bytes} bytes; expected more than 0 but less than 1 MiB, because the client may pause again"
     );
     for (mut reader, first_chunk) in paused_readers {
         let mut chunks = vec![first_chunk];
@@ -779,7 +779,7 @@ async fn fourteen_slow_nodes_are_awaited_in_parallel() {
         );
         assert!(
             fanout_time >= Duration::from_millis(50),
-            "{fanout_time:?}: the fan-out did not wait for the flushes"
+            "the fan-out took only {fanout_time:?}, so it did not wait for the 50 ms flushes"
         );
         min_fanout_time = min_fanout_time.min(fanout_time);
     }

@@ -121,7 +121,7 @@ async fn assert_failover(failed_link_state: LinkState) {
     let links = [NetworkLink::new("127.0.0.2"), NetworkLink::new("127.0.0.3")];
     let cluster = Cluster::start_with_shm_and_tcp(NODE_COUNT, |_, endpoints| {
         let Ok(Endpoint::Tcp(node_address)) = endpoints[1].parse() else {
-            panic!("{endpoints:?}")
+            panic!("expected the node's second endpoint to be TCP: {endpoints:?}")
         };
         links
             .iter()

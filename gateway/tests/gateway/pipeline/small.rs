@@ -190,7 +190,7 @@ async fn failing_or_slow_clients_do_not_block_others() {
     );
     assert!(
         started_at.elapsed() < Duration::from_secs(15),
-        "{:?}",
+        "the slow upload delayed the other PUTs: they took {:?}",
         started_at.elapsed()
     );
     assert!(!slow_put.is_finished());

@@ -340,7 +340,7 @@ impl Cluster {
                 .response
             {
                 IndexResponse::Stripes(group_rows) => rows.extend(group_rows),
-                other => panic!("{other:?}"),
+                other => panic!("unexpected response to the query for stripe rows: {other:?}"),
             }
         }
         rows
@@ -481,14 +481,14 @@ pub async fn round_trip(gateway: &Gateway, key: &str, seed: u64, size: usize) {
     let body = pseudo_random_bytes(seed, size);
     put(gateway, key, body.clone())
         .await
-        .unwrap_or_else(|error| panic!("{key}: {error}"));
+        .unwrap_or_else(|error| panic!("failed to store {key}: {error}"));
     assert_reads_back(gateway, key, &body).await;
 }
 
 pub async fn assert_reads_back(gateway: &Gateway, key: &str, body: &[u8]) {
     let read_data = read(gateway, key, ReadRange::All)
         .await
-        .unwrap_or_else(|error| panic!("{key}: {error}"));
+        .unwrap_or_else(|error| panic!("failed to read {key}: {error}"));
     assert!(
         read_data == body,
         "{key}: the data read back differs from the data stored ({} bytes stored, {} bytes read)",

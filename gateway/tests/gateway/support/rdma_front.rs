@@ -217,7 +217,7 @@ pub async fn connect_unauthenticated(
             {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
-            Err(error) => panic!("{error}"),
+            Err(error) => panic!("failed to connect to the gateway: {error}"),
         }
     }
 }
@@ -305,7 +305,7 @@ impl RawClient {
         };
         match client.receive().await {
             Some(ToClient::Welcome(welcome)) => client.welcome = welcome,
-            other => panic!("{other:?}"),
+            other => panic!("expected a Welcome message after the login, got {other:?}"),
         }
         Ok(client)
     }

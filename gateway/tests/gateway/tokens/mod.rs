@@ -68,7 +68,7 @@ async fn read_over_http(server: &ModelServer, path: &str) -> Option<Vec<u8>> {
     match response.status {
         StatusCode::OK => Some(response.body.unwrap().to_vec()),
         StatusCode::NOT_FOUND => None,
-        other => panic!("{other}"),
+        other => panic!("unexpected HTTP status {other} for a GET"),
     }
 }
 

@@ -959,7 +959,7 @@ async fn write_grant_covers_only_its_own_transfer_and_range() {
                         .await
                 }
                 "wrong cookie" => transfer.rdma_write(size, gateway_buffer, Some(0xbad)).await,
-                _ => panic!("{fault}"),
+                _ => panic!("unknown fault: {fault}"),
             };
             let is_access_violation =
                 ["beyond the end", "memory of another transfer"].contains(&fault);

@@ -318,7 +318,7 @@ fn runs_against_mock_driver() {
         let has_passed = process_output.status.success() && stdout.contains("1 passed; 0 failed");
         assert!(
             has_passed,
-            "{test_name}: {stdout}{}",
+            "{test_name} failed with the mock CUDA driver: {stdout}{}",
             String::from_utf8_lossy(&process_output.stderr)
         );
     }

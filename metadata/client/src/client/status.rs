@@ -280,7 +280,7 @@ mod tests {
                 lost_store_status.tolerated_failures()
             ),
             ((2, 0), Some(0)),
-            "a replica that lost its store should not count as a voter"
+            "a replica that lost its database should not count as a voter"
         );
     }
 }

@@ -51,7 +51,7 @@ pub enum LinkError {
     )]
     TooLargeOrTooManyInFlight,
     /// Possibly sent: the connection broke, or the request timed out, before the response arrived.
-    #[error("connection lost before the metadata replica responded")]
+    #[error("the request timed out or the connection was lost before the metadata replica responded")]
     ConnectionLost,
 }
 

@@ -100,7 +100,7 @@ pub(in crate::server) async fn run(core: Arc<ReplicaCore>) {
         for command in commands {
             tracing::info!(
                 ?command,
-                "the failure detector is proposing to change the state of a node or disk"
+                "the failure detector is proposing to change the state of a node, a disk or a gateway's lease"
             );
             let Ok(envelope_bytes) = postcard::to_stdvec(&ClusterEnvelope { id: None, command })
             else {

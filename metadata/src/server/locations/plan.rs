@@ -340,7 +340,7 @@ mod tests {
             );
             assert!(
                 max_load <= min_load + 1,
-                "{total_group_count} groups on {} hosts: {min_load} to {max_load}",
+                "{total_group_count} groups on {} replicas: {min_load} to {max_load}",
                 replica_ids.len()
             );
             assert!(

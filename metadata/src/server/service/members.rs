@@ -469,7 +469,7 @@ enum MemberError {
     )]
     IdInUse(u64),
     #[error(
-        "replica {id} is not a member of metadata group 0 according to replica {reporter_id}: if it was \
+        "metadata replica {id} is not a member of metadata group 0 according to replica {reporter_id}: if it was \
          removed, stop it"
     )]
     NotMemberOfGroupZero { id: u64, reporter_id: u64 },
@@ -479,7 +479,7 @@ enum MemberError {
     )]
     UnknownAddress(u64),
     #[error(
-        "replica {0} has left the cluster: to let it rejoin, rename its data directory so that it starts empty"
+        "metadata replica {0} has left the cluster: to let it rejoin, rename its data directory so that it starts empty"
     )]
     Removed(u64),
     #[error("found replica {actual_id} at {address}, expected replica {id}")]

@@ -254,7 +254,7 @@ impl InboundConnection {
             // leader waits for this confirmation.
             FrameKind::ConfirmLeader if is_from_peer => match frame.decode::<Vote>() {
                 _ if raft_group.is_paused() => {
-                    self.reject(request_id, group_id, "this replica is leaving the group");
+                    self.reject(request_id, group_id, "this replica is leaving the metadata group");
                 }
                 Some(leader_vote) => {
                     let is_following = raft_group.follows_leader(leader_vote);
@@ -262,7 +262,7 @@ impl InboundConnection {
                         .enqueue(|out| Frame::write(out, request_id, FrameKind::Success, group_id, &is_following));
                     self.outbox.try_flush();
                 }
-                None => self.reject(request_id, group_id, "failed to decode the vote"),
+                None => self.reject(request_id, group_id, "failed to decode the vote in the leadership confirmation request"),
             },
             FrameKind::Append
             | FrameKind::Vote
@@ -292,7 +292,7 @@ impl InboundConnection {
             }
             FrameKind::Heartbeat if group_id == 0 => match frame.decode_extensible::<Heartbeat>() {
                 Some(heartbeat) => self.handle_node_heartbeat(request_id, heartbeat),
-                None => self.reject(request_id, group_id, "failed to decode the heartbeat"),
+                None => self.reject(request_id, group_id, "failed to decode the storage node's heartbeat"),
             },
             FrameKind::Watch if group_id == 0 => {
                 self.spawn_handler(frame, |request| async move { handle_watch(&request).await });
@@ -346,7 +346,7 @@ impl InboundConnection {
             None => self.reject(
                 frame.request_id,
                 frame.group,
-                "failed to decode the group heartbeats",
+                "failed to decode the batched Raft heartbeats",
             ),
         }
     }
@@ -548,7 +548,7 @@ async fn handle_digest(request: &InboundRequest) {
         .hosted_group(request.frame.group)
         .map(|group| group.state_machine.clone())
     else {
-        return request.reject("no such metadata group");
+        return request.reject("this replica does not host the requested metadata group");
     };
     match tokio::task::spawn_blocking(move || state_machine.applied_index_and_digest()).await {
         Ok(Ok(digest)) => request.respond(&digest),

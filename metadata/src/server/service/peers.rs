@@ -141,7 +141,7 @@ pub(in crate::server) async fn serve_peer_request(peer_request: &InboundRequest)
                 Ok(response) => peer_request.respond(&response),
                 Err(error) => peer_request.reject(error.to_string()),
             },
-            None => peer_request.reject("failed to decode the log entries"),
+            None => peer_request.reject("failed to decode the Raft log entries"),
         },
         FrameKind::Vote => match peer_request.frame.decode::<VoteRequest<u64>>() {
             Some(vote_request) => match group.handle_vote_request(vote_request).await {
@@ -172,7 +172,7 @@ async fn handle_snapshot_request(request: &InboundRequest) -> io::Result<()> {
             let local_vote = group.raft.metrics().borrow().vote;
             if header.vote < local_vote {
                 return Err(io::Error::other(
-                    "the snapshot's sender is no longer the leader",
+                    "rejected a snapshot: its sender is no longer the leader of the metadata group",
                 ));
             }
             let disk_full_at = snapshots.disk_full_at.lock().get(&group_id).copied();

@@ -48,7 +48,7 @@ pub(super) enum CopyError {
     /// The copy cannot be brought to the split entry. This replica must make a new copy, or fetch
     /// the child group from another replica.
     #[error(
-        "cannot bring the copy made for a metadata group split up to date: the Raft log entries \
+        "cannot update the table copy for a metadata group split: the Raft log entries \
          up to the split are missing"
     )]
     LogGap,
@@ -246,7 +246,7 @@ impl SplitCopy {
 
 fn disk_full_error() -> io::Error {
     io::Error::other(
-        "not enough free disk space on the replica to copy the metadata group for a split",
+        "not enough free disk space on this replica to copy the metadata group for a split",
     )
 }
 

@@ -374,7 +374,7 @@ fn restore_never_reissues_ids() {
     );
     assert!(
         first_restore.0 + 60_000 < second_restore.0 && first_restore.1 + 60_000 < second_restore.1,
-        "{first_restore:?} {second_restore:?}"
+        "the second restore should have a much higher epoch and config version: {first_restore:?}, then {second_restore:?}"
     );
     // If a lost disk was replaced after the backup, the replacement is recognised when it
     // registers.

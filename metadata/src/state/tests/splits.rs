@@ -143,7 +143,7 @@ pub(super) fn remove_rows_of_other_group(replica: &mut Replica) {
         assert_consistent(replica);
     }
     panic!(
-        "the rows that belong to the other group were not all removed after 1,000 `Trim` commands"
+        "the rows that belong to the other group were not all removed after 1,000 `TrimAfterSplit` commands"
     );
 }
 

@@ -295,7 +295,7 @@ mod tests {
         );
         assert!(
             archive.covers(35) && !archive.covers(34),
-            "entries from before the restart may have gaps, so they must not count as covered"
+            "entries from before the restart may have gaps, so the archive must not claim to hold all of them"
         );
     }
 

@@ -60,7 +60,7 @@ fn lost_disk_is_rebuilt_across_repair_restart() {
         );
         assert!(
             progress.bytes_read >= 9 * progress.bytes_rebuilt,
-            "rebuilding a shard must read ten shards: {progress:?}"
+            "each rebuild must read about ten times the bytes that it rebuilds: {progress:?}"
         );
         drop(repair);
         cluster.shut_down().await;
@@ -309,7 +309,7 @@ fn displaced_shards_are_copied_back_and_lost_node_is_rebuilt() {
             .count();
         assert!(
             participating_node_count > 3,
-            "only {participating_node_count} nodes took part"
+            "only {participating_node_count} nodes took part in rebuilding the removed node's shards"
         );
         drop(repairs);
         cluster.shut_down().await;

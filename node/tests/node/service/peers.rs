@@ -56,7 +56,7 @@ fn requests_are_rejected_on_stale_epoch_or_when_node_is_out() {
         assert_eq!(
             client.store_shard(2, shard_bytes).await,
             Ok(()),
-            "an old epoch should be accepted while no placement group slot has moved"
+            "an old epoch should be accepted if no shard has been assigned to another disk since"
         );
         node.set_cluster_map(&map_at_epoch(3, DiskId(99), NodeState::Up));
         assert_eq!(
@@ -170,7 +170,7 @@ fn protocol_violation_closes_only_that_connection() {
             assert_eq!(
                 bad_client.next_message().await,
                 None,
-                "case {violation_index}"
+                "protocol violation {violation_index} must close the connection"
             );
             assert_eq!(good_client.store_shard(violation_index, 4096).await, Ok(()));
             bad_client.staging_slots.clear();

@@ -70,7 +70,7 @@ fn assert_shards_after_rebuild(
                 SMALL_BYTES
             )),
             expected_result,
-            "{number}"
+            "shard {number}"
         );
     }
     let listed_copies = retry_until_rebuilt(disk_store, || disk_store.list_copies(None, 10_000))
@@ -131,7 +131,7 @@ fn disk_accepts_writes_and_never_reports_not_found_during_index_rebuild() {
     assert_eq!(
         delete_shards(&disk_store, [1000].into_iter()),
         overloaded_result,
-        "a delete should be rejected during the rebuild, since an unindexed record of the shard could bring it back"
+        "deletes must be rejected during the index rebuild, because the scan could still find an older record and restore the shard"
     );
     assert!(
         disk_store.list_copies(None, 10).is_err()
@@ -272,7 +272,7 @@ fn unindexed_segment_is_not_reused() {
                 SMALL_BYTES
             )),
             Ok(()),
-            "{number}"
+            "shard {number}"
         );
     }
 }

@@ -310,7 +310,7 @@ fn damaged_segment_header_affects_no_other_segment() {
     let disk_store = open(fixture.disk.clone(), disk_settings).unwrap();
     assert!(
         (0..150).all(|number| fetch_and_check(&disk_store, number, SMALL_BYTES) == Ok(())),
-        "the store must fall back to the segment header's second copy"
+        "the store must fall back to the second copy of the segment header"
     );
     drop(disk_store);
     fixture

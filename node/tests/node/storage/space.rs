@@ -39,7 +39,7 @@ fn delete_one_with_retries(disk_store: &TestStore, shard_number: u64) {
         }
         std::thread::sleep(Duration::from_millis(100));
     }
-    assert_eq!(result, Ok(()), "{shard_number}");
+    assert_eq!(result, Ok(()), "failed to delete shard {shard_number}");
 }
 
 /// Stores shards until the disk is full, and returns how many were stored.
@@ -203,7 +203,7 @@ fn new_disk_prezeroes_only_a_few_mib() {
         .sum();
     assert!(
         total_file_bytes < 8 << 20,
-        "a new disk zeroed too much space ahead: {total_file_bytes} bytes"
+        "a new disk pre-zeroed too much space: {total_file_bytes} bytes"
     );
     store_shards(&disk_store, 2..40, SHARD_BYTES_MAX);
     assert_eq!(fetch_and_check(&disk_store, 39, SHARD_BYTES_MAX), Ok(()));

@@ -202,7 +202,7 @@ fn partial_checkpoint_is_ignored() {
     let journal_bytes_after = open_index_journal(&index_dir).metadata().unwrap().len();
     assert!(
         journal_bytes_after > journal_bytes_before + 1000,
-        "{journal_bytes_before} to {journal_bytes_after}"
+        "the index journal grew only from {journal_bytes_before} to {journal_bytes_after} bytes"
     );
     damage_first_header(&fixture);
     for kept_twelfths in 0..=12 {
@@ -219,14 +219,14 @@ fn partial_checkpoint_is_ignored() {
         let (disk_store, _) = open_at_level(&restarted_fixture, Level::NEWEST);
         assert!(
             has_shards(&disk_store, (0..10).chain(30..60)),
-            "{kept_journal_bytes} of {journal_bytes_before} to {journal_bytes_after}"
+            "journal truncated to {kept_journal_bytes} bytes; the checkpoint spans bytes {journal_bytes_before} to {journal_bytes_after}"
         );
         let are_deleted = (10..30).all(|number| {
             fetch_and_check(&disk_store, number, SHARD_BYTES) == Err(ShardError::NotFound)
         });
         assert!(
             are_deleted && disk_store.status().shards == 40,
-            "{kept_journal_bytes} of {journal_bytes_before} to {journal_bytes_after}"
+            "journal truncated to {kept_journal_bytes} bytes; the checkpoint spans bytes {journal_bytes_before} to {journal_bytes_after}"
         );
     }
 }
@@ -272,7 +272,7 @@ fn index_stays_compatible_with_old_release_until_feature_level_is_raised() {
         assert_eq!(
             (summary[0], &summary[1..9]),
             (1, &order.to_le_bytes()[..]),
-            "{segment_number}"
+            "segment {segment_number}"
         );
     }
     assert!(

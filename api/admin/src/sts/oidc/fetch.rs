@@ -50,7 +50,7 @@ pub enum FetchError {
     UrlNotAllowed(String),
     /// The host name resolves only to loopback or link-local addresses, which are not allowed.
     #[error(
-        "the identity provider's host {0} resolves to the local address {1}; to allow this, set \
+        "the host of the identity provider URL {0} resolves to the local address {1}; to allow this, set \
          `local_identity_providers = true` for the gateway"
     )]
     LocalAddress(String, IpAddr),

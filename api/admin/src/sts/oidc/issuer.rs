@@ -15,7 +15,7 @@ use tokio::task::{JoinError, spawn_blocking};
 #[derive(Debug, thiserror::Error)]
 pub enum IssuerError {
     /// `url` or `jwks_url` is not an HTTP or HTTPS URL.
-    #[error("invalid URL {0:?}: expected a form such as https://id.example")]
+    #[error("invalid URL {0:?} for an identity provider: expected a form such as https://id.example")]
     InvalidUrl(String),
     /// `ca_file` is set, but would have no effect because no URL uses HTTPS.
     #[error("an identity provider's `ca_file` option can be used only with an https:// URL")]
@@ -24,10 +24,10 @@ pub enum IssuerError {
     #[error(transparent)]
     Tls(#[from] TlsClientError),
     /// The token file is unreadable.
-    #[error("cannot read the token file {0}: {1}")]
+    #[error("cannot read the identity provider's token file {0}: {1}")]
     ReadTokenFile(PathBuf, io::Error),
     /// The token file is empty, or not a valid header value.
-    #[error("the token file {0} does not contain a token: it is empty, or has invalid characters")]
+    #[error("the identity provider's token file {0} does not contain a token: it is empty, or has invalid characters")]
     InvalidTokenFile(PathBuf),
     /// The task that reads the files panicked or was cancelled.
     #[error(transparent)]

@@ -101,7 +101,7 @@ pub async fn verify_token(
         UnverifiedToken::parse(token).ok_or_else(|| invalid_token_error(INVALID_JWT_MESSAGE))?;
     if token.issuer() != Some(provider.url.as_str()) {
         return Err(invalid_token_error(
-            "The token's issuer is not the expected identity provider",
+            "The token's issuer (iss claim) does not match the identity provider's URL",
         ));
     }
     let (cache, issuer) = (

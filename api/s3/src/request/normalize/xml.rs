@@ -179,7 +179,7 @@ impl DocumentWriter {
         let writer = self.output.get_or_insert_with(|| Writer::new(Vec::new()));
         writer.write_event(event).map_err(malformed_xml_error)?;
         if writer.get_ref().len() > OUTPUT_BYTES_MAX {
-            return Err(malformed_xml_error("the document is too long"));
+            return Err(malformed_xml_error("the document is too long after normalization"));
         }
         Ok(())
     }
@@ -247,7 +247,7 @@ fn normalize_value(element_name: &str, text: String) -> Result<String, Rejection
         | "ObjectSizeLessThan"
         | "MaxAgeSeconds" => match trimmed_text.trim_matches('"').parse::<i64>() {
             Ok(number) => Ok(number.to_string()),
-            Err(_) => invalid_value_error("not a number"),
+            Err(_) => invalid_value_error("not an integer"),
         },
         "Date" | "RetainUntilDate" => {
             Ok(dates::to_rfc3339(trimmed_text).unwrap_or_else(|| trimmed_text.to_owned()))

@@ -224,7 +224,7 @@ impl BundleRoute {
             {
                 Ok(Ok(())) => {}
                 Ok(Err(error)) => {
-                    tracing::debug!(%bucket, %error, "aborted a multi-object (bundle) response before the archive was complete");
+                    tracing::debug!(%bucket, %error, "aborted a multi-object download (POST ?bundle) before the archive was complete");
                 }
                 Err(_) => {
                     tracing::info!(%bucket, "aborted a multi-object download (POST ?bundle) because the response timed out");

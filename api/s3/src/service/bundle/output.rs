@@ -74,7 +74,7 @@ impl BundleWriter {
                 Some(trailers) => (Ok(trailers), None),
                 None => (
                     Err(io::Error::other(
-                        "the bundle was aborted before the archive was complete",
+                        "the multi-object download (POST ?bundle) was aborted before the archive was complete",
                     )),
                     None,
                 ),

@@ -127,7 +127,7 @@ pub fn parse_keys(body: &[u8]) -> Result<Vec<String>, Rejection> {
     let keys = keys.and_then(|keys| match keys.len() {
         1..=KEYS_MAX => Ok(keys),
         0 => Err("the list is empty".to_owned()),
-        _ => Err("the list is longer".to_owned()),
+        _ => Err("the list has too many keys".to_owned()),
     });
     keys.map_err(|reason| {
         let message = format!(

@@ -53,7 +53,7 @@ pub async fn run(session: &Session, arguments: IamArguments) -> Result<()> {
     if let Some(name) = root_user {
         ensure!(
             !export.users.contains_key(name),
-            "--root-user {name} names an ordinary user of the export; pass MinIO's MINIO_ROOT_USER"
+            "--root-user {name} is an ordinary user in the export, not MinIO's root user; pass the value of MINIO_ROOT_USER"
         );
     }
     let metadata = session.metadata().await?;

@@ -222,7 +222,7 @@ async fn round_trip_objects(server: &ModelServer, object_sizes: &[usize]) {
         );
         assert!(
             read_over_http(server, &path).await.unwrap() == bytes,
-            "PUT of {size} bytes"
+            "a PUT of {size} bytes over RDMA stored wrong data"
         );
         assert_served_over_rdma(
             &send_ok(get_request(&path, &receiver.token), server).await,
@@ -232,7 +232,7 @@ async fn round_trip_objects(server: &ModelServer, object_sizes: &[usize]) {
         let received_bytes = receiver.read_memory();
         assert!(
             received_bytes[..size] == bytes && received_bytes[size..] == [0; 5],
-            "GET of {size} bytes"
+            "a GET of {size} bytes over RDMA left wrong data in the client's memory"
         );
         sender.stop();
         receiver.stop();
@@ -361,7 +361,7 @@ mod ethernet {
             assert_eq!(receiver.read_memory(), header_name.as_bytes());
             assert!(
                 !response.headers.contains_key(header_name),
-                "the descriptor must not be stored"
+                "the token must not be stored with the object"
             );
             sender.stop();
             receiver.stop();
@@ -662,7 +662,7 @@ mod ethernet {
         for (i, client) in clients.into_iter().enumerate() {
             assert!(
                 client.read_memory() == pseudo_random_bytes(i as u64 ^ 1, 700_000),
-                "{i}"
+                "client {i} did not receive its neighbour's object"
             );
             client.stop();
         }
